@@ -98,7 +98,7 @@ mod tests {
     fn overload_returns_503_with_retry_after() {
         for error in [
             ApiError::from(EngineError::Full { what: "write pool".into() }),
-            ApiError::from(NetError::PoolFull { wanted: 1, limit: 0 }),
+            ApiError::from(NetError::PoolFull { requested: 1, limit: 0 }),
             ApiError::from(EngineError::DiskFull { free_bytes: 10 }),
         ] {
             assert_eq!((error.status, error.retry_after_seconds), (503, Some(1)), "{error}");

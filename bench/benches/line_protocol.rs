@@ -178,7 +178,7 @@ fn benches(c: &mut Criterion) {
                 |body| {
                     router.begin(policy.clone(), START);
                     scratch = Some(parse(body, scratch.take().unwrap_or_default(), &mut router));
-                    router.take(1, 1)
+                    router.take_batches(1, 1)
                 },
                 BatchSize::PerIteration,
             );

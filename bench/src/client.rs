@@ -87,9 +87,9 @@ impl Client {
             self.address,
             body.len()
         );
-        let fresh = self.stream.is_none();
+        let is_new_connection = self.stream.is_none();
         match self.exchange(&head, body, on_chunk) {
-            Err(_) if !fresh => {
+            Err(_) if !is_new_connection => {
                 // The server may have closed the idle connection.
                 self.stream = None;
                 self.exchange(&head, body, on_chunk)
@@ -181,17 +181,17 @@ fn read_response(
 fn stream_body(
     stream: &mut TcpStream,
     incoming: &mut ReadBuffer,
-    mut left: usize,
+    mut remaining: usize,
     on_chunk: &mut dyn FnMut(&[u8]),
 ) -> std::io::Result<()> {
-    while left > 0 {
+    while remaining > 0 {
         if incoming.unread().is_empty() {
             incoming.fill(stream)?;
         }
-        let available = incoming.unread().len().min(left);
+        let available = incoming.unread().len().min(remaining);
         on_chunk(&incoming.unread()[..available]);
         incoming.consume(available);
-        left -= available;
+        remaining -= available;
     }
     Ok(())
 }

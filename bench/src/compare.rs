@@ -29,20 +29,20 @@ pub fn run(options: &Options) -> Result<(), String> {
     if let Some(name) = names_in(&options.right)?.iter().find(|name| names.binary_search(name).is_err()) {
         return Err(format!("{}: missing from the other directory", options.right.join(name).display()));
     }
-    let (mut different, mut stale_flags) = (0, 0);
+    let (mut different_count, mut stale_flags) = (0, 0);
     for name in &names {
         let (mut left, mut right) = (read(&options.left.join(name))?, read(&options.right.join(name))?);
         stale_flags += u32::from(remove_stale_partial_flags(&mut left, &mut right));
-        if let Some(what) = difference(&left, &right, options.ulp, "") {
-            different += 1;
-            println!("{}: {what}", name.to_string_lossy());
+        if let Some(description) = difference(&left, &right, options.ulp, "") {
+            different_count += 1;
+            println!("{}: {description}", name.to_string_lossy());
         }
     }
-    println!("{} responses, {different} different", names.len());
+    println!("{} responses, {different_count} different", names.len());
     if stale_flags > 0 {
         println!("{stale_flags} with a stale \"partial\": true on a series of more than {CHUNK_ROWS} rows");
     }
-    if different == 0 { Ok(()) } else { Err("responses differ".to_owned()) }
+    if different_count == 0 { Ok(()) } else { Err("responses differ".to_owned()) }
 }
 
 /// Returns the sorted file names in a directory.
@@ -73,7 +73,7 @@ fn remove_stale_partial_flags(left: &mut Value, right: &mut Value) -> bool {
         }
         items(response, "results").flat_map(|result| items(result, "series")).filter_map(Value::as_object_mut)
     }
-    let mut is_found = false;
+    let mut removed_any = false;
     for (left, right) in series(left).zip(series(right)) {
         let (marked, other) = if left.contains_key("partial") { (left, right) } else { (right, left) };
         let rows = marked.get("values").and_then(Value::as_array).map_or(0, Vec::len);
@@ -82,10 +82,10 @@ fn remove_stale_partial_flags(left: &mut Value, right: &mut Value) -> bool {
             && !other.contains_key("partial")
         {
             marked.remove("partial");
-            is_found = true;
+            removed_any = true;
         }
     }
-    is_found
+    removed_any
 }
 
 /// Describes the first difference between two responses, if there is one.
@@ -116,11 +116,11 @@ fn difference(left: &Value, right: &Value, ulp: u64, at: &str) -> Option<String>
         (Value::Array(left), Value::Array(right)) => {
             Some(format!("{at}: {} and {} items", left.len(), right.len()))
         }
-        _ => Some(format!("{at}: {} and {}", short(left), short(right))),
+        _ => Some(format!("{at}: {} and {}", abbreviate(left), abbreviate(right))),
     }
 }
 
-fn short(value: &Value) -> String {
+fn abbreviate(value: &Value) -> String {
     value.to_string().chars().take(80).collect()
 }
 

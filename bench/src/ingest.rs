@@ -91,9 +91,10 @@ pub fn run(options: &Options) -> Result<(), String> {
         if !options.keep {
             client.query("", &format!("DROP DATABASE \"{}\"", target.database))?;
         }
-        let with = options.shard_duration.as_ref().map(|duration| format!(" WITH SHARD DURATION {duration}"));
-        let with = with.unwrap_or_default();
-        client.query("", &format!("CREATE DATABASE \"{}\"{with}", target.database))?;
+        let with_clause =
+            options.shard_duration.as_ref().map(|duration| format!(" WITH SHARD DURATION {duration}"));
+        let with_clause = with_clause.unwrap_or_default();
+        client.query("", &format!("CREATE DATABASE \"{}\"{with_clause}", target.database))?;
     }
     let bodies = workload::generate(&options.workload, options.batch);
     let input_bytes: u64 = bodies.iter().map(|body| body.bytes.len() as u64).sum();
@@ -107,10 +108,10 @@ pub fn run(options: &Options) -> Result<(), String> {
     }
 
     let server = Process::listening_on(&target.address);
-    let others: Vec<_> =
+    let other_servers: Vec<_> =
         options.other_nodes.iter().filter_map(|address| Process::listening_on(address)).collect();
     // CPU time summed over all nodes.
-    let cpu = || server.iter().chain(&others).map(Process::cpu_seconds).sum::<f64>();
+    let cpu = || server.iter().chain(&other_servers).map(Process::cpu_seconds).sum::<f64>();
     let threads_before = server.as_ref().map(Process::cpu_seconds_by_thread).unwrap_or_default();
     let (cpu_before, started) = (cpu(), Instant::now());
     let stats = send_all(options, &bodies);
@@ -119,14 +120,14 @@ pub fn run(options: &Options) -> Result<(), String> {
     std::thread::sleep(Duration::from_secs(options.settle));
     let cpu_settled = cpu() - cpu_before;
 
-    let (mut latency, mut merging) = (histogram(), histogram());
+    let (mut latency, mut compacting_latency) = (histogram(), histogram());
     let (mut retries, mut errors, mut first_error) = (0, 0, None);
-    for one in stats {
-        let _ = latency.add(&one.latency_us);
-        let _ = merging.add(&one.compacting_us);
-        retries += one.retries;
-        errors += one.errors;
-        first_error = first_error.or(one.first_error);
+    for connection_stats in stats {
+        let _ = latency.add(&connection_stats.latency_us);
+        let _ = compacting_latency.add(&connection_stats.compacting_us);
+        retries += connection_stats.retries;
+        errors += connection_stats.errors;
+        first_error = first_error.or(connection_stats.first_error);
     }
     let mut report = Report::default();
     report.text("server", &target.name);
@@ -143,21 +144,21 @@ pub fn run(options: &Options) -> Result<(), String> {
         report.number(&format!("batch_ms_{name}"), latency.value_at_quantile(quantile) as f64 / 1e3);
     }
     if options.compactions {
-        let mut quiet = latency.clone();
-        let _ = quiet.subtract(&merging);
-        for (name, part) in [("merging", &merging), ("quiet", &quiet)] {
-            report.count(&format!("batches_{name}"), part.len());
-            report.number(&format!("batch_ms_p50_{name}"), part.value_at_quantile(0.5) as f64 / 1e3);
-            report.number(&format!("batch_ms_p99_{name}"), part.value_at_quantile(0.99) as f64 / 1e3);
+        let mut idle_latency = latency.clone();
+        let _ = idle_latency.subtract(&compacting_latency);
+        for (name, latencies) in [("merging", &compacting_latency), ("quiet", &idle_latency)] {
+            report.count(&format!("batches_{name}"), latencies.len());
+            report.number(&format!("batch_ms_p50_{name}"), latencies.value_at_quantile(0.5) as f64 / 1e3);
+            report.number(&format!("batch_ms_p99_{name}"), latencies.value_at_quantile(0.99) as f64 / 1e3);
         }
     }
     let millions = values as f64 / 1e6;
     report.number("cpu_s_per_million_values", cpu_acknowledged / millions);
     report.number("cpu_s_per_million_values_settled", cpu_settled / millions);
-    let spent = spent_by_thread(&threads_before, &threads_after);
-    report.text("busiest_threads", busiest(&spent));
-    if let Some(share) = busiest_core_over_mean(&spent) {
-        report.number("busiest_core_over_mean", share);
+    let thread_cpu_seconds = cpu_seconds_between(&threads_before, &threads_after);
+    report.text("busiest_threads", format_busiest_threads(&thread_cpu_seconds));
+    if let Some(ratio) = busiest_core_over_mean(&thread_cpu_seconds) {
+        report.number("busiest_core_over_mean", ratio);
     }
     if let Some(server) = &server {
         let (now, peak) = server.memory();
@@ -172,18 +173,19 @@ pub fn run(options: &Options) -> Result<(), String> {
     report.count("retries", retries);
     report.count("errors", errors);
     let expected = u64::from(options.workload.hosts) * u64::from(options.workload.steps);
-    let counted = if options.no_verify { None } else { Some(count_stored_points(&mut client, options)?) };
-    if let Some(counted) = counted {
+    let stored_points =
+        if options.no_verify { None } else { Some(count_stored_points(&mut client, options)?) };
+    if let Some(stored_points) = stored_points {
         report.count("points_expected", expected);
-        report.count("points_counted", counted);
+        report.count("points_counted", stored_points);
     }
     report.print(options.json);
     if let Some(error) = first_error {
         return Err(format!("{errors} requests failed, the first with: {error}"));
     }
-    match counted {
-        Some(counted) if counted != expected && !options.keep => {
-            Err(format!("{expected} points were acknowledged, but the server has {counted}"))
+    match stored_points {
+        Some(stored_points) if stored_points != expected && !options.keep => {
+            Err(format!("{expected} points were acknowledged, but the server has {stored_points}"))
         }
         _ => Ok(()),
     }
@@ -194,21 +196,22 @@ fn histogram() -> Histogram<u64> {
 }
 
 /// Returns the CPU seconds used between two samples, by thread name, in descending order.
-fn spent_by_thread(before: &[(String, f64)], after: &[(String, f64)]) -> Vec<(String, f64)> {
-    let mut spent: BTreeMap<&str, f64> = BTreeMap::new();
+fn cpu_seconds_between(before: &[(String, f64)], after: &[(String, f64)]) -> Vec<(String, f64)> {
+    let mut thread_cpu_seconds: BTreeMap<&str, f64> = BTreeMap::new();
     for (name, seconds) in after {
-        *spent.entry(name).or_default() += seconds;
+        *thread_cpu_seconds.entry(name).or_default() += seconds;
     }
     for (name, seconds) in before {
-        spent.entry(name).and_modify(|sum| *sum -= seconds);
+        thread_cpu_seconds.entry(name).and_modify(|sum| *sum -= seconds);
     }
-    let mut spent: Vec<(String, f64)> = spent.into_iter().map(|(name, sum)| (name.to_owned(), sum)).collect();
-    spent.sort_by(|a, b| b.1.total_cmp(&a.1));
-    spent
+    let mut thread_cpu_seconds: Vec<(String, f64)> =
+        thread_cpu_seconds.into_iter().map(|(name, sum)| (name.to_owned(), sum)).collect();
+    thread_cpu_seconds.sort_by(|a, b| b.1.total_cmp(&a.1));
+    thread_cpu_seconds
 }
 
-fn busiest(spent: &[(String, f64)]) -> String {
-    spent
+fn format_busiest_threads(thread_cpu_seconds: &[(String, f64)]) -> String {
+    thread_cpu_seconds
         .iter()
         .take(4)
         .map(|(name, seconds)| format!("{name} {seconds:.2} s"))
@@ -217,9 +220,12 @@ fn busiest(spent: &[(String, f64)]) -> String {
 }
 
 /// Returns the ratio of the busiest core's CPU time to the mean, or `None` if the server is not Tidemark.
-fn busiest_core_over_mean(spent: &[(String, f64)]) -> Option<f64> {
-    let cores: Vec<f64> =
-        spent.iter().filter(|(name, _)| name.starts_with("core-")).map(|(_, seconds)| *seconds).collect();
+fn busiest_core_over_mean(thread_cpu_seconds: &[(String, f64)]) -> Option<f64> {
+    let cores: Vec<f64> = thread_cpu_seconds
+        .iter()
+        .filter(|(name, _)| name.starts_with("core-"))
+        .map(|(_, seconds)| *seconds)
+        .collect();
     let sum: f64 = cores.iter().sum();
     (sum > 0.0).then(|| cores.iter().copied().fold(0.0, f64::max) * cores.len() as f64 / sum)
 }
@@ -244,26 +250,26 @@ fn send_all(options: &Options, bodies: &[Body]) -> Vec<ConnectionStats> {
         bar.set_style(style);
     }
     let started = Instant::now();
-    let watch = CompactionMonitor::default();
+    let monitor = CompactionMonitor::default();
     let stats = std::thread::scope(|scope| {
         if options.compactions {
-            scope.spawn(|| watch.poll(&options.target.address));
+            scope.spawn(|| monitor.poll(&options.target.address));
         }
         let nodes: Vec<&str> = std::iter::once(&options.target.address)
             .chain(&options.other_nodes)
             .map(String::as_str)
             .collect();
-        let (next, sent_lines, bar, watch) = (&next, &sent_lines, &bar, &watch);
+        let (next, sent_lines, bar, monitor) = (&next, &sent_lines, &bar, &monitor);
         let workers: Vec<_> = (0..options.connections)
             .map(|at| Sender::new(options, nodes[at % nodes.len()]))
             .map(|sender| {
                 scope.spawn(move || {
-                    run_connection(options, sender, bodies, next, sent_lines, started, bar, watch)
+                    run_connection(options, sender, bodies, next, sent_lines, started, bar, monitor)
                 })
             })
             .collect();
         let stats = workers.into_iter().map(|worker| worker.join().expect("a worker panicked")).collect();
-        watch.is_done.store(true, Ordering::Relaxed);
+        monitor.is_done.store(true, Ordering::Relaxed);
         stats
     });
     bar.finish_and_clear();
@@ -306,7 +312,7 @@ fn run_connection(
     sent_lines: &AtomicU64,
     started: Instant,
     bar: &ProgressBar,
-    watch: &CompactionMonitor,
+    monitor: &CompactionMonitor,
 ) -> ConnectionStats {
     let mut stats = ConnectionStats {
         latency_us: histogram(),
@@ -321,11 +327,11 @@ fn run_connection(
             let due = Duration::from_secs_f64(before as f64 / options.rate as f64);
             std::thread::sleep(due.saturating_sub(started.elapsed()));
         }
-        let (begun, was_compacting) = (Instant::now(), watch.is_compacting());
+        let (request_start, was_compacting) = (Instant::now(), monitor.is_compacting());
         let result = sender.send(body, &mut stats.retries);
-        let elapsed_us = begun.elapsed().as_micros() as u64;
+        let elapsed_us = request_start.elapsed().as_micros() as u64;
         let _ = stats.latency_us.record(elapsed_us);
-        if was_compacting || watch.is_compacting() {
+        if was_compacting || monitor.is_compacting() {
             let _ = stats.compacting_us.record(elapsed_us);
         }
         if let Err(error) = result {
@@ -402,13 +408,13 @@ fn count_stored_points(client: &mut Client, options: &Options) -> Result<u64, St
             Ok(count.as_u64().unwrap_or(0))
         }
         Dialect::Victoria => {
-            let shape = &options.workload;
-            let span = i64::from(shape.steps) * i64::from(shape.interval) + 3_600;
+            let workload = &options.workload;
+            let span = i64::from(workload.steps) * i64::from(workload.interval) + 3_600;
             let promql = format!("sum(count_over_time({measurement}_{field}[{span}s]))");
             let path = format!(
                 "/api/v1/query?nocache=1&query={}&time={}",
                 encode(&promql),
-                shape.start + i64::from(shape.steps) * i64::from(shape.interval)
+                workload.start + i64::from(workload.steps) * i64::from(workload.interval)
             );
             let response = client.get(&path)?;
             let json: serde_json::Value =

@@ -100,21 +100,21 @@ struct QueryStats {
 
 /// The results of one round.
 struct Round {
-    alone: WriteStats,
-    idle: QueryStats,
-    concurrent: WriteStats,
-    loaded: QueryStats,
+    writes_alone: WriteStats,
+    queries_alone: QueryStats,
+    writes_concurrent: WriteStats,
+    queries_concurrent: QueryStats,
     /// Steal time of all CPUs during the combined phase.
     stolen_ticks: u64,
 }
 
 impl Round {
     fn batch_p99_ratio(&self) -> f64 {
-        ms(&self.concurrent.latency_us, 0.99) / ms(&self.alone.latency_us, 0.99)
+        ms(&self.writes_concurrent.latency_us, 0.99) / ms(&self.writes_alone.latency_us, 0.99)
     }
 
     fn query_p99_ratio(&self) -> f64 {
-        ms(&self.loaded.all, 0.99) / ms(&self.idle.all, 0.99)
+        ms(&self.queries_concurrent.all, 0.99) / ms(&self.queries_alone.all, 0.99)
     }
 }
 
@@ -145,44 +145,50 @@ pub fn run(options: &Options) -> Result<(), String> {
     if options.target.dialect != Dialect::Influx {
         return Err("mixed supports only --dialect influx".to_owned());
     }
-    let shape = &options.workload;
-    let after = Workload {
-        start: shape.start + i64::from(shape.steps) * i64::from(shape.interval),
+    let workload = &options.workload;
+    let new_workload = Workload {
+        start: workload.start + i64::from(workload.steps) * i64::from(workload.interval),
         steps: GENERATED_STEPS,
-        ..shape.clone()
+        ..workload.clone()
     };
     // Each connection has its own bodies. Each pass advances them by the whole generated time span.
     let mut bodies: Vec<Vec<ShiftableBody>> = (0..options.connections).map(|_| Vec::new()).collect();
-    for (at, body) in workload::generate(&after, options.batch).into_iter().enumerate() {
+    for (at, body) in workload::generate(&new_workload, options.batch).into_iter().enumerate() {
         bodies[at % options.connections].push(ShiftableBody::new(body));
     }
-    let pass_ns = i64::from(GENERATED_STEPS) * i64::from(shape.interval) * 1_000_000_000;
+    let pass_ns = i64::from(GENERATED_STEPS) * i64::from(workload.interval) * 1_000_000_000;
     let mut passes: Vec<i64> = vec![0; options.connections];
-    let time = Duration::from_secs(options.seconds);
+    let duration = Duration::from_secs(options.seconds);
     let server = Process::listening_on(&options.target.address);
 
-    let full_time = Duration::from_secs(options.full_seconds);
-    let full = write(options, &mut bodies, &mut passes, pass_ns, 0.0, full_time)?;
-    let rate = full.lines as f64 / full.seconds * options.rate_fraction;
+    let full_speed_duration = Duration::from_secs(options.full_seconds);
+    let full_speed = write(options, &mut bodies, &mut passes, pass_ns, 0.0, full_speed_duration)?;
+    let rate = full_speed.lines as f64 / full_speed.seconds * options.rate_fraction;
     let settle = || std::thread::sleep(Duration::from_secs(options.settle));
     let mut rounds = Vec::new();
     for _ in 0..options.rounds {
         settle();
-        let alone = write(options, &mut bodies, &mut passes, pass_ns, rate, time)?;
+        let writes_alone = write(options, &mut bodies, &mut passes, pass_ns, rate, duration)?;
         settle();
-        let idle = run_queries(options, &AtomicBool::new(false), time)?;
-        let ended = AtomicBool::new(false);
-        let stolen_before = stolen_ticks();
-        let (concurrent, loaded) = std::thread::scope(|scope| {
-            let query_thread = scope.spawn(|| run_queries(options, &ended, time * 4));
-            let concurrent = write(options, &mut bodies, &mut passes, pass_ns, rate, time);
-            ended.store(true, Ordering::Relaxed);
-            (concurrent, query_thread.join().expect("the query thread panicked"))
+        let queries_alone = run_queries(options, &AtomicBool::new(false), duration)?;
+        let should_stop = AtomicBool::new(false);
+        let steal_ticks_before = stolen_ticks();
+        let (writes_concurrent, queries_concurrent) = std::thread::scope(|scope| {
+            let query_thread = scope.spawn(|| run_queries(options, &should_stop, duration * 4));
+            let writes_concurrent = write(options, &mut bodies, &mut passes, pass_ns, rate, duration);
+            should_stop.store(true, Ordering::Relaxed);
+            (writes_concurrent, query_thread.join().expect("the query thread panicked"))
         });
-        let stolen_ticks = stolen_ticks() - stolen_before;
-        rounds.push(Round { alone, idle, concurrent: concurrent?, loaded: loaded?, stolen_ticks });
+        let stolen_ticks = stolen_ticks() - steal_ticks_before;
+        rounds.push(Round {
+            writes_alone,
+            queries_alone,
+            writes_concurrent: writes_concurrent?,
+            queries_concurrent: queries_concurrent?,
+            stolen_ticks,
+        });
     }
-    let mut report = build_report(options, &full, rate, &rounds);
+    let mut report = build_report(options, &full_speed, rate, &rounds);
     if let Some(server) = &server {
         report.number("rss_peak_mib", server.memory().1 as f64 / 1_048_576.0);
     }
@@ -190,65 +196,73 @@ pub fn run(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
-fn build_report(options: &Options, full: &WriteStats, rate: f64, rounds: &[Round]) -> Report {
-    let shape = &options.workload;
+fn build_report(options: &Options, full_speed: &WriteStats, rate: f64, rounds: &[Round]) -> Report {
+    let workload = &options.workload;
     let mut report = Report::default();
     let seconds = f64::from(options.rounds) * options.seconds as f64;
     report.text("server", &options.target.name);
-    report.text("load", format!("{:?} {} x {}", shape.kind, shape.hosts, shape.steps));
-    report.number("points_per_second_full", full.lines as f64 / full.seconds);
+    report.text("load", format!("{:?} {} x {}", workload.kind, workload.hosts, workload.steps));
+    report.number("points_per_second_full", full_speed.lines as f64 / full_speed.seconds);
     report.number("points_per_second_wanted", rate);
-    let retries = rounds.iter().map(|round| round.alone.retries + round.concurrent.retries);
-    report.count("retries", full.retries + retries.sum::<u64>());
-    for (name, part) in [
-        ("alone", (|round| &round.alone) as fn(&Round) -> &WriteStats),
-        ("beside", |round| &round.concurrent),
+    let retries = rounds.iter().map(|round| round.writes_alone.retries + round.writes_concurrent.retries);
+    report.count("retries", full_speed.retries + retries.sum::<u64>());
+    for (name, phase) in [
+        ("alone", (|round| &round.writes_alone) as fn(&Round) -> &WriteStats),
+        ("beside", |round| &round.writes_concurrent),
     ] {
-        let lines: u64 = rounds.iter().map(|round| part(round).lines).sum();
-        let latency_us = merge_histograms(rounds.iter().map(|round| &part(round).latency_us));
+        let lines: u64 = rounds.iter().map(|round| phase(round).lines).sum();
+        let latency_us = merge_histograms(rounds.iter().map(|round| &phase(round).latency_us));
         report.number(&format!("points_per_second_{name}"), lines as f64 / seconds);
         report.number(&format!("batch_ms_p50_{name}"), ms(&latency_us, 0.5));
         report.number(&format!("batch_ms_p99_{name}"), ms(&latency_us, 0.99));
     }
-    for (name, part) in
-        [("idle", (|round| &round.idle) as fn(&Round) -> &QueryStats), ("loaded", |round| &round.loaded)]
-    {
-        let latencies = merge_histograms(rounds.iter().map(|round| &part(round).all));
+    for (name, phase) in [
+        ("idle", (|round| &round.queries_alone) as fn(&Round) -> &QueryStats),
+        ("loaded", |round| &round.queries_concurrent),
+    ] {
+        let latencies = merge_histograms(rounds.iter().map(|round| &phase(round).all));
         report.count(&format!("queries_{name}"), latencies.len());
         report.number(&format!("query_ms_p50_{name}"), ms(&latencies, 0.5));
         report.number(&format!("query_ms_p99_{name}"), ms(&latencies, 0.99));
         report.number(&format!("query_ms_max_{name}"), ms(&latencies, 1.0));
     }
     for (at, name) in options.only.iter().enumerate() {
-        let merged = |part: fn(&Round) -> &QueryStats| {
-            merge_histograms(rounds.iter().map(|round| &part(round).by_query[at]))
+        let merged = |phase: fn(&Round) -> &QueryStats| {
+            merge_histograms(rounds.iter().map(|round| &phase(round).by_query[at]))
         };
-        let (idle, loaded) = (merged(|round| &round.idle), merged(|round| &round.loaded));
-        let [idle, loaded] = [idle, loaded]
+        let (queries_alone, queries_concurrent) =
+            (merged(|round| &round.queries_alone), merged(|round| &round.queries_concurrent));
+        let [queries_alone, queries_concurrent] = [queries_alone, queries_concurrent]
             .map(|latencies| format!("{:.2} / {:.2}", ms(&latencies, 0.5), ms(&latencies, 0.99)));
-        report.text(name, format!("idle {idle}, loaded {loaded} ms"));
+        report.text(name, format!("idle {queries_alone}, loaded {queries_concurrent} ms"));
     }
-    let each = |times: fn(&Round) -> f64| rounds.iter().map(times).collect::<Vec<_>>();
+    let per_round = |ratios: fn(&Round) -> f64| rounds.iter().map(ratios).collect::<Vec<_>>();
     // A tick is 10 ms, so ticks per second equals percent of one CPU.
-    let stolen = each(|round| round.stolen_ticks as f64).iter().sum::<f64>() / seconds;
-    report.number("stolen_percent_of_a_cpu", stolen);
-    for (name, times) in [("query", each(Round::query_p99_ratio)), ("batch", each(Round::batch_p99_ratio))] {
-        let texts: Vec<String> = times.iter().map(|times| format!("{times:.2}")).collect();
+    let steal_percent = per_round(|round| round.stolen_ticks as f64).iter().sum::<f64>() / seconds;
+    report.number("stolen_percent_of_a_cpu", steal_percent);
+    for (name, ratios) in
+        [("query", per_round(Round::query_p99_ratio)), ("batch", per_round(Round::batch_p99_ratio))]
+    {
+        let texts: Vec<String> = ratios.iter().map(|ratios| format!("{ratios:.2}")).collect();
         report.text(&format!("{name}_p99_times_of_rounds"), texts.join(" "));
-        report.number(&format!("{name}_p99_times"), median(times));
+        report.number(&format!("{name}_p99_times"), median(ratios));
     }
     report
 }
 
 /// Runs the queries in rotation on a new thread, until `should_stop` is set or `duration` has elapsed.
-fn run_queries(options: &Options, ended: &AtomicBool, time: Duration) -> Result<QueryStats, String> {
+fn run_queries(
+    options: &Options,
+    should_stop: &AtomicBool,
+    duration: Duration,
+) -> Result<QueryStats, String> {
     std::thread::scope(|scope| {
-        let query_thread = scope.spawn(|| query_loop(options, ended, time));
+        let query_thread = scope.spawn(|| query_loop(options, should_stop, duration));
         query_thread.join().expect("the query thread panicked")
     })
 }
 
-fn query_loop(options: &Options, ended: &AtomicBool, time: Duration) -> Result<QueryStats, String> {
+fn query_loop(options: &Options, should_stop: &AtomicBool, duration: Duration) -> Result<QueryStats, String> {
     if options.query_nice != 0 {
         set_thread_nice(options.query_nice)
             .map_err(|error| format!("failed to set nice value {}: {error}", options.query_nice))?;
@@ -259,20 +273,20 @@ fn query_loop(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Q
         QueryStats { all: histogram(), by_query: options.only.iter().map(|_| histogram()).collect() };
     let started = Instant::now();
     let (mut round, mut queries_sent) = (0, 0_u32);
-    while started.elapsed() < time && !ended.load(Ordering::Relaxed) {
+    while started.elapsed() < duration && !should_stop.load(Ordering::Relaxed) {
         for (at, name) in options.only.iter().enumerate() {
             let query = queries::generate(name, &options.workload, &mut random)
                 .ok_or_else(|| format!("unknown query {name}"))?;
             let Some(path) = path(&options.target, &query) else { continue };
-            let mut begun = Instant::now();
+            let mut request_start = Instant::now();
             if options.queries_per_second > 0.0 {
-                begun =
+                request_start =
                     started + Duration::from_secs_f64(f64::from(queries_sent) / options.queries_per_second);
-                std::thread::sleep(begun.saturating_duration_since(Instant::now()));
+                std::thread::sleep(request_start.saturating_duration_since(Instant::now()));
                 queries_sent += 1;
             }
             let response = client.post(&path, "", b"")?;
-            let took_us = begun.elapsed().as_micros() as u64;
+            let latency_us = request_start.elapsed().as_micros() as u64;
             if response.status != 200 {
                 return Err(format!(
                     "{name}: {}: {}",
@@ -282,8 +296,8 @@ fn query_loop(options: &Options, ended: &AtomicBool, time: Duration) -> Result<Q
             }
             // The first round opens files and fills caches.
             if round > 0 {
-                let _ = stats.all.record(took_us);
-                let _ = stats.by_query[at].record(took_us);
+                let _ = stats.all.record(latency_us);
+                let _ = stats.by_query[at].record(latency_us);
             }
         }
         round += 1;
@@ -298,7 +312,7 @@ fn write(
     passes: &mut [i64],
     pass_ns: i64,
     rate: f64,
-    time: Duration,
+    duration: Duration,
 ) -> Result<WriteStats, String> {
     let (sent, started) = (AtomicU64::new(0), Instant::now());
     let results: Vec<Result<WriteStats, String>> = std::thread::scope(|scope| {
@@ -307,18 +321,18 @@ fn write(
             .zip(passes.iter_mut())
             .map(|(bodies, pass)| {
                 let sent = &sent;
-                scope.spawn(move || write_loop(options, bodies, pass, pass_ns, rate, time, sent, started))
+                scope.spawn(move || write_loop(options, bodies, pass, pass_ns, rate, duration, sent, started))
             })
             .collect();
         writers.into_iter().map(|writer| writer.join().expect("a writer panicked")).collect()
     });
     let mut all = WriteStats { latency_us: histogram(), lines: 0, seconds: 0.0, retries: 0 };
-    for written in results {
-        let written = written?;
-        let _ = all.latency_us.add(&written.latency_us);
-        all.lines += written.lines;
-        all.retries += written.retries;
-        all.seconds = all.seconds.max(written.seconds);
+    for stats in results {
+        let stats = stats?;
+        let _ = all.latency_us.add(&stats.latency_us);
+        all.lines += stats.lines;
+        all.retries += stats.retries;
+        all.seconds = all.seconds.max(stats.seconds);
     }
     Ok(all)
 }
@@ -329,13 +343,13 @@ fn write_loop(
     pass: &mut i64,
     pass_ns: i64,
     rate: f64,
-    time: Duration,
+    duration: Duration,
     sent: &AtomicU64,
     started: Instant,
 ) -> Result<WriteStats, String> {
     let mut client = Client::new(&options.target.address);
     let path = format!("/write?db={}", encode(&options.target.database));
-    let mut written = WriteStats { latency_us: histogram(), lines: 0, seconds: 0.0, retries: 0 };
+    let mut stats = WriteStats { latency_us: histogram(), lines: 0, seconds: 0.0, retries: 0 };
     loop {
         for body in &mut *bodies {
             body.shift_timestamps(*pass * pass_ns);
@@ -344,25 +358,25 @@ fn write_loop(
                 let due = Duration::from_secs_f64(before as f64 / rate);
                 std::thread::sleep(due.saturating_sub(started.elapsed()));
             }
-            if started.elapsed() >= time {
+            if started.elapsed() >= duration {
                 *pass += 1;
-                written.seconds = started.elapsed().as_secs_f64();
-                return Ok(written);
+                stats.seconds = started.elapsed().as_secs_f64();
+                return Ok(stats);
             }
-            let begun = Instant::now();
+            let request_start = Instant::now();
             loop {
                 let response = client.post(&path, "", &body.bytes)?;
                 match response.status {
                     200 | 204 => break,
                     503 => {
-                        written.retries += 1;
+                        stats.retries += 1;
                         std::thread::sleep(Duration::from_millis(20));
                     }
                     status => return Err(format!("{status}: {}", String::from_utf8_lossy(&response.body))),
                 }
             }
-            let _ = written.latency_us.record(begun.elapsed().as_micros() as u64);
-            written.lines += body.lines;
+            let _ = stats.latency_us.record(request_start.elapsed().as_micros() as u64);
+            stats.lines += body.lines;
         }
         *pass += 1;
     }

@@ -20,7 +20,7 @@ impl Process {
     /// Finds the process that listens on `address` ("host:port"), if it is visible to the current user.
     pub fn listening_on(address: &str) -> Option<Self> {
         let port: u16 = address.rsplit(':').next()?.parse().ok()?;
-        let wanted = format!(":{port:04X}");
+        let port_suffix = format!(":{port:04X}");
         let inodes: Vec<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
             .iter()
             .filter_map(|file| std::fs::read_to_string(file).ok())
@@ -28,18 +28,20 @@ impl Process {
                 text.lines()
                     .skip(1)
                     .map(|line| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
-                    .filter(|fields| fields.len() > 9 && fields[1].ends_with(&wanted) && fields[3] == "0A")
+                    .filter(|fields| {
+                        fields.len() > 9 && fields[1].ends_with(&port_suffix) && fields[3] == "0A"
+                    })
                     .map(|fields| format!("socket:[{}]", fields[9]))
                     .collect::<Vec<_>>()
             })
             .collect();
         std::fs::read_dir("/proc").ok()?.flatten().find_map(|entry| {
             let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
-            let holds = std::fs::read_dir(entry.path().join("fd")).ok()?.flatten().any(|fd| {
+            let owns_socket = std::fs::read_dir(entry.path().join("fd")).ok()?.flatten().any(|fd| {
                 std::fs::read_link(fd.path())
                     .is_ok_and(|link| inodes.iter().any(|inode| link.to_str() == Some(inode)))
             });
-            holds.then_some(Self { pid })
+            owns_socket.then_some(Self { pid })
         })
     }
 
@@ -88,8 +90,8 @@ impl Process {
 /// Returns the total steal time of all CPUs, in hundredths of a second.
 pub fn stolen_ticks() -> u64 {
     let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    let all = text.lines().next().unwrap_or("");
-    all.split_whitespace().nth(8).and_then(|ticks| ticks.parse().ok()).unwrap_or(0)
+    let total_line = text.lines().next().unwrap_or("");
+    total_line.split_whitespace().nth(8).and_then(|ticks| ticks.parse().ok()).unwrap_or(0)
 }
 
 /// Returns the total size of the files under `dir`. Each file counts as the smaller of its length and its

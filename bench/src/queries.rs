@@ -53,8 +53,8 @@ pub struct Query {
 }
 
 /// Generates the named query with random hosts and time range. Returns `None` for an unknown name.
-pub fn generate(name: &str, shape: &Workload, random: &mut Random) -> Option<Query> {
-    let generator = QueryGenerator { shape, random };
+pub fn generate(name: &str, workload: &Workload, random: &mut Random) -> Option<Query> {
+    let generator = QueryGenerator { workload, random };
     Some(match name {
         "single-groupby-1-1-1" => generator.group_by_minute("max", 1, 1, HOUR),
         "single-groupby-1-8-1" => generator.group_by_minute("max", 1, 8, HOUR),
@@ -74,7 +74,7 @@ pub fn generate(name: &str, shape: &Workload, random: &mut Random) -> Option<Que
             promql: None,
         },
         "scan-max" => {
-            let (start, end) = (shape.start, shape.start + generator.span());
+            let (start, end) = (workload.start, workload.start + generator.span());
             Query {
                 influxql: "SELECT max(usage_user), mean(usage_user), count(usage_user) FROM cpu".to_owned(),
                 promql: Some((end, end, 1, format!("max(max_over_time(cpu_usage_user[{}s]))", end - start))),
@@ -85,28 +85,28 @@ pub fn generate(name: &str, shape: &Workload, random: &mut Random) -> Option<Que
 }
 
 struct QueryGenerator<'a> {
-    shape: &'a Workload,
+    workload: &'a Workload,
     random: &'a mut Random,
 }
 
 impl QueryGenerator<'_> {
     /// Returns the time span of the data, in seconds.
     fn span(&self) -> i64 {
-        i64::from(self.shape.steps) * i64::from(self.shape.interval)
+        i64::from(self.workload.steps) * i64::from(self.workload.interval)
     }
 
     /// Picks a random range of `length` seconds, or the whole span if that is shorter.
     fn range(&mut self, length: i64) -> (i64, i64) {
         let length = length.min(self.span());
         let slack = (self.span() - length).max(1) as u64;
-        let start = self.shape.start + self.random.below(slack) as i64;
+        let start = self.workload.start + self.random.below(slack) as i64;
         (start, start + length)
     }
 
     fn hosts(&mut self, count: u32) -> Vec<String> {
         let mut hosts = Vec::new();
-        while hosts.len() < count.min(self.shape.hosts) as usize {
-            let host = format!("host_{}", self.random.below(u64::from(self.shape.hosts)));
+        while hosts.len() < count.min(self.workload.hosts) as usize {
+            let host = format!("host_{}", self.random.below(u64::from(self.workload.hosts)));
             if !hosts.contains(&host) {
                 hosts.push(host);
             }
@@ -192,7 +192,7 @@ impl QueryGenerator<'_> {
             influxql: format!(
                 "SELECT max(usage_user) FROM cpu WHERE time >= {}s AND time < {end}s \
                  GROUP BY time(1m) LIMIT 5",
-                self.shape.start
+                self.workload.start
             ),
             promql: None,
         }

@@ -51,16 +51,16 @@ pub fn run(options: &Options) -> Result<(), String> {
         let hash = name.bytes().fold(0u64, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
         let mut random = Random(options.workload.seed ^ hash);
         let mut latency = Histogram::<u64>::new(3).expect("BUG: invalid histogram precision");
-        let (mut bytes, cpu_before, mut measured) = (0, cpu(), 0);
+        let (mut bytes, cpu_before, mut measured_runs) = (0, cpu(), 0);
         for round in 0..=options.repeat {
             let Some(query) = queries::generate(name, &options.workload, &mut random) else { break };
             let Some(path) = path(&options.target, &query) else { break };
-            let begun = Instant::now();
+            let request_start = Instant::now();
             let response = client.post(&path, "", b"")?;
             // The first run is a warm-up that opens files and fills caches.
             if round > 0 {
-                let _ = latency.record(begun.elapsed().as_micros() as u64);
-                measured += 1;
+                let _ = latency.record(request_start.elapsed().as_micros() as u64);
+                measured_runs += 1;
             }
             bytes = response.body.len();
             let text = String::from_utf8_lossy(&response.body);
@@ -74,11 +74,11 @@ pub fn run(options: &Options) -> Result<(), String> {
                     .map_err(|error| error.to_string())?;
             }
         }
-        if measured == 0 {
+        if measured_runs == 0 {
             continue;
         }
         let ms = |quantile| round(latency.value_at_quantile(quantile) as f64 / 1e3);
-        let cpu_ms = round((cpu() - cpu_before) * 1e3 / f64::from(measured + 1));
+        let cpu_ms = round((cpu() - cpu_before) * 1e3 / f64::from(measured_runs + 1));
         let (p50, p99, max) = (ms(0.5), ms(0.99), ms(1.0));
         table.add_row([
             name.to_owned(),

@@ -131,21 +131,22 @@ struct Host {
 }
 
 /// Generates the workload, split into bodies of `batch` lines.
-pub fn generate(shape: &Workload, batch: u32) -> Vec<Body> {
-    let mut random = Random(shape.seed);
-    let mut hosts: Vec<Host> = (0..shape.hosts).map(|host| new_host(shape, host, &mut random)).collect();
+pub fn generate(workload: &Workload, batch: u32) -> Vec<Body> {
+    let mut random = Random(workload.seed);
+    let mut hosts: Vec<Host> =
+        (0..workload.hosts).map(|host| new_host(workload, host, &mut random)).collect();
     // A workload with a later start has the same series but different values, because repeated values would
     // favor servers that compress them.
-    random.0 ^= shape.start as u64;
+    random.0 ^= workload.start as u64;
     let mut bodies = Vec::new();
     let mut body = Body { bytes: Vec::new(), lines: 0, values: 0 };
-    for step in 0..shape.steps {
-        let time = (shape.start + i64::from(step) * i64::from(shape.interval)) * 1_000_000_000;
+    for step in 0..workload.steps {
+        let time = (workload.start + i64::from(step) * i64::from(workload.interval)) * 1_000_000_000;
         for host in &mut hosts {
             for value in &mut host.fields {
                 *value = (*value + random.normal()).clamp(0.0, 100.0);
             }
-            write_step(shape, host, time, step, &mut body, &mut |body| {
+            write_step(workload, host, time, step, &mut body, &mut |body| {
                 if body.lines >= batch {
                     let capacity = body.bytes.capacity();
                     let next = Body { bytes: Vec::with_capacity(capacity), lines: 0, values: 0 };
@@ -160,11 +161,11 @@ pub fn generate(shape: &Workload, batch: u32) -> Vec<Body> {
     bodies
 }
 
-fn new_host(shape: &Workload, host: u32, random: &mut Random) -> Host {
+fn new_host(workload: &Workload, host: u32, random: &mut Random) -> Host {
     let (region, zones) = REGIONS[random.below(REGIONS.len() as u64) as usize];
     let zone = (b'a' + random.below(u64::from(zones)) as u8) as char;
     let pick = |random: &mut Random, names: &[&'static str]| names[random.below(names.len() as u64) as usize];
-    let tags = match shape.kind {
+    let tags = match workload.kind {
         Kind::Cardinality => format!(
             "host=host_{host},region={region},unit=unit_{},rack={}",
             random.below(1_000),
@@ -182,19 +183,19 @@ fn new_host(shape: &Workload, host: u32, random: &mut Random) -> Host {
             pick(random, &["production", "staging", "test"]),
         ),
     };
-    let fields = (0..shape.values_per_step()).map(|_| random.below(101) as f64).collect();
+    let fields = (0..workload.values_per_step()).map(|_| random.below(101) as f64).collect();
     Host { tags, fields }
 }
 
 fn write_step(
-    shape: &Workload,
+    workload: &Workload,
     host: &Host,
     time: i64,
     step: u32,
     body: &mut Body,
     line_done: &mut dyn FnMut(&mut Body),
 ) {
-    if shape.kind == Kind::Cardinality {
+    if workload.kind == Kind::Cardinality {
         let _ = writeln!(body.bytes, "state,{} value={:.2} {time}", host.tags, host.fields[0]);
         body.lines += 1;
         body.values += 1;
@@ -210,7 +211,7 @@ fn write_step(
     body.lines += 1;
     body.values += 10;
     line_done(body);
-    if shape.kind == Kind::CpuOnly {
+    if workload.kind == Kind::CpuOnly {
         return;
     }
     let mut rest = &host.fields[10..];
@@ -231,9 +232,9 @@ fn write_step(
     }
 }
 
-pub fn print(shape: &Workload) -> Result<(), String> {
+pub fn print(workload: &Workload) -> Result<(), String> {
     let mut out = std::io::stdout().lock();
-    for body in generate(shape, 10_000) {
+    for body in generate(workload, 10_000) {
         out.write_all(&body.bytes).map_err(|error| error.to_string())?;
     }
     Ok(())
@@ -250,14 +251,14 @@ mod tests {
     #[test]
     fn workload_is_deterministic_and_counts_all_values() {
         for kind in [Kind::CpuOnly, Kind::Devops, Kind::Cardinality] {
-            let shape = shape(kind);
-            let bodies = generate(&shape, 5);
-            let values = u64::from(shape.hosts) * u64::from(shape.steps) * shape.values_per_step();
+            let workload = shape(kind);
+            let bodies = generate(&workload, 5);
+            let values = u64::from(workload.hosts) * u64::from(workload.steps) * workload.values_per_step();
             assert_eq!(bodies.iter().map(|body| u64::from(body.values)).sum::<u64>(), values);
             for body in &bodies {
                 assert_eq!(body.bytes.iter().filter(|byte| **byte == b'\n').count() as u32, body.lines);
             }
-            let again = generate(&shape, 5);
+            let again = generate(&workload, 5);
             assert!(bodies.iter().zip(&again).all(|(a, b)| a.bytes == b.bytes));
         }
     }

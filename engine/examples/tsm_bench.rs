@@ -84,7 +84,7 @@ fn bench_codecs() {
     let mut random = Random(88172645463325252);
     const N: usize = 1024;
     let walk = random.random_walk(N);
-    let shapes: Vec<(&str, Vec<i64>)> = vec![
+    let integers: Vec<(&str, Vec<i64>)> = vec![
         ("gauge walk", walk.iter().map(|value| *value as i64).collect()),
         ("uniform 0..100", (0..N).map(|_| (random.next() % 100) as i64).collect()),
         (
@@ -104,7 +104,7 @@ fn bench_codecs() {
                 .collect(),
         ),
     ];
-    for (name, values) in &shapes {
+    for (name, values) in &integers {
         let mut out = Vec::new();
         integer::encode(values, &mut out);
         println!("integer {name}: encoding {} {:.3} B/value", out[0], out.len() as f64 / N as f64);
@@ -113,10 +113,10 @@ fn bench_codecs() {
             buffer.clear();
             integer::encode(black_box(values), &mut buffer);
         });
-        let mut read = Vec::new();
+        let mut decoded = Vec::new();
         measure("decode", N, || {
-            read.clear();
-            integer::decode(black_box(&out), N, &mut read).expect("decode failed");
+            decoded.clear();
+            integer::decode(black_box(&out), N, &mut decoded).expect("decode failed");
         });
     }
     let floats: Vec<(&str, Vec<f64>)> = vec![
@@ -134,10 +134,10 @@ fn bench_codecs() {
             buffer.clear();
             float::encode(black_box(values), &mut hint, &mut buffer);
         });
-        let mut read = Vec::new();
+        let mut decoded = Vec::new();
         measure("decode", N, || {
-            read.clear();
-            float::decode(black_box(&out), N, &mut read).expect("decode failed");
+            decoded.clear();
+            float::decode(black_box(&out), N, &mut decoded).expect("decode failed");
         });
     }
     let second = 1_000_000_000i64;
@@ -161,10 +161,10 @@ fn bench_codecs() {
             buffer.clear();
             timestamp::encode(black_box(values), &mut buffer);
         });
-        let mut read = Vec::new();
+        let mut decoded = Vec::new();
         measure("decode", N, || {
-            read.clear();
-            timestamp::decode(black_box(&out), N, values[0], values[N - 1], &mut read)
+            decoded.clear();
+            timestamp::decode(black_box(&out), N, values[0], values[N - 1], &mut decoded)
                 .expect("decode failed");
         });
     }
@@ -172,10 +172,10 @@ fn bench_codecs() {
     let mut out = Vec::new();
     boolean::encode(&flags, &mut out);
     println!("boolean: {:.3} B/value", out.len() as f64 / N as f64);
-    let mut read = Vec::new();
+    let mut decoded = Vec::new();
     measure("decode", N, || {
-        read.clear();
-        boolean::decode(black_box(&out), N, &mut read).expect("decode failed");
+        decoded.clear();
+        boolean::decode(black_box(&out), N, &mut decoded).expect("decode failed");
     });
     black_box(Values::Boolean(&flags));
 }

@@ -213,25 +213,25 @@ mod tests {
     #[test]
     fn full_pool_rejects_until_bytes_are_released() {
         let pool = Pool::new("write pool", 100);
-        let mut held = pool.reserve(60).expect("reservation failed");
+        let mut reservation = pool.reserve(60).expect("reservation failed");
         assert_eq!(
             pool.reserve(41).expect_err("full pool accepted a reservation"),
             Error::Full { what: "write pool".into() }
         );
-        held.grow(40).expect("reservation failed");
-        assert!(pool.is_full() && held.grow(1).is_err());
-        held.shrink(10);
+        reservation.grow(40).expect("reservation failed");
+        assert!(pool.is_full() && reservation.grow(1).is_err());
+        reservation.shrink(10);
         assert_eq!(pool.free(), 10);
-        drop(held);
+        drop(reservation);
         assert_eq!((pool.used(), pool.peak_and_rejections()), (0, (100, 2)));
     }
 
     #[test]
     fn grown_reservation_releases_its_pool_handle() {
         let pool = Pool::new("write pool", 100);
-        let mut held = pool.reserve(10).expect("reservation failed");
-        held.grow(10).expect("reservation failed");
-        drop(held);
+        let mut reservation = pool.reserve(10).expect("reservation failed");
+        reservation.grow(10).expect("reservation failed");
+        drop(reservation);
         assert_eq!(Rc::strong_count(&pool.0), 1);
     }
 }

@@ -15,7 +15,7 @@ use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_v
 
 const RUNS: u8 = 0;
 const PACKED: u8 = 1;
-const GROUP: usize = 128;
+const GROUP_LEN: usize = 128;
 
 /// Strictly ascending series positions within one file or the active index.
 pub type Positions = Vec<u32>;
@@ -46,15 +46,15 @@ pub(crate) fn encode(positions: &[u32], out: &mut Vec<u8>) {
     }
     let mut packed = vec![PACKED];
     let mut next = 0;
-    for group in positions.chunks(GROUP) {
-        let mut gaps = [0u64; GROUP];
-        let mut all = 0;
+    for group in positions.chunks(GROUP_LEN) {
+        let mut gaps = [0u64; GROUP_LEN];
+        let mut combined_bits = 0;
         for (gap, &position) in gaps.iter_mut().zip(group) {
             *gap = u64::from(position - next);
-            all |= *gap;
+            combined_bits |= *gap;
             next = position.wrapping_add(1);
         }
-        let width = width_of(all);
+        let width = width_of(combined_bits);
         packed.push(width as u8);
         pack(&gaps[..group.len()], width, &mut packed);
     }
@@ -66,7 +66,7 @@ pub(crate) fn encode(positions: &[u32], out: &mut Vec<u8>) {
 
 /// Decodes a list, appends it to `out` and advances `bytes`. Fails if a position is not below `end`.
 pub(crate) fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result<(), DecodeError> {
-    const BAD: DecodeError = DecodeError("invalid posting list");
+    const INVALID_POSITIONS: DecodeError = DecodeError("invalid posting list");
     let count = take_count(bytes, end as usize)?;
     let mut next = 0u64;
     match take_byte(bytes)? {
@@ -77,27 +77,27 @@ pub(crate) fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result
                 let length = take_varint(bytes)?.min(u64::from(end)) + 1;
                 next = first + length;
                 if next > u64::from(end) || out.len() - start + length as usize > count {
-                    return Err(BAD);
+                    return Err(INVALID_POSITIONS);
                 }
                 out.extend(first as u32..next as u32);
             }
-            if out.len() - start != count { Err(BAD) } else { Ok(()) }
+            if out.len() - start != count { Err(INVALID_POSITIONS) } else { Ok(()) }
         }
         PACKED => {
-            let mut gaps = Vec::with_capacity(GROUP);
+            let mut gaps = Vec::with_capacity(GROUP_LEN);
             let mut remaining = count;
             while remaining > 0 {
-                let group = remaining.min(GROUP);
+                let group = remaining.min(GROUP_LEN);
                 let width = u32::from(take_byte(bytes)?);
                 if width > 32 {
-                    return Err(BAD);
+                    return Err(INVALID_POSITIONS);
                 }
                 gaps.clear();
                 unpack(take_bytes(bytes, packed_len(group, width))?, width, group, &mut gaps)?;
                 for &gap in &gaps {
                     let position = next + gap as u64;
                     if position >= u64::from(end) {
-                        return Err(BAD);
+                        return Err(INVALID_POSITIONS);
                     }
                     out.push(position as u32);
                     next = position + 1;
@@ -106,7 +106,7 @@ pub(crate) fn decode(bytes: &mut &[u8], end: u32, out: &mut Positions) -> Result
             }
             Ok(())
         }
-        _ => Err(BAD),
+        _ => Err(INVALID_POSITIONS),
     }
 }
 

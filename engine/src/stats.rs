@@ -50,7 +50,7 @@ pub struct Stats {
     /// Rows rejected because of a field type conflict.
     pub points_dropped: u64,
     /// Writes rejected because the write pool was full.
-    pub writes_refused: u64,
+    pub writes_rejected: u64,
     /// Rows rejected because a cache was full. Their writes returned an error.
     pub points_cache_full: u64,
     /// Group commits, each of which is one WAL write.
@@ -77,13 +77,13 @@ pub struct Stats {
     pub write_pool_used_now: u64,
     pub write_pool_max_now: u64,
     /// Rejected reservations.
-    pub write_pool_refused: u64,
+    pub write_pool_rejections: u64,
     pub index_pool_used_now: u64,
     pub index_pool_max_now: u64,
-    pub index_pool_refused: u64,
+    pub index_pool_rejections: u64,
     pub query_pool_used_now: u64,
     pub query_pool_max_now: u64,
-    pub query_pool_refused: u64,
+    pub query_pool_rejections: u64,
     pub compaction_pool_used_now: u64,
     pub compaction_pool_max_now: u64,
     /// Peak usage of the compaction pool.

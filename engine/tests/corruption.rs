@@ -20,17 +20,17 @@ fn read(disk: &SimDisk) -> Result<Contents, Error> {
 
 /// Asserts that the file reads as `expected` or is reported as corrupt, and returns true in the second case.
 /// `context` describes the modification.
-fn check(disk: &SimDisk, want: &Contents, what: &str) -> bool {
+fn check(disk: &SimDisk, expected: &Contents, context: &str) -> bool {
     match read(disk) {
-        Ok(found) => {
-            assert!(found == *want, "{what}: read returned wrong contents");
+        Ok(actual) => {
+            assert!(actual == *expected, "{context}: read returned wrong contents");
             false
         }
         Err(Error::Corrupted { file, .. }) => {
-            assert_eq!(file, PATH, "{what}");
+            assert_eq!(file, PATH, "{context}");
             true
         }
-        Err(error) => panic!("{what}: {error}"),
+        Err(error) => panic!("{context}: {error}"),
     }
 }
 
@@ -40,12 +40,12 @@ fn bit_flips_are_detected_or_harmless() {
     for (temperature, step) in [(Temperature::Hot, 1), (Temperature::Cold, 7)] {
         let disk = disk();
         write(&disk, temperature);
-        let (want, length) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk).len());
+        let (expected, length) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk).len());
         let mut harmless = 0;
         for at in (0..length).step_by(step) {
             let mask = 1 << (at % 8);
             disk.flip_bits(PATH, at, mask);
-            harmless += usize::from(!check(&disk, &want, &format!("byte {at} ^ {mask:#x}")));
+            harmless += usize::from(!check(&disk, &expected, &format!("byte {at} ^ {mask:#x}")));
             disk.flip_bits(PATH, at, mask);
         }
         // Only the padding before the footer and the magic number in the header are never read.
@@ -57,11 +57,11 @@ fn bit_flips_are_detected_or_harmless() {
 fn truncation_is_detected() {
     let disk = disk();
     write(&disk, Temperature::Hot);
-    let (want, bytes) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk));
+    let (expected, bytes) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk));
     for length in (0..bytes.len()).step_by(3) {
         disk.put_file(PATH, bytes[..length].to_vec());
         assert!(
-            check(&disk, &want, &format!("truncated to {length}")),
+            check(&disk, &expected, &format!("truncated to {length}")),
             "truncation to {length} was not detected"
         );
     }
@@ -71,9 +71,9 @@ fn truncation_is_detected() {
 async fn scrub_counts(reader: TsmReader<SimDisk>) -> (usize, usize) {
     let (mut scrub, yield_budget) = (Scrub::new(reader), YieldBudget::new());
     let (mut chunks, mut corrupt) = (0, 0);
-    while let Some(checked) = scrub.step(&yield_budget).await {
+    while let Some(chunk_result) = scrub.step(&yield_budget).await {
         chunks += 1;
-        corrupt += usize::from(checked.is_err());
+        corrupt += usize::from(chunk_result.is_err());
     }
     (chunks, corrupt)
 }
@@ -83,7 +83,7 @@ fn scrub_detects_corruption_and_continues() {
     let disk = disk();
     write(&disk, Temperature::Hot);
     let length = file_bytes(&disk).len();
-    let mut found = 0;
+    let mut detected = 0;
     for at in (0..length - 4096).step_by(97) {
         block_on(async {
             // Open the file before corrupting it, which is the case that scrubbing exists for.
@@ -95,10 +95,10 @@ fn scrub_detects_corruption_and_continues() {
             disk.flip_bits(PATH, at, 0x10);
             assert!(corrupt <= 1, "byte {at}");
             assert_eq!(chunks, reader.page_count() + 1, "byte {at}");
-            found += corrupt;
+            detected += corrupt;
         });
     }
-    assert!(found > 20, "scrub detected only {found} corruptions");
+    assert!(detected > 20, "scrub detected only {detected} corruptions");
     block_on(async {
         let reader =
             TsmReader::open(&disk, PATH, BlockCache::new(0)).await.expect("intact file was rejected");

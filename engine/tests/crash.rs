@@ -10,7 +10,7 @@ use tidemark_engine::disk::sim::{SimDisk, StopMode};
 
 use crate::support::workload::{History, valid_states, workload};
 use crate::support::{
-    Model, Point, SECOND, normalized, open, options, read_all, run, settle, shards, write_to,
+    Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, run, run_until_idle, shards,
 };
 
 /// Approximate number of disk changes from startup until all data is in TSM files.
@@ -50,7 +50,7 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
     assert!(changes > 60, "the workload made only {changes} disk changes");
     for change in 0..changes {
         let (disk, history) = run_until_change(change);
-        let possible = valid_states(&history);
+        let allowed_states = valid_states(&history);
         let mut disk = disk.crash();
         // Lose power again during replay.
         let replaying = disk.clone();
@@ -65,7 +65,7 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
         let store = block_on(open(&disk, options(0, &[0]))).expect("open failed after power loss");
         let stored = run(&store, async {
             let stored = normalized(read_all(&store).await.expect("read failed"));
-            settle(&store, 100 * SECOND).await.expect("background work failed");
+            run_until_idle(&store, 100 * SECOND).await.expect("background work failed");
             assert_eq!(
                 normalized(read_all(&store).await.expect("read failed")),
                 stored,
@@ -74,8 +74,8 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
             stored
         });
         assert!(
-            possible.contains(&stored),
-            "power loss at change {change}: {stored:?} is not one of {possible:?}"
+            allowed_states.contains(&stored),
+            "power loss at change {change}: {stored:?} is not one of {allowed_states:?}"
         );
     }
 }
@@ -95,7 +95,8 @@ fn power_loss_after_a_kill_causes_no_loss_or_corruption() {
         block_on(or(
             async {
                 if let Ok(store) = open(&disk, options(0, &[0])).await {
-                    let _ = crate::support::with_commit_loop(&store, settle(&store, 100 * SECOND)).await;
+                    let _ =
+                        crate::support::with_commit_loop(&store, run_until_idle(&store, 100 * SECOND)).await;
                 }
             },
             disk.stopped(),
@@ -108,8 +109,8 @@ fn power_loss_after_a_kill_causes_no_loss_or_corruption() {
         );
         assert!(store.take_field_corruptions().is_empty(), "{when}: field types are corrupt");
         let stored = run(&store, async { normalized(read_all(&store).await.expect("read failed")) });
-        let possible = valid_states(&history);
-        assert!(possible.contains(&stored), "{when}: {stored:?} is not one of {possible:?}");
+        let allowed_states = valid_states(&history);
+        assert!(allowed_states.contains(&stored), "{when}: {stored:?} is not one of {allowed_states:?}");
     }
 }
 
@@ -172,14 +173,14 @@ fn changing_the_core_count_preserves_data() {
                 let store = &stores[core_of(shard, cores) as usize];
                 let authority = &stores[(write.group.0 % cores) as usize];
                 let unknown = store.unknown_fields(write.group, &write.batch).flatten().collect();
-                let history =
+                let definitions =
                     authority.register_fields(write.group, unknown).await.expect("failed to register fields");
-                store.learn_fields(write.group, &history);
+                store.cache_field_types(write.group, &definitions);
                 crate::support::with_commit_loop(store, store.write(vec![write], SECOND))
                     .await
                     .expect("write failed");
             }
-            write_to(&mut model, &points);
+            apply_to_model(&mut model, &points);
         }
     });
 }

@@ -13,8 +13,8 @@ use tidemark_engine::store::DeleteRequest;
 
 use crate::support::workload::{History, valid_states, workload};
 use crate::support::{
-    Model, Point, SECOND, normalized, open, options, read_all, run, settle, shards, with_commit_loop, write,
-    write_to,
+    Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, run, run_until_idle, shards,
+    with_commit_loop, write,
 };
 
 /// Runs the workload on a disk that may fail, and returns the history that the client observed.
@@ -26,11 +26,11 @@ fn run_workload(disk: &SimDisk) -> RefCell<History> {
             return;
         };
         with_commit_loop(&store, async {
-            let done = workload(&store, &history).await;
+            let result = workload(&store, &history).await;
             // Yield so that the WAL maintenance task can report its error.
             futures_lite::future::yield_now().await;
             if !disk.has_failed() {
-                return done.expect("workload failed without a disk fault");
+                return result.expect("workload failed without a disk fault");
             }
             let read_only =
                 store.read_only_error().expect("store is still writable after a failed write or sync");
@@ -51,8 +51,8 @@ fn run_workload(disk: &SimDisk) -> RefCell<History> {
 fn check_all_acknowledged(disk: &SimDisk, history: &History, when: &str) {
     let store = block_on(open(disk, options(0, &[0]))).unwrap_or_else(|error| panic!("{when}: {error}"));
     let stored = run(&store, async { normalized(read_all(&store).await.expect("read failed")) });
-    let possible = valid_states(history);
-    assert!(possible.contains(&stored), "{when}: {stored:?} is not one of {possible:?}");
+    let allowed_states = valid_states(history);
+    assert!(allowed_states.contains(&stored), "{when}: {stored:?} is not one of {allowed_states:?}");
 }
 
 #[test]
@@ -96,14 +96,14 @@ fn failed_write_or_sync_stops_writes_and_loses_nothing() {
 fn failed_read_is_never_wrong_and_leaves_store_writable() {
     let disk = SimDisk::new(1);
     let history = run_workload(&disk);
-    let possible = valid_states(&history.borrow());
+    let allowed_states = valid_states(&history.borrow());
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, store.views(&[])).expect("failed to drain the backlog");
     let mut errors = 0;
     for at in 0..60 {
         disk.fail_read(at);
         match run(&store, read_all(&store)) {
-            Ok(stored) => assert!(possible.contains(&normalized(stored)), "read {at} failed"),
+            Ok(stored) => assert!(allowed_states.contains(&normalized(stored)), "read {at} failed"),
             Err(Error::Io { operation, .. }) if operation == "read" => errors += 1,
             Err(error) => panic!("read {at} failed: {error}"),
         }
@@ -131,15 +131,15 @@ fn point(value: u8) -> Point {
 fn failed_delete_never_exposes_an_older_value() {
     let faults = (0..12).flat_map(|at| [Fault::Write(at), Fault::Sync(at)]).chain([Fault::Full]);
     let (mut newest, mut failures) = (Model::new(), 0);
-    write_to(&mut newest, &[point(2)]);
+    apply_to_model(&mut newest, &[point(2)]);
     for (seed, fault) in faults.enumerate() {
         let disk = SimDisk::new(seed as u64);
-        let is_done = block_on(async {
+        let is_acknowledged = block_on(async {
             let store = open(&disk, options(0, &[0])).await.expect("open failed");
             with_commit_loop(&store, async {
                 // One value in a file, a newer one in the cache.
                 write(&store, &[point(1)], 1, SECOND).await.expect("write failed");
-                settle(&store, 60 * SECOND).await.expect("background work failed");
+                run_until_idle(&store, 60 * SECOND).await.expect("background work failed");
                 write(&store, &[point(2)], 2, 61 * SECOND).await.expect("write failed");
                 match fault {
                     Fault::Full => disk.set_capacity(Some(disk.used_bytes())),
@@ -155,11 +155,14 @@ fn failed_delete_never_exposes_an_older_value() {
             .await
         });
         let (killed, crashed) = (disk.kill(), disk.crash());
-        for (disk, how) in [(killed, "killed"), (crashed, "power loss")] {
+        for (disk, failure_kind) in [(killed, "killed"), (crashed, "power loss")] {
             disk.set_capacity(None);
             let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
             let stored = run(&store, async { normalized(read_all(&store).await.expect("read failed")) });
-            assert!(stored.is_empty() || stored == newest && !is_done, "{fault:?}, {how}: {stored:?}");
+            assert!(
+                stored.is_empty() || stored == newest && !is_acknowledged,
+                "{fault:?}, {failure_kind}: {stored:?}"
+            );
         }
     }
     assert!(failures > 4, "only {failures} deletes failed");
@@ -173,7 +176,7 @@ fn a_delete_repeated_after_a_full_disk_is_durable() {
         with_commit_loop(&store, async {
             // Flush the row, so that it exists only in a file and the delete needs no WAL entry.
             write(&store, &[point(1)], 1, SECOND).await.expect("write failed");
-            settle(&store, 60 * SECOND).await.expect("background work failed");
+            run_until_idle(&store, 60 * SECOND).await.expect("background work failed");
             disk.set_capacity(Some(disk.used_bytes()));
             let full = store.delete(delete_all(), 62 * SECOND).await;
             assert!(matches!(full, Err(Error::DiskFull { .. })), "{full:?}");

@@ -36,9 +36,9 @@ fn tsm_output_matches_the_golden_file() {
     let disk = disk();
     write(&disk, Temperature::Hot);
     let written = file_bytes(&disk);
-    let want = read_file(&disk, written.clone());
+    let expected = read_file(&disk, written.clone());
     let old = golden("format1.tsm", &written);
-    assert!(read_file(&disk, old.clone()) == want, "the golden file has different contents");
+    assert!(read_file(&disk, old.clone()) == expected, "the golden file has different contents");
     let first = written.iter().zip(&old).position(|(a, b)| a != b);
     assert!(written == old, "the bytes written have changed, first at {first:?}");
 }
@@ -47,18 +47,18 @@ fn tsm_output_matches_the_golden_file() {
 fn float_summation_order_affects_only_statistics() {
     let disk = disk();
     write(&disk, Temperature::Hot);
-    let want = read_file(&disk, file_bytes(&disk));
+    let expected = read_file(&disk, file_bytes(&disk));
     for name in ["format1_sums_in_order.tsm", "format1_sums_in_quarters.tsm"] {
         let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
         let mut old = read_file(&disk, std::fs::read(path).expect("failed to read golden file"));
-        let pairs = want.summaries.iter().zip(&old.summaries);
-        let differ = pairs.filter(|(now, then)| now != then).count();
+        let pairs = expected.summaries.iter().zip(&old.summaries);
+        let differing = pairs.filter(|(now, then)| now != then).count();
         assert_eq!(
-            (want.summaries.len(), differ),
+            (expected.summaries.len(), differing),
             (old.summaries.len(), 1),
             "only the block with more than 512 rows should differ"
         );
-        old.summaries.clone_from(&want.summaries);
-        assert!(old == want, "{name} has different contents");
+        old.summaries.clone_from(&expected.summaries);
+        assert!(old == expected, "{name} has different contents");
     }
 }

@@ -10,8 +10,8 @@ use tidemark_engine::model::{BatchBuilder, FieldType, SeriesKey, TimeRange, Valu
 use tidemark_engine::store::{DeleteRequest, ShardWrite, Step, Store, StoreOptions};
 
 use crate::support::{
-    Model, Point, SECOND, normalized, open, options, read_all, run, run_background_until, settle, shards,
-    write, write_to,
+    Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, run, run_background_until,
+    run_until_idle, shards, write,
 };
 
 fn points(seed: u8) -> Vec<Point> {
@@ -39,16 +39,16 @@ fn idle_store_releases_wal_space_and_sleeps() {
             );
             // The WAL from before the restart is also released, ten seconds after the first background step.
             let mut now = 30 * SECOND;
-            settle(&store, now).await.expect("background work failed");
+            run_until_idle(&store, now).await.expect("background work failed");
             now += 20 * SECOND;
-            settle(&store, now).await.expect("background work failed");
+            run_until_idle(&store, now).await.expect("background work failed");
             assert_eq!(wal_bytes(&disk), 0, "restart {restart}");
             for round in 0..3 {
                 write(&store, &points(10 * restart + round), now, now).await.expect("write failed");
-                write_to(&mut model, &points(10 * restart + round));
+                apply_to_model(&mut model, &points(10 * restart + round));
                 let written_at = now;
                 now += 6 * SECOND;
-                settle(&store, now).await.expect("background work failed");
+                run_until_idle(&store, now).await.expect("background work failed");
                 assert!(wal_bytes(&disk) > 0, "round {round}: WAL was released too early");
                 // Following the returned sleep times must not overshoot the time at which the WAL is due.
                 while wal_bytes(&disk) > 0 {
@@ -63,15 +63,15 @@ fn idle_store_releases_wal_space_and_sleeps() {
                 }
                 assert_eq!(now, written_at + 10 * SECOND);
                 now += 15 * SECOND;
-                settle(&store, now).await.expect("background work failed");
+                run_until_idle(&store, now).await.expect("background work failed");
                 now += 5 * 3600 * SECOND;
-                settle(&store, now).await.expect("background work failed");
+                run_until_idle(&store, now).await.expect("background work failed");
                 let idle = store.background_step(now, 64 << 10).await.expect("background step failed");
                 assert_eq!(idle, Step::IdleUntil(now + 60 * SECOND), "round {round}");
             }
             // A write made after the WAL was released survives a power loss.
             write(&store, &points(99), now, now).await.expect("write failed");
-            write_to(&mut model, &points(99));
+            apply_to_model(&mut model, &points(99));
         });
         disk = disk.crash();
     }
@@ -84,19 +84,27 @@ fn cold_sparse_cache_is_compacted_into_one_file() {
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
         let mut now = 30 * SECOND;
-        let mut done = store.stats();
+        let mut previous_stats = store.stats();
         for round in 0..4u8 {
             let mut points = points(round);
             points.iter_mut().for_each(|point| point.time += 8 * i64::from(round % 3));
             write(&store, &points, now, now).await.expect("write failed");
-            write_to(&mut model, &points);
-            settle(&store, now + 6 * SECOND).await.expect("background work failed");
+            apply_to_model(&mut model, &points);
+            run_until_idle(&store, now + 6 * SECOND).await.expect("background work failed");
             // The first round takes plain snapshots, because there are no files to compact with yet.
-            let early = store.stats();
-            assert_eq!(early.snapshots - done.snapshots, if round == 0 { 2 } else { 0 }, "round {round}");
-            settle(&store, now + 10 * SECOND).await.expect("background work failed");
-            done = store.stats();
-            assert_eq!(done.snapshots - early.snapshots, if round == 0 { 0 } else { 2 }, "round {round}");
+            let early_stats = store.stats();
+            assert_eq!(
+                early_stats.snapshots - previous_stats.snapshots,
+                if round == 0 { 2 } else { 0 },
+                "round {round}"
+            );
+            run_until_idle(&store, now + 10 * SECOND).await.expect("background work failed");
+            previous_stats = store.stats();
+            assert_eq!(
+                previous_stats.snapshots - early_stats.snapshots,
+                if round == 0 { 0 } else { 2 },
+                "round {round}"
+            );
             let files = disk.files().iter().filter(|(path, _)| path.ends_with(".tsm")).count();
             assert_eq!(files, 2, "round {round}: expected one file per shard");
             assert_eq!(
@@ -125,9 +133,9 @@ fn write_during_snapshots(store: &Store<SimDisk>, steps: u64, points_for: fn(u8)
     run(store, async {
         // Register the field types first, so that the writes below enter the queue together.
         write(store, &points(0), 1, SECOND).await.expect("write failed");
-        write_to(&mut model, &points(0));
+        apply_to_model(&mut model, &points(0));
         let writes = (1..5).map(|writer| {
-            write_to(&mut model, &points_for(writer));
+            apply_to_model(&mut model, &points_for(writer));
             Box::pin(async move { write(store, &points_for(writer), 2, SECOND).await.map(|_| ()) })
         });
         let snapshots = async {
@@ -162,7 +170,7 @@ fn snapshot_within_a_wal_record_loses_no_writes() {
             );
             // No shard may pin the WAL forever.
             for now in [10, 30, 60] {
-                settle(&store, now * SECOND).await.expect("background work failed");
+                run_until_idle(&store, now * SECOND).await.expect("background work failed");
             }
             assert_eq!(wal_bytes(&disk), 0);
         });
@@ -228,12 +236,12 @@ fn snapshots_after_writes(ranges: &[(i64, i64)]) -> (Vec<bool>, Vec<TimeRange>) 
     let small = || StoreOptions { cache_snapshot_bytes: 1 << 20, ..options(0, &[0]) };
     let store = block_on(open(&disk, small())).expect("open failed");
     let mut model = Model::new();
-    let seen = run(&store, async {
+    let result = run(&store, async {
         let mut snapshotted = Vec::new();
         for &(start, count) in ranges {
             let before = store.stats().snapshots;
             write(&store, &consecutive_rows(start, count), 1, SECOND).await.expect("write failed");
-            write_to(&mut model, &consecutive_rows(start, count));
+            apply_to_model(&mut model, &consecutive_rows(start, count));
             store.background_step(SECOND, 64 << 10).await.expect("background step failed");
             snapshotted.push(store.stats().snapshots > before);
         }
@@ -243,7 +251,7 @@ fn snapshots_after_writes(ranges: &[(i64, i64)]) -> (Vec<bool>, Vec<TimeRange>) 
     });
     let store = block_on(open(&disk.crash(), small())).expect("open failed");
     assert_eq!(normalized(run(&store, read_all(&store)).expect("read failed")), normalized(model));
-    seen
+    result
 }
 
 #[test]
@@ -261,21 +269,21 @@ fn late_rows_do_not_cause_overlapping_files() {
 #[test]
 fn snapshot_delay_for_late_rows_is_bounded() {
     let ordered: Vec<(i64, i64)> = (0..100).map(|n| (2000 * n, 2000)).collect();
-    let first = |ranges: &[(i64, i64)]| {
+    let first_snapshot_index = |ranges: &[(i64, i64)]| {
         snapshots_after_writes(ranges)
             .0
             .iter()
             .position(|&took_snapshot| took_snapshot)
             .expect("no snapshot was taken")
     };
-    let due = first(&ordered);
+    let due = first_snapshot_index(&ordered);
     // Make one batch arrive late just before the snapshot is due.
     let mut with_late = ordered;
     with_late[due - 1].0 = 0;
-    let waited = first(&with_late);
+    let delayed = first_snapshot_index(&with_late);
     assert!(
-        waited > due + 1 && waited <= due + due / 8 + 1,
-        "snapshot ran after batch {waited}, but was due after batch {due}"
+        delayed > due + 1 && delayed <= due + due / 8 + 1,
+        "snapshot ran after batch {delayed}, but was due after batch {due}"
     );
 }
 

@@ -24,8 +24,8 @@ use tidemark_engine::store::{ShardWrite, Store};
 use tidemark_engine::tsm::ColumnSelection;
 
 use support::{
-    Model, Point, SECOND, normalized, open, options, read_all, register_types, run, settle, shard_writes,
-    shards, write, write_to,
+    Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, register_types, run,
+    run_until_idle, shard_writes, shards, write,
 };
 
 /// An allocator that tracks the bytes allocated by each thread.
@@ -82,7 +82,7 @@ const STEP_BYTES: u64 = 8 << 20;
 
 /// How rows use the fields of their measurement.
 #[derive(Debug, Clone, Copy)]
-struct Shape {
+struct RowPattern {
     fields: u64,
     fields_per_row: u64,
     /// If set, one in this many rows has all fields.
@@ -114,13 +114,20 @@ impl Random {
         choices[self.below(choices.len() as u64) as usize]
     }
 
-    fn shape(&mut self) -> Shape {
+    fn row_pattern(&mut self) -> RowPattern {
         let fields = self.choose(&[1, 10, 300, 4_000]);
         let fields_per_row = self.choose(&[1, 1, 3, 40]).min(fields);
         let wide_rows = self.choose(&[None, Some(2_500)]);
         let rows_per_timestamp = self.choose(&[1, 1, 2, 1_000]);
         let order = self.choose(&[Order::Ascending, Order::TwoClocks, Order::Shuffled]);
-        Shape { fields, fields_per_row, wide_rows, rows_per_timestamp, order, rows: 6_000 / fields_per_row }
+        RowPattern {
+            fields,
+            fields_per_row,
+            wide_rows,
+            rows_per_timestamp,
+            order,
+            rows: 6_000 / fields_per_row,
+        }
     }
 }
 
@@ -132,7 +139,7 @@ fn value(field: u64, seed: u64) -> Value {
     support::value((field % 5) as u8, seed as u8)
 }
 
-impl Shape {
+impl RowPattern {
     fn time(&self, row: u64) -> i64 {
         let (at, rows) = (row / self.rows_per_timestamp, self.rows / self.rows_per_timestamp + 1);
         let time = match self.order {
@@ -251,53 +258,55 @@ async fn count_values(store: &Store<SimDisk>, fields: u64, descending: bool) -> 
 fn check_memory_bounds(seed: u64) {
     let mut random = Random(seed);
     let (disk, rounds) = (SimDisk::new(seed), 1 + random.below(3));
-    let shapes: Vec<Shape> = (0..rounds).map(|_| random.shape()).collect();
-    println!("seed {seed}: {shapes:?}");
-    let mut small = options(0, &[0]);
-    small.cache_snapshot_bytes = random.choose(&[64 << 10, 25 << 20]);
-    let (store, opening) = measure_peak(|| block_on(open(&disk, small)).expect("open failed"));
+    let patterns: Vec<RowPattern> = (0..rounds).map(|_| random.row_pattern()).collect();
+    println!("seed {seed}: {patterns:?}");
+    let mut store_options = options(0, &[0]);
+    store_options.cache_snapshot_bytes = random.choose(&[64 << 10, 25 << 20]);
+    let (store, opening) = measure_peak(|| block_on(open(&disk, store_options)).expect("open failed"));
     let mut model = Model::new();
-    let check_peak = |store: &Store<SimDisk>, what: &str, peak: u64| {
+    let check_peak = |store: &Store<SimDisk>, phase: &str, peak: u64| {
         let pools = store.pools();
-        let all = [&pools.write, &pools.index, &pools.block_cache, &pools.query, &pools.compaction];
-        let counted: u64 = all.iter().map(|pool| pool.peak_and_rejections().0).sum();
+        let all_pools = [&pools.write, &pools.index, &pools.block_cache, &pools.query, &pools.compaction];
+        let counted: u64 = all_pools.iter().map(|pool| pool.peak_and_rejections().0).sum();
         // The simulated disk is also in memory, with its current contents, earlier contents, and the state
         // that a power loss would leave.
         let allowed = counted + UNCOUNTED_BYTES + 4 * disk.used_bytes();
         assert!(
             peak <= allowed,
-            "seed {seed}, {what}: {peak} bytes allocated, {counted} counted, {allowed} allowed"
+            "seed {seed}, {phase}: {peak} bytes allocated, {counted} counted, {allowed} allowed"
         );
         let (peak, max) = (pools.compaction.peak_and_rejections().0, pools.compaction.max());
         assert!(
             peak <= max + STEP_BYTES,
-            "seed {seed}, {what}: compaction used {peak} bytes, but its limit is {max}"
+            "seed {seed}, {phase}: compaction used {peak} bytes, but its limit is {max}"
         );
     };
     check_peak(&store, "open", opening);
-    let fields = shapes.iter().map(|shape| shape.fields).max().unwrap_or(0);
+    let fields = patterns.iter().map(|pattern| pattern.fields).max().unwrap_or(0);
     let mut now = SECOND;
-    for (round, shape) in shapes.iter().enumerate() {
+    for (round, pattern) in patterns.iter().enumerate() {
         let seed = 100 * round as u64;
-        shape.write_to(&mut model, seed);
+        pattern.write_to(&mut model, seed);
         let values: u64 = model.values().flat_map(|rows| rows.values()).map(|row| row.len() as u64).sum();
         let query =
             |store: &Store<SimDisk>, descending| match block_on(count_values(store, fields, descending)) {
-                Ok(found) => assert_eq!(found, values, "wrong value count for {shape:?}"),
+                Ok(actual) => assert_eq!(actual, values, "wrong value count for {pattern:?}"),
                 Err(error) => assert!(matches!(error, Error::Budget { .. }), "{error}"),
             };
-        let ((), peak) = measure_peak(|| run(&store, shape.write(&store, seed, now)));
+        let ((), peak) = measure_peak(|| run(&store, pattern.write(&store, seed, now)));
         check_peak(&store, "write", peak);
         let ((), peak) = measure_peak(|| query(&store, round % 2 == 0));
         check_peak(&store, "query the cache", peak);
         now += 6 * SECOND;
-        let ((), peak) = measure_peak(|| run(&store, settle(&store, now)).expect("background work failed"));
+        let ((), peak) =
+            measure_peak(|| run(&store, run_until_idle(&store, now)).expect("background work failed"));
         check_peak(&store, "snapshot", peak);
         let ((), peak) = measure_peak(|| query(&store, round % 2 == 1));
         check_peak(&store, "query the files", peak);
     }
-    let ((), peak) =
-        measure_peak(|| run(&store, settle(&store, now + 60 * SECOND)).expect("background work failed"));
+    let ((), peak) = measure_peak(|| {
+        run(&store, run_until_idle(&store, now + 60 * SECOND)).expect("background work failed")
+    });
     check_peak(&store, "compaction", peak);
     assert!(
         block_on(read_files(&store)).expect("read failed") == normalized(model),
@@ -306,7 +315,7 @@ fn check_memory_bounds(seed: u64) {
 }
 
 #[test]
-fn memory_is_bounded_for_any_row_shape() {
+fn memory_is_bounded_for_any_row_pattern() {
     let seed = std::env::var("TIDEMARK_SIM_SEED").ok().and_then(|seed| seed.parse().ok());
     match seed {
         Some(seed) => check_memory_bounds(seed),
@@ -317,7 +326,7 @@ fn memory_is_bounded_for_any_row_shape() {
 /// Each row has one of thousands of fields, as when every counter is its own field.
 #[test]
 fn sparse_rows_with_thousands_of_fields_use_bounded_memory() {
-    let shape = Shape {
+    let pattern = RowPattern {
         fields: 5_000,
         fields_per_row: 1,
         wide_rows: None,
@@ -329,13 +338,13 @@ fn sparse_rows_with_thousands_of_fields_use_bounded_memory() {
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     let ((), peak) = measure_peak(|| {
         run(&store, async {
-            shape.write(&store, 1, SECOND).await;
-            settle(&store, 10 * SECOND).await.expect("background work failed");
+            pattern.write(&store, 1, SECOND).await;
+            run_until_idle(&store, 10 * SECOND).await.expect("background work failed");
         });
     });
-    assert!(peak < 64 << 20, "used {peak} bytes for {} values", shape.rows);
+    assert!(peak < 64 << 20, "used {peak} bytes for {} values", pattern.rows);
     let mut model = Model::new();
-    shape.write_to(&mut model, 1);
+    pattern.write_to(&mut model, 1);
     assert!(block_on(read_files(&store)).expect("read failed") == normalized(model));
 }
 
@@ -353,19 +362,19 @@ fn points(round: u8) -> Vec<Point> {
 #[test]
 fn compaction_over_its_memory_limit_retries_with_fewer_files() {
     let disk = SimDisk::new(9);
-    let mut small = options(0, &[0]);
-    small.pools.compaction_bytes = POOL_BYTES;
-    let store = block_on(open(&disk, small)).expect("open failed");
+    let mut store_options = options(0, &[0]);
+    store_options.pools.compaction_bytes = POOL_BYTES;
+    let store = block_on(open(&disk, store_options)).expect("open failed");
     let mut model = Model::new();
     run(&store, async {
         let mut now = SECOND;
         for round in 0..ROUNDS {
             write(&store, &points(round), now, now).await.expect("write failed");
-            write_to(&mut model, &points(round));
+            apply_to_model(&mut model, &points(round));
             now += 6 * SECOND;
-            settle(&store, now).await.expect("background work failed");
+            run_until_idle(&store, now).await.expect("background work failed");
         }
-        settle(&store, now + 60 * SECOND).await.expect("background work failed");
+        run_until_idle(&store, now + 60 * SECOND).await.expect("background work failed");
         assert_eq!(normalized(read_all(&store).await.expect("read failed")), normalized(model));
     });
     let stats = store.stats();
@@ -376,9 +385,9 @@ fn compaction_over_its_memory_limit_retries_with_fewer_files() {
 
 #[test]
 fn write_waits_for_a_snapshot_when_the_pool_is_nearly_full() {
-    let mut small = options(0, &[0]);
-    small.pools.write_bytes = 1 << 20;
-    let store = block_on(open(&SimDisk::new(1), small)).expect("open failed");
+    let mut store_options = options(0, &[0]);
+    store_options.pools.write_bytes = 1 << 20;
+    let store = block_on(open(&SimDisk::new(1), store_options)).expect("open failed");
     run(&store, async {
         let mut round = 0;
         while write(&store, &points(round), SECOND, SECOND).await.is_ok() {
@@ -388,7 +397,7 @@ fn write_waits_for_a_snapshot_when_the_pool_is_nearly_full() {
         let writes = shard_writes(&points(round), SECOND);
         let mut waiting = pin!(store.wait_for_capacity(&writes));
         assert!(poll_once(&mut waiting).await.is_none());
-        settle(&store, SECOND).await.expect("background work failed");
+        run_until_idle(&store, SECOND).await.expect("background work failed");
         waiting.await;
         store.write(shard_writes(&points(round), SECOND), SECOND).await.expect("write failed after waiting");
     });

@@ -14,8 +14,8 @@ use tidemark_engine::store::{DeleteRequest, Store};
 
 use crate::support::scan::scan;
 use crate::support::{
-    Model, Point, SECOND, field_name, field_type, key, normalized, open, options, read_all, register_types,
-    retyped, run, settle, shard_of, shard_writes, shards, write, write_to,
+    Model, Point, SECOND, apply_to_model, field_name, field_type, field_with_type, key, normalized, open,
+    options, read_all, register_types, run, run_until_idle, shard_of, shard_writes, shards, write,
 };
 
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ enum Operation {
     /// The store rejects points with a field whose type differs from the registered one.
     Write(Vec<Point>),
     /// Another node has checked the types, so the store accepts every point.
-    WriteChecked(Vec<Point>),
+    WritePrechecked(Vec<Point>),
     /// `DROP MEASUREMENT`, overlapped by a write whose types were looked up before it.
     Drop {
         measurement: u8,
@@ -52,7 +52,7 @@ enum Overlap {
     /// The rows are deleted, but the types are still registered.
     AfterDelete,
     /// The types have been removed too.
-    AfterForget,
+    AfterTypeRemoval,
 }
 
 /// Models type checking. Maps a shard group, measurement and field name to the registered type.
@@ -81,7 +81,7 @@ impl Types {
         admitted.cloned().collect()
     }
 
-    fn forget(&mut self, measurement: u8) {
+    fn remove_measurement(&mut self, measurement: u8) {
         self.0.retain(|field, _| field.1 != measurement);
     }
 }
@@ -97,7 +97,7 @@ fn point() -> impl Strategy<Value = Point> {
         time,
         fields: fields
             .into_iter()
-            .map(|(field, (other, seed))| (retyped(field, other.unwrap_or(field)), seed))
+            .map(|(field, (other, seed))| (field_with_type(field, other.unwrap_or(field)), seed))
             .collect(),
     })
 }
@@ -105,10 +105,10 @@ fn point() -> impl Strategy<Value = Point> {
 fn operation() -> impl Strategy<Value = Operation> {
     let points = || prop::collection::vec(point(), 1..30);
     let overlap =
-        prop_oneof![Just(Overlap::WithDelete), Just(Overlap::AfterDelete), Just(Overlap::AfterForget)];
+        prop_oneof![Just(Overlap::WithDelete), Just(Overlap::AfterDelete), Just(Overlap::AfterTypeRemoval)];
     prop_oneof![
         4 => points().prop_map(Operation::Write),
-        3 => points().prop_map(Operation::WriteChecked),
+        3 => points().prop_map(Operation::WritePrechecked),
         1 => (0u8..2, points(), overlap)
             .prop_map(|(measurement, points, overlap)| Operation::Drop { measurement, points, overlap }),
         2 => (prop::option::of(0u8..2), prop::option::of(0u8..4), -5i64..1100, 1i64..500).prop_map(
@@ -125,8 +125,8 @@ fn operation() -> impl Strategy<Value = Operation> {
 fn delete_from(model: &mut Model, measurement: Option<u8>, tag: Option<u8>, range: TimeRange) {
     for m in 0..2 {
         for t in 0..4 {
-            if measurement.is_none_or(|wanted| wanted == m)
-                && tag.is_none_or(|wanted| wanted == t)
+            if measurement.is_none_or(|selected| selected == m)
+                && tag.is_none_or(|selected| selected == t)
                 && let Some(series) = model.get_mut(&key(m, t))
             {
                 series.retain(|time, _| !range.contains(*time));
@@ -185,7 +185,7 @@ async fn drop_during_write(
         let request = DeleteRequest { shards: shards(), measurement, series: None, time, version: None };
         store.delete(request, now).await.expect("delete failed");
     };
-    let forget = async {
+    let remove_types = async {
         for group in [1, 2] {
             store.forget_measurement(ShardGroupId(group), &name).await.expect("failed to remove field types");
         }
@@ -193,15 +193,15 @@ async fn drop_during_write(
     match overlap {
         Overlap::WithDelete => {
             zip(write, delete).await;
-            forget.await;
+            remove_types.await;
         }
         Overlap::AfterDelete => {
             delete.await;
-            zip(write, forget).await;
+            zip(write, remove_types).await;
         }
-        Overlap::AfterForget => {
+        Overlap::AfterTypeRemoval => {
             delete.await;
-            forget.await;
+            remove_types.await;
             write.await;
         }
     }
@@ -226,21 +226,21 @@ async fn session(
                 let admitted = types.admitted(points);
                 let rejected: usize = outcomes.iter().map(|outcome| outcome.dropped as usize).sum();
                 assert_eq!(rejected, points.len() - admitted.len());
-                write_to(model, &admitted);
+                apply_to_model(model, &admitted);
             }
-            Operation::WriteChecked(points) => {
+            Operation::WritePrechecked(points) => {
                 let mut writes = shard_writes(points, *now);
-                writes.iter_mut().for_each(|write| write.batch.set_checked());
+                writes.iter_mut().for_each(|write| write.batch.mark_types_checked());
                 register_types(store, &writes).await.expect("failed to register fields");
                 store.write(writes, *now).await.expect("write failed");
                 types.register(points);
-                write_to(model, points);
+                apply_to_model(model, points);
             }
             Operation::Drop { measurement, points, overlap } => {
                 drop_during_write(store, *measurement, points, *overlap, *now).await;
                 types.register(points);
                 let admitted_before = types.admitted(points);
-                types.forget(*measurement);
+                types.remove_measurement(*measurement);
                 delete_from(model, Some(*measurement), None, TimeRange::ALL);
                 match overlap {
                     Overlap::WithDelete => {
@@ -254,10 +254,10 @@ async fn session(
                         let after: Vec<_> = admitted_before.iter().filter(is_stored).map(shard_of).collect();
                         let mut survivors = admitted_before;
                         survivors.retain(|point| !is_dropped(point) || after.contains(&shard_of(point)));
-                        write_to(model, &survivors);
+                        apply_to_model(model, &survivors);
                     }
-                    Overlap::AfterDelete => write_to(model, &admitted_before),
-                    Overlap::AfterForget => write_to(model, &types.admitted(points)),
+                    Overlap::AfterDelete => apply_to_model(model, &admitted_before),
+                    Overlap::AfterTypeRemoval => apply_to_model(model, &types.admitted(points)),
                 }
             }
             Operation::Delete { measurement, tag, start, end } => {
@@ -277,7 +277,7 @@ async fn session(
             }
             Operation::Wait(seconds) => {
                 *now += seconds * SECOND;
-                settle(store, *now).await.expect("background work failed");
+                run_until_idle(store, *now).await.expect("background work failed");
             }
             Operation::Crash => return SessionEnd::Crash,
             Operation::Restart(snapshot) => {
@@ -302,8 +302,12 @@ proptest! {
 /// changed.
 #[test]
 fn a_replay_does_not_check_types_again() {
-    let point =
-        |tag, time, type_of| Point { measurement: 0, tag, time, fields: vec![(retyped(0, type_of), 7)] };
+    let point = |tag, time, type_of| Point {
+        measurement: 0,
+        tag,
+        time,
+        fields: vec![(field_with_type(0, type_of), 7)],
+    };
     let operations = [
         Operation::Drop { measurement: 0, points: vec![point(0, 1, 1)], overlap: Overlap::AfterDelete },
         Operation::Write(vec![point(1, 2, 0), point(1, 3, 1)]),
@@ -318,10 +322,10 @@ fn a_replay_does_not_check_types_again() {
 fn long_series_keep_the_last_value_of_any_type() {
     let write = |times: &mut dyn Iterator<Item = i64>, run: usize| {
         let point = |(at, time): (usize, i64)| {
-            let fields = vec![(retyped(0, (at / run % 5) as u8), at as u8), (1, at as u8)];
+            let fields = vec![(field_with_type(0, (at / run % 5) as u8), at as u8), (1, at as u8)];
             Point { measurement: 0, tag: 0, time: 1_000 + time, fields }
         };
-        Operation::WriteChecked(times.enumerate().map(point).collect())
+        Operation::WritePrechecked(times.enumerate().map(point).collect())
     };
     let operations = [
         write(&mut (0..3_000), 700),
@@ -358,10 +362,10 @@ async fn write_and_compact(store: &Store<SimDisk>) {
             })
             .collect();
         write(store, &points, now, now).await.expect("write failed");
-        write_to(&mut model, &points);
+        apply_to_model(&mut model, &points);
         // Wait long enough for a snapshot, but not for a full compaction.
         now += 6 * SECOND;
-        settle(store, now).await.expect("background work failed");
+        run_until_idle(store, now).await.expect("background work failed");
     }
     let leveled = store.stats();
     assert!(
@@ -374,7 +378,7 @@ async fn write_and_compact(store: &Store<SimDisk>) {
     store.delete(request, now).await.expect("delete failed");
     delete_from(&mut model, None, None, time);
     now += 20 * SECOND;
-    settle(store, now).await.expect("background work failed");
+    run_until_idle(store, now).await.expect("background work failed");
     let full = store.stats();
     assert!(full.compactions_full >= 2 && full.tombstones_now == 0 && full.tsm_files_now <= 4, "{full:?}");
     assert_eq!(normalized(read_all(store).await.expect("read failed")), normalized(model));
@@ -396,13 +400,13 @@ fn compaction_merges_only_adjacent_small_blocks() {
                     .collect();
                 time += rows;
                 write(&store, &points, now, now).await.expect("write failed");
-                write_to(&mut model, &points);
+                apply_to_model(&mut model, &points);
                 // Wait long enough for a snapshot, but not for a full compaction.
                 now += 6 * SECOND;
-                settle(&store, now).await.expect("background work failed");
+                run_until_idle(&store, now).await.expect("background work failed");
             }
             now += 20 * SECOND;
-            settle(&store, now).await.expect("background work failed");
+            run_until_idle(&store, now).await.expect("background work failed");
             let stats = store.stats();
             merged.push((
                 stats.compactions_full,
@@ -431,7 +435,7 @@ fn delete_does_not_touch_files_without_matching_series() {
         let point = |tag, time| Point { measurement: 0, tag, time, fields: vec![(0, 1)] };
         let points = [point(0, 5), point(1, 5), point(2, 5), point(0, 2_000), point(1, 2_000)];
         write(&store, &points, SECOND, SECOND).await.expect("write failed");
-        settle(&store, 60 * SECOND).await.expect("background work failed");
+        run_until_idle(&store, 60 * SECOND).await.expect("background work failed");
         let before = dirs();
         for (value, changed) in [("absent", &[][..]), ("v2", &["data/1/10"])] {
             let series = TagFilter::Equal { name: b"t".to_vec(), value: value.into() };

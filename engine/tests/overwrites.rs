@@ -18,8 +18,8 @@ use tidemark_engine::store::{DeleteRequest, STANDALONE_WATERMARK, ShardWrite, St
 
 use crate::support::scan::scan;
 use crate::support::{
-    Model, Point, SECOND, normalized, open, options, retyped, run, settle, shard_of, shards, versioned_batch,
-    write_to,
+    Model, Point, SECOND, apply_to_model, field_with_type, normalized, open, options, run, run_until_idle,
+    shard_of, shards, versioned_batch,
 };
 
 #[derive(Debug, Clone)]
@@ -54,7 +54,7 @@ fn point() -> impl Strategy<Value = Point> {
         time,
         fields: fields
             .into_iter()
-            .map(|(field, (other, seed))| (retyped(field, other.unwrap_or(field)), seed))
+            .map(|(field, (other, seed))| (field_with_type(field, other.unwrap_or(field)), seed))
             .collect(),
     })
 }
@@ -85,7 +85,7 @@ fn version(event: usize) -> Version {
 
 fn apply(model: &mut Model, event: &Event) {
     match event {
-        Event::Write(points) => write_to(model, points),
+        Event::Write(points) => apply_to_model(model, points),
         Event::Delete { tag, start, end } => {
             for (_, series) in model.iter_mut().filter(|(key, _)| {
                 tag.is_none_or(|tag| {
@@ -109,14 +109,14 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
                     let shard = shard_of(points[0]);
                     // The coordinator has checked the types.
                     let mut batch = versioned_batch(&points, version);
-                    batch.set_checked();
+                    batch.mark_types_checked();
                     ShardWrite { shard: shard.shard, group: shard.group, batch }
                 })
                 .collect();
             for write in &writes {
                 let unknown = store.unknown_fields(write.group, &write.batch).flatten().collect();
-                let known = store.register_fields(write.group, unknown);
-                store.learn_fields(write.group, &known.await?);
+                let definitions = store.register_fields(write.group, unknown);
+                store.cache_field_types(write.group, &definitions.await?);
             }
             store.write(writes, now_ns).await.map(drop)
         }
@@ -149,10 +149,10 @@ struct Replica<'a> {
 impl Replica<'_> {
     /// Returns the result of applying the events received so far in version order.
     fn expected(&self) -> Model {
-        let mut so_far = self.order[..self.arrived].to_vec();
-        so_far.sort_unstable();
+        let mut received = self.order[..self.arrived].to_vec();
+        received.sort_unstable();
         let mut model = Model::new();
-        so_far.into_iter().for_each(|event| apply(&mut model, &self.events[event]));
+        received.into_iter().for_each(|event| apply(&mut model, &self.events[event]));
         normalized(model)
     }
 
@@ -198,12 +198,14 @@ impl Replica<'_> {
                 }
                 Step::AdvanceWatermark => {
                     // The most recent event may still be delivered again.
-                    let open = self.order[self.arrived.saturating_sub(1)..].iter().min();
-                    store.set_watermark(open.map_or(0, |event| version(*event).0).min(self.first_missing));
+                    let oldest_pending = self.order[self.arrived.saturating_sub(1)..].iter().min();
+                    store.set_watermark(
+                        oldest_pending.map_or(0, |event| version(*event).0).min(self.first_missing),
+                    );
                 }
                 Step::Wait(seconds) => {
                     self.now += seconds * SECOND;
-                    settle(store, self.now).await.expect("background work failed");
+                    run_until_idle(store, self.now).await.expect("background work failed");
                 }
                 Step::Crash => return Some(true),
                 Step::Restart(snapshot) => {
@@ -225,9 +227,9 @@ fn replica_options() -> StoreOptions {
 
 /// Runs a replica through `steps`, delivers the remaining events, compacts it fully, and returns its
 /// contents.
-fn final_contents(events: &[Event], late: &[usize], steps: &[Step], seed: u64) -> Model {
+fn final_contents(events: &[Event], lateness: &[usize], steps: &[Step], seed: u64) -> Model {
     let mut order: Vec<usize> = (0..events.len()).collect();
-    order.sort_by_key(|event| event + late[event % late.len()]);
+    order.sort_by_key(|event| event + lateness[event % lateness.len()]);
     let mut replica = Replica { events, order, arrived: 0, now: SECOND, first_missing: u64::MAX };
     let store = run_replica(&mut replica, steps, seed);
     compact_and_read(&store, replica.now)
@@ -236,7 +238,7 @@ fn final_contents(events: &[Event], late: &[usize], steps: &[Step], seed: u64) -
 fn compact_and_read(store: &Store<SimDisk>, now: u64) -> Model {
     run(store, async {
         store.set_watermark(STANDALONE_WATERMARK - 1);
-        settle(store, now + 20_000 * SECOND).await.expect("background work failed");
+        run_until_idle(store, now + 20_000 * SECOND).await.expect("background work failed");
         read_compacted(store).await
     })
 }
@@ -297,8 +299,9 @@ fn transfer_files(
         run(to, async {
             to.put_part(shard, file.id, 0, &bytes).await.expect("failed to write file part");
             let fields = to.check_incoming(shard, file.id).await.expect("intact file was rejected");
-            let known = to.register_fields(shard.group, fields).await.expect("failed to register fields");
-            to.learn_fields(shard.group, &known);
+            let definitions =
+                to.register_fields(shard.group, fields).await.expect("failed to register fields");
+            to.cache_field_types(shard.group, &definitions);
         });
     }
     manifest
@@ -342,7 +345,7 @@ fn export_during_writes_contains_all_settled_rows() {
         owner.set_watermark(at + 1);
     };
     run(&owner, write(1));
-    disk.slow(5);
+    disk.set_max_delay_polls(5);
     let writes = async {
         for at in 2..100 {
             write(at).await;
@@ -354,7 +357,7 @@ fn export_during_writes_contains_all_settled_rows() {
     run(&joining, joining.import_replica(shard, &manifest, &[joining.replay_position(shard)], now))
         .expect("import failed");
     let mut settled = Model::new();
-    write_to(&mut settled, &(1..manifest.watermark.0 as i64).map(point).collect::<Vec<_>>());
+    apply_to_model(&mut settled, &(1..manifest.watermark.0 as i64).map(point).collect::<Vec<_>>());
     assert_eq!(
         normalized(run(&joining, scan(&joining, 0, false, 0)).expect("read failed")),
         normalized(settled)
@@ -423,7 +426,7 @@ proptest! {
             run(&store, async {
                 store.set_watermark(since);
                 let until_ns = replica.now + waits[at] * 20_000 * SECOND;
-                settle(&store, until_ns).await.expect("background work failed");
+                run_until_idle(&store, until_ns).await.expect("background work failed");
             });
             (store, (since, until), replica.now + 20_000 * SECOND)
         });
@@ -451,7 +454,9 @@ fn repair_includes_rows_whose_versions_were_dropped() {
         let store = run_replica(&mut replica, &steps[at], 1);
         run(&store, async {
             store.set_watermark(first_missing);
-            settle(&store, replica.now + at as u64 * 20_000 * SECOND).await.expect("background work failed");
+            run_until_idle(&store, replica.now + at as u64 * 20_000 * SECOND)
+                .await
+                .expect("background work failed");
         });
         (store, replica.now + 20_000 * SECOND)
     });
@@ -472,20 +477,20 @@ fn last_arrival_wins_after_all_peers_are_removed() {
     let (disk, mut now) = (SimDisk::new(1), SECOND);
     let store = block_on(open(&disk, replica_options())).expect("open failed");
     run(&store, async {
-        for (clock, winner) in [(30, 30), (20, 30), (10, 30)] {
-            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("delivery failed");
+        for (hlc, winner) in [(30, 30), (20, 30), (10, 30)] {
+            deliver(&store, &write(hlc), (u64::from(hlc), 1), now).await.expect("delivery failed");
             assert_value(&store, winner).await;
             now += 6 * SECOND;
-            settle(&store, now).await.expect("background work failed");
+            run_until_idle(&store, now).await.expect("background work failed");
             assert_value(&store, winner).await;
         }
         store.set_watermark(STANDALONE_WATERMARK);
-        for clock in [40, 50] {
-            deliver(&store, &write(clock), (u64::from(clock), 1), now).await.expect("delivery failed");
-            assert_value(&store, clock).await;
+        for hlc in [40, 50] {
+            deliver(&store, &write(hlc), (u64::from(hlc), 1), now).await.expect("delivery failed");
+            assert_value(&store, hlc).await;
             now += 6 * SECOND;
-            settle(&store, now).await.expect("background work failed");
-            assert_value(&store, clock).await;
+            run_until_idle(&store, now).await.expect("background work failed");
+            assert_value(&store, hlc).await;
         }
     });
     let store =
@@ -494,7 +499,7 @@ fn last_arrival_wins_after_all_peers_are_removed() {
     run(&store, async {
         deliver(&store, &write(60), (60, 1), now).await.expect("delivery failed");
         assert_value(&store, 60).await;
-        settle(&store, now + 20_000 * SECOND).await.expect("background work failed");
+        run_until_idle(&store, now + 20_000 * SECOND).await.expect("background work failed");
         assert_eq!(read_compacted(&store).await.len(), 1);
         assert_value(&store, 60).await;
     });
@@ -522,7 +527,7 @@ fn replayed_late_delete_keeps_newer_rows() {
         let delete = Event::Delete { tag: None, start: 0, end: 900 };
         deliver(&store, &delete, (20, 1), now).await.expect("delivery failed");
         store.set_watermark(60);
-        settle(&store, now).await.expect("background work failed");
+        run_until_idle(&store, now).await.expect("background work failed");
         assert_eq!((store.stats().compactions, store.stats().cache_rows_now), (1, 40));
         assert_eq!(scan(&store, 0, false, 0).await.expect("read failed"), expected);
     });

@@ -8,7 +8,8 @@ use tidemark_engine::model::{BatchBuilder, FieldType, SeriesKey, ShardGroupId, S
 use tidemark_engine::store::{LiveShards, ShardWrite, Store};
 
 use crate::support::{
-    Point, SECOND, open, options, read_all, read_views, run, run_background_until, settle, shards, write,
+    Point, SECOND, open, options, read_all, read_views, run, run_background_until, run_until_idle, shards,
+    write,
 };
 
 /// The directory of `shards()[0]`, which holds the points of these tests.
@@ -129,7 +130,7 @@ fn failed_removal_does_not_mask_a_failed_write() {
         store.write(vec![large_write()], SECOND).await.expect("write failed");
         disk.fail_write(0);
         disk.fail_removals(true);
-        let error = settle(&store, MINUTE).await.expect_err("the snapshot did not fail");
+        let error = run_until_idle(&store, MINUTE).await.expect_err("the snapshot did not fail");
         assert!(error.is_failed_write() && store.read_only_error().is_some(), "{error}");
     });
 }
@@ -146,7 +147,7 @@ fn leftovers_that_cannot_be_removed_do_not_prevent_startup() {
     disk.fail_removals(true);
     let store = open_store(&disk);
     run(&store, async {
-        store.sweep(&live()).await.expect("sweep failed");
+        store.sweep(&live_shards()).await.expect("sweep failed");
         write_in_minute(&store, 2).await;
     });
 }
@@ -164,7 +165,7 @@ fn unremovable_temp_file_does_not_block_a_snapshot() {
 }
 
 /// Returns metadata in which only the test shard is live.
-fn live() -> LiveShards {
+fn live_shards() -> LiveShards {
     let groups = [(ShardGroupId(1), vec![ShardId(10)])].into_iter().collect();
     LiveShards { groups, last_group: ShardGroupId(5), last_shard: ShardId(50) }
 }
@@ -188,15 +189,15 @@ fn foreign_files_survive_startup_compaction_and_drops() {
         "wal/0/notes.tmp",
     ];
     let disk = SimDisk::new(1);
-    let own = [
+    let engine_files = [
         "data/1/12/manifest",
         "data/3/30/000000001.tsm",
         "data/3/fields/0000000000000001-0000000000000001.seg",
     ];
-    foreign.iter().chain(&own).for_each(|path| disk.put_file(path, vec![1]));
+    foreign.iter().chain(&engine_files).for_each(|path| disk.put_file(path, vec![1]));
     let store = open_store(&disk);
     run(&store, async {
-        store.sweep(&live()).await.expect("sweep failed");
+        store.sweep(&live_shards()).await.expect("sweep failed");
         for minute in 1..4 {
             write_in_minute(&store, minute).await;
         }

@@ -6,7 +6,8 @@ use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::DeleteRequest;
 
 use crate::support::{
-    Model, Point, SECOND, normalized, open, options, read_all, run, settle, shards, write, write_to,
+    Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, run, run_until_idle, shards,
+    write,
 };
 
 /// Returns points that cover both shard groups and all shards.
@@ -29,7 +30,7 @@ fn with_wal(seed: u64, writes: u8) -> (SimDisk, Model) {
     run(&store, async {
         for seed in 0..writes {
             write(&store, &points(seed), u64::from(seed), SECOND).await.expect("write failed");
-            write_to(&mut model, &points(seed));
+            apply_to_model(&mut model, &points(seed));
         }
     });
     (disk.crash(), model)
@@ -44,7 +45,7 @@ fn writes_during_deferred_replay_win_over_replayed_rows() {
             assert_eq!(store.stats().cache_rows_now, 0, "replay has not started yet");
             for seed in [restart, restart + 10] {
                 write(&store, &points(seed), 100, SECOND).await.expect("write failed");
-                write_to(&mut model, &points(seed));
+                apply_to_model(&mut model, &points(seed));
             }
             assert!(store.stats().backlog_bytes_now > 0, "writes queue behind the replay");
             if restart % 2 == 0 {
@@ -60,7 +61,7 @@ fn writes_during_deferred_replay_win_over_replayed_rows() {
     }
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
-        settle(&store, 60 * SECOND).await.expect("background work failed");
+        run_until_idle(&store, 60 * SECOND).await.expect("background work failed");
         assert_eq!(normalized(read_all(&store).await.expect("read failed")), normalized(model), "in files");
     });
 }

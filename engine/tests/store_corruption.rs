@@ -59,29 +59,40 @@ fn with_file(files: &[(String, Vec<u8>)], path: &str, bytes: Vec<u8>) -> SimDisk
     disk
 }
 
-fn check(files: &[(String, Vec<u8>)], path: &str, bytes: Vec<u8>, expected: &Model, what: &str) -> Outcome {
+fn check(
+    files: &[(String, Vec<u8>)],
+    path: &str,
+    bytes: Vec<u8>,
+    expected: &Model,
+    context: &str,
+) -> Outcome {
     let disk = with_file(files, path, bytes);
     match read(&disk) {
         Err(Error::Corrupted { file, .. }) => {
             let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
-            assert!(file.starts_with(dir), "{what}: the error names the wrong file, {file}");
+            assert!(file.starts_with(dir), "{context}: the error names the wrong file, {file}");
             Outcome::Failed
         }
-        Err(error) => panic!("{what}: {error}"),
+        Err(error) => panic!("{context}: {error}"),
         Ok((stored, reported)) => {
             for (key, series) in &stored {
                 for (time, row) in series {
                     for (field, value) in row {
-                        let want = expected.get(key).and_then(|series| series.get(time)?.get(field));
+                        let expected_value =
+                            expected.get(key).and_then(|series| series.get(time)?.get(field));
                         // If the corruption destroyed a delete, the deleted rows may reappear.
-                        let is_correct = want == Some(value) || (want.is_none() && !reported.is_empty());
-                        assert!(is_correct, "{what}: {key:?} {time} {field:?} reads {value:?}, not {want:?}");
+                        let is_correct = expected_value == Some(value)
+                            || (expected_value.is_none() && !reported.is_empty());
+                        assert!(
+                            is_correct,
+                            "{context}: {key:?} {time} {field:?} reads {value:?}, not {expected_value:?}"
+                        );
                     }
                 }
             }
             assert!(
                 stored == *expected || !reported.is_empty(),
-                "{what}: rows are missing but no corruption was reported"
+                "{context}: rows are missing but no corruption was reported"
             );
             if reported.is_empty() { Outcome::Intact } else { Outcome::Reported }
         }

@@ -16,7 +16,7 @@ pub enum Error {
     /// A body exceeds the size limit, before or after decompression.
     TooLarge { bytes_max: u64 },
     /// The pool of request bodies is full; the peer may try again.
-    PoolFull { wanted: u64, limit: u64 },
+    PoolFull { requested: u64, limit: u64 },
     /// A body failed to decompress. The message matches that of Go's gzip reader.
     Gzip(&'static str),
 }
@@ -28,9 +28,9 @@ impl fmt::Display for Error {
             Self::Protocol(message) => f.write_str(message),
             Self::Timeout(phase) => write!(f, "timed out: {phase}"),
             Self::TooLarge { bytes_max } => write!(f, "body of more than {bytes_max} bytes"),
-            Self::PoolFull { wanted, limit } => {
+            Self::PoolFull { requested, limit } => {
                 // The client library parses this message.
-                write!(f, "no room for {wanted} bytes of a request body; the pool has {limit}")
+                write!(f, "no room for {requested} bytes of a request body; the pool has {limit}")
             }
             Self::Gzip(message) => f.write_str(message),
         }

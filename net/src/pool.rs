@@ -131,7 +131,7 @@ impl Reservation {
             return Err(Error::TooLarge { bytes_max: self.limit() });
         }
         if !self.pool.try_acquire(bytes) {
-            return Err(Error::PoolFull { wanted: self.bytes + bytes, limit: self.pool.limit() });
+            return Err(Error::PoolFull { requested: self.bytes + bytes, limit: self.pool.limit() });
         }
         self.bytes += bytes;
         Ok(())

@@ -18,7 +18,7 @@ const CACHED_USERS_MAX: usize = 1024;
 
 /// Maximum concurrent verifications per core. This is several seconds of work, after which clients stop
 /// waiting.
-const CHECKS_MAX: u32 = 64;
+const VERIFICATIONS_MAX: u32 = 64;
 
 /// An authentication failure. The messages match InfluxDB's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(crate) struct Credentials {
     accepted: RefCell<HashMap<String, CacheEntry>>,
     /// The last wrong password of each user.
     rejected: RefCell<HashMap<String, CacheEntry>>,
-    checks_in_flight: Cell<u32>,
+    verifications_in_flight: Cell<u32>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -76,16 +76,16 @@ impl Credentials {
         if name.is_empty() {
             return Err(AuthError::NoUser);
         }
-        let data = cores.view().current();
-        let user = data.user(name).ok_or(AuthError::InvalidCredentials)?;
+        let meta = cores.view().current();
+        let user = meta.user(name).ok_or(AuthError::InvalidCredentials)?;
         if let Some(is_valid) = self.cached_result(user, &password) {
             return if is_valid { Ok(user.clone()) } else { Err(AuthError::InvalidCredentials) };
         }
-        if self.checks_in_flight.get() >= CHECKS_MAX {
+        if self.verifications_in_flight.get() >= VERIFICATIONS_MAX {
             return Err(AuthError::Busy);
         }
-        self.checks_in_flight.set(self.checks_in_flight.get() + 1);
-        let _check = InFlightGuard(&self.checks_in_flight);
+        self.verifications_in_flight.set(self.verifications_in_flight.get() + 1);
+        let _guard = InFlightGuard(&self.verifications_in_flight);
         let (hash, candidate) = (user.hash.clone(), password.clone());
         let verified = cores.runtime().offload(move || password::verify(&candidate, &hash)).await;
         let is_valid = verified.ok_or(AuthError::Busy)?;
@@ -138,9 +138,9 @@ mod tests {
     #[test]
     fn full_cache_is_cleared() {
         let credentials = Credentials::default();
-        for at in 0..CACHED_USERS_MAX + 1 {
+        for index in 0..CACHED_USERS_MAX + 1 {
             let user =
-                UserInfo { name: format!("u{at}"), hash: "h".into(), admin: false, privileges: vec![] };
+                UserInfo { name: format!("u{index}"), hash: "h".into(), admin: false, privileges: vec![] };
             credentials.cache_result(&user, "p", true);
         }
         assert_eq!(credentials.accepted.borrow().len(), 1);

@@ -19,8 +19,8 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
     use Statement::*;
     let on_database = |privilege| vec![Requirement::Database(privilege, resolved.database())];
     let on_sources = |sources| match source_requirements(sources) {
-        all if all.is_empty() => on_database(Privilege::Read),
-        all => all,
+        requirements if requirements.is_empty() => on_database(Privilege::Read),
+        requirements => requirements,
     };
     match resolved.statement() {
         Select(select) => select_requirements(select),
@@ -85,24 +85,24 @@ fn measurement_requirement(privilege: Privilege, measurement: &Measurement) -> R
 }
 
 fn source_requirements(sources: &[Source]) -> Vec<Requirement<'_>> {
-    let mut all = Vec::new();
+    let mut requirements = Vec::new();
     for source in sources {
         match source {
             Source::Measurement(measurement) => {
-                all.push(measurement_requirement(Privilege::Read, measurement))
+                requirements.push(measurement_requirement(Privilege::Read, measurement))
             }
-            Source::Subquery(inner) => all.extend(select_requirements(inner)),
+            Source::Subquery(inner) => requirements.extend(select_requirements(inner)),
         }
     }
-    all
+    requirements
 }
 
 fn select_requirements(select: &SelectStatement) -> Vec<Requirement<'_>> {
-    let mut all = source_requirements(&select.sources);
-    all.extend(
+    let mut requirements = source_requirements(&select.sources);
+    requirements.extend(
         select.target.iter().map(|target| measurement_requirement(Privilege::Write, &target.measurement)),
     );
-    all
+    requirements
 }
 
 /// An authorization failure. Clients see it prefixed with `error authorizing query: `.
@@ -135,7 +135,7 @@ pub(crate) fn authorize(
     }
     for statement in statements {
         for requirement in required_privileges(statement) {
-            let missing = match requirement {
+            let missing_privilege = match requirement {
                 Requirement::Admin => "admin privilege".to_owned(),
                 Requirement::Database(privilege, name)
                     if !name.is_empty() && user.is_authorized(privilege, name) =>
@@ -145,7 +145,7 @@ pub(crate) fn authorize(
                 Requirement::Database(privilege, name) => format!("{} on {name}", privilege.name()),
             };
             return Err(NotAuthorized(format!(
-                "{} not authorized to execute statement '{}', requires {missing}",
+                "{} not authorized to execute statement '{}', requires {missing_privilege}",
                 user.name,
                 statement.original()
             )));
@@ -188,20 +188,20 @@ mod tests {
     fn error_names_the_missing_privilege() {
         let reader = user(&[("db", Privilege::Read)]);
         let writer = user(&[("db", Privilege::Write)]);
-        let all = user(&[("db", Privilege::All)]);
+        let reader_writer = user(&[("db", Privilege::All)]);
         let denied = |rest: &str| format!("u not authorized to execute statement {rest}");
         let cases = [
             ("SELECT a FROM m", &reader, "ok".into()),
-            ("SELECT a FROM m", &all, "ok".into()),
+            ("SELECT a FROM m", &reader_writer, "ok".into()),
             ("SELECT a FROM m", &writer, denied("'SELECT a FROM m', requires READ on db")),
             ("SELECT a FROM x.y.m", &reader, denied("'SELECT a FROM x.y.m', requires READ on x")),
             (
                 "SELECT a FROM (SELECT a FROM x..m)",
-                &all,
+                &reader_writer,
                 denied("'SELECT a FROM (SELECT a FROM x..m)', requires READ on x"),
             ),
             ("SELECT a INTO n FROM m", &reader, denied("'SELECT a INTO n FROM m', requires WRITE on db")),
-            ("SELECT a INTO n FROM m", &all, "ok".into()),
+            ("SELECT a INTO n FROM m", &reader_writer, "ok".into()),
             ("SHOW DATABASES", &user(&[]), "ok".into()),
             ("SHOW SERIES FROM x..m", &reader, denied("'SHOW SERIES FROM x..m', requires READ on x")),
             ("SHOW SERIES ON x", &reader, denied("'SHOW SERIES ON x', requires READ on x")),
@@ -211,16 +211,16 @@ mod tests {
             ("SHOW REJECTS ON x", &writer, denied("'SHOW REJECTS ON x', requires WRITE on x")),
             ("SHOW REJECTS", &reader, denied("'SHOW REJECTS', requires WRITE on db")),
             ("DROP RETENTION POLICY p ON db", &writer, "ok".into()),
-            ("DROP DATABASE db", &all, denied("'DROP DATABASE db', requires admin privilege")),
+            ("DROP DATABASE db", &reader_writer, denied("'DROP DATABASE db', requires admin privilege")),
             (
                 "CREATE USER a WITH PASSWORD 'x'",
-                &all,
+                &reader_writer,
                 denied("'CREATE USER a WITH PASSWORD [REDACTED]', requires admin privilege"),
             ),
-            ("SHOW SERIES; DROP SHARD 1", &all, denied("'DROP SHARD 1', requires admin privilege")),
+            ("SHOW SERIES; DROP SHARD 1", &reader_writer, denied("'DROP SHARD 1', requires admin privilege")),
         ];
-        for (text, user, want) in cases {
-            assert_eq!(check(text, "db", Some(user), true), want, "{text}");
+        for (text, user, expected) in cases {
+            assert_eq!(check(text, "db", Some(user), true), expected, "{text}");
         }
     }
 

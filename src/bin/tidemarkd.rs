@@ -62,7 +62,7 @@ fn run(args: RunArgs) -> Result<(), String> {
         pidfile: args.pidfile,
         join: args.join,
         hostname: args.hostname,
-        receive: args.offline_socket,
+        offline_socket: args.offline_socket,
     })
 }
 

@@ -39,22 +39,22 @@ pub(crate) fn parse(
     program: &Command,
     command: Option<&Command>,
     arguments: &[String],
-    also_false: &[&str],
+    extra_false_values: &[&str],
 ) -> Result<ArgMatches, Stop> {
     let mut words = Vec::from_iter(command.map(|command| command.get_name().to_owned()));
     let command = command.unwrap_or(program);
     let mut translation = Translation::default();
-    let scanned = translation.scan(command, arguments, also_false);
+    let scanned = translation.scan(command, arguments, extra_false_values);
     let Translation { flags, mut positionals } = translation;
     words.extend(flags);
-    let named = positionals.first().and_then(|name| command.find_subcommand(name));
-    if named.is_some() {
+    let named_subcommand = positionals.first().and_then(|name| command.find_subcommand(name));
+    if named_subcommand.is_some() {
         positionals.remove(0);
     }
-    let subcommand = named.or_else(|| command.get_subcommands().next());
+    let subcommand = named_subcommand.or_else(|| command.get_subcommands().next());
     words.extend(subcommand.map(|subcommand| subcommand.get_name().to_owned()));
-    let expected = subcommand.unwrap_or(command).get_positionals().count();
-    let surplus = positionals.split_off(expected.min(positionals.len()));
+    let expected_count = subcommand.unwrap_or(command).get_positionals().count();
+    let extra_arguments = positionals.split_off(expected_count.min(positionals.len()));
     words.push("--".to_owned());
     words.extend(positionals);
 
@@ -65,8 +65,8 @@ pub(crate) fn parse(
         Err(error) if error.kind() == ErrorKind::ValueValidation => Err(describe(&error)),
         matches => {
             scanned?;
-            if !surplus.is_empty() {
-                return Err(unexpected(&surplus, arguments));
+            if !extra_arguments.is_empty() {
+                return Err(unexpected(&extra_arguments, arguments));
             }
             matches.map_err(|error| describe(&error))
         }
@@ -75,7 +75,12 @@ pub(crate) fn parse(
 
 impl Translation {
     /// Translates arguments until one is invalid or requests help.
-    fn scan(&mut self, command: &Command, arguments: &[String], also_false: &[&str]) -> Result<(), Stop> {
+    fn scan(
+        &mut self,
+        command: &Command,
+        arguments: &[String],
+        extra_false_values: &[&str],
+    ) -> Result<(), Stop> {
         let takes_positionals = command.has_subcommands() || command.get_positionals().next().is_some();
         let mut rest = arguments.iter().enumerate();
         let mut last_flag = "";
@@ -120,7 +125,7 @@ impl Translation {
             match value.unwrap_or("true") {
                 "1" | "t" | "T" | "true" | "TRUE" | "True" => self.flags.push(long),
                 off if ["0", "f", "F", "false", "FALSE", "False"].contains(&off)
-                    || also_false.contains(&off) =>
+                    || extra_false_values.contains(&off) =>
                 {
                     self.flags.retain(|earlier| *earlier != long);
                 }
@@ -165,12 +170,12 @@ fn describe(error: &clap::Error) -> Stop {
 
 /// Reports surplus arguments. If the command line has a password flag, any of them may be a part of its
 /// value, as in `-password two words`.
-fn unexpected(surplus: &[String], arguments: &[String]) -> Stop {
+fn unexpected(extra_arguments: &[String], arguments: &[String]) -> Stop {
     let has_password_flag = arguments.iter().any(|argument| after_password_flag(argument).is_some());
-    if has_password_flag || may_set_password(&surplus.join(" ")) {
+    if has_password_flag || may_set_password(&extra_arguments.join(" ")) {
         return Stop::Unexpected(REDACTED.to_owned());
     }
-    Stop::Unexpected(surplus.iter().map(|argument| redact(argument)).collect::<Vec<_>>().join(" "))
+    Stop::Unexpected(extra_arguments.iter().map(|argument| redact(argument)).collect::<Vec<_>>().join(" "))
 }
 
 /// Returns the text after `-password`, if the argument begins with that in any case and with any dashes.

@@ -14,7 +14,7 @@ The default command is `run`. Use `tidemarkd help COMMAND` or `tidemarkd COMMAND
 a command.";
 
 /// Earlier releases accepted these values to turn a switch off.
-const ALSO_FALSE: [&str; 4] = ["", "n", "no", "off"];
+const EXTRA_FALSE_VALUES: [&str; 4] = ["", "n", "no", "off"];
 
 /// Returns the definition of the whole command line.
 pub(crate) fn definition() -> clap::Command {
@@ -306,10 +306,10 @@ fn path(text: &str) -> Result<PathBuf, Infallible> {
 
 /// Returns the configuration file to load, given the value of `-config`.
 pub fn config_file(flag: Option<&PathBuf>) -> Option<PathBuf> {
-    let named = ["TIDEMARK_CONFIG_PATH", "INFLUXDB_CONFIG_PATH"].into_iter().find_map(std::env::var_os);
+    let env_path = ["TIDEMARK_CONFIG_PATH", "INFLUXDB_CONFIG_PATH"].into_iter().find_map(std::env::var_os);
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".tidemark/tidemark.conf"));
     let mut defaults = home.into_iter().chain([PathBuf::from("/etc/tidemark/tidemark.conf")]);
-    flag.cloned().or(named.map(PathBuf::from)).or_else(|| defaults.find(|path| path.exists()))
+    flag.cloned().or(env_path.map(PathBuf::from)).or_else(|| defaults.find(|path| path.exists()))
 }
 
 /// A valid command line.
@@ -339,7 +339,7 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
         return Err(format!("unknown command \"{}\"\nRun 'tidemarkd help' for usage", redact(name)));
     };
     let name = subcommand.get_name().to_owned();
-    let message = match go_flags::parse(&program, Some(subcommand), arguments, &ALSO_FALSE) {
+    let message = match go_flags::parse(&program, Some(subcommand), arguments, &EXTRA_FALSE_VALUES) {
         Ok(matches) => match Command::from_arg_matches(&matches) {
             Ok(command) => return Ok(Request::Command { name, command }),
             Err(error) => error.kind().to_string(),

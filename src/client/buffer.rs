@@ -152,7 +152,7 @@ impl Buffer {
         let mut state = self.state();
         loop {
             match step(&mut state) {
-                Some(done) => return done,
+                Some(value) => return value,
                 None => state = self.wait(state),
             }
         }
@@ -163,8 +163,8 @@ impl Buffer {
         let mut waiter = None;
         poll_fn(|task| {
             let mut state = self.state();
-            if let Some(done) = step(&mut state) {
-                return Poll::Ready(done);
+            if let Some(value) = step(&mut state) {
+                return Poll::Ready(value);
             }
             let id = waiter.get_or_insert_with(|| Waiter::new(self, &mut state)).id;
             let replaced = state.tasks.insert(id, task.waker().clone());
@@ -225,17 +225,17 @@ impl Buffer {
 
     /// Runs the sender thread's main loop.
     fn send_batches(&self, mut on_error: Option<ErrorCallback>) {
-        let mut last = Ok(());
+        let mut last_result = Ok(());
         while let Some((batch, retry_for)) = self.next_batch() {
             // If the server is down and a flush's deadline has passed, fail the remaining batches without
             // sending them. Otherwise the flush would wait for one timeout per batch.
             let is_past_deadline = retry_for.is_zero() && !self.client.retry_time().is_zero();
-            if !is_past_deadline || !last.as_ref().is_err_and(Error::is_retryable) {
-                last = self.client.write_lines_for(&batch.lines, retry_for);
+            if !is_past_deadline || !last_result.as_ref().is_err_and(Error::is_retryable) {
+                last_result = self.client.write_lines_for(&batch.lines, retry_for);
             }
-            match &last {
+            match &last_result {
                 Err(error) if error.is_too_large() && batch.points() > 1 => self.split(batch),
-                written => self.complete_batch(batch, written.clone(), on_error.as_mut()),
+                result => self.complete_batch(batch, result.clone(), on_error.as_mut()),
             }
         }
     }
@@ -278,9 +278,9 @@ impl Buffer {
     }
 
     /// Records the outcome of a batch. The callback runs first, so that it has returned when a flush ends.
-    fn complete_batch(&self, batch: Batch, written: Result<(), Error>, on_error: Option<&mut ErrorCallback>) {
+    fn complete_batch(&self, batch: Batch, result: Result<(), Error>, on_error: Option<&mut ErrorCallback>) {
         let (bytes, points) = (batch.lines.len(), batch.points());
-        let failed = written.err().map(|error| UnwrittenBatch { lines: batch.lines, points, error });
+        let failed = result.err().map(|error| UnwrittenBatch { lines: batch.lines, points, error });
         // A panic must not end this thread, or every later flush would wait forever.
         let is_reported = (failed.as_ref().zip(on_error)).is_some_and(|(batch, on_error)| {
             panic::catch_unwind(AssertUnwindSafe(|| on_error(batch))).is_ok()

@@ -266,10 +266,10 @@ fn agent(trusted: Vec<Certificate<'static>>) -> Agent {
 
 /// Loads the root certificates from `SSL_CERT_FILE` or the system's CA bundle.
 fn trusted_certificates() -> Vec<Certificate<'static>> {
-    let named = std::env::var("SSL_CERT_FILE").ok();
-    let files = named.iter().map(String::as_str).chain(CERTIFICATE_FILES);
-    let mut found = files.filter_map(|file| std::fs::read(file).ok()).map(|pem| certificates(&pem));
-    found.find(|certificates| !certificates.is_empty()).unwrap_or_default()
+    let configured_file = std::env::var("SSL_CERT_FILE").ok();
+    let files = configured_file.iter().map(String::as_str).chain(CERTIFICATE_FILES);
+    let mut bundles = files.filter_map(|file| std::fs::read(file).ok()).map(|pem| certificates(&pem));
+    bundles.find(|certificates| !certificates.is_empty()).unwrap_or_default()
 }
 
 fn certificates(pem: &[u8]) -> Vec<Certificate<'static>> {

@@ -87,8 +87,8 @@ fn is_permanent(message: &str) -> bool {
 fn exceeds_size_limit(message: &str) -> bool {
     let exceeds_body_pool = || {
         let sizes = message.strip_prefix("no room for ")?;
-        let (wanted, limit) = sizes.split_once(" bytes of a request body; the pool has ")?;
-        Some(wanted.parse::<u64>().ok()? > limit.parse().ok()?)
+        let (requested, limit) = sizes.split_once(" bytes of a request body; the pool has ")?;
+        Some(requested.parse::<u64>().ok()? > limit.parse().ok()?)
     };
     message.starts_with("journal record exceeded") || exceeds_body_pool() == Some(true)
 }

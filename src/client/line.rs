@@ -75,8 +75,8 @@ fn check_key<'k>(kind: &str, key: &str, mut earlier: impl Iterator<Item = &'k St
     }
 }
 
-fn encoding_error(kind: &str, name: &str, why: &str) -> Error {
-    Error::Invalid(format!("cannot encode {kind} {name:?} as line protocol: it {why}"))
+fn encoding_error(kind: &str, name: &str, reason: &str) -> Error {
+    Error::Invalid(format!("cannot encode {kind} {name:?} as line protocol: it {reason}"))
 }
 
 fn put_name(out: &mut String, kind: &str, name: &str, delimiters: &[char]) -> Result<(), Error> {
@@ -138,7 +138,7 @@ mod tests {
 
     #[test]
     fn points_are_encoded_as_line_protocol() {
-        let check = |point: Point, want: &str| assert_eq!(point.to_line().unwrap(), want);
+        let check = |point: Point, expected: &str| assert_eq!(point.to_line().unwrap(), expected);
         check(Point::new("m").field("v", 1.0), "m v=1.0");
         check(Point::new("a b,c=d").field("v", 1), r"a\ b\,c=d v=1i");
         check(Point::new("m").tag("a b", "c=d,e").field("f, =", true), r"m,a\ b=c\=d\,e f\,\ \==true");
@@ -155,9 +155,9 @@ mod tests {
 
     #[test]
     fn unencodable_points_are_rejected() {
-        let check = |point: Point, want: &str| {
+        let check = |point: Point, expected: &str| {
             let error = point.to_line().unwrap_err().to_string();
-            assert!(error.contains(want), "{error}");
+            assert!(error.contains(expected), "{error}");
         };
         let point = |name: &str| Point::new(name).field("v", 1);
         check(point(""), "a measurement is empty");

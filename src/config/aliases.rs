@@ -20,40 +20,41 @@ pub(crate) fn conflict((old, old_value): (&str, &Value), (new, new_value): (&str
 }
 
 /// Replaces the old names in a parsed file with the current ones.
-pub(crate) fn resolve(given: &mut Table, problems: &mut Vec<String>) {
+pub(crate) fn resolve(file_keys: &mut Table, errors: &mut Vec<String>) {
     for (old, new) in OLD_SECTIONS {
-        rename_section(given, old, new);
+        rename_section(file_keys, old, new);
     }
     for (section, old, new) in OLD_KEYS {
-        let Some(Value::Table(keys)) = spelling(given, section).and_then(|name| given.get_mut(&name)) else {
+        let Some(Value::Table(keys)) = find_key(file_keys, section).and_then(|name| file_keys.get_mut(&name))
+        else {
             continue;
         };
-        let Some(value) = spelling(keys, old).and_then(|name| keys.remove(&name)) else { continue };
-        let name = spelling(keys, new).unwrap_or_else(|| new.to_owned());
+        let Some(value) = find_key(keys, old).and_then(|name| keys.remove(&name)) else { continue };
+        let name = find_key(keys, new).unwrap_or_else(|| new.to_owned());
         let current = keys.entry(name).or_insert_with(|| value.clone());
         if *current != value {
             let (old, new) = (format!("{section}.{old}"), format!("{section}.{new}"));
-            problems.push(conflict((&old, &value), (&new, current)));
+            errors.push(conflict((&old, &value), (&new, current)));
         }
     }
 }
 
 /// Returns `name` as it is spelled in `table`, because names are case-insensitive.
-fn spelling(table: &Table, name: &str) -> Option<String> {
+fn find_key(table: &Table, name: &str) -> Option<String> {
     table.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned()
 }
 
 /// Renames a section. If the file has both names, keys under the new name take precedence.
-fn rename_section(given: &mut Table, old: &str, new: &str) {
-    let Some(section) = spelling(given, old).and_then(|name| given.remove(&name)) else { return };
-    match (given.get_mut(new), section) {
-        (Some(Value::Table(present)), Value::Table(section)) => {
+fn rename_section(file_keys: &mut Table, old: &str, new: &str) {
+    let Some(section) = find_key(file_keys, old).and_then(|name| file_keys.remove(&name)) else { return };
+    match (file_keys.get_mut(new), section) {
+        (Some(Value::Table(new_section)), Value::Table(section)) => {
             for (key, value) in section {
-                present.entry(key).or_insert(value);
+                new_section.entry(key).or_insert(value);
             }
         }
         (_, section) => {
-            given.insert(new.to_owned(), section);
+            file_keys.insert(new.to_owned(), section);
         }
     }
 }

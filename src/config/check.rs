@@ -7,9 +7,9 @@ const SHARED_SECRET_BYTES_MIN: usize = 32;
 
 /// The validation errors found so far.
 #[derive(Default)]
-struct Problems(Vec<String>);
+struct Errors(Vec<String>);
 
-impl Problems {
+impl Errors {
     fn require(&mut self, condition: bool, message: &str) {
         if !condition {
             self.0.push(message.to_owned());
@@ -19,32 +19,32 @@ impl Problems {
 
 impl Config {
     pub(super) fn check(&self) -> Result<()> {
-        let mut problems = Problems::default();
-        self.check_store(&mut problems);
-        self.check_services(&mut problems);
-        self.check_http(&mut problems);
-        self.check_logging(&mut problems);
-        self.check_nodes(&mut problems);
-        match problems.0.is_empty() {
+        let mut errors = Errors::default();
+        self.check_store(&mut errors);
+        self.check_services(&mut errors);
+        self.check_http(&mut errors);
+        self.check_logging(&mut errors);
+        self.check_nodes(&mut errors);
+        match errors.0.is_empty() {
             true => Ok(()),
-            false => Err(ConfigError(problems.0.join("; "))),
+            false => Err(ConfigError(errors.0.join("; "))),
         }
     }
 
-    fn check_store(&self, problems: &mut Problems) {
-        problems.require(!self.meta.dir.as_os_str().is_empty(), "Meta.Dir must be specified");
-        problems.require(!self.data.dir.as_os_str().is_empty(), "Data.Dir must be specified");
-        problems.require(self.data.engine == "tsm1", &format!("unrecognized engine {}", self.data.engine));
+    fn check_store(&self, errors: &mut Errors) {
+        errors.require(!self.meta.dir.as_os_str().is_empty(), "Meta.Dir must be specified");
+        errors.require(!self.data.dir.as_os_str().is_empty(), "Data.Dir must be specified");
+        errors.require(self.data.engine == "tsm1", &format!("unrecognized engine {}", self.data.engine));
         let index = self.data.index_version.as_str();
-        problems.require(matches!(index, "inmem" | "tsi1"), &format!("unrecognized index {index}"));
-        problems.require(
+        errors.require(matches!(index, "inmem" | "tsi1"), &format!("unrecognized index {index}"));
+        errors.require(
             matches!(self.engine.cold_codec.as_str(), "none" | "pco"),
             "engine.cold-codec must be \"none\" or \"pco\"",
         );
     }
 
     /// Checks that enabled periodic services have nonzero intervals.
-    fn check_services(&self, problems: &mut Problems) {
+    fn check_services(&self, errors: &mut Errors) {
         let (monitor, queries) = (&self.monitor, &self.continuous_queries);
         let (retention, precreation) = (&self.retention, &self.shard_precreation);
         let intervals = [
@@ -55,46 +55,46 @@ impl Config {
             (queries.enabled, queries.run_interval, "continuous_queries.run-interval"),
             (self.subscriber.enabled, self.subscriber.http_timeout, "subscriber.http-timeout"),
         ];
-        for (is_on, interval, key) in intervals {
-            problems.require(!is_on || !interval.is_zero(), &format!("{key} must be positive"));
+        for (is_enabled, interval, key) in intervals {
+            errors.require(!is_enabled || !interval.is_zero(), &format!("{key} must be positive"));
         }
         let has_database = !monitor.store_enabled || !monitor.store_database.is_empty();
-        problems.require(has_database, "monitor.store-database must not be empty");
+        errors.require(has_database, "monitor.store-database must not be empty");
     }
 
-    fn check_http(&self, problems: &mut Problems) {
+    fn check_http(&self, errors: &mut Errors) {
         // An empty secret disables bearer tokens. A short one could be brute-forced from any token.
-        problems.require(
+        errors.require(
             matches!(self.http.shared_secret.len(), 0 | SHARED_SECRET_BYTES_MIN..),
             "http.shared-secret must have at least 32 bytes, or tokens can be forged",
         );
         for filter in &self.http.access_log_status_filters {
-            problems.require(filter.len() == 3, "status filter must be exactly 3 characters long");
+            errors.require(filter.len() == 3, "status filter must be exactly 3 characters long");
         }
         let mode = u32::from_str_radix(self.http.unix_socket_permissions.trim_start_matches("0o"), 8);
-        problems.require(
+        errors.require(
             mode.is_ok_and(|mode| mode <= 0o777),
             "http.unix-socket-permissions must be an octal mode such as 0777",
         );
     }
 
-    fn check_logging(&self, problems: &mut Problems) {
-        problems.require(
+    fn check_logging(&self, errors: &mut Errors) {
+        errors.require(
             matches!(self.logging.format.as_str(), "auto" | "console" | "logfmt" | "json"),
             "logging.format must be auto, console, logfmt or json",
         );
-        problems.require(
+        errors.require(
             matches!(self.logging.level.to_ascii_lowercase().as_str(), "error" | "warn" | "info" | "debug"),
             "logging.level must be error, warn, info or debug",
         );
     }
 
-    fn check_nodes(&self, problems: &mut Problems) {
-        problems.require(
+    fn check_nodes(&self, errors: &mut Errors) {
+        errors.require(
             matches!(self.nodes.shared_secret.len(), 0 | SHARED_SECRET_BYTES_MIN..),
             "nodes.shared-secret must have at least 32 bytes, or it can be guessed",
         );
-        problems.require(
+        errors.require(
             self.nodes.certificate.as_os_str().is_empty() == self.nodes.ca.as_os_str().is_empty(),
             "nodes.certificate and nodes.ca must be set together, because nodes authenticate each other",
         );

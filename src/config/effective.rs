@@ -10,7 +10,7 @@ use super::secrets::{REDACTED, Secrets, is_secret};
 use super::{Config, ConfigError, Result, aliases, environment, layers, text};
 
 /// Settings used when there is no configuration file: store data under `./data` and listen on loopback.
-const WITHOUT_FILE: &str = r#"
+const NO_FILE_CONFIG: &str = r#"
 [meta]
 dir = "data/meta"
 [data]
@@ -44,7 +44,7 @@ impl EffectiveConfig {
     pub fn load(file: Option<&Path>, environment: impl Fn(&str) -> Option<String>) -> Result<Self> {
         // The null device is the customary way to ask for defaults.
         let Some(path) = file.filter(|path| *path != Path::new("/dev/null")) else {
-            return Self::from_text(WITHOUT_FILE, environment);
+            return Self::from_text(NO_FILE_CONFIG, environment);
         };
         let with_path = |message: String| ConfigError(format!("{}: {message}", path.display()));
         let bytes = std::fs::read(path).map_err(|error| with_path(error.to_string()))?;
@@ -54,27 +54,28 @@ impl EffectiveConfig {
 
     /// Merges TOML text and the environment over the defaults.
     pub fn from_text(text: &str, environment: impl Fn(&str) -> Option<String>) -> Result<Self> {
-        let (known, known_legacy) = (layers::defaults(), layers::legacy_defaults());
-        let mut given: Table = text::parse(text)?;
-        let mut problems = Vec::new();
-        aliases::resolve(&mut given, &mut problems);
-        let (mut keys, mut legacy) = (known.clone(), known_legacy.clone());
-        let unknown = merge(&mut keys, given, &known, "", &mut problems);
-        let mut unknown = merge(&mut legacy, unknown, &known_legacy, "", &mut problems);
+        let (defaults, legacy_defaults) = (layers::defaults(), layers::legacy_defaults());
+        let mut file_keys: Table = text::parse(text)?;
+        let mut errors = Vec::new();
+        aliases::resolve(&mut file_keys, &mut errors);
+        let (mut keys, mut legacy) = (defaults.clone(), legacy_defaults.clone());
+        let unknown_keys = merge(&mut keys, file_keys, &defaults, "", &mut errors);
+        let mut unknown_keys = merge(&mut legacy, unknown_keys, &legacy_defaults, "", &mut errors);
         // Ignore unknown keys in sections that no longer exist.
-        unknown.retain(|section, _| known.contains_key(section) || !known_legacy.contains_key(section));
-        layers::report_unknown(&unknown, &known, &known, "", &mut problems);
-        environment::apply_overrides(&mut keys, &known, &environment, &mut problems);
-        environment::apply_overrides(&mut legacy, &known_legacy, &environment, &mut problems);
-        problems.extend(UNSUPPORTED_SECURITY_KEYS.iter().filter_map(|(section, key, feature)| {
-            let is_on = legacy.get(*section)?.get(key)?.as_bool()?;
-            is_on.then(|| {
+        unknown_keys
+            .retain(|section, _| defaults.contains_key(section) || !legacy_defaults.contains_key(section));
+        layers::report_unknown(&unknown_keys, &defaults, &defaults, "", &mut errors);
+        environment::apply_overrides(&mut keys, &defaults, &environment, &mut errors);
+        environment::apply_overrides(&mut legacy, &legacy_defaults, &environment, &mut errors);
+        errors.extend(UNSUPPORTED_SECURITY_KEYS.iter().filter_map(|(section, key, feature)| {
+            let is_enabled = legacy.get(*section)?.get(key)?.as_bool()?;
+            is_enabled.then(|| {
                 format!("{section}.{key} is not supported and must be disabled: it does not enable {feature}")
             })
         }));
-        problems.extend(secret_problems(&keys));
-        if !problems.is_empty() {
-            return Err(ConfigError(problems.join("; ")));
+        errors.extend(secret_errors(&keys));
+        if !errors.is_empty() {
+            return Err(ConfigError(errors.join("; ")));
         }
         Ok(Self { keys, legacy })
     }
@@ -109,8 +110,8 @@ impl EffectiveConfig {
     /// Returns the keys that are set to a non-default value but have no effect.
     pub fn ignored_keys(&self) -> Vec<String> {
         let mut names = non_default_keys(&self.legacy, &layers::legacy_defaults(), "");
-        let known = non_default_keys(&self.keys, &layers::defaults(), "").into_iter();
-        names.extend(known.filter(|name| IGNORED_KEYS.iter().any(|prefix| name.starts_with(prefix))));
+        let defaults = non_default_keys(&self.keys, &layers::defaults(), "").into_iter();
+        names.extend(defaults.filter(|name| IGNORED_KEYS.iter().any(|prefix| name.starts_with(prefix))));
         names
     }
 
@@ -125,7 +126,7 @@ impl EffectiveConfig {
 }
 
 /// Checks secrets before deserialization, whose error messages would quote them.
-fn secret_problems(keys: &Table) -> impl Iterator<Item = String> {
+fn secret_errors(keys: &Table) -> impl Iterator<Item = String> {
     let sections = keys.iter().filter_map(|(name, section)| Some((name, section.as_table()?)));
     sections.flat_map(|(section, keys)| {
         keys.iter().filter(|(key, _)| is_secret(key)).filter_map(move |(key, value)| match value.as_str() {

@@ -13,57 +13,58 @@ const PREFIXES: [&str; 2] = ["INFLUXDB", "TIDEMARK"];
 /// Applies environment overrides to `target`. `INFLUXDB_UDP_0_ENABLED` applies to one listener, and
 /// `INFLUXDB_UDP_ENABLED` to all UDP listeners.
 pub(crate) fn apply_overrides(
-    onto: &mut Table,
-    known: &Table,
+    target: &mut Table,
+    defaults: &Table,
     environment: &impl Fn(&str) -> Option<String>,
-    problems: &mut Vec<String>,
+    errors: &mut Vec<String>,
 ) {
     let names = PREFIXES.map(str::to_owned);
     for prefix in names {
-        let mut layer = Layer { environment, problems };
+        let mut layer = Layer { environment, errors };
         for (old, new) in OLD_SECTIONS {
-            if let (Some(Value::Table(onto)), Some(Value::Table(known))) = (onto.get_mut(new), known.get(new))
+            if let (Some(Value::Table(target)), Some(Value::Table(defaults))) =
+                (target.get_mut(new), defaults.get(new))
             {
-                let name = format!("{prefix}_{}", as_variable(old));
-                layer.apply(onto, known, &[name], &format!("{new}."));
+                let name = format!("{prefix}_{}", to_variable_name(old));
+                layer.apply(target, defaults, &[name], &format!("{new}."));
             }
         }
-        layer.apply(onto, known, &[prefix], "");
+        layer.apply(target, defaults, &[prefix], "");
     }
 }
 
-fn as_variable(key: &str) -> String {
+fn to_variable_name(key: &str) -> String {
     key.to_ascii_uppercase().replace('-', "_")
 }
 
 struct Layer<'a, E> {
     environment: &'a E,
-    problems: &'a mut Vec<String>,
+    errors: &'a mut Vec<String>,
 }
 
 impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
     /// Applies overrides to one table. `names` are its variable name prefixes, lowest precedence first.
-    fn apply(&mut self, onto: &mut Table, known: &Table, names: &[String], path: &str) {
-        for (key, default) in known {
+    fn apply(&mut self, target: &mut Table, defaults: &Table, names: &[String], path: &str) {
+        for (key, default) in defaults {
             let names: Vec<String> =
-                names.iter().map(|name| format!("{name}_{}", as_variable(key))).collect();
-            let full = format!("{path}{key}");
-            match (default, listener_template(default), onto.get_mut(key)) {
-                (Value::Table(known), _, Some(Value::Table(onto))) => {
-                    self.apply(onto, known, &names, &format!("{full}."));
+                names.iter().map(|name| format!("{name}_{}", to_variable_name(key))).collect();
+            let full_key = format!("{path}{key}");
+            match (default, listener_template(default), target.get_mut(key)) {
+                (Value::Table(defaults), _, Some(Value::Table(target))) => {
+                    self.apply(target, defaults, &names, &format!("{full_key}."));
                 }
                 (_, Some(template), Some(Value::Array(elements))) => {
                     for (position, element) in elements.iter_mut().enumerate() {
                         let Value::Table(element) = element else { continue };
                         let numbered = names.iter().map(|name| format!("{name}_{position}"));
                         let names: Vec<String> = names.iter().cloned().chain(numbered).collect();
-                        self.apply(element, template, &names, &format!("{full}."));
+                        self.apply(element, template, &names, &format!("{full_key}."));
                     }
                 }
                 _ => {
                     for name in &names {
                         if let Some(value) = self.read_with_alias(name, path, key, default) {
-                            onto.insert(key.clone(), normalize(value, &full));
+                            target.insert(key.clone(), normalize(value, &full_key));
                         }
                     }
                 }
@@ -75,12 +76,12 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
     fn read_with_alias(&mut self, name: &str, path: &str, key: &str, default: &Value) -> Option<Value> {
         let value = self.read(name, key, default);
         let Some(old_key) = aliases::old_key(path, key) else { return value };
-        let old_name = format!("{}{}", name.strip_suffix(&as_variable(key))?, as_variable(old_key));
+        let old_name = format!("{}{}", name.strip_suffix(&to_variable_name(key))?, to_variable_name(old_key));
         let old_value = self.read(&old_name, key, default);
         if let (Some(old_value), Some(value)) = (&old_value, &value)
             && old_value != value
         {
-            self.problems.push(aliases::conflict((&old_name, old_value), (name, value)));
+            self.errors.push(aliases::conflict((&old_name, old_value), (name, value)));
         }
         value.or(old_value)
     }
@@ -88,7 +89,7 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
     /// Reads a variable. Returns `None` if it is unset, empty or invalid, and reports an invalid one.
     fn read(&mut self, name: &str, key: &str, default: &Value) -> Option<Value> {
         let text = (self.environment)(name).filter(|text| !text.is_empty())?;
-        parse_value(name, key, &text, default).map_err(|problem| self.problems.push(problem)).ok()
+        parse_value(name, key, &text, default).map_err(|problem| self.errors.push(problem)).ok()
     }
 }
 

@@ -10,7 +10,7 @@ use super::spellings::normalize;
 use super::value;
 
 /// Tables with user-defined keys.
-const FREE_TABLES: [&str; 1] = ["http.headers"];
+const FREE_FORM_TABLES: [&str; 1] = ["http.headers"];
 
 pub(crate) const DEFAULTS: &str = include_str!("defaults.toml");
 pub(crate) const IGNORED: &str = include_str!("ignored.toml");
@@ -24,54 +24,54 @@ pub(crate) fn legacy_defaults() -> Table {
 }
 
 /// Returns the template element if the value is an array of listeners.
-pub(crate) fn listener_template(known: &Value) -> Option<&Table> {
-    known.as_array()?.first()?.as_table()
+pub(crate) fn listener_template(defaults: &Value) -> Option<&Table> {
+    defaults.as_array()?.first()?.as_table()
 }
 
 /// Merges `overrides` into `target` and returns the keys that are not in `defaults`. Keys are
 /// case-insensitive, as in InfluxDB.
 pub(crate) fn merge(
-    onto: &mut Table,
-    given: Table,
-    known: &Table,
+    target: &mut Table,
+    overrides: Table,
+    defaults: &Table,
     path: &str,
-    problems: &mut Vec<String>,
+    errors: &mut Vec<String>,
 ) -> Table {
     let mut unknown = Table::new();
     let mut seen: Vec<&str> = Vec::new();
-    for (name, value) in given {
-        let Some((key, default)) = known.iter().find(|(key, _)| key.eq_ignore_ascii_case(&name)) else {
+    for (name, value) in overrides {
+        let Some((key, default)) = defaults.iter().find(|(key, _)| key.eq_ignore_ascii_case(&name)) else {
             unknown.insert(name, value);
             continue;
         };
-        let full = format!("{path}{key}");
+        let full_key = format!("{path}{key}");
         if seen.contains(&key.as_str()) {
-            problems.push(format!("{full} is set more than once"));
+            errors.push(format!("{full_key} is set more than once"));
             continue;
         }
         seen.push(key);
         match (default, value) {
-            (Value::Table(known), Value::Table(inner)) => {
-                if FREE_TABLES.contains(&full.as_str()) || known.is_empty() {
-                    onto.insert(key.clone(), Value::Table(inner));
-                } else if let Some(Value::Table(onto)) = onto.get_mut(key) {
-                    let rest = merge(onto, inner, known, &format!("{full}."), problems);
+            (Value::Table(defaults), Value::Table(inner)) => {
+                if FREE_FORM_TABLES.contains(&full_key.as_str()) || defaults.is_empty() {
+                    target.insert(key.clone(), Value::Table(inner));
+                } else if let Some(Value::Table(target)) = target.get_mut(key) {
+                    let rest = merge(target, inner, defaults, &format!("{full_key}."), errors);
                     if !rest.is_empty() {
                         unknown.insert(key.clone(), Value::Table(rest));
                     }
                 }
             }
-            (Value::Table(_), _) => problems.push(format!("{full} must be a section: [{full}]")),
+            (Value::Table(_), _) => errors.push(format!("{full_key} must be a section: [{full_key}]")),
             (default, value) => match listener_template(default) {
                 Some(template) => {
-                    let (merged, rest) = merge_listeners(value, template, &full, problems);
-                    onto.insert(key.clone(), Value::Array(merged));
+                    let (merged, rest) = merge_listeners(value, template, &full_key, errors);
+                    target.insert(key.clone(), Value::Array(merged));
                     if !rest.is_empty() {
                         unknown.insert(key.clone(), Value::Array(rest));
                     }
                 }
                 None => {
-                    onto.insert(key.clone(), normalize(value, &full));
+                    target.insert(key.clone(), normalize(value, &full_key));
                 }
             },
         }
@@ -83,8 +83,8 @@ pub(crate) fn merge(
 fn merge_listeners(
     value: Value,
     template: &Table,
-    full: &str,
-    problems: &mut Vec<String>,
+    full_key: &str,
+    errors: &mut Vec<String>,
 ) -> (Vec<Value>, Vec<Value>) {
     let elements = match value {
         Value::Array(elements) => elements,
@@ -94,13 +94,13 @@ fn merge_listeners(
     let (mut merged, mut unknown) = (Vec::new(), Vec::new());
     for element in elements {
         let Value::Table(mut element) = element else {
-            problems.push(format!("{full} must be a section: [[{full}]]"));
+            errors.push(format!("{full_key} must be a section: [[{full_key}]]"));
             continue;
         };
         // An empty or zero value selects the default, as in InfluxDB.
         element.retain(|key, value| value.is_bool() || !is_zero_value(value, template.get(key)));
         let mut listener = template.clone();
-        let rest = merge(&mut listener, element, template, &format!("{full}."), problems);
+        let rest = merge(&mut listener, element, template, &format!("{full_key}."), errors);
         merged.push(Value::Table(listener));
         if !rest.is_empty() {
             unknown.push(Value::Table(rest));
@@ -114,12 +114,12 @@ fn duration_ns(value: &Value) -> Option<u64> {
 }
 
 /// Returns whether a value is false, zero, empty, or a zero duration for a duration key.
-fn is_zero_value(value: &Value, known: Option<&Value>) -> bool {
+fn is_zero_value(value: &Value, defaults: Option<&Value>) -> bool {
     match value {
-        Value::Boolean(is_on) => !is_on,
+        Value::Boolean(is_enabled) => !is_enabled,
         Value::Integer(number) => *number == 0,
         Value::String(text) => {
-            text.is_empty() || duration_ns(value) == Some(0) && known.and_then(duration_ns).is_some()
+            text.is_empty() || duration_ns(value) == Some(0) && defaults.and_then(duration_ns).is_some()
         }
         Value::Array(elements) => elements.is_empty(),
         _ => false,
@@ -127,24 +127,26 @@ fn is_zero_value(value: &Value, known: Option<&Value>) -> bool {
 }
 
 /// Returns the keys in `values` that are neither zero nor equal to their entry in `defaults`.
-pub(crate) fn non_default_keys(set: &Table, known: &Table, path: &str) -> Vec<String> {
+pub(crate) fn non_default_keys(values: &Table, defaults: &Table, path: &str) -> Vec<String> {
     let mut names = Vec::new();
-    for (key, value) in set {
-        let full = format!("{path}{key}");
-        match (value, known.get(key)) {
-            (Value::Table(set), Some(Value::Table(known))) if !known.is_empty() => {
-                names.extend(non_default_keys(set, known, &format!("{full}.")));
+    for (key, value) in values {
+        let full_key = format!("{path}{key}");
+        match (value, defaults.get(key)) {
+            (Value::Table(values), Some(Value::Table(defaults))) if !defaults.is_empty() => {
+                names.extend(non_default_keys(values, defaults, &format!("{full_key}.")));
             }
-            (Value::Table(set), _) if set.is_empty() => {}
-            (Value::Array(set), Some(known)) if listener_template(known).is_some() => {
-                let template = listener_template(known).expect("checked by the match guard");
-                for element in set.iter().filter_map(Value::as_table) {
-                    names.extend(non_default_keys(element, template, &format!("{full}.")));
+            (Value::Table(values), _) if values.is_empty() => {}
+            (Value::Array(values), Some(defaults)) if listener_template(defaults).is_some() => {
+                let template = listener_template(defaults).expect("checked by the match guard");
+                for element in values.iter().filter_map(Value::as_table) {
+                    names.extend(non_default_keys(element, template, &format!("{full_key}.")));
                 }
             }
-            (value, known) => {
-                if !is_zero_value(value, known) && known.is_none_or(|known| !is_same(value, known)) {
-                    names.push(full);
+            (value, defaults) => {
+                if !is_zero_value(value, defaults)
+                    && defaults.is_none_or(|defaults| !is_same(value, defaults))
+                {
+                    names.push(full_key);
                 }
             }
         }
@@ -161,24 +163,24 @@ fn is_same(one: &Value, other: &Value) -> bool {
 /// Adds an error for each unknown key, suggesting the closest known key.
 pub(crate) fn report_unknown(
     unknown: &Table,
-    known: &Table,
+    defaults: &Table,
     sections: &Table,
     path: &str,
-    problems: &mut Vec<String>,
+    errors: &mut Vec<String>,
 ) {
     for (name, value) in unknown {
-        match (value, known.get(name)) {
-            (Value::Table(inner), Some(Value::Table(known))) => {
-                report_unknown(inner, known, sections, &format!("{path}{name}."), problems);
+        match (value, defaults.get(name)) {
+            (Value::Table(inner), Some(Value::Table(defaults))) => {
+                report_unknown(inner, defaults, sections, &format!("{path}{name}."), errors);
             }
-            (Value::Array(elements), Some(known)) if listener_template(known).is_some() => {
-                let template = listener_template(known).expect("checked by the match guard");
+            (Value::Array(elements), Some(defaults)) if listener_template(defaults).is_some() => {
+                let template = listener_template(defaults).expect("checked by the match guard");
                 for element in elements.iter().filter_map(Value::as_table) {
-                    report_unknown(element, template, sections, &format!("{path}{name}."), problems);
+                    report_unknown(element, template, sections, &format!("{path}{name}."), errors);
                 }
             }
-            _ => problems.push(match nearest(name, known, sections, path) {
-                Some(near) => format!("unknown key {path}{name}, did you mean {near}?"),
+            _ => errors.push(match closest_key(name, defaults, sections, path) {
+                Some(closest) => format!("unknown key {path}{name}, did you mean {closest}?"),
                 None => format!("unknown key {path}{name}"),
             }),
         }
@@ -186,16 +188,16 @@ pub(crate) fn report_unknown(
 }
 
 /// Returns the most similar key in this section, or else a key with the same name in another section.
-fn nearest(name: &str, known: &Table, sections: &Table, path: &str) -> Option<String> {
+fn closest_key(name: &str, defaults: &Table, sections: &Table, path: &str) -> Option<String> {
     let name = name.to_ascii_lowercase().replace('_', "-");
-    let near = known
+    let closest = defaults
         .keys()
-        .map(|known| (strsim::damerau_levenshtein(known, &name), known))
+        .map(|defaults| (strsim::damerau_levenshtein(defaults, &name), defaults))
         .min()
-        .filter(|(distance, known)| *distance <= 3.max(known.len() / 3) && *distance < name.len());
-    if let Some((_, near)) = near {
-        return Some(format!("{path}{near}"));
+        .filter(|(distance, defaults)| *distance <= 3.max(defaults.len() / 3) && *distance < name.len());
+    if let Some((_, closest)) = closest {
+        return Some(format!("{path}{closest}"));
     }
-    let elsewhere = sections.iter().find(|(_, section)| section.get(&name).is_some());
-    elsewhere.map(|(section, _)| format!("{section}.{name}"))
+    let other_section = sections.iter().find(|(_, section)| section.get(&name).is_some());
+    other_section.map(|(section, _)| format!("{section}.{name}"))
 }

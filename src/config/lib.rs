@@ -46,9 +46,9 @@ type Result<T, E = ConfigError> = std::result::Result<T, E>;
 /// Parses a configured address and resolves its host name. `:8086` means all interfaces.
 pub fn socket_address(text: &str) -> Result<std::net::SocketAddr> {
     use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
-    let bad = |why: &str| ConfigError(format!("bad address {text:?}: {why}"));
+    let invalid_address = |reason: &str| ConfigError(format!("bad address {text:?}: {reason}"));
     if let Some(port) = text.strip_prefix(':') {
-        let port = port.parse().map_err(|_| bad("invalid port number"))?;
+        let port = port.parse().map_err(|_| invalid_address("invalid port number"))?;
         // Machines without IPv6 listen on IPv4 instead.
         let any = if Path::new("/proc/net/if_inet6").exists() {
             SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))
@@ -57,8 +57,8 @@ pub fn socket_address(text: &str) -> Result<std::net::SocketAddr> {
         };
         return Ok(any);
     }
-    let mut addresses = text.to_socket_addrs().map_err(|error| bad(&error.to_string()))?;
-    addresses.next().ok_or_else(|| bad("the host name did not resolve to an address"))
+    let mut addresses = text.to_socket_addrs().map_err(|error| invalid_address(&error.to_string()))?;
+    addresses.next().ok_or_else(|| invalid_address("the host name did not resolve to an address"))
 }
 
 #[cfg(test)]

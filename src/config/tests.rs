@@ -16,9 +16,9 @@ fn load(text: &str, environment: &[(&str, &str)]) -> Result<Config> {
     EffectiveConfig::from_text(text, lookup)?.config()
 }
 
-fn check_error(text: &str, want: &str) {
+fn check_error(text: &str, expected: &str) {
     let error = load(text, &[]).unwrap_err().0;
-    assert!(error.contains(want), "{error}");
+    assert!(error.contains(expected), "{error}");
 }
 
 #[test]
@@ -45,10 +45,10 @@ fn sizes_and_durations_accept_suffixes() {
     let config = load(&text, &[]).unwrap();
     assert_eq!(config.data.cache_max_memory_size, Size(400 << 20));
     assert_eq!(config.data.cache_snapshot_write_cold_duration.0, 5400 * 1_000_000_000);
-    for (text, want) in
+    for (text, expected) in
         [("10s", 10_000_000_000), ("1.5h", 5_400_000_000_000), ("500ms", 500_000_000), ("0", 0)]
     {
-        assert_eq!(value::parse_duration(text), Ok(want), "{text}");
+        assert_eq!(value::parse_duration(text), Ok(expected), "{text}");
     }
     for text in ["10", "s", "1x", "h1", "-5s", "99999999999h"] {
         assert!(value::parse_duration(text).is_err(), "{text}");
@@ -135,10 +135,10 @@ fn environment_overrides_file() {
 
 #[test]
 fn slices_is_an_alias_of_shards_per_node() {
-    let check = |keys: &str, environment: &[(&str, &str)], want: Result<u32, &str>| {
+    let check = |keys: &str, environment: &[(&str, &str)], expected: Result<u32, &str>| {
         let config = load(&format!("{MINIMAL}[Engine]\n{keys}"), environment);
-        let got = config.map(|config| config.engine.shards_per_node).map_err(|error| error.0);
-        assert_eq!(got, want.map_err(str::to_owned), "{keys} {environment:?}");
+        let actual = config.map(|config| config.engine.shards_per_node).map_err(|error| error.0);
+        assert_eq!(actual, expected.map_err(str::to_owned), "{keys} {environment:?}");
     };
     let (old, new) = ("TIDEMARK_ENGINE_SLICES", "TIDEMARK_ENGINE_SHARDS_PER_NODE");
     check("shards-per-node = 2", &[], Ok(2));
@@ -239,15 +239,15 @@ fn legacy_keys_are_accepted_and_reported_if_set() {
 
 #[test]
 fn no_key_is_both_current_and_legacy() {
-    fn check(legacy: &toml::Table, known: &toml::Table, path: &str) {
+    fn check(legacy: &toml::Table, current: &toml::Table, path: &str) {
         for (key, value) in legacy {
-            match (value, known.get(key)) {
+            match (value, current.get(key)) {
                 (_, None) => {}
-                (Value::Table(legacy), Some(Value::Table(known))) => check(legacy, known, key),
-                (legacy, Some(known)) => {
+                (Value::Table(legacy), Some(Value::Table(current))) => check(legacy, current, key),
+                (legacy, Some(current)) => {
                     let legacy = layers::listener_template(legacy)
                         .unwrap_or_else(|| panic!("{path}.{key} is in both"));
-                    check(legacy, layers::listener_template(known).unwrap(), key);
+                    check(legacy, layers::listener_template(current).unwrap(), key);
                 }
             }
         }
@@ -311,15 +311,15 @@ fn empty_listener_values_select_defaults() {
 #[test]
 fn common_encodings_and_line_endings_are_accepted() {
     let text = "[Meta]\nDIR = \"m\"\n[data]\ndir = \"d\"  # Größe\n[HTTP]\nRealm = \"x\"\n";
-    let wide = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
+    let to_utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<u8>>();
     let latin: Vec<u8> = text.chars().map(|letter| letter as u8).collect();
     let forms = [
         text.as_bytes().to_vec(),
         [b"\xef\xbb\xbf", text.as_bytes()].concat(),
-        [b"\xff\xfe".to_vec(), wide(u16::to_le_bytes)].concat(),
-        [b"\xfe\xff".to_vec(), wide(u16::to_be_bytes)].concat(),
-        wide(u16::to_le_bytes),
-        wide(u16::to_be_bytes),
+        [b"\xff\xfe".to_vec(), to_utf16(u16::to_le_bytes)].concat(),
+        [b"\xfe\xff".to_vec(), to_utf16(u16::to_be_bytes)].concat(),
+        to_utf16(u16::to_le_bytes),
+        to_utf16(u16::to_be_bytes),
         latin,
         text.replace('\n', "\r\n").into_bytes(),
         text.replace('\n', "\r").into_bytes(),

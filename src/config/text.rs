@@ -64,18 +64,18 @@ const LOOKALIKES: [(&[char], &str); 2] = [
 ];
 
 /// Maximum number of characters of a line to quote in an error.
-const LINE_SHOWN_MAX: usize = 60;
+const EXCERPT_CHARS_MAX: usize = 60;
 
 /// Parses TOML. An error is a single line that quotes the offending input.
 pub(crate) fn parse(text: &str) -> Result<Table> {
     text.parse().map_err(|error: toml::de::Error| {
         let at = error.span().map_or(0, |span| span.start.min(text.len()));
-        let number = text.as_bytes()[..at].iter().filter(|&&byte| byte == b'\n').count() + 1;
-        let line = text.lines().nth(number - 1).unwrap_or_default();
-        let shown: String = redact_line(line.trim()).chars().take(LINE_SHOWN_MAX).collect();
+        let line_number = text.as_bytes()[..at].iter().filter(|&&byte| byte == b'\n').count() + 1;
+        let line = text.lines().nth(line_number - 1).unwrap_or_default();
+        let excerpt: String = redact_line(line.trim()).chars().take(EXCERPT_CHARS_MAX).collect();
         let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
-        let alike = LOOKALIKES.iter().find(|(letters, _)| line.contains(*letters));
-        let message = alike.map_or(message, |(_, what)| (*what).to_owned());
-        ConfigError(format!("line {number}, `{shown}`: {message}"))
+        let lookalike = LOOKALIKES.iter().find(|(letters, _)| line.contains(*letters));
+        let message = lookalike.map_or(message, |(_, hint)| (*hint).to_owned());
+        ConfigError(format!("line {line_number}, `{excerpt}`: {message}"))
     })
 }

@@ -39,7 +39,7 @@ fn missing_unit_error(number: &str) -> String {
 }
 
 pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
-    let bad = || format!("invalid duration {text:?}, expected one like \"1h30m\" or \"10s\"");
+    let invalid_duration = || format!("invalid duration {text:?}, expected one like \"1h30m\" or \"10s\"");
     if text.is_empty() || text == "0" {
         return Ok(0);
     }
@@ -49,8 +49,8 @@ pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
     let mut rest = text.strip_prefix('+').filter(|rest| !rest.is_empty()).unwrap_or(text);
     let mut total = 0f64;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(bad)?;
-        let number: f64 = rest[..digits].parse().map_err(|_| bad())?;
+        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(invalid_duration)?;
+        let number: f64 = rest[..digits].parse().map_err(|_| invalid_duration())?;
         rest = &rest[digits..];
         let unit_end = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
         let unit: f64 = match &rest[..unit_end] {
@@ -63,12 +63,12 @@ pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
             "h" => 3600e9,
             "d" => 86_400e9,
             "w" => 604_800e9,
-            _ => return Err(bad()),
+            _ => return Err(invalid_duration()),
         };
         rest = &rest[unit_end..];
         total += number * unit;
     }
-    if total > i64::MAX as f64 { Err(bad()) } else { Ok(total as u64) }
+    if total > i64::MAX as f64 { Err(invalid_duration()) } else { Ok(total as u64) }
 }
 
 impl<'de> Deserialize<'de> for Size {

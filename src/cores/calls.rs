@@ -161,7 +161,7 @@ pub(super) mod tests {
     }
 
     fn read_request() -> CoreRequest {
-        CoreRequest::Catalog(SchemaQuery {
+        CoreRequest::SchemaQuery(SchemaQuery {
             shards: Vec::new(),
             measurements: None,
             time: TimeRange::ALL,
@@ -220,9 +220,9 @@ pub(super) mod tests {
     fn completed_read_request_is_not_awaited() {
         let caller = Caller::new();
         let (message, pending_reply) = caller.send(read_request());
-        let work = async { CoreReply::Catalog(Ok(SchemaQueryReply::Measurements(Vec::new()))) };
+        let work = async { CoreReply::Schema(Ok(SchemaQueryReply::Measurements(Vec::new()))) };
         let (reply, ()) = block_on(zip(pending_reply.wait(), serve_message(message, work)));
-        assert!(matches!(reply, Ok(CoreReply::Catalog(Ok(_)))));
+        assert!(matches!(reply, Ok(CoreReply::Schema(Ok(_)))));
         assert!(caller.cancelled.is_empty() && caller.tasks.0.borrow().is_empty());
         assert_eq!(caller.credits.used(), 0);
     }

@@ -14,7 +14,7 @@ use tidemark_query::Reject;
 use tidemark_runtime::host;
 
 use super::{
-    CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LateMark, LateWatch, NodeHistory,
+    CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LateRanges, LateWatch, NodeHistory,
     PendingReplication, QueryInfo, SenderCount, StatementStats, TaggedStats, placement,
 };
 
@@ -68,9 +68,9 @@ impl Cores {
         join_all(others.map(forget).collect()).await.into_iter().collect()
     }
 
-    pub(crate) async fn catalog(&self, core: usize, request: SchemaQuery) -> Result<SchemaQueryReply> {
-        match self.call(core, CoreRequest::Catalog(request)).await? {
-            CoreReply::Catalog(reply) => reply,
+    pub(crate) async fn query_schema(&self, core: usize, request: SchemaQuery) -> Result<SchemaQueryReply> {
+        match self.call(core, CoreRequest::SchemaQuery(request)).await? {
+            CoreReply::Schema(reply) => reply,
             _ => Err(unexpected_reply()),
         }
     }
@@ -78,7 +78,7 @@ impl Cores {
     /// Returns a core's pending replication, or `None` while the core is still loading its hints.
     pub async fn pending_replication(&self, core: usize) -> Result<Option<PendingReplication>> {
         match self.call(core, CoreRequest::PendingReplication).await? {
-            CoreReply::PendingReplication(debts) => Ok(debts),
+            CoreReply::PendingReplication(pending) => Ok(pending),
             _ => Err(unexpected_reply()),
         }
     }
@@ -103,7 +103,7 @@ impl Cores {
     /// Sends a request whose reply carries only success or failure.
     pub async fn execute(&self, core: usize, request: CoreRequest) -> Result<()> {
         match self.call(core, request).await? {
-            CoreReply::Done(done) => done,
+            CoreReply::Done(result) => result,
             _ => Err(unexpected_reply()),
         }
     }
@@ -138,7 +138,11 @@ impl Cores {
     }
 
     /// Replaces a core's watches for late points. Returns the time ranges that the previous watches recorded.
-    pub(crate) async fn exchange_late(&self, core: usize, watches: Vec<LateWatch>) -> Result<Vec<LateMark>> {
+    pub(crate) async fn exchange_late(
+        &self,
+        core: usize,
+        watches: Vec<LateWatch>,
+    ) -> Result<Vec<LateRanges>> {
         match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
             CoreReply::Late(marks) => Ok(marks),
             _ => Err(unexpected_reply()),
@@ -159,8 +163,8 @@ impl Cores {
     }
 
     /// Starts or stops counting requests per client on a core, and returns the counts so far.
-    pub(crate) async fn count_senders(&self, core: usize, begin: bool) -> Result<Vec<SenderCount>> {
-        match self.call(core, CoreRequest::CountSenders(begin)).await? {
+    pub(crate) async fn count_senders(&self, core: usize, is_start: bool) -> Result<Vec<SenderCount>> {
+        match self.call(core, CoreRequest::CountSenders(is_start)).await? {
             CoreReply::Senders(counts) => Ok(counts),
             _ => Err(unexpected_reply()),
         }

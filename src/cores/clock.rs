@@ -50,17 +50,17 @@ impl Clock {
     }
 
     /// Advances the clock so that all later timestamps are greater than `timestamp`.
-    pub(crate) fn observe(&self, clock: u64, monotonic_ns: u64) {
-        if clock >= self.now(monotonic_ns) {
-            self.shared.offsets.set(self.core, clock.saturating_add(1).saturating_sub(monotonic_ns));
+    pub(crate) fn observe(&self, timestamp: u64, monotonic_ns: u64) {
+        if timestamp >= self.now(monotonic_ns) {
+            self.shared.offsets.set(self.core, timestamp.saturating_add(1).saturating_sub(monotonic_ns));
         }
     }
 
     /// Issues a version greater than any that this node issued before.
     pub(crate) fn next(&self, monotonic_ns: u64) -> Version {
-        let clock = self.now(monotonic_ns).max(self.shared.last_issued.max().saturating_add(1));
-        self.shared.last_issued.set(self.core, clock);
-        (clock, (self.core as u64) << NODE_BITS | self.node)
+        let timestamp = self.now(monotonic_ns).max(self.shared.last_issued.max().saturating_add(1));
+        self.shared.last_issued.set(self.core, timestamp);
+        (timestamp, (self.core as u64) << NODE_BITS | self.node)
     }
 
     fn now(&self, monotonic_ns: u64) -> u64 {
@@ -75,22 +75,22 @@ mod tests {
     #[test]
     fn versions_increase_across_cores_and_clock_regressions() {
         let shared = SharedClock::new(2);
-        let [one, other] = [0, 1].map(|core| Clock::new(shared.clone(), core, 7, 1_000, 10));
-        let first = one.next(20);
+        let [core_0, core_1] = [0, 1].map(|core| Clock::new(shared.clone(), core, 7, 1_000, 10));
+        let first = core_0.next(20);
         assert!(first.0 > 1_000);
-        assert!(other.next(21) > first && one.next(21) > first);
+        assert!(core_1.next(21) > first && core_0.next(21) > first);
         // A timestamp from a node that is ahead advances all cores.
-        other.observe(5_000, 30);
-        let later = one.next(31);
-        assert!(later.0 > 5_000 && one.next(31) > later && other.next(32) > later);
+        core_1.observe(5_000, 30);
+        let later = core_0.next(31);
+        assert!(later.0 > 5_000 && core_0.next(31) > later && core_1.next(32) > later);
         // An older timestamp has no effect.
-        one.observe(2_000, 40);
-        assert_eq!(one.next(40).0, 5_001 + 10);
+        core_0.observe(2_000, 40);
+        assert_eq!(core_0.next(40).0, 5_001 + 10);
         // After a restart with an earlier wall clock, the node observes the versions in its WALs.
-        let [one, other] = [0, 1].map(|core| Clock::new(SharedClock::new(2), core, 7, 300, 0));
-        one.observe(later.0, 5);
-        assert!(one.next(5) > later);
-        assert!(other.next(5) < later, "separate nodes do not share a clock");
+        let [core_0, core_1] = [0, 1].map(|core| Clock::new(SharedClock::new(2), core, 7, 300, 0));
+        core_0.observe(later.0, 5);
+        assert!(core_0.next(5) > later);
+        assert!(core_1.next(5) < later, "separate nodes do not share a clock");
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub(super) trait RequestHandler {
 pub struct Cores(Rc<Inner>, CancelledWork);
 
 struct Inner {
-    this: usize,
+    index: usize,
     mailboxes: Vec<flume::Sender<Message>>,
     /// Remaining send credit per destination core.
     credits: Vec<Pool>,
@@ -68,7 +68,7 @@ struct Inner {
     schema_change_base: u64,
     clock: Clock,
     /// The greatest HLC timestamp in the WALs that this core replayed.
-    replayed_clock: Cell<u64>,
+    replayed_timestamp: Cell<u64>,
     in_flight: InFlightWrites,
     progress: RefCell<Rc<ClusterProgress>>,
     /// The other cores that took part in the last scan.
@@ -90,7 +90,7 @@ impl Cores {
         endpoint.gauges.schema_changes.set(endpoint.core, schema_change_base);
         let (wall_ns, monotonic_ns) = (runtime.wall_ns(), runtime.monotonic_ns());
         let inner = Inner {
-            this: endpoint.core,
+            index: endpoint.core,
             mailboxes: endpoint.senders.clone(),
             credits: endpoint.senders.iter().map(|_| Pool::new(PAIR_BYTES_MAX)).collect(),
             field_credits: endpoint.senders.iter().map(|_| Pool::new(PAIR_FIELDS_BYTES_MAX)).collect(),
@@ -101,7 +101,7 @@ impl Cores {
             gauges: endpoint.gauges.clone(),
             schema_change_base,
             clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
-            replayed_clock: Cell::default(),
+            replayed_timestamp: Cell::default(),
             in_flight: InFlightWrites::default(),
             progress: RefCell::default(),
             last_scan_cores: RefCell::default(),
@@ -126,7 +126,7 @@ impl Cores {
 
     /// Returns this core's index.
     pub(crate) fn this(&self) -> usize {
-        self.0.this
+        self.0.index
     }
 
     pub fn runtime(&self) -> &Runtime {
@@ -153,7 +153,7 @@ impl Cores {
     }
 
     pub(super) fn publish_schema_changes(&self, changes: u64) {
-        self.0.gauges.schema_changes.set(self.0.this, self.0.schema_change_base + changes);
+        self.0.gauges.schema_changes.set(self.0.index, self.0.schema_change_base + changes);
     }
 
     /// Returns the number of running queries on each core.
@@ -177,28 +177,28 @@ impl Cores {
     }
 
     /// Advances the HLC so that all later versions have a timestamp greater than `timestamp`.
-    pub(crate) fn observe_timestamp(&self, clock: u64) {
-        self.0.clock.observe(clock, self.0.runtime.monotonic_ns());
+    pub(crate) fn observe_timestamp(&self, timestamp: u64) {
+        self.0.clock.observe(timestamp, self.0.runtime.monotonic_ns());
     }
 
     /// Records the start of this incarnation, to which all later versions belong. One core calls this for the
     /// whole node.
     pub(crate) fn record_start(&self) {
-        self.0.gauges.started.set(0, self.version().0);
+        self.0.gauges.start_timestamp.set(0, self.version().0);
     }
 
     /// Returns the HLC timestamp of the previous incarnation's last write on this core.
-    pub(crate) fn replayed_clock(&self) -> u64 {
-        self.0.replayed_clock.get()
+    pub(crate) fn replayed_timestamp(&self) -> u64 {
+        self.0.replayed_timestamp.get()
     }
 
-    pub(super) fn set_replayed_clock(&self, clock: u64) {
-        self.0.replayed_clock.set(clock);
+    pub(super) fn set_replayed_timestamp(&self, timestamp: u64) {
+        self.0.replayed_timestamp.set(timestamp);
     }
 
     /// Returns the HLC timestamp at which this incarnation started.
-    pub fn started(&self) -> u64 {
-        self.0.gauges.started.max()
+    pub fn start_timestamp(&self) -> u64 {
+        self.0.gauges.start_timestamp.max()
     }
 
     /// Returns the persisted HLC upper bound, which is ahead of the current timestamp. See
@@ -207,8 +207,8 @@ impl Cores {
         self.0.gauges.hlc_upper_bound.max()
     }
 
-    pub(crate) fn set_hlc_upper_bound(&self, clock: u64) {
-        self.0.gauges.hlc_upper_bound.set(0, clock);
+    pub(crate) fn set_hlc_upper_bound(&self, timestamp: u64) {
+        self.0.gauges.hlc_upper_bound.set(0, timestamp);
     }
 
     /// Returns the tracker of writes and deletes that were versioned on this core and are still being
@@ -237,7 +237,7 @@ impl Cores {
     /// dropped.
     pub async fn call(&self, core: usize, request: CoreRequest) -> Result<CoreReply> {
         let inner = &*self.0;
-        if core == inner.this {
+        if core == inner.index {
             let handler = inner.handler.get().ok_or(Error::Closed)?;
             let (is_read_only, priority) = (request.is_cancellable_read(), request.priority());
             let work = handler.serve(request);
@@ -300,15 +300,15 @@ impl Cores {
         let handler = inner.handler.get().ok_or(Error::Closed)?;
         let is_only_scan = is_entire_query && requests.len() == 1;
         let is_long = inner.runtime.is_long_query();
-        let others = requests.iter().map(|(core, _)| *core).filter(|core| *core != inner.this);
+        let others = requests.iter().map(|(core, _)| *core).filter(|core| *core != inner.index);
         *inner.last_scan_cores.borrow_mut() = if is_only_scan { Vec::new() } else { others.collect() };
         let (mut streams, mut local_scan) = (Vec::with_capacity(requests.len()), None);
         for (core, request) in requests {
-            if core == inner.this && is_only_scan {
+            if core == inner.index && is_only_scan {
                 return Ok(vec![ScanStream::pulled(handler.scan(request).await?)]);
             }
             let (stream, batches, cancel) = ScanStream::channel(&self.1, &inner.runtime);
-            if core == inner.this {
+            if core == inner.index {
                 local_scan = Some(handler.send_scan(request, batches, cancel));
             } else {
                 counters::add(&inner.counters.cross_core_scans, 1);
@@ -347,8 +347,8 @@ impl Cores {
     }
 
     /// Maps each live shard on this node to its core.
-    pub(crate) fn placements(&self, data: &ClusterMeta) -> hashbrown::HashMap<ShardId, usize> {
-        let owned = data.shards_of(NodeId(self.node()));
+    pub(crate) fn placements(&self, meta: &ClusterMeta) -> hashbrown::HashMap<ShardId, usize> {
+        let owned = meta.shards_on(NodeId(self.node()));
         owned.map(|(_, shard, owner)| (shard.id, placement::core_of(owner.slot, self.count()))).collect()
     }
 }

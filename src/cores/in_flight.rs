@@ -15,23 +15,23 @@ pub struct InFlightWrites(Rc<Inner>);
 #[derive(Default)]
 struct Inner {
     /// The in-flight HLC timestamps per destination node, each paired with a unique id.
-    clocks: RefCell<BTreeMap<NodeId, BTreeSet<(u64, u64)>>>,
+    timestamps: RefCell<BTreeMap<NodeId, BTreeSet<(u64, u64)>>>,
     next_id: Cell<u64>,
 }
 
 impl InFlightWrites {
     /// Marks a version as in flight to `node` until the guard is dropped. Call this without yielding after
     /// the version is issued, or the watermark could pass it.
-    pub(crate) fn begin(&self, node: NodeId, (clock, _): Version) -> InFlightGuard {
-        let entry = (clock, self.0.next_id.replace(self.0.next_id.get() + 1));
-        self.0.clocks.borrow_mut().entry(node).or_default().insert(entry);
+    pub(crate) fn begin(&self, node: NodeId, (timestamp, _): Version) -> InFlightGuard {
+        let entry = (timestamp, self.0.next_id.replace(self.0.next_id.get() + 1));
+        self.0.timestamps.borrow_mut().entry(node).or_default().insert(entry);
         InFlightGuard { tracker: self.clone(), node, entry }
     }
 
     /// Returns the oldest in-flight HLC timestamp per destination node.
     pub(crate) fn oldest(&self) -> BTreeMap<NodeId, u64> {
-        let clocks = self.0.clocks.borrow();
-        clocks.iter().filter_map(|(node, clocks)| Some((*node, clocks.first()?.0))).collect()
+        let timestamps = self.0.timestamps.borrow();
+        timestamps.iter().filter_map(|(node, timestamps)| Some((*node, timestamps.first()?.0))).collect()
     }
 }
 
@@ -44,8 +44,8 @@ pub(crate) struct InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        if let Some(clocks) = self.tracker.0.clocks.borrow_mut().get_mut(&self.node) {
-            clocks.remove(&self.entry);
+        if let Some(timestamps) = self.tracker.0.timestamps.borrow_mut().get_mut(&self.node) {
+            timestamps.remove(&self.entry);
         }
     }
 }
@@ -54,14 +54,14 @@ impl Drop for InFlightGuard {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingReplication {
     /// All versions that the core issues later have a greater HLC timestamp.
-    pub clock: u64,
+    pub timestamp: u64,
     /// All of the core's writes with a lower timestamp are replicated or hinted.
-    pub settled: u64,
+    pub replicated_until: u64,
     /// The oldest undelivered timestamp per destination node.
     pub oldest_pending: BTreeMap<NodeId, u64>,
     /// The newest timestamp received from each node.
     pub received: BTreeMap<NodeId, u64>,
-    pub gaps: GapClocks,
+    pub gaps: GapTimestamps,
     /// Whether the core will write a file soon. If the watermark advances first, that file need not store
     /// versions.
     pub is_busy: bool,
@@ -70,30 +70,30 @@ pub struct PendingReplication {
 /// The writes that nodes are missing and that no longer have hints. Those nodes fetch them from other
 /// replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GapClocks {
+pub struct GapTimestamps {
     /// The oldest missing HLC timestamp per node.
     pub since: Vec<(NodeId, u64)>,
     /// Versions must be retained from this timestamp on, so that repair can identify the newer rows.
     pub versions_from: Option<u64>,
 }
 
-binary_struct!(GapClocks { since, versions_from });
+binary_struct!(GapTimestamps { since, versions_from });
 
-impl GapClocks {
-    pub(crate) fn record_gap(&mut self, node: NodeId, clock: u64) {
-        match self.since.iter_mut().find(|(known, _)| *known == node) {
-            Some((_, since)) => *since = clock.min(*since),
-            None => self.since.push((node, clock)),
+impl GapTimestamps {
+    pub(crate) fn record_gap(&mut self, node: NodeId, timestamp: u64) {
+        match self.since.iter_mut().find(|(entry_node, _)| *entry_node == node) {
+            Some((_, since)) => *since = timestamp.min(*since),
+            None => self.since.push((node, timestamp)),
         }
     }
 
-    pub(crate) fn need_versions_from(&mut self, clock: u64) {
-        self.versions_from = Some(self.versions_from.map_or(clock, |known| known.min(clock)));
+    pub(crate) fn retain_versions_from(&mut self, timestamp: u64) {
+        self.versions_from = Some(self.versions_from.map_or(timestamp, |current| current.min(timestamp)));
     }
 
     fn merge(mut self, other: Self) -> Self {
-        other.since.into_iter().for_each(|(node, clock)| self.record_gap(node, clock));
-        other.versions_from.into_iter().for_each(|clock| self.need_versions_from(clock));
+        other.since.into_iter().for_each(|(node, timestamp)| self.record_gap(node, timestamp));
+        other.versions_from.into_iter().for_each(|timestamp| self.retain_versions_from(timestamp));
         self
     }
 }
@@ -101,23 +101,23 @@ impl GapClocks {
 impl PendingReplication {
     /// Combines the state of two cores.
     pub(crate) fn merge(mut self, other: Self) -> Self {
-        self.clock = self.clock.min(other.clock);
-        self.settled = self.settled.min(other.settled);
-        for (node, clock) in other.oldest_pending {
-            self.add_pending(node, clock);
+        self.timestamp = self.timestamp.min(other.timestamp);
+        self.replicated_until = self.replicated_until.min(other.replicated_until);
+        for (node, timestamp) in other.oldest_pending {
+            self.add_pending(node, timestamp);
         }
-        for (node, clock) in other.received {
+        for (node, timestamp) in other.received {
             let received = self.received.entry(node).or_default();
-            *received = clock.max(*received);
+            *received = timestamp.max(*received);
         }
         self.gaps = self.gaps.merge(other.gaps);
         self.is_busy |= other.is_busy;
         self
     }
 
-    pub(crate) fn add_pending(&mut self, node: NodeId, clock: u64) {
-        let oldest_pending = self.oldest_pending.entry(node).or_insert(clock);
-        *oldest_pending = clock.min(*oldest_pending);
+    pub(crate) fn add_pending(&mut self, node: NodeId, timestamp: u64) {
+        let oldest_pending = self.oldest_pending.entry(node).or_insert(timestamp);
+        *oldest_pending = timestamp.min(*oldest_pending);
     }
 }
 
@@ -134,9 +134,9 @@ pub struct ClusterProgress {
     /// that were in flight when a coordinator stopped.
     pub recovering: Vec<NodeId>,
     /// The metadata index that all reachable nodes have applied.
-    pub known_index: u64,
+    pub reachable_applied_index: u64,
     /// The metadata index that all nodes have applied, including unreachable ones.
-    pub common_index: u64,
+    pub all_applied_index: u64,
     /// The highest metadata index on any node.
     pub newest_index: u64,
     /// Whether a majority may be making progress without this node.
@@ -149,12 +149,12 @@ pub struct ClusterProgress {
     /// Unreachable nodes, each with the local time in nanoseconds since which it has been unreachable.
     pub unreachable: Vec<(NodeId, u64)>,
     /// Every write that this node received from others with a lower timestamp has reached all its owners.
-    pub settled: u64,
+    pub replicated_until: u64,
     /// Unreachable nodes that `replicated_until` ignores, until a write with the given timestamp or a later
     /// one arrives from them.
     pub dormant: Vec<(NodeId, u64)>,
     /// All writes with a lower timestamp have arrived here, except those whose hints were dropped.
-    pub arrived: u64,
+    pub arrived_until: u64,
     /// The last reported value of `arrived_until` for each node.
     pub arrived_by_node: Vec<(NodeId, u64)>,
 }
@@ -181,46 +181,47 @@ mod tests {
     #[test]
     fn oldest_in_flight_timestamp_is_tracked_per_node() {
         let in_flight = InFlightWrites::default();
-        let [one, two] = [1, 2].map(NodeId);
-        let first = in_flight.begin(one, (5, 1));
-        let second = in_flight.begin(one, (5, 1));
-        let _other = in_flight.begin(two, (7, 1));
-        let later = in_flight.begin(one, (9, 1));
-        assert_eq!(in_flight.oldest(), BTreeMap::from([(one, 5), (two, 7)]));
+        let [node_1, node_2] = [1, 2].map(NodeId);
+        let first = in_flight.begin(node_1, (5, 1));
+        let second = in_flight.begin(node_1, (5, 1));
+        let _other = in_flight.begin(node_2, (7, 1));
+        let later = in_flight.begin(node_1, (9, 1));
+        assert_eq!(in_flight.oldest(), BTreeMap::from([(node_1, 5), (node_2, 7)]));
         drop(first);
-        assert_eq!(in_flight.oldest()[&one], 5);
+        assert_eq!(in_flight.oldest()[&node_1], 5);
         drop(second);
-        assert_eq!(in_flight.oldest()[&one], 9);
+        assert_eq!(in_flight.oldest()[&node_1], 9);
         drop(later);
         let gaps =
-            |since: &[(NodeId, u64)], versions_from| GapClocks { since: since.to_vec(), versions_from };
-        let (few, more) = (gaps(&[(one, 6)], Some(4)), gaps(&[(two, 9), (one, 5)], Some(5)));
+            |since: &[(NodeId, u64)], versions_from| GapTimestamps { since: since.to_vec(), versions_from };
+        let (first_gaps, second_gaps) =
+            (gaps(&[(node_1, 6)], Some(4)), gaps(&[(node_2, 9), (node_1, 5)], Some(5)));
         let pending = PendingReplication {
-            clock: 10,
-            settled: 7,
+            timestamp: 10,
+            replicated_until: 7,
             oldest_pending: in_flight.oldest(),
-            received: [(one, 4)].into(),
-            gaps: few,
+            received: [(node_1, 4)].into(),
+            gaps: first_gaps,
             is_busy: false,
         };
-        assert_eq!(pending.oldest_pending, BTreeMap::from([(two, 7)]));
-        let both = pending.merge(PendingReplication {
-            clock: 11,
-            settled: 8,
-            oldest_pending: BTreeMap::from([(one, 3), (two, 8)]),
-            received: [(one, 2)].into(),
-            gaps: more,
+        assert_eq!(pending.oldest_pending, BTreeMap::from([(node_2, 7)]));
+        let merged = pending.merge(PendingReplication {
+            timestamp: 11,
+            replicated_until: 8,
+            oldest_pending: BTreeMap::from([(node_1, 3), (node_2, 8)]),
+            received: [(node_1, 2)].into(),
+            gaps: second_gaps,
             is_busy: true,
         });
-        let oldest_pending = BTreeMap::from([(one, 3), (two, 7)]);
-        let gaps = gaps(&[(one, 5), (two, 9)], Some(4));
+        let oldest_pending = BTreeMap::from([(node_1, 3), (node_2, 7)]);
+        let gaps = gaps(&[(node_1, 5), (node_2, 9)], Some(4));
         assert_eq!(
-            both,
+            merged,
             PendingReplication {
-                clock: 10,
-                settled: 7,
+                timestamp: 10,
+                replicated_until: 7,
                 oldest_pending,
-                received: [(one, 4)].into(),
+                received: [(node_1, 4)].into(),
                 gaps,
                 is_busy: true
             }

@@ -16,7 +16,7 @@ pub(super) struct SharedGauges {
     pub queries: Gauges,
     pub clock: SharedClock,
     /// The HLC timestamp at which the node became ready. One slot per node.
-    pub started: Gauges,
+    pub start_timestamp: Gauges,
     /// The persisted HLC upper bound. One slot per node.
     pub hlc_upper_bound: Gauges,
 }
@@ -40,7 +40,7 @@ impl MeshEndpoint {
             schema_changes: Gauges::new(cores),
             queries: Gauges::new(cores),
             clock: SharedClock::new(cores),
-            started: Gauges::new(1),
+            start_timestamp: Gauges::new(1),
             hlc_upper_bound: Gauges::new(1),
         };
         let endpoint =

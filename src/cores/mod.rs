@@ -29,10 +29,10 @@ pub mod start;
 pub use counters::{CoreStats, CounterValues, Counters};
 pub use file_request::FileRequest;
 pub use handle::Cores;
-pub use in_flight::{ClusterProgress, GapClocks, InFlightWrites, PendingReplication};
+pub use in_flight::{ClusterProgress, GapTimestamps, InFlightWrites, PendingReplication};
 pub use mesh::MeshEndpoint;
 pub use request::{
-    CoreReply, CoreRequest, KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount,
+    CoreReply, CoreRequest, KillOutcome, LateRanges, LateWatch, NodeHistory, QueryInfo, SenderCount,
     StatementExample, StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;

@@ -43,7 +43,7 @@ pub enum CoreRequest {
         group: ShardGroupId,
         measurement: Vec<u8>,
     },
-    Catalog(SchemaQuery),
+    SchemaQuery(SchemaQuery),
     /// Proposes a metadata change. Core 0 only.
     Propose(Command),
     /// Returns the metadata leader. Core 0 only.
@@ -65,7 +65,7 @@ pub enum CoreRequest {
     /// Makes the core read-only, because a disk write failed on another core.
     SetReadOnly(Error),
     /// Takes over WAL entries of this core's shards that another core read during replay.
-    Adopt(Vec<ForeignEntry>),
+    AdoptWalEntries(Vec<ForeignEntry>),
     Stats,
     /// Returns the error that a write would get now, if any.
     CheckWritable,
@@ -122,12 +122,12 @@ pub struct LateWatch {
     pub before: i64,
     /// Points are recorded as ranges of this length in nanoseconds, aligned to `before`. No range spans two
     /// windows.
-    pub grain: i64,
+    pub granularity_ns: i64,
 }
 
 /// The time ranges that received late points.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LateMark {
+pub struct LateRanges {
     /// The id of the watch.
     pub watch_id: u32,
     pub ranges: Vec<TimeRange>,
@@ -222,7 +222,7 @@ pub enum CoreReply {
     Written(Result<Vec<WriteOutcome>, Error>),
     Fields(Result<Vec<FieldDefinition>, Error>),
     Done(Result<(), Error>),
-    Catalog(Result<SchemaQueryReply, Error>),
+    Schema(Result<SchemaQueryReply, Error>),
     Proposed(Result<Outcome, MetaError>),
     Leader(Option<NodeId>),
     PendingReplication(Option<PendingReplication>),
@@ -230,7 +230,7 @@ pub enum CoreReply {
     Stats(Box<CoreStats>),
     Queries(Vec<QueryInfo>),
     Killed(KillOutcome),
-    Late(Vec<LateMark>),
+    Late(Vec<LateRanges>),
     ContinuousQueriesRun(Result<(), String>),
     Senders(Vec<SenderCount>),
     Tagged(Vec<TaggedStats>),
@@ -246,7 +246,7 @@ impl CoreRequest {
     pub(crate) fn priority(&self) -> Priority {
         match self {
             Self::Write { .. } => Priority::Ingest,
-            Self::Catalog(_) | Self::ShardStats(_) => Priority::Query,
+            Self::SchemaQuery(_) | Self::ShardStats(_) => Priority::Query,
             Self::DropShards(_) | Self::File(_) => Priority::Background,
             Self::Delete(_) | Self::ReReplicate { .. } => Priority::Ingest,
             Self::RegisterFields { .. }
@@ -259,7 +259,7 @@ impl CoreRequest {
             | Self::PendingReplication
             | Self::UpdateProgress(_)
             | Self::SetReadOnly(_)
-            | Self::Adopt(_)
+            | Self::AdoptWalEntries(_)
             | Self::Stats
             | Self::CheckWritable
             | Self::Queries
@@ -278,7 +278,7 @@ impl CoreRequest {
 
     /// Returns whether the request is a potentially slow read, which is cancelled when its caller goes away.
     pub(crate) fn is_cancellable_read(&self) -> bool {
-        matches!(self, Self::Catalog(_) | Self::ShardStats(_))
+        matches!(self, Self::SchemaQuery(_) | Self::ShardStats(_))
     }
 
     /// Returns the mailbox credit that the request and its reply need. `None` marks a small, rare request
@@ -288,15 +288,16 @@ impl CoreRequest {
             Self::Write { writes } => {
                 writes.iter().map(|write| write.batch.as_bytes().len() as u64 + 64).sum()
             }
-            Self::RegisterFields { requested: asked, .. } => {
-                asked.iter().map(|field| 2 * (field.measurement.len() + field.field.len()) as u64 + 128).sum()
-            }
-            Self::Catalog(request) => request.budget_bytes.min(1 << 20),
+            Self::RegisterFields { requested, .. } => requested
+                .iter()
+                .map(|field| 2 * (field.measurement.len() + field.field.len()) as u64 + 128)
+                .sum(),
+            Self::SchemaQuery(request) => request.budget_bytes.min(1 << 20),
             Self::File(request) => request.bytes(),
             Self::StoreRejects(rejects) => {
                 rejects.iter().map(|(_, reject)| reject.line.len() as u64 + 256).sum()
             }
-            Self::Adopt(entries) => entries.iter().map(|entry| entry.body.len() as u64).sum(),
+            Self::AdoptWalEntries(entries) => entries.iter().map(|entry| entry.body.len() as u64).sum(),
             _ => return None,
         };
         Some(REQUEST_OVERHEAD_BYTES + body)

@@ -71,7 +71,7 @@ impl ReplayGauges {
 #[derive(Clone)]
 pub struct InitialState {
     pub node: NodeId,
-    pub data: Arc<ClusterMeta>,
+    pub cluster_meta: Arc<ClusterMeta>,
     /// Whether `cluster_meta` is known to be the latest metadata. Shards are never removed based on stale
     /// metadata.
     pub is_current: bool,
@@ -174,25 +174,18 @@ pub(crate) async fn open<D: Disk>(
     bootstrap: Option<(MetaStore, InitialState)>,
     services: Rc<dyn NodeServices>,
 ) -> Result<Core<D>> {
-    let CoreSetup {
-        endpoint,
-        write_timeout,
-        store: store_setup,
-        metadata,
-        barrier: checkpoint,
-        replay_progress,
-    } = setup;
+    let CoreSetup { endpoint, write_timeout, store: store_setup, metadata, barrier, replay_progress } = setup;
     if let Some((_, initial)) = &bootstrap {
         for sender in &metadata.senders {
             let _ = sender.send(initial.clone());
         }
     }
-    let InitialState { node, data, is_current } =
+    let InitialState { node, cluster_meta, is_current } =
         metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
-    let view = View::new(Arc::clone(&data));
+    let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
-    let mut options = store_options(&cores, &data, store_setup);
-    if data.nodes.len() > 1 {
+    let mut options = store_options(&cores, &cluster_meta, store_setup);
+    if cluster_meta.nodes.len() > 1 {
         options.watermark = 0;
         // Assume that this node is stale until its peers report which writes it missed.
         cores.set_cluster_progress(ClusterProgress {
@@ -203,21 +196,21 @@ pub(crate) async fn open<D: Disk>(
         });
     }
     options.on_replay = Rc::new(replay_progress.callback_for(endpoint.core));
-    let (store, foreign) = Store::open(disk, options).await?;
-    cores.observe_timestamp(store.replayed_clock());
-    cores.set_replayed_clock(store.replayed_clock());
+    let (store, foreign_entries) = Store::open(disk, options).await?;
+    cores.observe_timestamp(store.max_replayed_hlc());
+    cores.set_replayed_timestamp(store.max_replayed_hlc());
     log_replays(&store);
     log_field_corruption(&store);
 
     let (commit_end, commit_ended) = flume::bounded(1);
-    let committing = store.clone();
+    let commit_store = store.clone();
     runtime.spawn(Priority::Ingest, async move {
-        committing.commit_loop().await;
+        commit_store.commit_loop().await;
         let _ = commit_end.send(());
     });
     let meta = bootstrap.map(|(meta, _)| meta);
     let server = Rc::new(Server::new(store.clone(), cores.clone(), meta.clone(), services));
-    server.update_joining_shards(&data);
+    server.update_joining_shards(&cluster_meta);
     cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta) = meta {
         runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta.updates()));
@@ -226,16 +219,16 @@ pub(crate) async fn open<D: Disk>(
     runtime.spawn(Priority::Control, drain(endpoint.receiver, server, runtime.clone(), connection_sender));
 
     // Once all cores drain their mailboxes, WAL entries can be forwarded between them.
-    checkpoint.wait(endpoint.core).await?;
-    deliver_foreign(&cores, &store, foreign).await?;
+    barrier.wait(endpoint.core).await?;
+    forward_wal_entries(&cores, &store, foreign_entries).await?;
     if is_current {
-        sweep(&store, &data, NodeId(cores.node())).await?;
+        sweep(&store, &cluster_meta, NodeId(cores.node())).await?;
     }
-    checkpoint.wait(endpoint.core).await?;
+    barrier.wait(endpoint.core).await?;
 
     runtime.spawn(Priority::Background, background(store.clone(), runtime.clone()));
     runtime.spawn(Priority::Control, propagate_read_only(store.clone(), cores.clone()));
-    Ok(Core { cores, store, runtime, connections, barrier: checkpoint, commit_ended })
+    Ok(Core { cores, store, runtime, connections, barrier, commit_ended })
 }
 
 impl<D: Disk> Core<D> {
@@ -253,11 +246,11 @@ impl<D: Disk> Core<D> {
     }
 }
 
-fn store_options(cores: &Cores, data: &ClusterMeta, setup: StoreSetup) -> StoreOptions {
-    let placements = cores.placements(data);
-    let (this, count, last_shard) = (cores.this(), cores.count(), ShardId(data.last_shard_id));
-    let shards = data
-        .shards_of(NodeId(cores.node()))
+fn store_options(cores: &Cores, meta: &ClusterMeta, setup: StoreSetup) -> StoreOptions {
+    let placements = cores.placements(meta);
+    let (this, count, last_shard) = (cores.this(), cores.count(), ShardId(meta.last_shard_id));
+    let shards = meta
+        .shards_on(NodeId(cores.node()))
         .filter(|(_, shard, _)| placements.get(&shard.id) == Some(&this))
         .map(|(group, shard, _)| ShardRef { shard: shard.id, group: group.id })
         .collect();
@@ -287,13 +280,17 @@ fn store_options(cores: &Cores, data: &ClusterMeta, setup: StoreSetup) -> StoreO
     }
 }
 
-async fn deliver_foreign<D: Disk>(cores: &Cores, store: &Store<D>, foreign: Vec<ForeignEntry>) -> Result<()> {
-    if foreign.is_empty() {
+async fn forward_wal_entries<D: Disk>(
+    cores: &Cores,
+    store: &Store<D>,
+    foreign_entries: Vec<ForeignEntry>,
+) -> Result<()> {
+    if foreign_entries.is_empty() {
         return Ok(());
     }
     let placements = cores.placements(&cores.view().current());
     let mut by_core: Vec<Vec<ForeignEntry>> = (0..cores.count()).map(|_| Vec::new()).collect();
-    for entry in foreign {
+    for entry in foreign_entries {
         // If the metadata does not know the shard yet, any core can hold its rows, provided all choose the
         // same one.
         let fallback = || (entry.shard.shard.0 % cores.count() as u64) as usize;
@@ -307,15 +304,15 @@ async fn deliver_foreign<D: Disk>(cores: &Cores, store: &Store<D>, foreign: Vec<
                 entries = entries.len(),
                 "forwarding WAL entries to the core that owns their shards"
             );
-            cores.execute(core, CoreRequest::Adopt(entries)).await?;
+            cores.execute(core, CoreRequest::AdoptWalEntries(entries)).await?;
         }
     }
     store.release_foreign().await
 }
 
 /// Removes the remains of shards that were dropped or that `node` no longer owns.
-async fn sweep<D: Disk>(store: &Store<D>, data: &ClusterMeta, node: NodeId) -> Result<()> {
-    if data.databases.is_empty() || data.node(node).is_none() {
+async fn sweep<D: Disk>(store: &Store<D>, meta: &ClusterMeta, node: NodeId) -> Result<()> {
+    if meta.databases.is_empty() || meta.node(node).is_none() {
         if store.has_data().await? {
             tracing::error!(
                 "found data on disk, but the cluster metadata has no databases or does not list \
@@ -325,11 +322,11 @@ async fn sweep<D: Disk>(store: &Store<D>, data: &ClusterMeta, node: NodeId) -> R
         return Ok(());
     }
     let mut live = LiveShards {
-        last_group: ShardGroupId(data.last_shard_group_id),
-        last_shard: ShardId(data.last_shard_id),
+        last_group: ShardGroupId(meta.last_shard_group_id),
+        last_shard: ShardId(meta.last_shard_id),
         ..LiveShards::default()
     };
-    for (group, shard, _) in data.shards_of(node) {
+    for (group, shard, _) in meta.shards_on(node) {
         live.groups.entry(group.id).or_default().push(shard.id);
     }
     let swept = store.sweep(&live).await?;

@@ -53,17 +53,17 @@ impl RequestHandler for BlockedHandler {
 }
 
 /// Returns the handle of core 0 and the mailbox of core 1.
-fn first_of_two(tasks: &Rc<TaskCollector>) -> (Cores, flume::Receiver<Message>) {
+fn two_core_mesh(tasks: &Rc<TaskCollector>) -> (Cores, flume::Receiver<Message>) {
     let mut endpoints = MeshEndpoint::create_all(2);
-    let other = endpoints.pop().expect("the mesh has no endpoints").receiver;
+    let other_mailbox = endpoints.pop().expect("the mesh has no endpoints").receiver;
     let runtime = Runtime::new(Rc::clone(tasks) as _);
-    (Cores::new(&endpoints[0], runtime, View::default(), 1, Duration::from_secs(10)), other)
+    (Cores::new(&endpoints[0], runtime, View::default(), 1, Duration::from_secs(10)), other_mailbox)
 }
 
 /// Returns a request that needs about `bytes` of mailbox credit.
 fn request_of_size(bytes: u64) -> CoreRequest {
     let shard = ShardRef { shard: ShardId(1), group: ShardGroupId(1) };
-    CoreRequest::Adopt(vec![ForeignEntry {
+    CoreRequest::AdoptWalEntries(vec![ForeignEntry {
         shard,
         wal_id: 0,
         sequence: 1,
@@ -75,7 +75,7 @@ fn request_of_size(bytes: u64) -> CoreRequest {
 #[test]
 fn local_mutation_completes_after_caller_is_dropped() {
     let tasks = Rc::new(TaskCollector::default());
-    let (cores, _other) = first_of_two(&tasks);
+    let (cores, _other) = two_core_mesh(&tasks);
     let (resume, resumed) = flume::bounded(1);
     let is_done = Rc::new(Cell::new(false));
     cores.set_handler(Rc::new(BlockedHandler { resumed, is_done: Rc::clone(&is_done) }));
@@ -91,26 +91,26 @@ fn local_mutation_completes_after_caller_is_dropped() {
 #[test]
 fn control_requests_bypass_a_full_mailbox() {
     let tasks = Rc::new(TaskCollector::default());
-    let (cores, other) = first_of_two(&tasks);
+    let (cores, other_mailbox) = two_core_mesh(&tasks);
     let mut writing = Box::pin(cores.call(1, request_of_size(PAIR_BYTES_MAX)));
     assert!(block_on(poll_once(&mut writing)).is_none());
-    assert_eq!(other.drain().count(), 1);
-    for small in [
+    assert_eq!(other_mailbox.drain().count(), 1);
+    for request in [
         CoreRequest::InstallMetadata(Arc::default()),
         CoreRequest::SetReadOnly(Error::Closed),
         CoreRequest::DropShards(Vec::new()),
         CoreRequest::RegisterFields { group: ShardGroupId(1), requested: Vec::new() },
     ] {
-        let mut call = Box::pin(cores.call(1, small));
+        let mut call = Box::pin(cores.call(1, request));
         assert!(block_on(poll_once(&mut call)).is_none());
-        assert_eq!(other.drain().count(), 1, "the request must be delivered immediately");
+        assert_eq!(other_mailbox.drain().count(), 1, "the request must be delivered immediately");
     }
 }
 
 #[test]
 fn small_write_does_not_overtake_a_waiting_large_one() {
     let tasks = Rc::new(TaskCollector::default());
-    let (cores, other) = first_of_two(&tasks);
+    let (cores, other_mailbox) = two_core_mesh(&tasks);
     let mut writes: Vec<_> = [PAIR_BYTES_MAX / 2, PAIR_BYTES_MAX, 100]
         .map(|bytes| Box::pin(cores.call(1, request_of_size(bytes))))
         .into_iter()
@@ -118,5 +118,5 @@ fn small_write_does_not_overtake_a_waiting_large_one() {
     for write in &mut writes {
         assert!(block_on(poll_once(write)).is_none());
     }
-    assert_eq!(other.drain().count(), 1, "the other two writes must wait in order");
+    assert_eq!(other_mailbox.drain().count(), 1, "the other two writes must wait in order");
 }

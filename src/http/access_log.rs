@@ -51,7 +51,7 @@ fn matches_filters(filters: &[String], status: u16) -> bool {
                 && filter
                     .bytes()
                     .zip(status.bytes())
-                    .all(|(want, digit)| want.eq_ignore_ascii_case(&b'x') || want == digit)
+                    .all(|(expected, digit)| expected.eq_ignore_ascii_case(&b'x') || expected == digit)
         })
 }
 

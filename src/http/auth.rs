@@ -54,8 +54,8 @@ impl Http {
         head: &Head,
         parameters: &Parameters,
     ) -> Result<Option<UserInfo>, ApiError> {
-        let data = self.cores.view().current();
-        if !self.config.http.auth_enabled || !data.has_admin() {
+        let meta = self.cores.view().current();
+        if !self.config.http.auth_enabled || !meta.has_admin() {
             return Ok(None);
         }
         match request_credentials(head, parameters) {
@@ -63,17 +63,17 @@ impl Http {
                 Err(ApiError::unauthorized("unable to parse authentication credentials"))
             }
             RequestCredentials::Password { user, password } => {
-                let checked = self.credentials.check(&self.cores, &user, password).await;
-                checked.map(Some).map_err(|denied| match denied {
-                    AuthError::Busy => ApiError::overload(denied.to_string()),
+                let result = self.credentials.check(&self.cores, &user, password).await;
+                result.map(Some).map_err(|error| match error {
+                    AuthError::Busy => ApiError::overload(error.to_string()),
                     AuthError::NoUser | AuthError::InvalidCredentials => {
-                        ApiError::unauthorized(denied.to_string())
+                        ApiError::unauthorized(error.to_string())
                     }
                 })
             }
             RequestCredentials::Bearer(token) => {
                 let name = self.verify_bearer_token(&token).map_err(ApiError::unauthorized)?;
-                let user = data.user(&name).ok_or_else(|| ApiError::unauthorized("user not found"))?;
+                let user = meta.user(&name).ok_or_else(|| ApiError::unauthorized("user not found"))?;
                 Ok(Some(user.clone()))
             }
         }

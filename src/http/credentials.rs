@@ -81,10 +81,10 @@ mod tests {
 
     use super::*;
 
-    fn check(header: &str, want: RequestCredentials) {
+    fn check(header: &str, expected: RequestCredentials) {
         let mut headers = HeaderMap::new();
         headers.insert(AUTHORIZATION, HeaderValue::from_str(header).unwrap());
-        assert_eq!(from_header(&headers), want, "{header}");
+        assert_eq!(from_header(&headers), expected, "{header}");
     }
 
     #[test]

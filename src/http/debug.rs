@@ -60,12 +60,12 @@ impl Http {
         // Every shard has statistics, so write them incrementally, one per line.
         let mut body = String::from("{\n");
         let _ = write!(body, "\"system\": {system},\n\"memstats\": {},\n", stats::go_mem_stats());
-        let budget = YieldBudget::new();
+        let yield_budget = YieldBudget::new();
         for statistic in stats::statistics(&cores, &self.config).into_iter().chain(tagged).chain(shard_stats)
         {
             put_statistic(&mut body, &statistic);
             body.push_str(",\n");
-            budget.consume(STATISTIC_NS).await;
+            yield_budget.consume(STATISTIC_NS).await;
         }
         let _ = write!(body, "\"cmdline\": {}\n}}\n", json!(std::env::args().collect::<Vec<_>>()));
         Ok(reply::with_body(200, JSON, body))
@@ -120,11 +120,11 @@ mod tests {
         let mut body = "{".to_owned();
         put_statistic(&mut body, &statistic);
         body.push('}');
-        let want = json!({ "shard:\"x\"": {
+        let expected = json!({ "shard:\"x\"": {
             "name": "shard",
             "tags": { "database": "a\\\n", "id": "1" },
             "values": { "diskBytes": 5, "writeReq": -1 },
         } });
-        assert_eq!(serde_json::from_str::<Value>(&body).expect("invalid JSON"), want);
+        assert_eq!(serde_json::from_str::<Value>(&body).expect("invalid JSON"), expected);
     }
 }

@@ -8,7 +8,7 @@ use tidemark_influxql::Statement;
 use tidemark_meta::UserInfo;
 
 use super::credentials::authorization;
-use super::parameters::Safeguard;
+use super::parameters::SafetyParameter;
 use super::{Head, Http, Parameters};
 use crate::error::ApiError;
 use crate::statement::executor::is_mutation;
@@ -30,7 +30,7 @@ impl Http {
         user: Option<&UserInfo>,
         statements: &[Statement],
     ) -> Result<(), ApiError> {
-        let is_read_only = parameters.is_on(Safeguard::ReadOnly)?;
+        let is_read_only = parameters.is_enabled(SafetyParameter::ReadOnly)?;
         let Some(change) = statements.iter().find(|statement| is_mutation(statement)) else { return Ok(()) };
         if is_read_only {
             return Err(ApiError::forbidden(format!("statement not allowed with readonly=true: {change}")));
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn cross_site_requests_are_detected() {
-        for (list, is_other) in [
+        for (list, expected) in [
             (&[][..], false),
             (&[("host", "db:8086")], false),
             (&[("sec-fetch-site", "cross-site")], true),
@@ -142,17 +142,17 @@ mod tests {
             (&[("origin", "http://evil"), ("host", "db:8086")], true),
             (&[("origin", "null"), ("host", "db:8086")], true),
         ] {
-            assert_eq!(is_cross_site(&Method::POST, &headers(list)), is_other, "{list:?}");
+            assert_eq!(is_cross_site(&Method::POST, &headers(list)), expected, "{list:?}");
         }
     }
 
     #[test]
     fn basic_auth_does_not_count_as_explicit_credentials() {
         let none = Parameters::default();
-        for (header, names) in [("Token a:b", true), ("bearer x", true), ("Basic eDp5", false)] {
+        for (header, expected) in [("Token a:b", true), ("bearer x", true), ("Basic eDp5", false)] {
             assert_eq!(
                 has_explicit_credentials(&headers(&[("authorization", header)]), &none),
-                names,
+                expected,
                 "{header}"
             );
         }

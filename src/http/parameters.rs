@@ -5,14 +5,14 @@ use crate::error::ApiError;
 /// Boolean safety parameters. An invalid value is an error instead of being ignored. See
 /// [`Parameters::is_enabled`].
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Safeguard {
+pub(crate) enum SafetyParameter {
     /// Rejects statements that change data or metadata.
     ReadOnly,
     /// Escapes CSV values that a spreadsheet would evaluate as formulas.
     Spreadsheet,
 }
 
-impl Safeguard {
+impl SafetyParameter {
     const ALL: [Self; 2] = [Self::ReadOnly, Self::Spreadsheet];
 
     fn name(self) -> &'static str {
@@ -34,7 +34,7 @@ impl Parameters {
             // Ignore malformed pairs, as Go does. Keep a malformed safety parameter so that `is_enabled`
             // returns an error for it.
             let is_retained = (!pair.contains(';') && has_valid_escapes(pair))
-                || Safeguard::ALL.iter().any(|safeguard| safeguard.name() == name);
+                || SafetyParameter::ALL.iter().any(|parameter| parameter.name() == name);
             is_retained.then(|| (decode(name), decode(value)))
         });
         Self(pairs.collect())
@@ -56,12 +56,12 @@ impl Parameters {
 
     /// Returns whether any value of a safety parameter is true, in the URL or in the form. A value that is
     /// not a boolean is an error, because ignoring it would silently leave the protection off.
-    pub(crate) fn is_on(&self, safeguard: Safeguard) -> Result<bool, ApiError> {
-        let name = safeguard.name();
+    pub(crate) fn is_enabled(&self, parameter: SafetyParameter) -> Result<bool, ApiError> {
+        let name = parameter.name();
         let mut values = self.iter().filter(|(key, _)| *key == name);
-        values.try_fold(false, |is_on, (_, value)| match value.to_ascii_lowercase().as_str() {
+        values.try_fold(false, |is_enabled, (_, value)| match value.to_ascii_lowercase().as_str() {
             "true" | "t" | "1" | "yes" | "y" | "on" => Ok(true),
-            "false" | "f" | "0" | "no" | "n" | "off" => Ok(is_on),
+            "false" | "f" | "0" | "no" | "n" | "off" => Ok(is_enabled),
             _ => Err(ApiError::bad_request(format!("invalid {name} {value:?} (use true or false)"))),
         })
     }
@@ -83,10 +83,10 @@ impl Parameters {
 
 /// Returns whether two hex digits follow every percent sign.
 fn has_valid_escapes(text: &str) -> bool {
-    let is_good = |(at, _): (usize, &str)| {
+    let is_valid_escape = |(at, _): (usize, &str)| {
         text.as_bytes().get(at + 1..at + 3).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };
-    text.match_indices('%').all(is_good)
+    text.match_indices('%').all(is_valid_escape)
 }
 
 /// Decodes `%41` and `+`. Invalid escapes are left unchanged, and invalid UTF-8 becomes U+FFFD.
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_form_wins_over_the_query_string() {
+    fn form_takes_precedence_over_query_string() {
         let mut parameters = Parameters::parse("db=url&epoch=ms");
         parameters.prepend(Parameters::parse("db=form"));
         assert_eq!((parameters.get("db"), parameters.get("epoch")), ("form", "ms"));

@@ -20,7 +20,7 @@ use tidemark_query::error::{QueryError, Result as QueryResult};
 use tidemark_query::result::{DiscardSink, ResultSink, Series};
 use tidemark_runtime::{Priority, Runtime};
 
-use super::parameters::Safeguard;
+use super::parameters::SafetyParameter;
 use super::{Head, Http, Parameters, reply};
 use crate::auth::privilege;
 use crate::cores::counters;
@@ -142,8 +142,9 @@ impl Http {
         context: &RequestContext,
         is_long: bool,
     ) -> Result<Vec<ResolvedStatement>, ApiError> {
-        let resolve =
-            |context: &RequestContext| query.statements.into_iter().map(|one| context.resolve(one)).collect();
+        let resolve = |context: &RequestContext| {
+            query.statements.into_iter().map(|statement| context.resolve(statement)).collect()
+        };
         if !is_long {
             return Ok(resolve(context));
         }
@@ -160,7 +161,7 @@ impl Http {
             format: head.format(),
             epoch: Epoch::from_parameter(parameters.get("epoch")),
             chunk_size,
-            is_for_spreadsheet: parameters.is_on(Safeguard::Spreadsheet)?,
+            is_for_spreadsheet: parameters.is_enabled(SafetyParameter::Spreadsheet)?,
             row_max: if chunk_size.is_some() { 0 } else { self.config.http.max_row_limit as usize },
         })
     }
@@ -206,8 +207,8 @@ impl Http {
                     is_last: false,
                     _cancel_guard: cancel_guard,
                 };
-                let all = futures_lite::stream::once(Ok(bytes)).chain(rest);
-                let mut reply = Response::new(ResponseBody::chunks(all));
+                let body_stream = futures_lite::stream::once(Ok(bytes)).chain(rest);
+                let mut reply = Response::new(ResponseBody::chunks(body_stream));
                 reply.headers_mut().insert(CONTENT_TYPE, content_type);
                 Ok(reply)
             }
@@ -325,8 +326,10 @@ async fn run_statements(
     cancellation: Cancellation,
 ) {
     let mut is_failed = false;
-    let changes_end =
-        statements.iter().rposition(|one| is_mutation(one.statement())).map_or(0, |last| last + 1);
+    let changes_end = statements
+        .iter()
+        .rposition(|statement| is_mutation(statement.statement()))
+        .map_or(0, |last| last + 1);
     for (id, statement) in statements.iter().enumerate() {
         if id == changes_end {
             cancellation.allow();
@@ -392,7 +395,7 @@ struct EncodeSink {
 impl EncodeSink {
     /// Sends the encoded bytes if the buffer is full or `force` is set.
     async fn flush(&mut self, force: bool) -> QueryResult<()> {
-        let ready = self.encoder.ready();
+        let ready = self.encoder.ready_bytes();
         if ready == 0 || (ready < BUFFER_BYTES && !force) {
             return Ok(());
         }
@@ -409,9 +412,9 @@ impl EncodeSink {
 impl ResultSink for EncodeSink {
     async fn series(&mut self, series: Series) -> QueryResult<()> {
         self.encoder.series(&series);
-        let (wanted, max) = (self.encoder.pending_bytes(), self.http.executor.query_bytes_max());
-        if wanted > max {
-            return Err(QueryError::Memory { wanted, max });
+        let (requested, max) = (self.encoder.pending_bytes(), self.http.executor.query_bytes_max());
+        if requested > max {
+            return Err(QueryError::MemoryLimitExceeded { requested, max });
         }
         self.flush(self.is_chunked).await?;
         if self.encoder.is_full() { Err(QueryError::Aborted) } else { Ok(()) }

@@ -8,7 +8,7 @@ use tidemark_runtime::Priority;
 use super::{Head, Http, credentials};
 use crate::cores::CoreRequest;
 use crate::write::rejects::is_rejection;
-use crate::write::{Senders, WriteError, WriteRequest, Written};
+use crate::write::{Senders, WriteError, WriteRequest, WriteSummary};
 
 impl Http {
     /// Returns whether bodies for `database` must be buffered because of recent rejections.
@@ -27,7 +27,7 @@ impl Http {
         head: &Head,
         request: &WriteRequest<'_>,
         body: Option<&[u8]>,
-        written: &Result<Written, WriteError>,
+        written: &Result<WriteSummary, WriteError>,
     ) {
         if is_rejection(written) && self.watch_rejects(request.database) {
             let (cores, database) = (self.cores.clone(), request.database.to_owned());

@@ -36,8 +36,8 @@ impl RequestTracker {
     /// Begins or ends a session, and returns the counts so far.
     pub(crate) fn count(&self, begin: bool) -> Vec<SenderCount> {
         let current = self.counts.borrow();
-        let counts = current.iter().map(|(who, (writes, queries))| SenderCount {
-            client: who.clone(),
+        let counts = current.iter().map(|(client, (writes, queries))| SenderCount {
+            client: client.clone(),
             writes: *writes,
             queries: *queries,
         });
@@ -55,35 +55,35 @@ impl RequestTracker {
 /// A tracking session on all cores. Dropping it ends the session.
 pub(crate) struct TrackingSession {
     cores: Cores,
-    before: Vec<Vec<SenderCount>>,
+    baselines: Vec<Vec<SenderCount>>,
     is_ended: bool,
 }
 
 impl TrackingSession {
     pub(crate) async fn begin(cores: &Cores) -> Self {
-        let mut counting = Self { cores: cores.clone(), before: Vec::new(), is_ended: false };
+        let mut session = Self { cores: cores.clone(), baselines: Vec::new(), is_ended: false };
         for core in 0..cores.count() {
-            counting.before.push(cores.count_senders(core, true).await.unwrap_or_default());
+            session.baselines.push(cores.count_senders(core, true).await.unwrap_or_default());
         }
-        counting
+        session
     }
 
     /// Ends the session and returns the requests counted since it began.
     pub(crate) async fn end(mut self) -> BTreeMap<String, (u64, u64)> {
-        let mut all = BTreeMap::<String, (u64, u64)>::new();
+        let mut totals = BTreeMap::<String, (u64, u64)>::new();
         self.is_ended = true;
-        for (core, before) in self.before.iter().enumerate() {
+        for (core, before) in self.baselines.iter().enumerate() {
             for count in self.cores.count_senders(core, false).await.unwrap_or_default() {
                 let baseline = before.iter().find(|baseline| baseline.client == count.client);
                 let (writes, queries) =
                     baseline.map_or((0, 0), |baseline| (baseline.writes, baseline.queries));
-                let sum = all.entry(count.client).or_default();
+                let sum = totals.entry(count.client).or_default();
                 sum.0 += count.writes - writes;
                 sum.1 += count.queries - queries;
             }
         }
-        all.retain(|_, count| *count != (0, 0));
-        all
+        totals.retain(|_, count| *count != (0, 0));
+        totals
     }
 }
 
@@ -92,9 +92,9 @@ impl Drop for TrackingSession {
         if self.is_ended {
             return;
         }
-        let (cores, begun) = (self.cores.clone(), self.before.len());
+        let (cores, started_cores) = (self.cores.clone(), self.baselines.len());
         self.cores.runtime().spawn(Priority::Control, async move {
-            for core in 0..begun {
+            for core in 0..started_cores {
                 let _ = cores.count_senders(core, false).await;
             }
         });

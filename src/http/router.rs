@@ -36,7 +36,7 @@ enum Route {
     ProcessContinuousQueries,
     PrometheusWrite,
     PrometheusRead,
-    Migration,
+    Transfer,
     FluxUnsupported,
     V2Unsupported,
     Console,
@@ -56,12 +56,12 @@ const ROUTES: [(&str, &[Method], Route); 25] = [
     ("/api/v2/query/analyze", &[Method::POST], Route::FluxUnsupported),
     ("/api/v2/query/ast", &[Method::POST], Route::FluxUnsupported),
     ("/data/process_continuous_queries", &[Method::POST], Route::ProcessContinuousQueries),
-    ("/move/catalogue", &[Method::GET, Method::POST], Route::Migration),
-    ("/move/fields", &[Method::POST], Route::Migration),
-    ("/move/file", &[Method::GET, Method::POST], Route::Migration),
-    ("/move/files", &[Method::GET], Route::Migration),
-    ("/move/moment", &[Method::GET], Route::Migration),
-    ("/move/room", &[Method::GET], Route::Migration),
+    ("/move/catalogue", &[Method::GET, Method::POST], Route::Transfer),
+    ("/move/fields", &[Method::POST], Route::Transfer),
+    ("/move/file", &[Method::GET, Method::POST], Route::Transfer),
+    ("/move/files", &[Method::GET], Route::Transfer),
+    ("/move/moment", &[Method::GET], Route::Transfer),
+    ("/move/room", &[Method::GET], Route::Transfer),
     ("/ping", &[Method::GET, Method::HEAD], Route::Ping),
     ("/status", &[Method::GET, Method::HEAD], Route::Status),
     ("/health", &[Method::GET, Method::HEAD], Route::Health),
@@ -157,8 +157,8 @@ impl Http {
             handled.unwrap_or_else(|error| reply::error(&error, &self.config.http.realm, head.format()));
         self.add_response_headers(&head, &mut reply);
 
-        let took_ns = runtime.monotonic_ns() - started_ns;
-        counters::add(&counters.requests_ns, took_ns);
+        let elapsed_ns = runtime.monotonic_ns() - started_ns;
+        counters::add(&counters.requests_ns, elapsed_ns);
         match reply.status().as_u16() {
             401 => counters::add(&counters.auth_failures, 1),
             400..=499 => counters::add(&counters.client_errors, 1),
@@ -169,7 +169,7 @@ impl Http {
         let is_console =
             head.parts.uri.path().starts_with(console::PATH_PREFIX) && !reply.status().is_client_error();
         if let Some(log) = self.access_log.as_ref().filter(|_| !is_console) {
-            log.write(&self.config.http, &head, &reply, runtime.wall_ns(), took_ns);
+            log.write(&self.config.http, &head, &reply, runtime.wall_ns(), elapsed_ns);
         }
         if should_gzip(&head.parts.headers, head.parts.uri.path(), &reply) {
             let (mut parts, response_body) = reply.into_parts();
@@ -208,7 +208,7 @@ impl Http {
             Route::PrometheusRead => self.prometheus_read(head, body).await,
             Route::Console => self.console_file(head),
             Route::ConsoleApi => self.console_api(head, body).await,
-            Route::Migration => self.migration(head, body).await,
+            Route::Transfer => self.transfer(head, body).await,
             Route::FluxUnsupported => Err(ApiError::forbidden(
                 "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",
             )),

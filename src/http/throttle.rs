@@ -22,9 +22,9 @@ pub(crate) struct Throttle {
 /// Permission to run one write, released on drop.
 pub(crate) struct WritePermit(#[expect(dead_code, reason = "held until dropped")] Option<Reservation>);
 
-struct Waiting(Rc<Cell<u64>>);
+struct WaitingGuard(Rc<Cell<u64>>);
 
-impl Drop for Waiting {
+impl Drop for WaitingGuard {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }
@@ -52,7 +52,7 @@ impl Throttle {
             return Err(ApiError::overload("request throttled, queue full"));
         }
         self.waiting.set(self.waiting.get() + 1);
-        let _waiting = Waiting(Rc::clone(&self.waiting));
+        let _waiting = WaitingGuard(Rc::clone(&self.waiting));
         let permit = if self.wait_max.is_zero() {
             Some(permits.reserve(1).await)
         } else {

@@ -20,7 +20,7 @@ use http::{HeaderValue, Method, Response};
 use tidemark_engine::Error as EngineError;
 use tidemark_engine::model::binary::{self, Malformed};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_meta::codec::{decode_command, encode_data};
+use tidemark_meta::codec::{decode_command, encode_meta};
 use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody};
 
@@ -35,12 +35,12 @@ const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
 type Result<T> = std::result::Result<T, ApiError>;
 
-fn malformed(Malformed(what): Malformed) -> ApiError {
-    ApiError::bad_request(format!("malformed request body: {what}"))
+fn malformed(Malformed(reason): Malformed) -> ApiError {
+    ApiError::bad_request(format!("malformed request body: {reason}"))
 }
 
 impl Http {
-    pub(crate) async fn migration(
+    pub(crate) async fn transfer(
         self: &Rc<Self>,
         head: &Head,
         body: RequestBody,
@@ -53,14 +53,14 @@ impl Http {
         let payload = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
             "catalogue" if is_get => {
                 self.cores.catch_up().await;
-                encode_data(&self.cores.view().current())
+                encode_meta(&self.cores.view().current())
             }
             "catalogue" => self.apply_meta_command(&self.read_body(head, body).await?).await?,
             "room" => self.file_request(0, FileRequest::FreeSpace).await?,
             "moment" => binary::encode(&backup_source::backup_point(&self.cores, self.nodes()).await),
             "files" => {
-                let (shard, clock) = (shard_parameter(head)?, number_parameter(head, "clock")?);
-                binary::encode(&backup_source::list(&self.cores, self.nodes(), shard, clock).await?)
+                let (shard, timestamp) = (shard_parameter(head)?, number_parameter(head, "clock")?);
+                binary::encode(&backup_source::list(&self.cores, self.nodes(), shard, timestamp).await?)
             }
             _ if is_get => {
                 let (shard, node) = (shard_parameter(head)?, NodeId(number_parameter(head, "node")?));

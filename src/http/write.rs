@@ -11,7 +11,7 @@ use tidemark_net::pool::Reservation;
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
-use crate::write::{Consistency, StreamingWrite, WriteBackend, WriteError, WriteRequest, Written};
+use crate::write::{Consistency, StreamingWrite, WriteBackend, WriteError, WriteRequest, WriteSummary};
 
 /// Bytes of a body that `write-tracing` logs.
 const TRACED_BYTES_MAX: usize = 64 << 10;
@@ -182,7 +182,7 @@ impl Http {
         head: &Head,
         body: RequestBody,
         mut streaming: StreamingWrite<'_, '_, WriteBackend>,
-    ) -> Result<Result<Written, WriteError>, ApiError> {
+    ) -> Result<Result<WriteSummary, WriteError>, ApiError> {
         let (limit, reservation) = self.reserve(head).await?;
         let mut chunks = body.into_chunks(limit, reservation);
         while let Some(chunk) =
@@ -194,7 +194,10 @@ impl Http {
         Ok(streaming.finish().await)
     }
 
-    pub(crate) fn record_write_result(&self, written: Result<Written, WriteError>) -> Result<(), ApiError> {
+    pub(crate) fn record_write_result(
+        &self,
+        written: Result<WriteSummary, WriteError>,
+    ) -> Result<(), ApiError> {
         let counters = self.cores.counters();
         match written {
             Ok(written) => {
@@ -232,9 +235,9 @@ impl Http {
             limit => limit.min(BODY_BYTES_MAX),
         };
         let headers = &head.parts.headers;
-        let first = RequestBody::initial_reservation(headers, limit)?;
+        let initial_bytes = RequestBody::initial_reservation(headers, limit)?;
         let wait_max = self.config.coordinator.write_timeout.std();
-        let reserved = self.cores.runtime().timeout(wait_max, self.bodies.reserve(first)).await;
+        let reserved = self.cores.runtime().timeout(wait_max, self.bodies.reserve(initial_bytes)).await;
         let count_rejection = || counters::add(&self.cores.counters().bodies_refused, 1);
         match reserved {
             Some(reserved) => Ok((limit, reserved.inspect_err(|_| count_rejection())?)),

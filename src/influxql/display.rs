@@ -13,9 +13,9 @@ use super::token::Token;
 
 /// Double-quotes `name` if it is a keyword or not a bare identifier.
 pub fn quote_ident(name: &str) -> String {
-    let plain =
+    let is_bare =
         name.starts_with(is_name_start) && name.chars().all(is_name_char) && Token::keyword(name).is_none();
-    if plain { name.to_string() } else { quoted(name, '"') }
+    if is_bare { name.to_string() } else { quoted(name, '"') }
 }
 
 /// Returns `text` as a single-quoted string literal.
@@ -52,7 +52,7 @@ pub(super) fn quote_segments(segments: &[String]) -> String {
     segments.iter().enumerate().map(quote).collect::<Vec<_>>().join(".")
 }
 
-fn list(f: &mut Formatter<'_>, items: impl IntoIterator<Item: Display>) -> Result {
+fn write_list(f: &mut Formatter<'_>, items: impl IntoIterator<Item: Display>) -> Result {
     for (at, item) in items.into_iter().enumerate() {
         if at > 0 {
             f.write_str(", ")?;
@@ -62,32 +62,32 @@ fn list(f: &mut Formatter<'_>, items: impl IntoIterator<Item: Display>) -> Resul
     Ok(())
 }
 
-fn clause<T: Display>(f: &mut Formatter<'_>, prefix: &str, items: &[T]) -> Result {
+fn write_clause<T: Display>(f: &mut Formatter<'_>, prefix: &str, items: &[T]) -> Result {
     if items.is_empty() {
         return Ok(());
     }
     f.write_str(prefix)?;
-    list(f, items)
+    write_list(f, items)
 }
 
-fn condition(f: &mut Formatter<'_>, condition: Option<&Expr>) -> Result {
+fn write_where_clause(f: &mut Formatter<'_>, condition: Option<&Expr>) -> Result {
     match condition {
         Some(condition) => write!(f, " WHERE {condition}"),
         None => Ok(()),
     }
 }
 
-fn on(f: &mut Formatter<'_>, database: &Option<String>) -> Result {
+fn write_on_clause(f: &mut Formatter<'_>, database: &Option<String>) -> Result {
     match database {
         Some(database) => write!(f, " ON {}", quote_ident(database)),
         None => Ok(()),
     }
 }
 
-fn counts(f: &mut Formatter<'_>, counts: &[(&str, u64)]) -> Result {
-    for (word, count) in counts {
+fn write_limit_clauses(f: &mut Formatter<'_>, counts: &[(&str, u64)]) -> Result {
+    for (keyword, count) in counts {
         if *count > 0 {
-            write!(f, " {word} {count}")?;
+            write!(f, " {keyword} {count}")?;
         }
     }
     Ok(())
@@ -110,22 +110,22 @@ impl Display for Statement {
         match self {
             Self::Select(select) => write!(f, "{select}"),
             Self::Explain(explain) => {
-                let word = match explain.kind {
+                let keyword = match explain.kind {
                     ExplainKind::Plan => "",
                     ExplainKind::Analyze => "ANALYZE ",
                     ExplainKind::Estimate => "ESTIMATE ",
                 };
-                write!(f, "EXPLAIN {word}{}", explain.select)
+                write!(f, "EXPLAIN {keyword}{}", explain.select)
             }
             Self::Delete(delete) => {
                 f.write_str("DELETE")?;
-                clause(f, " FROM ", &delete.sources)?;
-                condition(f, delete.condition.as_ref())
+                write_clause(f, " FROM ", &delete.sources)?;
+                write_where_clause(f, delete.condition.as_ref())
             }
             Self::DropSeries(drop) => {
                 f.write_str("DROP SERIES")?;
-                clause(f, " FROM ", &drop.sources)?;
-                condition(f, drop.condition.as_ref())
+                write_clause(f, " FROM ", &drop.sources)?;
+                write_where_clause(f, drop.condition.as_ref())
             }
             Self::DropMeasurement { name } => write!(f, "DROP MEASUREMENT {}", quote_ident(name)),
             Self::DropShard { id } => write!(f, "DROP SHARD {id}"),
@@ -150,7 +150,7 @@ impl Display for Statement {
                     quote_ident(&create.retention_policy),
                     create.mode.name()
                 )?;
-                list(f, create.destinations.iter().map(|url| quote_string(&redact_url(url))))
+                write_list(f, create.destinations.iter().map(|url| quote_string(&redact_url(url))))
             }
             Self::DropSubscription { name, database, retention_policy } => {
                 let [name, database, policy] =
@@ -184,41 +184,41 @@ impl Display for Statement {
             Self::ShowDatabases => f.write_str("SHOW DATABASES"),
             Self::ShowRetentionPolicies { database } => {
                 f.write_str("SHOW RETENTION POLICIES")?;
-                on(f, database)
+                write_on_clause(f, database)
             }
             Self::ShowMeasurements(show) => write!(f, "{show}"),
             Self::ShowSeries(show) => {
                 f.write_str("SHOW SERIES")?;
-                on(f, &show.database)?;
-                clause(f, " FROM ", &show.sources)?;
-                condition(f, show.condition.as_ref())?;
-                clause(f, " ORDER BY ", &show.sort_fields)?;
-                counts(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
+                write_on_clause(f, &show.database)?;
+                write_clause(f, " FROM ", &show.sources)?;
+                write_where_clause(f, show.condition.as_ref())?;
+                write_clause(f, " ORDER BY ", &show.sort_fields)?;
+                write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
             }
             Self::ShowTagKeys(show) => {
                 f.write_str("SHOW TAG KEYS")?;
-                on(f, &show.database)?;
-                clause(f, " FROM ", &show.sources)?;
-                condition(f, show.condition.as_ref())?;
-                clause(f, " ORDER BY ", &show.sort_fields)?;
-                counts(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])?;
-                counts(f, &[("SLIMIT", show.slimit), ("SOFFSET", show.soffset)])
+                write_on_clause(f, &show.database)?;
+                write_clause(f, " FROM ", &show.sources)?;
+                write_where_clause(f, show.condition.as_ref())?;
+                write_clause(f, " ORDER BY ", &show.sort_fields)?;
+                write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])?;
+                write_limit_clauses(f, &[("SLIMIT", show.slimit), ("SOFFSET", show.soffset)])
             }
             Self::ShowTagValues(show) => {
                 f.write_str("SHOW TAG VALUES")?;
-                on(f, &show.database)?;
-                clause(f, " FROM ", &show.sources)?;
+                write_on_clause(f, &show.database)?;
+                write_clause(f, " FROM ", &show.sources)?;
                 write!(f, " WITH KEY {}", show.keys)?;
-                condition(f, show.condition.as_ref())?;
-                clause(f, " ORDER BY ", &show.sort_fields)?;
-                counts(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
+                write_where_clause(f, show.condition.as_ref())?;
+                write_clause(f, " ORDER BY ", &show.sort_fields)?;
+                write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
             }
             Self::ShowFieldKeys(show) => {
                 f.write_str("SHOW FIELD KEYS")?;
-                on(f, &show.database)?;
-                clause(f, " FROM ", &show.sources)?;
-                clause(f, " ORDER BY ", &show.sort_fields)?;
-                counts(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
+                write_on_clause(f, &show.database)?;
+                write_clause(f, " FROM ", &show.sources)?;
+                write_clause(f, " ORDER BY ", &show.sort_fields)?;
+                write_limit_clauses(f, &[("LIMIT", show.limit), ("OFFSET", show.offset)])
             }
             Self::ShowCardinality(show) => write!(f, "{show}"),
             Self::ShowContinuousQueries => f.write_str("SHOW CONTINUOUS QUERIES"),
@@ -236,11 +236,11 @@ impl Display for Statement {
             Self::ShowQueries => f.write_str("SHOW QUERIES"),
             Self::ShowRejects { database } => {
                 f.write_str("SHOW REJECTS")?;
-                on(f, database)
+                write_on_clause(f, database)
             }
             Self::KillQuery { id, host } => {
                 write!(f, "KILL QUERY {id}")?;
-                on(f, host)
+                write_on_clause(f, host)
             }
         }
     }
@@ -248,13 +248,13 @@ impl Display for Statement {
 
 impl Display for SelectStatement {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        clause(f, "SELECT ", &self.fields)?;
+        write_clause(f, "SELECT ", &self.fields)?;
         if let Some(target) = &self.target {
             write!(f, " INTO {}", target.measurement)?;
         }
-        clause(f, " FROM ", &self.sources)?;
-        condition(f, self.condition.as_deref())?;
-        clause(f, " GROUP BY ", &self.dimensions)?;
+        write_clause(f, " FROM ", &self.sources)?;
+        write_where_clause(f, self.condition.as_deref())?;
+        write_clause(f, " GROUP BY ", &self.dimensions)?;
         match self.fill {
             Fill::Null => {}
             Fill::None => f.write_str(" fill(none)")?,
@@ -263,9 +263,9 @@ impl Display for SelectStatement {
             Fill::Previous => f.write_str(" fill(previous)")?,
             Fill::Linear => f.write_str(" fill(linear)")?,
         }
-        clause(f, " ORDER BY ", &self.sort_fields)?;
-        counts(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])?;
-        counts(f, &[("SLIMIT", self.slimit), ("SOFFSET", self.soffset)])?;
+        write_clause(f, " ORDER BY ", &self.sort_fields)?;
+        write_limit_clauses(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])?;
+        write_limit_clauses(f, &[("SLIMIT", self.slimit), ("SOFFSET", self.soffset)])?;
         match &self.time_zone {
             Some(name) => write!(f, " TZ({})", quote_string(name)),
             None => Ok(()),
@@ -347,7 +347,7 @@ impl Display for Call {
         // `distinct` is a keyword that may begin a call.
         let name = if self.name == "distinct" { self.name.clone() } else { quote_ident(&self.name) };
         write!(f, "{name}(")?;
-        list(f, &self.args)?;
+        write_list(f, &self.args)?;
         f.write_char(')')
     }
 }
@@ -382,12 +382,12 @@ impl Display for Expr {
 /// Formats a timestamp as `2006-01-02T15:04:05.999999999Z`, without trailing zeros in the fraction.
 pub fn rfc3339(nanoseconds: i64) -> String {
     let time = chrono::DateTime::from_timestamp_nanos(nanoseconds);
-    let whole = time.format("%Y-%m-%dT%H:%M:%S").to_string();
+    let date_time = time.format("%Y-%m-%dT%H:%M:%S").to_string();
     let fraction = nanoseconds.rem_euclid(SECOND);
     if fraction == 0 {
-        return format!("{whole}Z");
+        return format!("{date_time}Z");
     }
-    format!("{whole}.{}Z", format!("{fraction:09}").trim_end_matches('0'))
+    format!("{date_time}.{}Z", format!("{fraction:09}").trim_end_matches('0'))
 }
 
 impl Display for ShowMeasurements {
@@ -403,9 +403,9 @@ impl Display for ShowMeasurements {
             let operator = if matches!(source.name, MeasurementName::Regex(_)) { "=~" } else { "=" };
             write!(f, " WITH MEASUREMENT {operator} {source}")?;
         }
-        condition(f, self.condition.as_ref())?;
-        clause(f, " ORDER BY ", &self.sort_fields)?;
-        counts(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])
+        write_where_clause(f, self.condition.as_ref())?;
+        write_clause(f, " ORDER BY ", &self.sort_fields)?;
+        write_limit_clauses(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])
     }
 }
 
@@ -427,7 +427,7 @@ impl Display for TagKeyMatch {
             Self::NotMatches(regex) => write!(f, "!~ {regex}"),
             Self::In(keys) => {
                 f.write_str("IN (")?;
-                list(f, keys.iter().map(|key| quote_ident(key)))?;
+                write_list(f, keys.iter().map(|key| quote_ident(key)))?;
                 f.write_char(')')
             }
         }
@@ -444,14 +444,14 @@ impl Display for ShowCardinality {
             CardinalitySubject::FieldKey => "FIELD KEY",
         };
         write!(f, "SHOW {subject}{} CARDINALITY", if self.exact { " EXACT" } else { "" })?;
-        on(f, &self.database)?;
-        clause(f, " FROM ", &self.sources)?;
+        write_on_clause(f, &self.database)?;
+        write_clause(f, " FROM ", &self.sources)?;
         if let CardinalitySubject::TagValues(keys) = &self.subject {
             write!(f, " WITH KEY {keys}")?;
         }
-        condition(f, self.condition.as_ref())?;
-        clause(f, " GROUP BY ", &self.dimensions)?;
-        counts(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])
+        write_where_clause(f, self.condition.as_ref())?;
+        write_clause(f, " GROUP BY ", &self.dimensions)?;
+        write_limit_clauses(f, &[("LIMIT", self.limit), ("OFFSET", self.offset)])
     }
 }
 

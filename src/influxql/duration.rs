@@ -81,16 +81,16 @@ pub fn format_duration_go(nanoseconds: i64) -> String {
         1_000_000..1_000_000_000 => (1_000_000, "ms"),
         _ => (1_000_000_000, "s"),
     };
-    let (whole, rest) = (total / unit, total % unit);
+    let (integer_part, rest) = (total / unit, total % unit);
     let mut fraction = String::new();
     if rest > 0 {
         let width = unit.ilog10() as usize;
         fraction = format!(".{rest:0width$}").trim_end_matches('0').to_string();
     }
-    if name != "s" || whole < 60 {
-        return format!("{sign}{whole}{fraction}{name}");
+    if name != "s" || integer_part < 60 {
+        return format!("{sign}{integer_part}{fraction}{name}");
     }
-    let (hours, minutes, seconds) = (whole / 3600, whole / 60 % 60, whole % 60);
+    let (hours, minutes, seconds) = (integer_part / 3600, integer_part / 60 % 60, integer_part % 60);
     if hours > 0 {
         format!("{sign}{hours}h{minutes}m{seconds}{fraction}s")
     } else {
@@ -113,8 +113,8 @@ mod tests {
             ("2w1d", 15 * DAY),
             ("-5s", -5 * SECOND),
         ];
-        for (text, want) in cases {
-            assert_eq!(parse_duration(text), Ok(want), "{text}");
+        for (text, expected) in cases {
+            assert_eq!(parse_duration(text), Ok(expected), "{text}");
         }
         for text in ["", "1", "s", "1x", "1y", "h1", "1h2", "99999999999999999999s"] {
             assert_eq!(parse_duration(text), Err(INVALID.to_string()), "{text}");

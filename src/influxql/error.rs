@@ -22,21 +22,22 @@ pub fn truncate_for_error(mut text: String) -> String {
 pub struct ParseError {
     message: String,
     /// The position of the token that the message quotes, and the length of the quotation.
-    found: Option<(Position, usize)>,
+    quoted_token: Option<(Position, usize)>,
 }
 
 impl ParseError {
     /// `found X, expected A, B at line L, char C`.
     pub(super) fn expected(found: &Lexeme, expected: &[&str]) -> Self {
-        let text = found.found();
+        let text = found.display_text();
         let text = truncate_for_error(if text.contains("://") { redact_url(text) } else { text.to_owned() });
         let message = format!("{FOUND}{text}, expected {}", expected.join(", "));
-        Self { found: Some((found.position, text.len())), ..Self::at(found.position, &message) }
+        Self { quoted_token: Some((found.position, text.len())), ..Self::at(found.position, &message) }
     }
 
     /// Hides the token that the message quotes if it is at one of these positions.
     pub(super) fn without_secrets(mut self, secrets: &[Position]) -> Self {
-        if let Some((_, length)) = self.found.take().filter(|(position, _)| secrets.contains(position)) {
+        if let Some((_, length)) = self.quoted_token.take().filter(|(position, _)| secrets.contains(position))
+        {
             // A long message may have been truncated inside the quotation.
             let rest = self.message.get(FOUND.len() + length..).filter(|rest| rest.starts_with(", expected"));
             self.message = format!("{FOUND}{REDACTED}{}", rest.unwrap_or_default());
@@ -48,12 +49,12 @@ impl ParseError {
         let message = truncate_for_error(message.to_owned());
         Self {
             message: format!("{message} at line {}, char {}", position.line + 1, position.char + 1),
-            found: None,
+            quoted_token: None,
         }
     }
 
     pub(super) fn new(message: impl Into<String>) -> Self {
-        Self { message: truncate_for_error(message.into()), found: None }
+        Self { message: truncate_for_error(message.into()), quoted_token: None }
     }
 
     pub fn message(&self) -> &str {

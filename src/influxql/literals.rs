@@ -30,7 +30,7 @@ mod tests {
 
     #[test]
     fn literals_are_replaced_but_names_and_regexes_remain() {
-        for (text, want) in [
+        for (text, expected) in [
             (
                 "SELECT mean(v), percentile(v, 99) FROM \"1 m\"",
                 "SELECT mean(v), percentile(v, ?) FROM \"1 m\"",
@@ -42,7 +42,7 @@ mod tests {
             ),
             ("SELECT v FROM m WHERE a = 'cut of…", "SELECT v FROM m WHERE a = ?"),
         ] {
-            assert_eq!(without_literals(text), want);
+            assert_eq!(without_literals(text), expected);
         }
     }
 }

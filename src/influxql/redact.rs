@@ -62,15 +62,15 @@ fn first_secret_clause(lower: &str) -> Option<usize> {
 fn redact_ranges(text: &str, mut secrets: Vec<Range<usize>>) -> String {
     secrets.sort_unstable_by_key(|secret| secret.start);
     let mut out = String::with_capacity(text.len());
-    let mut copied = 0;
+    let mut copied_end = 0;
     for secret in secrets.into_iter().filter(|secret| !secret.is_empty()) {
-        if secret.start >= copied {
-            out.push_str(&text[copied..secret.start]);
+        if secret.start >= copied_end {
+            out.push_str(&text[copied_end..secret.start]);
             out.push_str(REDACTED);
         }
-        copied = copied.max(secret.end);
+        copied_end = copied_end.max(secret.end);
     }
-    out + &text[copied..]
+    out + &text[copied_end..]
 }
 
 /// Finds the secrets of the URL at `text[url]`.
@@ -104,29 +104,29 @@ fn url_secrets(text: &str, url: Range<usize>) -> Vec<Range<usize>> {
 /// space.
 fn all_url_secrets(text: &str) -> Vec<Range<usize>> {
     let (mut secrets, mut at) = (Vec::new(), 0);
-    while let Some(found) = text[at..].find("://").map(|found| at + found) {
-        let before = text[at..found].trim_end_matches(|char: char| char.is_ascii_alphanumeric());
+    while let Some(separator_at) = text[at..].find("://").map(|separator_at| at + separator_at) {
+        let before = text[at..separator_at].trim_end_matches(|char: char| char.is_ascii_alphanumeric());
         let quote = before.chars().next_back().filter(|char| matches!(char, '\'' | '"'));
         let mut is_escaped = false;
-        let length = text[found..].find(|char: char| {
+        let length = text[separator_at..].find(|char: char| {
             let is_end = !is_escaped && quote.map_or(char.is_whitespace(), |quote| char == quote);
             is_escaped = !is_escaped && char == '\\';
             is_end
         });
-        at = length.map_or(text.len(), |length| found + length);
-        secrets.extend(url_secrets(text, found..at));
+        at = length.map_or(text.len(), |length| separator_at + length);
+        secrets.extend(url_secrets(text, separator_at..at));
     }
     secrets
 }
 
 /// Finds the secrets in subscription destinations, whose URLs may have no scheme.
 fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
-    let (mut secrets, mut is_inside) = (Vec::new(), false);
+    let (mut secrets, mut in_destinations) = (Vec::new(), false);
     for Span { range, kind } in spans {
         match kind {
-            SpanKind::Keyword => is_inside |= &lower[range.clone()] == "destinations",
-            SpanKind::Semicolon => is_inside = false,
-            SpanKind::String | SpanKind::QuotedName if is_inside => {
+            SpanKind::Keyword => in_destinations |= &lower[range.clone()] == "destinations",
+            SpanKind::Semicolon => in_destinations = false,
+            SpanKind::String | SpanKind::QuotedName if in_destinations => {
                 secrets.extend(url_secrets(lower, range.start + 1..range.end - 1));
             }
             _ => {}
@@ -243,8 +243,8 @@ mod tests {
             ("CREATE USER a WITH PASSWORD \"x\"", "CREATE USER a WITH PASSWORD [REDACTED]"),
             ("SELECT a FROM b WHERE c = 'password'", "SELECT a FROM b WHERE c = 'password'"),
         ];
-        for (text, want) in cases {
-            assert_eq!(redact_passwords(text), want);
+        for (text, expected) in cases {
+            assert_eq!(redact_passwords(text), expected);
         }
     }
 

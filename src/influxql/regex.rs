@@ -190,7 +190,7 @@ fn error_message(pattern: &str, error: &regex::Error) -> String {
         let start = pattern.rfind('[').unwrap_or(0);
         return format!("missing closing ]: `{}`", &pattern[start..]);
     }
-    let go = match cause {
+    let go_message = match cause {
         "unclosed group" => "missing closing )",
         "unopened group" => "unexpected )",
         "repetition operator missing expression" => "missing argument to repetition operator",
@@ -204,7 +204,7 @@ fn error_message(pattern: &str, error: &regex::Error) -> String {
         }
         other => other,
     };
-    format!("{go}: `{pattern}`")
+    format!("{go_message}: `{pattern}`")
 }
 
 #[cfg(test)]
@@ -236,9 +236,9 @@ mod tests {
             (r"\bfoo\b", "a foo b", true),
             (r"^\x{41}\p{Greek}\pL$", "Aαb", true),
         ];
-        for (pattern, text, want) in cases {
+        for (pattern, text, expected) in cases {
             let regex = compile(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
-            assert_eq!(regex.is_match(text.as_bytes()), want, "{pattern} on {text}");
+            assert_eq!(regex.is_match(text.as_bytes()), expected, "{pattern} on {text}");
         }
     }
 
@@ -260,9 +260,9 @@ mod tests {
             ("^(a|b\\$)$", Some(&["a", "b$"])),
             ("^a\\$", None),
         ];
-        for (pattern, want) in cases {
-            let want = want.map(|texts| texts.iter().map(|text| text.to_string()).collect());
-            assert_eq!(parse_literals(pattern), want, "{pattern}");
+        for (pattern, expected) in cases {
+            let expected = expected.map(|texts| texts.iter().map(|text| text.to_string()).collect());
+            assert_eq!(parse_literals(pattern), expected, "{pattern}");
         }
     }
 
@@ -282,9 +282,9 @@ mod tests {
             ("a(b", "missing closing ): `a(b`"),
             ("a)b", "unexpected ): `a)b`"),
         ];
-        for (pattern, want) in cases {
+        for (pattern, expected) in cases {
             let error = compile(pattern).expect_err(pattern);
-            assert_eq!(error, format!("error parsing regexp: {want}"));
+            assert_eq!(error, format!("error parsing regexp: {expected}"));
         }
     }
 

@@ -173,7 +173,7 @@ impl<'a> Scanner<'a> {
 
     /// Scans an identifier, or a keyword if `keywords` is set. A quoted part ends the identifier and replaces
     /// any text before it.
-    fn scan_name(&mut self, keywords: bool) -> Lexeme {
+    fn scan_name(&mut self, match_keywords: bool) -> Lexeme {
         let position = self.position;
         let mut text = String::new();
         loop {
@@ -196,7 +196,7 @@ impl<'a> Scanner<'a> {
                 Some(_) => break,
             }
         }
-        if keywords && let Some(token) = Token::keyword(&text) {
+        if match_keywords && let Some(token) = Token::keyword(&text) {
             return Lexeme { token, position, text: String::new() };
         }
         Lexeme { token: Token::Ident, position, text }
@@ -294,22 +294,22 @@ mod tests {
 
     fn tokens(text: &str) -> Vec<(Token, String, u32)> {
         let mut scanner = Scanner::new(text);
-        let mut found = Vec::new();
+        let mut tokens = Vec::new();
         loop {
             let lexeme = scanner.scan();
             let end = lexeme.token == Token::End;
             if lexeme.token != Token::Space {
-                found.push((lexeme.token, lexeme.text, lexeme.position.char));
+                tokens.push((lexeme.token, lexeme.text, lexeme.position.char));
             }
             if end {
-                return found;
+                return tokens;
             }
         }
     }
 
     #[test]
     fn scans_identifiers_keywords_and_numbers() {
-        let want = [
+        let expected = [
             (Token::Select, "", 0),
             (Token::Ident, "a b", 7),
             (Token::Integer, "10", 13),
@@ -319,8 +319,8 @@ mod tests {
             (Token::BoundParameter, "$x", 28),
             (Token::End, "", 31),
         ];
-        let got = tokens("select \"a b\" 10 .5 1h30m 4µ $x");
-        assert_eq!(got, want.map(|(token, text, char)| (token, text.to_string(), char)));
+        let actual = tokens("select \"a b\" 10 .5 1h30m 4µ $x");
+        assert_eq!(actual, expected.map(|(token, text, char)| (token, text.to_string(), char)));
     }
 
     #[test]

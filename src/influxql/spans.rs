@@ -33,7 +33,7 @@ pub struct Span {
 /// Splits `text` into spans.
 pub fn spans(text: &str) -> Vec<Span> {
     let mut scanner = Scanner::new(text);
-    let mut found = Vec::new();
+    let mut result = Vec::new();
     let mut may_be_regex = false;
     loop {
         let start = scanner.offset();
@@ -43,14 +43,14 @@ pub fn spans(text: &str) -> Vec<Span> {
         };
         let end = scanner.offset();
         if token == Token::End {
-            return found;
+            return result;
         }
         let kind = kind_of(token, &text[start..end]);
         may_be_regex = match kind {
             SpanKind::Space | SpanKind::Comment => may_be_regex,
             _ => begins_regex(token),
         };
-        found.push(Span { range: start..end, kind });
+        result.push(Span { range: start..end, kind });
     }
 }
 

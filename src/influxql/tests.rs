@@ -37,14 +37,14 @@ fn recorded_cases_match_influxdb() {
     let mut failures = Vec::new();
     for case in &cases {
         let text = case["text"].as_str().expect("the JSON value is not a string");
-        let got = if case["kind"] == "expr" {
+        let actual = if case["kind"] == "expr" {
             parse_expr(text).map(|expr| vec![expr.to_string()])
         } else {
             parse_query(text, &parameters(&case["params"]))
                 .map(|query| query.statements.iter().map(Statement::to_string).collect())
         };
-        let got = got.map_err(|error| error.to_string());
-        let want = match case["error"].as_str() {
+        let actual = actual.map_err(|error| error.to_string());
+        let expected = match case["error"].as_str() {
             Some(error) => Err(error.to_string()),
             None => Ok(case["canonical"]
                 .as_array()
@@ -53,8 +53,8 @@ fn recorded_cases_match_influxdb() {
                 .map(|text| text.as_str().expect("the JSON value is not a string").to_string())
                 .collect::<Vec<_>>()),
         };
-        if got != want {
-            failures.push(format!("{}: {text}\n  expected {want:?}\n  actual   {got:?}", case["id"]));
+        if actual != expected {
+            failures.push(format!("{}: {text}\n  expected {expected:?}\n  actual   {actual:?}", case["id"]));
         }
     }
     assert!(
@@ -132,8 +132,8 @@ fn parse_errors_match_influxdb() {
             "invalid operator > in SELECT clause at line 1, char 8; operator is intended for WHERE clause",
         ),
     ];
-    for (text, want) in cases {
-        assert_eq!(error(text), want, "{text}");
+    for (text, expected) in cases {
+        assert_eq!(error(text), expected, "{text}");
     }
 }
 

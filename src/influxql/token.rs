@@ -23,7 +23,7 @@ pub(crate) struct Lexeme {
 
 impl Lexeme {
     /// Returns the text that follows `found` in an error message.
-    pub(crate) fn found(&self) -> &str {
+    pub(crate) fn display_text(&self) -> &str {
         if self.text.is_empty() { self.token.name() } else { &self.text }
     }
 }
@@ -117,8 +117,8 @@ tokens! {
         Diagnostics "DIAGNOSTICS",
         Distinct "DISTINCT",
         Drop "DROP",
-        DurationWord "DURATION",
-        EndWord "END",
+        DurationKeyword "DURATION",
+        EndKeyword "END",
         Every "EVERY",
         Exact "EXACT",
         Explain "EXPLAIN",

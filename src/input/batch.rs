@@ -95,7 +95,7 @@ impl Batcher {
         let counters = Rc::<BatchCounters>::default();
         let (current, rejects) = (RefCell::default(), writer.rejects.clone());
         let unwritten = Rc::<Cell<usize>>::default();
-        let batches = Rc::new(Self {
+        let batcher = Rc::new(Self {
             settings,
             current,
             queue,
@@ -103,23 +103,23 @@ impl Batcher {
             rejects,
             counters: Rc::clone(&counters),
         });
-        let (task_runtime, weak) = (runtime.clone(), Rc::downgrade(&batches));
-        let settings = batches.settings.clone();
+        let (task_runtime, weak) = (runtime.clone(), Rc::downgrade(&batcher));
+        let settings = batcher.settings.clone();
         runtime.spawn(Priority::Ingest, async move {
             while let Ok(batch) = receiver.recv_async().await {
                 write(&settings, &writer, &task_runtime, &counters, batch).await;
                 unwritten.set(unwritten.get() - 1);
             }
         });
-        let (task_runtime, timeout) = (runtime.clone(), batches.settings.batch_timeout);
+        let (task_runtime, timeout) = (runtime.clone(), batcher.settings.batch_timeout);
         runtime.spawn(Priority::Ingest, async move {
             loop {
                 task_runtime.sleep(timeout).await;
-                let Some(batches) = weak.upgrade() else { return };
-                batches.flush().await;
+                let Some(batcher) = weak.upgrade() else { return };
+                batcher.flush().await;
             }
         });
-        batches
+        batcher
     }
 
     /// Calls `append` to add points with nanosecond timestamps. Waits while the batch queue is full.
@@ -167,21 +167,21 @@ async fn write<B: Backend>(
     let (request, count) = (settings.request(runtime.wall_ns()), points.len() as u64);
     let database = &settings.database;
     let mut attempts = 0;
-    let written = loop {
+    let result = loop {
         attempts += 1;
         match writer.write_points(&request, &points).await {
             Err(WriteError::Busy(_)) if attempts < BUSY_ATTEMPTS_MAX => runtime.sleep(BUSY_RETRY_DELAY).await,
-            written => break written,
+            result => break result,
         }
     };
-    writer.rejects.record_points(&request, &written, points, || senders);
-    let stored = match written {
-        Ok(written) => written.points,
+    writer.rejects.record_points(&request, &result, points, || senders);
+    let stored = match result {
+        Ok(result) => result.points,
         // The consistency level was not met, but the remaining replicas will receive the write later.
         Err(WriteError::ConsistencyNotMet(_)) => count,
-        Err(WriteError::Partial { reason, dropped, written }) => {
+        Err(WriteError::Partial { reason, dropped, written: result }) => {
             tracing::info!(reason, dropped, database, "dropped some points from a listener batch");
-            written
+            result
         }
         Err(error) => {
             add(&counters.batches_failed, 1);
@@ -196,7 +196,7 @@ async fn write<B: Backend>(
 /// Formats the points as line protocol.
 #[cfg(test)]
 pub(super) fn to_lines(points: &Points) -> Vec<String> {
-    let mut copying = crate::write::subscription_tap::LineCollector::default();
-    points.step(&mut 0, &mut copying, usize::MAX);
-    String::from_utf8_lossy(&copying.into_lines().bytes).lines().map(str::to_owned).collect()
+    let mut collector = crate::write::subscription_tap::LineCollector::default();
+    points.step(&mut 0, &mut collector, usize::MAX);
+    String::from_utf8_lossy(&collector.into_lines().bytes).lines().map(str::to_owned).collect()
 }

@@ -30,7 +30,7 @@ pub(crate) async fn login(
     authenticate: &Authenticator,
     runtime: &Runtime,
 ) -> io::Result<(String, Vec<u8>)> {
-    let received = runtime.timeout(LOGIN_TIMEOUT, first_line(stream)).await;
+    let received = runtime.timeout(LOGIN_TIMEOUT, read_first_line(stream)).await;
     let (line, rest) = received.unwrap_or_else(|| Err(io::ErrorKind::TimedOut.into()))?;
     let result = match parse_credentials(&line) {
         Some((user, password)) => authenticate(user.clone(), password).await.map(|()| user),
@@ -44,7 +44,7 @@ pub(crate) async fn login(
     Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
 }
 
-async fn first_line(stream: &mut BoxStream) -> io::Result<(Vec<u8>, Vec<u8>)> {
+async fn read_first_line(stream: &mut BoxStream) -> io::Result<(Vec<u8>, Vec<u8>)> {
     let mut bytes = Vec::new();
     let mut chunk = [0; 512];
     loop {
@@ -96,11 +96,11 @@ mod tests {
         use tidemark_runtime::sim::Simulation;
 
         let accepted = ("me".to_owned(), b"m v=1\n".to_vec());
-        for (input, want) in [("# auth me:right\nm v=1\n", Ok(accepted)), ("m v=1\n", Err(()))] {
+        for (input, expected) in [("# auth me:right\nm v=1\n", Ok(accepted)), ("m v=1\n", Err(()))] {
             let simulation = Simulation::new(1);
             let (mut client, server) = pair(1, Faults::default());
             let runtime = simulation.runtime();
-            let got = simulation.block_on(async move {
+            let actual = simulation.block_on(async move {
                 let authenticate: Authenticator = Rc::new(|user, password| {
                     let is_valid = (user.as_str(), password.as_str()) == ("me", "right");
                     Box::pin(async move { is_valid.then_some(()).ok_or_else(|| "no".to_owned()) })
@@ -109,7 +109,7 @@ mod tests {
                 let mut server: BoxStream = Box::new(server);
                 login(&mut server, &authenticate, &runtime).await
             });
-            assert_eq!(got.map_err(|_| ()), want, "{input:?}");
+            assert_eq!(actual.map_err(|_| ()), expected, "{input:?}");
         }
     }
 }

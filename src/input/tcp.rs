@@ -56,7 +56,7 @@ pub(crate) struct TcpInput<B> {
     pub shutdown: Rc<Shutdown>,
     pub settings: Settings,
     /// Set if clients must authenticate.
-    pub login: Option<login::Authenticator>,
+    pub authenticator: Option<login::Authenticator>,
 }
 
 /// The totals of a connection, logged when it closes.
@@ -65,7 +65,7 @@ pub(crate) struct ConnectionStats {
     pub lines: u64,
     pub points: u64,
     pub batches: u64,
-    pub lines_bad: u64,
+    pub lines_rejected: u64,
 }
 
 /// Received bytes that have not been written yet.
@@ -138,7 +138,7 @@ impl<B: Backend> TcpInput<B> {
     pub(crate) async fn serve(&self, mut stream: BoxStream) -> io::Result<ConnectionStats> {
         let mut stats = ConnectionStats::default();
         let mut buffer = LineBuffer::default();
-        if let Some(authenticate) = &self.login {
+        if let Some(authenticate) = &self.authenticator {
             (buffer.user, buffer.bytes) = login::login(&mut stream, authenticate, &self.runtime).await?;
         }
         let mut reader = self.shutdown.reader();
@@ -222,21 +222,21 @@ impl<B: Backend> TcpInput<B> {
             validate_keys: self.settings.validate_keys,
         };
         let lines = &buffer.bytes[..buffer.complete_len];
-        let written = loop {
+        let result = loop {
             match self.writer.write_lines(&request, lines).await {
                 Err(WriteError::Busy(_)) => self.runtime.sleep(BUSY_RETRY_DELAY).await,
-                written => break written,
+                result => break result,
             }
         };
         let senders = || Senders::single(&buffer.user, stream.peer());
-        self.writer.rejects.record_lines(&request, &written, lines, senders);
+        self.writer.rejects.record_lines(&request, &result, lines, senders);
         stats.lines += buffer.lines as u64;
         stats.batches += 1;
         *unacked_lines += buffer.lines as u64;
         buffer.consume_batch();
-        let error = match written {
-            Ok(written) => {
-                stats.points += written.points;
+        let error = match result {
+            Ok(result) => {
+                stats.points += result.points;
                 return Ok(());
             }
             Err(error) => error,
@@ -245,7 +245,7 @@ impl<B: Backend> TcpInput<B> {
         text.push('\n');
         match error {
             WriteError::Unparsable(_) => {}
-            WriteError::Partial { written, .. } => stats.points += written,
+            WriteError::Partial { written: result, .. } => stats.points += result,
             error => {
                 closing_error::send_and_close(stream, &text, &self.runtime).await?;
                 return Err(io::Error::other(error.to_string()));
@@ -253,7 +253,7 @@ impl<B: Backend> TcpInput<B> {
         }
         stream.write_all(text.as_bytes()).await?;
         stream.flush().await?;
-        stats.lines_bad += text.lines().count() as u64;
+        stats.lines_rejected += text.lines().count() as u64;
         Ok(())
     }
 }
@@ -329,7 +329,7 @@ mod tests {
         use tidemark_net::socket::sim::{Faults, Pipe, pair};
 
         use super::*;
-        use crate::write::tests::{FakeBackend, fake, rows};
+        use crate::write::tests::{FakeBackend, fake_backend, rows};
         use tidemark_runtime::sim::Simulation;
 
         fn input(simulation: &Simulation, database: &str) -> TcpInput<FakeBackend> {
@@ -343,15 +343,15 @@ mod tests {
                 validate_keys: false,
             };
             TcpInput {
-                writer: Rc::new(Writer::new(fake(0))),
+                writer: Rc::new(Writer::new(fake_backend(0))),
                 runtime: simulation.runtime(),
                 shutdown: Shutdown::new(simulation.runtime()),
                 settings,
-                login: None,
+                authenticator: None,
             }
         }
 
-        async fn line(client: &mut BufReader<Pipe>) -> String {
+        async fn read_line(client: &mut BufReader<Pipe>) -> String {
             let mut text = String::new();
             client.read_line(&mut text).await.expect("failed to read a response");
             text
@@ -373,27 +373,27 @@ mod tests {
                             .write_all(format!("{body}bad\nm v=1,\n\n").as_bytes())
                             .await
                             .expect("failed to send to the server");
-                        assert_eq!(line(&mut client).await, "unable to parse 'bad': missing fields\n");
+                        assert_eq!(read_line(&mut client).await, "unable to parse 'bad': missing fields\n");
                         assert_eq!(
-                            line(&mut client).await,
+                            read_line(&mut client).await,
                             "unable to parse 'm v=1,': invalid field format\n"
                         );
-                        assert_eq!(line(&mut client).await, "ok 252\n");
+                        assert_eq!(read_line(&mut client).await, "ok 252\n");
                         client
                             .get_mut()
                             .write_all(b"\nm v=1 1000")
                             .await
                             .expect("failed to send to the server");
-                        assert_eq!(line(&mut client).await, "ok 0\n");
+                        assert_eq!(read_line(&mut client).await, "ok 0\n");
                         client.get_mut().close().await.expect("failed to close");
-                        assert_eq!(line(&mut client).await, "");
+                        assert_eq!(read_line(&mut client).await, "");
                     };
                     zip(input.serve(Box::new(server)), run_client)
                         .await
                         .0
                         .expect("failed to serve the connection")
                 });
-                assert_eq!((stats.points, stats.lines, stats.lines_bad), (251, 253, 2));
+                assert_eq!((stats.points, stats.lines, stats.lines_rejected), (251, 253, 2));
                 assert_eq!(rows(&writer).len(), 251);
             }
         }
@@ -428,14 +428,14 @@ mod tests {
             let input = input(&simulation, "db");
             let writer = Rc::clone(&input.writer);
             let runtime = simulation.runtime();
-            *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
+            *writer.backend().injected_error.borrow_mut() = Some(Error::Full { what: "write pool".into() });
             simulation.block_on(async move {
                 let run_client = async move {
                     client.write_all(b"m v=1 1\n\n").await.expect("failed to send to the server");
                     runtime.sleep(Duration::from_secs(2)).await;
-                    *writer.backend().fail.borrow_mut() = None;
+                    *writer.backend().injected_error.borrow_mut() = None;
                     let mut client = BufReader::new(client);
-                    assert_eq!(line(&mut client).await, "ok 1\n");
+                    assert_eq!(read_line(&mut client).await, "ok 1\n");
                 };
                 zip(input.serve(Box::new(server)), run_client)
                     .await
@@ -450,8 +450,8 @@ mod tests {
                 let run_client = async move {
                     client.write_all(b"m v=1 1\n\n").await.expect("failed to send to the server");
                     let mut client = BufReader::new(client);
-                    assert_eq!(line(&mut client).await, "database not found: \"nope\"\n");
-                    assert_eq!(line(&mut client).await, "");
+                    assert_eq!(read_line(&mut client).await, "database not found: \"nope\"\n");
+                    assert_eq!(read_line(&mut client).await, "");
                 };
                 assert!(zip(input.serve(Box::new(server)), run_client).await.0.is_err());
             });

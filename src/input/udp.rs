@@ -133,7 +133,7 @@ impl<B: Backend + 'static> UdpInput<B> {
     /// Receives datagrams until shutdown, then waits for all of them to be written.
     pub(crate) async fn run<S: DatagramSource>(self: Rc<Self>, source: S) {
         let mut reader = self.shutdown.reader();
-        let (batches, receiver) = flume::bounded::<LineBatch>(self.settings.batch_pending.max(1));
+        let (queue, receiver) = flume::bounded::<LineBatch>(self.settings.batch_pending.max(1));
         let writer = Rc::clone(&self);
         let (done_tx, done_rx) = flume::bounded::<()>(1);
         self.runtime.spawn(Priority::Ingest, async move {
@@ -142,12 +142,12 @@ impl<B: Backend + 'static> UdpInput<B> {
             }
             drop(done_tx);
         });
-        let last = self.receive(&source, &mut reader, &batches).await;
+        let last = self.receive(&source, &mut reader, &queue).await;
         if last.lines > 0 {
             add(&self.counters.lines, last.lines as u64);
-            let _ = batches.send_async(last).await;
+            let _ = queue.send_async(last).await;
         }
-        drop(batches);
+        drop(queue);
         let _ = done_rx.recv_async().await;
     }
 
@@ -156,16 +156,16 @@ impl<B: Backend + 'static> UdpInput<B> {
         &self,
         source: &S,
         reader: &mut Reader<'_>,
-        batches: &flume::Sender<LineBatch>,
+        queue: &flume::Sender<LineBatch>,
     ) -> LineBatch {
         let mut datagrams = Datagrams::default();
-        let mut current = LineBatch::default();
+        let mut current_batch = LineBatch::default();
         let mut batch_start_ms = 0;
         let mut kernel_drops = 0u32;
-        let pace = YieldBudget::new();
+        let yield_budget = YieldBudget::new();
         loop {
             let next = reader.next(source.receive_many(&mut datagrams));
-            let received = if current.lines == 0 {
+            let received = if current_batch.lines == 0 {
                 Some(next.await)
             } else {
                 let waited =
@@ -174,15 +174,15 @@ impl<B: Backend + 'static> UdpInput<B> {
                 self.runtime.timeout(remaining, next).await
             };
             match received {
-                None => self.flush(&mut current, batches),
-                Some(None) => return current,
+                None => self.flush(&mut current_batch, queue),
+                Some(None) => return current_batch,
                 Some(Some(Err(error))) => {
                     add(&self.counters.receive_errors, 1);
                     tracing::warn!(%error, "failed to receive a udp datagram");
                     self.runtime.sleep(ERROR_BACKOFF).await;
                 }
                 Some(Some(Ok(_))) => {
-                    if current.lines == 0 {
+                    if current_batch.lines == 0 {
                         batch_start_ms = self.runtime.monotonic_ms();
                     }
                     add(
@@ -191,8 +191,8 @@ impl<B: Backend + 'static> UdpInput<B> {
                     );
                     kernel_drops = datagrams.dropped();
                     for (from, datagram) in datagrams.iter() {
-                        self.handle_datagram(from, datagram, &mut current, batches);
-                        pace.consume(datagram.len() as u64 * SCANNED_BYTE_NS).await;
+                        self.handle_datagram(from, datagram, &mut current_batch, queue);
+                        yield_budget.consume(datagram.len() as u64 * SCANNED_BYTE_NS).await;
                     }
                 }
             }
@@ -203,28 +203,28 @@ impl<B: Backend + 'static> UdpInput<B> {
         &self,
         from: Peer,
         datagram: &[u8],
-        current: &mut LineBatch,
-        batches: &flume::Sender<LineBatch>,
+        current_batch: &mut LineBatch,
+        queue: &flume::Sender<LineBatch>,
     ) {
         add(&self.counters.datagrams, 1);
         add(&self.counters.bytes, datagram.len() as u64);
-        if !current.add(from, datagram) {
+        if !current_batch.add(from, datagram) {
             // Write this datagram as its own batch, so that it cannot affect others. Its complete lines are
             // stored, and the last one is rejected.
             let senders = Senders::single("", from);
-            let mut isolated = LineBatch { bytes: datagram.to_vec(), lines: 1, senders };
-            self.flush(&mut isolated, batches);
+            let mut isolated_batch = LineBatch { bytes: datagram.to_vec(), lines: 1, senders };
+            self.flush(&mut isolated_batch, queue);
         }
-        if current.lines >= self.settings.batch_size || current.bytes.len() >= BATCH_BYTES_MAX {
-            self.flush(current, batches);
+        if current_batch.lines >= self.settings.batch_size || current_batch.bytes.len() >= BATCH_BYTES_MAX {
+            self.flush(current_batch, queue);
         }
     }
 
-    fn flush(&self, current: &mut LineBatch, batches: &flume::Sender<LineBatch>) {
-        let batch = std::mem::take(current);
+    fn flush(&self, current_batch: &mut LineBatch, queue: &flume::Sender<LineBatch>) {
+        let batch = std::mem::take(current_batch);
         let lines = batch.lines as u64;
         add(&self.counters.lines, lines);
-        if lines > 0 && batches.try_send(batch).is_err() {
+        if lines > 0 && queue.try_send(batch).is_err() {
             add(&self.counters.lines_dropped, lines);
         }
     }
@@ -241,17 +241,17 @@ impl<B: Backend + 'static> UdpInput<B> {
         };
         for _ in 0..BUSY_ATTEMPTS_MAX {
             let lines = batch.lines as u64;
-            let written = self.writer.write_lines(&request, &batch.bytes).await;
-            self.writer.rejects.record_lines(&request, &written, &batch.bytes, || batch.senders.clone());
-            match written {
-                Ok(written) => add(&self.counters.points_written, written.points),
+            let result = self.writer.write_lines(&request, &batch.bytes).await;
+            self.writer.rejects.record_lines(&request, &result, &batch.bytes, || batch.senders.clone());
+            match result {
+                Ok(result) => add(&self.counters.points_written, result.points),
                 Err(WriteError::Busy(_)) => {
                     self.runtime.sleep(BUSY_RETRY_DELAY).await;
                     continue;
                 }
-                Err(WriteError::Partial { reason, dropped, written }) => {
-                    add(&self.counters.points_written, written);
-                    add(&self.counters.points_failed, lines.saturating_sub(written).max(dropped));
+                Err(WriteError::Partial { reason, dropped, written: result }) => {
+                    add(&self.counters.points_written, result);
+                    add(&self.counters.points_failed, lines.saturating_sub(result).max(dropped));
                     tracing::info!(%reason, dropped, "dropped some points from a udp batch");
                 }
                 Err(error) => {
@@ -271,14 +271,14 @@ mod tests {
 
     #[test]
     fn datagrams_are_batched_unless_a_quote_is_unclosed() {
-        let mut current = LineBatch::default();
-        let mut add = |datagram: &[u8]| current.add(Peer::Unix, datagram);
+        let mut current_batch = LineBatch::default();
+        let mut add = |datagram: &[u8]| current_batch.add(Peer::Unix, datagram);
         assert!(add(b"m v=1"));
         assert!(add(b"m v=2\nm v=3\n"));
         assert!(!add(b"m v=4\nm s=\"open"));
         assert!(add(b"\xef\xbb\xbfm s=\"a\nb\""));
         assert!(!add(b"\xff\xfem\0 \0v\0=\x001\0"));
-        assert_eq!(current.lines, 4);
-        assert_eq!(current.bytes, b"m v=1\nm v=2\nm v=3\nm s=\"a\nb\"\n");
+        assert_eq!(current_batch.lines, 4);
+        assert_eq!(current_batch.bytes, b"m v=1\nm v=2\nm v=3\nm s=\"a\nb\"\n");
     }
 }

@@ -228,7 +228,7 @@ mod tests {
                 ("m{1,18}", "(,(a|b|host)=[a-c\"=\\\\ ]{0,2}[a-c]{0,40}){0,3}"),
                 1..8,
             ),
-            cut: prop::sample::Index,
+            truncate_at: prop::sample::Index,
         ) {
             let (mut cached, mut scanned, mut scanner) =
                 (Canonicalizer::default(), Canonicalizer::default(), DelimiterScanner::default());
@@ -246,7 +246,7 @@ mod tests {
                     prop_assert!(form == KeyForm::Canonical || cached.key() == key);
                 }
                 // A truncated body yields either the same key or none.
-                let length = cut.index(body.len());
+                let length = truncate_at.index(body.len());
                 let truncated = cached.read_same_layout(&body[..length], 0, name.len());
                 prop_assert!(truncated.is_none() || truncated == read);
                 if let Some(delimiters) = scanner.find(&body, 0) {

@@ -46,32 +46,32 @@ pub(super) fn read_line<S: Sink>(
     scratch: &mut Scratch,
     sink: &mut S,
 ) -> FastResult {
-    let Scratch { tables, fast: FastPath { scanner, values, last_time, predictor, canonicalizer }, .. } =
-        scratch;
-    let Some((raw_key_id, fields_at)) =
-        read_key(body, at, options, tables, scanner, predictor, canonicalizer)
+    let Scratch {
+        cache, fast: FastPath { scanner, values, last_timestamp, predictor, canonicalizer }, ..
+    } = scratch;
+    let Some((raw_key_id, fields_at)) = read_key(body, at, options, cache, scanner, predictor, canonicalizer)
     else {
         return FastResult::Fallback;
     };
-    let series = tables.series_id(raw_key_id);
-    let entry = tables.series(series);
-    let mut predicted = tables.predictions[raw_key_id as usize].shape;
+    let series = cache.series_id(raw_key_id);
+    let entry = cache.series(series);
+    let mut predicted = cache.predictions[raw_key_id as usize].shape;
     if predicted == 0 {
         // For a new series, predict the previous line's shape. The measurement is verified below.
         predicted = predictor.last_shape;
     }
     for _ in 0..2 {
         let Some(id) = predicted.checked_sub(1) else { return FastResult::Fallback };
-        let shape = tables.shape(id);
+        let shape = cache.shape(id);
         if shape.measurement_id == entry.measurement_id
             && let Some(pattern) = &shape.pattern
-            && let Some(tail) = read_tail(body, fields_at, pattern, options, now, values, last_time)
+            && let Some(tail) = read_tail(body, fields_at, pattern, options, now, values, last_timestamp)
         {
             let point = Point {
                 line,
                 series,
                 hash: entry.hash,
-                key: tables.key(series),
+                key: cache.key(series),
                 shape,
                 timestamp: tail.timestamp,
                 values: &values[..tail.values_len],
@@ -80,7 +80,7 @@ pub(super) fn read_line<S: Sink>(
             if sink.point(&point) == Flow::Pause {
                 return FastResult::Paused;
             }
-            predictor.update(tables, raw_key_id, id);
+            predictor.update(cache, raw_key_id, id);
             return FastResult::Accepted { next: tail.end + 1 };
         }
         predicted = predictor.next_series_shape.get(id as usize).copied().unwrap_or(0);
@@ -94,19 +94,19 @@ fn read_key(
     body: &[u8],
     at: usize,
     options: &Options,
-    tables: &mut ParseCache,
+    cache: &mut ParseCache,
     scanner: &mut DelimiterScanner,
     predictor: &Predictor,
     canonicalizer: &mut Canonicalizer,
 ) -> Option<(u32, usize)> {
     if let Some(last) = predictor.last_raw_key_id.checked_sub(1)
-        && let Some(predicted) = tables.predictions[last as usize].next.checked_sub(1)
-        && tables.is_predictable(predicted)
+        && let Some(predicted) = cache.predictions[last as usize].next.checked_sub(1)
+        && cache.is_predictable(predicted)
     {
-        let raw = tables.raw(predicted);
+        let raw = cache.raw(predicted);
         let end = at + raw.len();
         if body.get(end) == Some(&b' ') && body[at..end] == *raw {
-            tables.record_hit();
+            cache.record_hit();
             return Some((predicted, end + 1));
         }
     }
@@ -114,14 +114,14 @@ fn read_key(
     let end = *delimiters.positions.last()? as usize;
     let raw = &body[at..end];
     let hash = series_key::hash(raw);
-    let raw_key_id = match tables.find(hash, raw) {
+    let raw_key_id = match cache.find(hash, raw) {
         Some(raw_key_id) => {
-            tables.record_hit();
+            cache.record_hit();
             raw_key_id
         }
         None => {
-            tables.record_miss();
-            add_series(body, at, delimiters, hash, options, tables, canonicalizer)?
+            cache.record_miss();
+            add_series(body, at, delimiters, hash, options, cache, canonicalizer)?
         }
     };
     Some((raw_key_id, end + 1))
@@ -134,14 +134,14 @@ fn add_series(
     delimiters: Delimiters<'_>,
     hash: u64,
     options: &Options,
-    tables: &mut ParseCache,
+    cache: &mut ParseCache,
     canonicalizer: &mut Canonicalizer,
 ) -> Option<u32> {
     let (first, last) = (*delimiters.positions.first()? as usize, *delimiters.positions.last()? as usize);
     let (raw, name) = (&body[at..last], &body[at..first]);
     Some(match canonicalizer.read(body, at, delimiters, options)? {
-        KeyForm::Canonical => tables.add_canonical(raw, hash, name),
-        KeyForm::Reordered => tables.add_alias(raw, hash, canonicalizer.key(), name),
+        KeyForm::Canonical => cache.add_canonical(raw, hash, name),
+        KeyForm::Reordered => cache.add_alias(raw, hash, canonicalizer.key(), name),
     })
 }
 
@@ -164,11 +164,11 @@ pub(super) fn read_tail(
     options: &Options,
     now: i64,
     values: &mut Vec<u8>,
-    last_time: &mut Option<CachedTimestamp>,
+    last_timestamp: &mut Option<CachedTimestamp>,
 ) -> Option<LineTail> {
     if let [field] = pattern.fields.as_slice()
         && field.field_type == FieldType::Float
-        && let Some(last) = last_time
+        && let Some(last) = last_timestamp
         && let Some(tail) = read_single_float_tail(body, at, &field.name, last, values)
     {
         return Some(tail);
@@ -234,7 +234,7 @@ pub(super) fn read_tail(
     match delimiter {
         b'\n' => Some(LineTail { timestamp: now, values_len: length, end: at - 1 }),
         b' ' => {
-            if let Some(last) = last_time.as_ref().filter(|last| last.matches_at(body, at - 1)) {
+            if let Some(last) = last_timestamp.as_ref().filter(|last| last.matches_at(body, at - 1)) {
                 return Some(LineTail {
                     timestamp: last.timestamp,
                     values_len: length,
@@ -246,7 +246,7 @@ pub(super) fn read_tail(
                 return None;
             }
             let timestamp = options.precision.timestamp(units)?;
-            *last_time = CachedTimestamp::new(&body[at - 1..=end], timestamp);
+            *last_timestamp = CachedTimestamp::new(&body[at - 1..=end], timestamp);
             Some(LineTail { timestamp, values_len: length, end })
         }
         _ => None,
@@ -280,7 +280,7 @@ fn read_single_float_tail(
     body: &[u8],
     at: usize,
     name: &ExpectedText,
-    last_time: &CachedTimestamp,
+    last_timestamp: &CachedTimestamp,
     values: &mut [u8],
 ) -> Option<LineTail> {
     let rest: &[u8; TAIL_WINDOW_BYTES] = body.get(at..)?.first_chunk()?;
@@ -289,11 +289,15 @@ fn read_single_float_tail(
     }
     let start = name.length as usize;
     let (value, end) = number::read_short_f64(rest, start)?;
-    if !last_time.matches_at(rest, end) {
+    if !last_timestamp.matches_at(rest, end) {
         return None;
     }
     *values.first_chunk_mut()? = value.to_le_bytes();
-    Some(LineTail { timestamp: last_time.timestamp, values_len: 8, end: at + end + last_time.length - 1 })
+    Some(LineTail {
+        timestamp: last_timestamp.timestamp,
+        values_len: 8,
+        end: at + end + last_timestamp.length - 1,
+    })
 }
 
 /// Parses the integer at `at`, which must end with `suffix`. Returns its magnitude, whether it is negative,
@@ -321,13 +325,13 @@ fn read_boolean(body: &[u8], at: usize) -> Option<(bool, usize)> {
 struct ValueWriter<'a> {
     bytes: &'a mut Vec<u8>,
     length: usize,
-    fields: usize,
+    field_count: usize,
 }
 
 impl<'a> ValueWriter<'a> {
     #[inline]
     fn new(bytes: &'a mut Vec<u8>, fields: usize) -> Self {
-        let mut out = Self { bytes, length: 0, fields };
+        let mut out = Self { bytes, length: 0, field_count: fields };
         out.reserve(0);
         out
     }
@@ -336,7 +340,7 @@ impl<'a> ValueWriter<'a> {
     #[inline]
     fn reserve(&mut self, extra: usize) {
         // A varint takes at most ten bytes, and the widest single store is eight.
-        let needed = self.length + extra + 10 * self.fields + 8;
+        let needed = self.length + extra + 10 * self.field_count + 8;
         if self.bytes.len() < needed {
             self.bytes.resize(2 * needed, 0);
         }

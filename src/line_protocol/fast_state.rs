@@ -11,7 +11,7 @@ pub(super) struct FastPath {
     pub scanner: DelimiterScanner,
     /// The encoded values of the current line. Only a prefix of the buffer is valid.
     pub values: Vec<u8>,
-    pub last_time: Option<CachedTimestamp>,
+    pub last_timestamp: Option<CachedTimestamp>,
     pub predictor: Predictor,
     pub canonicalizer: Canonicalizer,
 }
@@ -32,7 +32,7 @@ pub(super) struct Predictor {
 impl FastPath {
     pub(crate) fn begin_body(&mut self) {
         // The new body may use a different precision.
-        self.last_time = None;
+        self.last_timestamp = None;
         self.predictor.last_raw_key_id = 0;
         self.predictor.last_shape = 0;
         self.predictor.next_series_shape.clear();
@@ -41,11 +41,11 @@ impl FastPath {
 
     /// Updates the predictions with a parsed line.
     #[inline]
-    pub(crate) fn update_predictions(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
-        if tables.is_series_cache_disabled() {
+    pub(crate) fn update_predictions(&mut self, cache: &mut ParseCache, raw_key_id: u32, shape: u32) {
+        if cache.is_series_cache_disabled() {
             self.predictor.record_line_shape(shape);
         }
-        self.predictor.update(tables, raw_key_id, shape);
+        self.predictor.update(cache, raw_key_id, shape);
     }
 }
 
@@ -71,11 +71,11 @@ impl Predictor {
     }
 
     #[inline]
-    pub(crate) fn update(&mut self, tables: &mut ParseCache, raw_key_id: u32, shape: u32) {
+    pub(crate) fn update(&mut self, cache: &mut ParseCache, raw_key_id: u32, shape: u32) {
         if let Some(last) = self.last_raw_key_id.checked_sub(1) {
-            tables.predictions[last as usize].next = raw_key_id + 1;
+            cache.predictions[last as usize].next = raw_key_id + 1;
         }
-        let prediction = &mut tables.predictions[raw_key_id as usize];
+        let prediction = &mut cache.predictions[raw_key_id as usize];
         if prediction.shape != shape + 1 {
             if let Some(previous) = prediction.shape.checked_sub(1) {
                 let previous = previous as usize;

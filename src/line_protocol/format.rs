@@ -111,10 +111,10 @@ mod tests {
 
     #[test]
     fn values_are_formatted_as_line_protocol() {
-        let check = |value: Value, want: &str| {
+        let check = |value: Value, expected: &str| {
             let mut out = Vec::new();
             put_value(&mut out, &value);
-            assert_eq!(String::from_utf8_lossy(&out), want);
+            assert_eq!(String::from_utf8_lossy(&out), expected);
         };
         check(Value::Float(1.0), "1");
         check(Value::Float(-0.64), "-0.64");

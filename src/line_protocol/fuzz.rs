@@ -17,7 +17,7 @@ pub fn fuzz(body: &[u8]) {
         assert_eq!(fast, slow, "BUG: fast and slow paths differ on {:?}", String::from_utf8_lossy(body));
         let (warm, mut scratch) = collect(body, unsigned, true, scratch);
         assert_eq!(warm, slow, "BUG: warm cache changes the result for {:?}", String::from_utf8_lossy(body));
-        scratch.tables.disable_series_cache();
+        scratch.cache.disable_series_cache();
         let (uncached, scratch) = collect(body, unsigned, true, scratch);
         assert_eq!(
             uncached,
@@ -73,9 +73,9 @@ fn fuzz_options(unsigned: bool) -> Options {
 fn collect_chunked(body: &[u8], unsigned: bool, scratch: Scratch) -> ParseOutput {
     let mut parser = Parser::new(fuzz_options(unsigned), scratch);
     let mut sink = ParseOutput { points: Vec::new(), rejections: Vec::new(), errors: None };
-    let cut = memchr::memrchr(b'\n', &body[..body.len() / 2]).map_or(0, |newline| newline + 1);
+    let split_at = memchr::memrchr(b'\n', &body[..body.len() / 2]).map_or(0, |newline| newline + 1);
     parser.begin_chunk(false);
-    while parser.step(&body[..cut], &mut sink, 64) != Step::Done {}
+    while parser.step(&body[..split_at], &mut sink, 64) != Step::Done {}
     let rest = &body[parser.consumed()..];
     parser.begin_chunk(true);
     while parser.step(rest, &mut sink, 64) != Step::Done {}

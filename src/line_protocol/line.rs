@@ -421,8 +421,8 @@ impl Line {
         if self.fields.len() <= PAIRWISE_MAX {
             let mut at = 0;
             while at < self.fields.len() {
-                let this = name(&self.fields[at]);
-                if self.fields[at + 1..].iter().any(|later| name(later) == this) {
+                let current = name(&self.fields[at]);
+                if self.fields[at + 1..].iter().any(|later| name(later) == current) {
                     self.fields.remove(at);
                 } else {
                     at += 1;

@@ -94,14 +94,14 @@ pub(super) fn read_i64(text: &[u8]) -> Result<i64, ParseError> {
         [b'-', digits @ ..] => (true, digits),
         digits => (false, digits),
     };
-    let magnitude = read_digits(digits).map_err(|problem| strconv_error("ParseInt", text, problem))?;
+    let magnitude = read_digits(digits).map_err(|reason| strconv_error("ParseInt", text, reason))?;
     let value =
         if is_negative { 0i64.checked_sub_unsigned(magnitude) } else { i64::try_from(magnitude).ok() };
     value.ok_or_else(|| strconv_error("ParseInt", text, OUT_OF_RANGE))
 }
 
 pub(super) fn read_u64(text: &[u8]) -> Result<u64, ParseError> {
-    read_digits(text).map_err(|problem| strconv_error("ParseUint", text, problem))
+    read_digits(text).map_err(|reason| strconv_error("ParseUint", text, reason))
 }
 
 const OUT_OF_RANGE: &str = "value out of range";
@@ -120,8 +120,8 @@ fn read_digits(digits: &[u8]) -> Result<u64, &'static str> {
     Ok(value)
 }
 
-fn strconv_error(function: &str, text: &[u8], problem: &str) -> ParseError {
-    format!("strconv.{function}: parsing \"{}\": {problem}", String::from_utf8_lossy(text)).into()
+fn strconv_error(function: &str, text: &[u8], reason: &str) -> ParseError {
+    format!("strconv.{function}: parsing \"{}\": {reason}", String::from_utf8_lossy(text)).into()
 }
 
 /// Parses a finite decimal float.
@@ -318,9 +318,9 @@ mod tests {
             assert_eq!(parse_u63(text), text.parse().ok());
             for at in 0..count {
                 for byte in ["/", ":", "-", " ", "\0", "\u{7f}", "\u{e9}"] {
-                    let mut broken = text.to_owned();
-                    broken.replace_range(at..at + 1, byte);
-                    assert_eq!(parse_u63(&broken), None, "{broken:?}");
+                    let mut invalid = text.to_owned();
+                    invalid.replace_range(at..at + 1, byte);
+                    assert_eq!(parse_u63(&invalid), None, "{invalid:?}");
                 }
             }
         }

@@ -53,7 +53,7 @@ enum LineOutcome {
 
 impl Parser {
     pub fn new(options: Options, mut scratch: Scratch) -> Self {
-        scratch.tables.begin_body();
+        scratch.cache.begin_body();
         scratch.fast.begin_body();
         let now = options.precision.truncate(options.now);
         Self {
@@ -107,7 +107,7 @@ impl Parser {
             if self.fast_path {
                 let (at, line, now) = (self.at, self.line, self.now);
                 let (options, scratch) = (&self.options, &mut self.scratch);
-                let result = match scratch.tables.is_series_cache_disabled() {
+                let result = match scratch.cache.is_series_cache_disabled() {
                     true => uncached::read_line(body, at, line, now, options, scratch, sink)
                         .unwrap_or(fast::FastResult::Fallback),
                     false => fast::read_line(body, at, line, now, options, scratch, sink),
@@ -199,8 +199,8 @@ impl Parser {
 
     /// Passes a well-formed line to the sink, split into rows of at most [`ROW_FIELDS_MAX`] fields.
     fn emit_line<S: Sink>(&mut self, text: &[u8], parsed: &mut Line, sink: &mut S) -> LineOutcome {
-        let reject = |parsed: &Line, sink: &mut S, make: for<'a> fn(&'a [u8]) -> Rejection<'a>| {
-            sink.reject(self.line, &make(&parsed.name(text)));
+        let reject = |parsed: &Line, sink: &mut S, make_rejection: for<'a> fn(&'a [u8]) -> Rejection<'a>| {
+            sink.reject(self.line, &make_rejection(&parsed.name(text)));
             LineOutcome::Consumed
         };
         if parsed.has_time_tag(text) {
@@ -223,14 +223,14 @@ impl Parser {
                 Ok(shape) => shape,
                 Err(reason) => return LineOutcome::Invalid(reason),
             };
-            let tables = &self.scratch.tables;
-            let series = tables.series_id(raw_key_id);
+            let cache = &self.scratch.cache;
+            let series = cache.series_id(raw_key_id);
             let point = Point {
                 line: self.line,
                 series,
-                hash: tables.series(series).hash,
-                key: tables.key(series),
-                shape: tables.shape(shape),
+                hash: cache.series(series).hash,
+                key: cache.key(series),
+                shape: cache.shape(shape),
                 timestamp: parsed.timestamp,
                 values: &self.scratch.values,
                 text,
@@ -239,8 +239,8 @@ impl Parser {
             if sink.point(&point) == Flow::Pause && row == 0 {
                 return LineOutcome::Paused;
             }
-            self.scratch.tables.record_uncached(hash);
-            self.scratch.fast.update_predictions(&mut self.scratch.tables, raw_key_id, shape);
+            self.scratch.cache.record_uncached(hash);
+            self.scratch.fast.update_predictions(&mut self.scratch.cache, raw_key_id, shape);
         }
         LineOutcome::Consumed
     }
@@ -249,13 +249,13 @@ impl Parser {
     fn intern_key(&mut self, text: &[u8], parsed: &Line) -> Result<u32, ParseError> {
         let raw = &text[parsed.key.clone()];
         let hash = series_key::hash(raw);
-        let tables = &mut self.scratch.tables;
-        if let Some(raw_key_id) = tables.find(hash, raw) {
+        let cache = &mut self.scratch.cache;
+        if let Some(raw_key_id) = cache.find(hash, raw) {
             return Ok(raw_key_id);
         }
         let measurement = parsed.name(text);
         if parsed.key_is_canonical(text) {
-            return Ok(tables.add_canonical(raw, hash, &measurement));
+            return Ok(cache.add_canonical(raw, hash, &measurement));
         }
         self.scratch.key.clear();
         parsed.put_key(text, &mut self.scratch.key);
@@ -263,15 +263,15 @@ impl Parser {
             let bytes = self.scratch.key.len();
             return Err(format!("max key length exceeded: {bytes} > {KEY_BYTES_MAX}").into());
         }
-        Ok(tables.add_alias(raw, hash, &self.scratch.key, &measurement))
+        Ok(cache.add_alias(raw, hash, &self.scratch.key, &measurement))
     }
 
     /// Encodes the values of `fields` into the scratch buffer and returns their shape ID.
     fn encode(&mut self, text: &[u8], parsed: &Line, fields: &[line::Field]) -> Result<u32, ParseError> {
-        let Scratch { values, signature, tables, .. } = &mut self.scratch;
+        let Scratch { values, signature, cache, .. } = &mut self.scratch;
         values.clear();
         signature.clear();
-        let measurement_id = tables.measurement_id(&parsed.name(text));
+        let measurement_id = cache.measurement_id(&parsed.name(text));
         start_signature(signature, measurement_id);
         for field in fields {
             line::put_value(values, &text[field.value.clone()], field.field_type)?;
@@ -279,7 +279,7 @@ impl Parser {
         }
         // The fast path requires exactly these names, so it never matches this shape to a line with a `time`
         // field or a duplicate field.
-        Ok(tables.intern_shape(signature, || {
+        Ok(cache.intern_shape(signature, || {
             let names: Vec<_> = fields
                 .iter()
                 .map(|field| (field.field_type, line::unescape_name(&text[field.name.clone()]).into_owned()))

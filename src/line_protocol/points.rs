@@ -25,7 +25,7 @@ const REJECTED_BYTES_MAX: usize = 1 << 20;
 /// The points of one batch or request, for a single database and retention policy.
 #[derive(Debug, Default)]
 pub struct Points {
-    tables: ParseCache,
+    cache: ParseCache,
     rows: Vec<Row>,
     /// The values of all rows, in batch encoding.
     values: Vec<u8>,
@@ -122,11 +122,11 @@ impl Points {
             return Series(Err(self.add_rejection(reason, key)));
         }
         let hash = series_key::hash(&self.key);
-        let raw_key_id = self.tables.find(hash, &self.key).unwrap_or_else(|| {
+        let raw_key_id = self.cache.find(hash, &self.key).unwrap_or_else(|| {
             self.bytes += self.key.len() + SERIES_BYTES;
-            self.tables.add_canonical(&self.key, hash, &measurement)
+            self.cache.add_canonical(&self.key, hash, &measurement)
         });
-        Series(Ok(self.tables.series_id(raw_key_id)))
+        Series(Ok(self.cache.series_id(raw_key_id)))
     }
 
     /// Adds a point, unless `fields` is empty. Floats must be finite.
@@ -144,41 +144,41 @@ impl Points {
             let reason = self.add_rejection(TIME_OUT_OF_RANGE.to_owned(), Vec::new());
             return self.add_rejected_row(reason, Some(series_id), timestamp, fields);
         }
-        let (mut start, mut count, mut time) = (self.begin_row(series_id), 0, None);
+        let (mut start, mut field_count, mut time_field_value) = (self.begin_row(series_id), 0, None);
         for (name, value) in fields {
             if name == b"time" {
-                time = Some(value);
+                time_field_value = Some(value);
                 continue;
             }
-            if count > 0 && count % ROW_FIELDS_MAX == 0 {
+            if field_count > 0 && field_count % ROW_FIELDS_MAX == 0 {
                 self.end_row(series_id, timestamp, start);
                 start = self.begin_row(series_id);
             }
             let name = self.sanitize_name(name);
             extend_signature(&mut self.signature, value.field_type(), &name);
             batch::put_value(&mut self.values, &value);
-            count += 1;
+            field_count += 1;
         }
-        if count > 0 {
+        if field_count > 0 {
             self.end_row(series_id, timestamp, start);
-        } else if let Some(time) = time {
-            let measurement = self.tables.measurement(self.tables.series(series_id).measurement_id);
+        } else if let Some(time_field_value) = time_field_value {
+            let measurement = self.cache.measurement(self.cache.series(series_id).measurement_id);
             let reason = Rejection::TimeFieldOnly { measurement }.to_string();
             let reason = self.add_rejection(reason, Vec::new());
-            self.add_rejected_row(reason, Some(series_id), timestamp, [(&b"time"[..], time)]);
+            self.add_rejected_row(reason, Some(series_id), timestamp, [(&b"time"[..], time_field_value)]);
         }
     }
 
     /// Starts a row and returns the offset of its values.
     fn begin_row(&mut self, series: u32) -> usize {
         self.signature.clear();
-        start_signature(&mut self.signature, self.tables.series(series).measurement_id);
+        start_signature(&mut self.signature, self.cache.series(series).measurement_id);
         self.values.len()
     }
 
     fn end_row(&mut self, series: u32, timestamp: i64, start: usize) {
-        let measurement_id = self.tables.series(series).measurement_id;
-        let Some(shape) = self.tables.find_shape(&self.signature).or_else(|| self.add_shape(measurement_id))
+        let measurement_id = self.cache.series(series).measurement_id;
+        let Some(shape) = self.cache.find_shape(&self.signature).or_else(|| self.add_shape(measurement_id))
         else {
             let shape = Shape::from_signature(&[], measurement_id, &self.signature);
             let mut values = &self.values[start..];
@@ -199,14 +199,14 @@ impl Points {
     /// Adds the shape for `self.signature`. Returns `None` if it has duplicate field names.
     fn add_shape(&mut self, measurement_id: u32) -> Option<u32> {
         let shape =
-            Shape::from_signature(self.tables.measurement(measurement_id), measurement_id, &self.signature);
+            Shape::from_signature(self.cache.measurement(measurement_id), measurement_id, &self.signature);
         let mut names: Vec<_> = shape.fields.iter().map(|(_, name)| name).collect();
         names.sort_unstable();
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
             return None;
         }
         self.bytes += self.signature.len() + SERIES_BYTES;
-        Some(self.tables.intern_shape(&self.signature, || shape))
+        Some(self.cache.intern_shape(&self.signature, || shape))
     }
 
     fn add_rejection(&mut self, reason: String, key: Vec<u8>) -> u32 {
@@ -225,7 +225,7 @@ impl Points {
     ) {
         let start = self.rejected_lines.len();
         if start < REJECTED_BYTES_MAX {
-            let key = series.map_or(&*self.rejections[reason as usize].1, |series| self.tables.key(series));
+            let key = series.map_or(&*self.rejections[reason as usize].1, |series| self.cache.key(series));
             let fields: Vec<_> = fields.into_iter().collect();
             let fields = fields.iter().map(|(name, value)| (*name, value));
             put_point(&mut self.rejected_lines, key, fields, timestamp);
@@ -244,8 +244,8 @@ impl Points {
             }
             Row::Point { series, shape, timestamp, values: (start, length) } => {
                 let values = &self.values[start as usize..][..length as usize];
-                let fields = self.tables.shape(shape).field_refs();
-                put_row(&mut line, self.tables.key(series), fields, values, timestamp);
+                let fields = self.cache.shape(shape).field_refs();
+                put_row(&mut line, self.cache.key(series), fields, values, timestamp);
             }
         }
         line
@@ -308,9 +308,9 @@ impl Points {
                     let point = Point {
                         line: *at as u32,
                         series,
-                        hash: self.tables.series(series).hash,
-                        key: self.tables.key(series),
-                        shape: self.tables.shape(shape),
+                        hash: self.cache.series(series).hash,
+                        key: self.cache.key(series),
+                        shape: self.cache.shape(shape),
                         timestamp,
                         values: &self.values[start as usize..][..length as usize],
                         text: &[],
@@ -358,10 +358,10 @@ mod tests {
         }
     }
 
-    fn check(points: &Points, want: &[&str]) {
+    fn check(points: &Points, expected: &[&str]) {
         let mut sink = RecordingSink::default();
         assert_eq!(points.step(&mut 0, &mut sink, usize::MAX), Step::Done);
-        assert_eq!(sink.0, want);
+        assert_eq!(sink.0, expected);
     }
 
     fn add(points: &mut Points, measurement: &str, tags: &[(&str, &str)], value: f64) {

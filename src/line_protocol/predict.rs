@@ -14,7 +14,7 @@ pub(super) struct ExpectedText {
     /// The length in bytes.
     pub length: u32,
     /// The full text, if it is longer than [`EXPECTED_BYTES`].
-    long: Option<Box<[u8]>>,
+    full_text: Option<Box<[u8]>>,
 }
 
 impl ExpectedText {
@@ -27,7 +27,7 @@ impl ExpectedText {
             bytes: words(&bytes),
             mask: words(&mask),
             length: text.len() as u32,
-            long: (text.len() > EXPECTED_BYTES).then(|| text.into()),
+            full_text: (text.len() > EXPECTED_BYTES).then(|| text.into()),
         }
     }
 
@@ -36,7 +36,7 @@ impl ExpectedText {
     #[inline(always)]
     pub(crate) fn matches_at(&self, body: &[u8], at: usize) -> bool {
         let Some(window) = body.get(at..).and_then(|rest| rest.first_chunk()) else { return false };
-        self.matches_prefix(window) && self.long.as_ref().is_none_or(|long| body[at..].starts_with(long))
+        self.matches_prefix(window) && self.full_text.as_ref().is_none_or(|long| body[at..].starts_with(long))
     }
 
     /// Returns true if `text` starts with the expected text. Only the first [`EXPECTED_BYTES`] bytes are

@@ -36,9 +36,9 @@ mod tests {
     #[test]
     fn standalone_key_parses_as_it_does_in_a_line() {
         let mut reader = KeyReader::default();
-        let mut check = |raw: &str, want: Option<&str>| {
+        let mut check = |raw: &str, expected: Option<&str>| {
             let key = reader.canonical(raw.as_bytes());
-            assert_eq!(key.map(String::from_utf8_lossy), want.map(Into::into), "{raw}");
+            assert_eq!(key.map(String::from_utf8_lossy), expected.map(Into::into), "{raw}");
         };
         check("m,a=1,b=2", Some("m,a=1,b=2"));
         check(r"my\ m\,,a=x\ y", Some(r"my\ m\,,a=x\ y"));

@@ -7,7 +7,7 @@ use super::tables::ParseCache;
 /// Buffers and cached series and shapes, reused across bodies. Each concurrent parser needs its own.
 #[derive(Debug, Default)]
 pub struct Scratch {
-    pub(super) tables: ParseCache,
+    pub(super) cache: ParseCache,
     pub(super) line: Line,
     pub(super) values: Vec<u8>,
     pub(super) signature: Vec<u8>,
@@ -18,6 +18,6 @@ pub struct Scratch {
 impl Scratch {
     /// Takes the latest new series key that is not valid UTF-8, for logging. Such keys are stored unchanged.
     pub fn take_non_utf8_key(&mut self) -> Option<String> {
-        self.tables.non_utf8_key.take()
+        self.cache.non_utf8_key.take()
     }
 }

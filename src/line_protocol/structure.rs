@@ -257,9 +257,9 @@ mod tests {
         let mut scanner = DelimiterScanner::default();
         assert_eq!(scanner.find(b"m v=1 1\n", 0), None);
         let body = format!("m v=1 1\n{}", "x".repeat(BLOCK_BYTES));
-        let found = |positions| Some(Delimiters { positions, none_adjacent: true });
-        assert_eq!(scanner.find(body.as_bytes(), 0), found([1].as_slice()));
-        assert_eq!(scanner.find(body.as_bytes(), 2), found([3, 5].as_slice()));
+        let expected = |positions| Some(Delimiters { positions, none_adjacent: true });
+        assert_eq!(scanner.find(body.as_bytes(), 0), expected([1].as_slice()));
+        assert_eq!(scanner.find(body.as_bytes(), 2), expected([3, 5].as_slice()));
     }
 
     #[test]
@@ -278,15 +278,15 @@ mod tests {
             start in 0usize..64,
         ) {
             let mut scanner = DelimiterScanner::default();
-            let found = scanner.find(&bytes, start);
+            let actual = scanner.find(&bytes, start);
             let end = bytes[start..]
                 .iter()
                 .position(|b| matches!(b, b' ' | b'\n' | b'\\'))
                 .map(|end| start + end);
             let block_end = |end: usize| start + ((end - start) / BLOCK_BYTES + 1) * BLOCK_BYTES;
             let is_supported = end.is_some_and(|end| bytes[end] == b' ' && block_end(end) <= bytes.len());
-            prop_assert_eq!(found.is_some(), is_supported);
-            if let (Some(delimiters), Some(end)) = (found, end) {
+            prop_assert_eq!(actual.is_some(), is_supported);
+            if let (Some(delimiters), Some(end)) = (actual, end) {
                 let expected: Vec<u32> = (start..=end)
                     .filter(|&at| matches!(bytes[at], b',' | b'=' | b' ' | b'"' | b'\\' | b'\n'))
                     .map(|at| at as u32)

@@ -288,13 +288,13 @@ impl ParseCache {
     }
 
     /// Returns the ID of the shape with this signature. If it is new, calls `make` and assigns the ID.
-    pub(crate) fn intern_shape(&mut self, signature: &[u8], make: impl FnOnce() -> Shape) -> u32 {
+    pub(crate) fn intern_shape(&mut self, signature: &[u8], make_shape: impl FnOnce() -> Shape) -> u32 {
         if let Some(at) = self.find_shape(signature) {
             return at;
         }
         let hash = series_key::hash(signature);
         let id = self.shapes.len() as u32;
-        self.shapes.push(Shape { id, signature: signature.to_vec(), ..make() });
+        self.shapes.push(Shape { id, signature: signature.to_vec(), ..make_shape() });
         let shapes = &self.shapes;
         self.by_shape.insert_unique(hash, id, |&at| series_key::hash(&shapes[at as usize].signature));
         id

@@ -91,27 +91,27 @@ fn recorded_inputs_match_influxdb() {
         assert_eq!(errors.as_deref(), case["error"].as_str(), "{id}");
         let expected = case["points"].as_array().expect("the case has no points");
         assert_eq!(sink.points.len(), expected.len(), "{id}: points");
-        for (actual, want) in sink.points.iter().zip(expected) {
-            check_recorded(id, precision, actual, want);
+        for (actual, expected_point) in sink.points.iter().zip(expected) {
+            check_recorded(id, precision, actual, expected_point);
         }
     }
 }
 
-fn check_recorded(id: &str, precision: &str, actual: &OwnedPoint, want: &serde_json::Value) {
+fn check_recorded(id: &str, precision: &str, actual: &OwnedPoint, expected_point: &serde_json::Value) {
     let text = |value: &serde_json::Value| {
         value.as_str().expect("the JSON value is not a string").as_bytes().to_vec()
     };
-    assert_eq!(actual.measurement, text(&want["measurement"]), "{id}: measurement");
+    assert_eq!(actual.measurement, text(&expected_point["measurement"]), "{id}: measurement");
     let tags: BTreeMap<_, _> =
         series_key::tags(&actual.key).map(|(key, value)| (key.into_owned(), value.into_owned())).collect();
-    let expected_tags: BTreeMap<_, _> = want["tags"]
+    let expected_tags: BTreeMap<_, _> = expected_point["tags"]
         .as_object()
         .expect("the point has no tags")
         .iter()
         .map(|(key, value)| (key.as_bytes().to_vec(), text(value)))
         .collect();
     assert_eq!(tags, expected_tags, "{id}: tags");
-    let expected_fields = want["fields"].as_object().expect("the point has no fields");
+    let expected_fields = expected_point["fields"].as_object().expect("the point has no fields");
     assert_eq!(actual.fields.len(), expected_fields.len(), "{id}: fields");
     for (name, expected) in expected_fields {
         let value = &actual.fields[name.as_bytes()];
@@ -131,9 +131,9 @@ fn check_recorded(id: &str, precision: &str, actual: &OwnedPoint, want: &serde_j
         assert!(is_equal, "{id}: {name} is {value:?}, not {expected_text}");
     }
     let default = Precision::from_token(precision).expect("unknown precision").truncate(NOW);
-    assert_eq!(actual.timestamp, want["time"].as_i64().unwrap_or(default), "{id}: time");
+    assert_eq!(actual.timestamp, expected_point["time"].as_i64().unwrap_or(default), "{id}: time");
     // The canonical text (sorted tags, nanosecond timestamp) must parse to the same point.
-    let canonical = text(&want["canonical"]);
+    let canonical = text(&expected_point["canonical"]);
     let (reparsed, errors) = parse_with(&canonical, options(""));
     assert_eq!(errors, None, "{id}: canonical");
     assert_eq!(reparsed.points[0].key, actual.key, "{id}: canonical key");
@@ -621,14 +621,14 @@ fn series_cache_is_disabled_until_series_repeat() {
         let mut parser = Parser::new(options(""), scratch);
         let mut sink = SeriesIdSink::default();
         assert_eq!(parser.step(body.as_bytes(), &mut sink, usize::MAX), Step::Done);
-        let fast = parser.lines_fast();
-        (sink.0, fast, parser.into_errors().1)
+        let fast_lines = parser.lines_fast();
+        (sink.0, fast_lines, parser.into_errors().1)
     };
     let mut uncached_bodies = 0;
     for at in 0..40 {
-        let (series_ids, fast, reused) = read(&body(at * 10_000, 10_000), scratch);
+        let (series_ids, fast_lines, reused) = read(&body(at * 10_000, 10_000), scratch);
         scratch = reused;
-        assert!(fast >= 9_990, "only {fast} lines took the fast path");
+        assert!(fast_lines >= 9_990, "only {fast_lines} lines took the fast path");
         uncached_bodies +=
             usize::from(series_ids.iter().filter(|id| **id == UNCACHED_SERIES).count() > 9_000);
     }
@@ -637,12 +637,12 @@ fn series_cache_is_disabled_until_series_repeat() {
         let mut cached_bodies = 0;
         for _ in 0..16 {
             let body = body(0, 5_000).replace("region=eu", &format!("region={repeated}{backslash}"));
-            let (series_ids, fast, reused) = read(&body, scratch);
+            let (series_ids, fast_lines, reused) = read(&body, scratch);
             scratch = reused;
-            cached_bodies += usize::from(fast >= 4_990 && !series_ids.contains(&UNCACHED_SERIES));
+            cached_bodies += usize::from(fast_lines >= 4_990 && !series_ids.contains(&UNCACHED_SERIES));
         }
         assert!(cached_bodies >= 8, "{cached_bodies} of 16 bodies were cached for {repeated}");
-        scratch.tables.disable_series_cache();
+        scratch.cache.disable_series_cache();
     }
 }
 

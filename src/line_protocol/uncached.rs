@@ -24,20 +24,21 @@ pub(super) fn read_line<S: Sink>(
     scratch: &mut Scratch,
     sink: &mut S,
 ) -> Option<FastResult> {
-    let Scratch { tables, fast: FastPath { scanner, values, last_time, predictor, canonicalizer }, .. } =
-        scratch;
+    let Scratch {
+        cache, fast: FastPath { scanner, values, last_timestamp, predictor, canonicalizer }, ..
+    } = scratch;
     if options.validate_keys {
         return None;
     }
     let mut predicted = predictor.last_shape.checked_sub(1)?;
     for _ in 0..2 {
-        let shape = tables.shape(predicted);
+        let shape = cache.shape(predicted);
         if let Some(pattern) = &shape.pattern
             && let Some(name_end) = pattern.name_end(body, at)
             && let Some((end, form)) = canonicalizer
                 .read_same_layout(body, at, name_end)
                 .or_else(|| scan_key(body, at, name_end, options, scanner, canonicalizer))
-            && let Some(tail) = read_tail(body, end + 1, pattern, options, now, values, last_time)
+            && let Some(tail) = read_tail(body, end + 1, pattern, options, now, values, last_timestamp)
         {
             let key = match form {
                 KeyForm::Canonical => &body[at..end],
@@ -58,7 +59,7 @@ pub(super) fn read_line<S: Sink>(
                 return Some(FastResult::Paused);
             }
             predictor.record_line_shape(predicted);
-            tables.record_uncached(hash);
+            cache.record_uncached(hash);
             return Some(FastResult::Accepted { next: tail.end + 1 });
         }
         predicted = predictor.next_line_shape.get(predicted as usize)?.checked_sub(1)?;

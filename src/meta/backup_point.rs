@@ -7,9 +7,9 @@ use tidemark_engine::model::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BackupPoint {
     /// All writes below this HLC timestamp are on all their replicas. 0 if that could not be established.
-    pub clock: u64,
+    pub timestamp: u64,
     /// Unreachable nodes. The backup omits writes that only they have.
     pub unreachable: Vec<NodeId>,
 }
 
-binary_struct!(BackupPoint { clock, unreachable });
+binary_struct!(BackupPoint { timestamp, unreachable });

@@ -197,7 +197,7 @@ pub enum Command {
     /// success response.
     AcknowledgeDelete {
         id: u64,
-        done: Vec<NodeId>,
+        applied_by: Vec<NodeId>,
     },
     /// Removes the pending delete, even if some nodes have not applied it.
     FinishDelete {

@@ -203,7 +203,7 @@ pub struct DeleteTarget {
     pub series: Option<TagFilter>,
     pub time: TimeRange,
     /// Whether the measurements themselves are dropped, including their field types.
-    pub whole_measurements: bool,
+    pub drops_measurements: bool,
 }
 
 impl DeleteTarget {
@@ -213,19 +213,19 @@ impl DeleteTarget {
 
     /// Returns whether the delete is certain to remove every series of its named measurements from `group`,
     /// which it must overlap. Their fields can then be written with different types.
-    pub fn frees_types_in(&self, group: &ShardGroupInfo) -> bool {
+    pub fn clears_field_types_in(&self, group: &ShardGroupInfo) -> bool {
         let range = group.range().intersect(&TimeRange::ALL);
         let covers_group = self.series.is_none() && self.time.intersect(&range) == range;
-        self.measurements.is_some() && (self.whole_measurements || covers_group)
+        self.measurements.is_some() && (self.drops_measurements || covers_group)
     }
 
     /// Returns the live groups that the delete overlaps, each with its retention policy, in order of time.
     pub fn groups<'a>(
         &self,
-        data: &'a ClusterMeta,
+        meta: &'a ClusterMeta,
     ) -> impl Iterator<Item = (&'a RetentionPolicyInfo, &'a ShardGroupInfo)> {
         let policies =
-            data.database_by_id(self.database).into_iter().flat_map(|database| &database.retention_policies);
+            meta.database_by_id(self.database).into_iter().flat_map(|database| &database.retention_policies);
         policies
             .filter(|policy| self.retention_policy.is_none_or(|id| id == policy.id))
             .flat_map(|policy| policy.groups_in(self.time).map(move |group| (&**policy, &**group)))
@@ -260,8 +260,8 @@ impl ClusterMeta {
     /// `newer`.
     pub fn shards_moved_away_in(&self, newer: &Self, node: NodeId) -> Vec<(ShardGroupId, ShardId)> {
         let live: hashbrown::HashMap<ShardId, bool> =
-            newer.live_shards().map(|(_, shard)| (shard.id, shard.is_on(node))).collect();
-        let moved = self.shards_of(node).filter(|(_, shard, _)| live.get(&shard.id) == Some(&false));
+            newer.live_shards().map(|(_, shard)| (shard.id, shard.has_replica_on(node))).collect();
+        let moved = self.shards_on(node).filter(|(_, shard, _)| live.get(&shard.id) == Some(&false));
         moved.map(|(group, shard, _)| (group.id, shard.id)).collect()
     }
 
@@ -281,7 +281,7 @@ impl ClusterMeta {
     }
 
     /// Returns the live shards that `node` owns, each with its group and owner entry.
-    pub fn shards_of(
+    pub fn shards_on(
         &self,
         node: NodeId,
     ) -> impl Iterator<Item = (&ShardGroupInfo, &ShardInfo, &ShardOwner)> {
@@ -404,7 +404,7 @@ impl ShardInfo {
     }
 
     #[inline]
-    pub fn is_on(&self, node: NodeId) -> bool {
+    pub fn has_replica_on(&self, node: NodeId) -> bool {
         self.owner(node).is_some()
     }
 }

@@ -30,7 +30,7 @@ pub enum MetaError {
     OnlyReplica {
         node: NodeId,
         shards: usize,
-        first: ShardId,
+        first_shard: ShardId,
     },
     /// The meta store could not commit the command. Contains the reason.
     Unavailable(String),
@@ -63,7 +63,7 @@ impl fmt::Display for MetaError {
             Self::SubscriptionNotFound => f.write_str("subscription not found"),
             Self::NodeNotFound => f.write_str("node not found"),
             Self::TooManyNodes => write!(f, "a cluster cannot have more than {NODES_MAX} nodes"),
-            Self::OnlyReplica { node, shards, first } => write!(
+            Self::OnlyReplica { node, shards, first_shard: first } => write!(
                 f,
                 "node {node} has the only replica of {shards} shards, including shard {first}; list \
                  them with SHOW SHARDS, or use DROP SHARD to discard their data"

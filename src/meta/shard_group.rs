@@ -35,8 +35,8 @@ pub(crate) fn normalized_duration(requested: i64, policy_duration: i64) -> i64 {
 
 /// Returns `[start, end)` of the group that contains `timestamp`.
 pub(crate) fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
-    let since = timestamp as i128 + YEAR_ONE;
-    let start = since - since.rem_euclid(duration as i128) - YEAR_ONE;
+    let since_year_one = timestamp as i128 + YEAR_ONE;
+    let start = since_year_one - since_year_one.rem_euclid(duration as i128) - YEAR_ONE;
     let end = (start + duration as i128).min(TIME_MAX as i128 + 1);
     (start.max(i64::MIN as i128) as i64, end as i64)
 }
@@ -169,11 +169,14 @@ mod tests {
     fn series_stays_on_its_core_across_groups() {
         for (count, cores, replicas) in [(1, 4, 1), (2, 2, 1), (3, 2, 2), (4, 8, 3)] {
             let placement = place_shards(&nodes(count), replicas, cores);
-            let cores_of = |group| {
+            let cores_in_group = |group| {
                 let owners = assign_slots(ShardGroupId(group), placement.clone()).into_iter().flatten();
                 owners.map(|owner| (owner.node, owner.slot % u64::from(cores))).collect::<Vec<_>>()
             };
-            assert!((2..9).all(|group| cores_of(group) == cores_of(1)), "{count} nodes of {cores} cores");
+            assert!(
+                (2..9).all(|group| cores_in_group(group) == cores_in_group(1)),
+                "{count} nodes of {cores} cores"
+            );
         }
     }
 

@@ -15,33 +15,33 @@ use super::data::ClusterMeta;
 /// A handle to a core's current metadata. It is cheap to clone within that core.
 #[derive(Clone, Default)]
 pub struct View {
-    data: Rc<RefCell<Arc<ClusterMeta>>>,
+    meta: Rc<RefCell<Arc<ClusterMeta>>>,
     installed: Signal,
 }
 
 impl View {
-    pub fn new(data: Arc<ClusterMeta>) -> Self {
-        Self { data: Rc::new(RefCell::new(data)), installed: Signal::new() }
+    pub fn new(meta: Arc<ClusterMeta>) -> Self {
+        Self { meta: Rc::new(RefCell::new(meta)), installed: Signal::new() }
     }
 
     /// Returns the current metadata. Hold it for no longer than one request.
     #[inline]
     pub fn current(&self) -> Arc<ClusterMeta> {
-        self.data.borrow().clone()
+        self.meta.borrow().clone()
     }
 
     /// Installs `meta` unless it is older than the current metadata.
-    pub fn install(&self, data: Arc<ClusterMeta>) {
-        let mut current = self.data.borrow_mut();
-        if data.index >= current.index {
-            *current = data;
+    pub fn install(&self, meta: Arc<ClusterMeta>) {
+        let mut current = self.meta.borrow_mut();
+        if meta.index >= current.index {
+            *current = meta;
             self.installed.raise();
         }
     }
 
     /// Waits until the metadata has reached `index`.
     pub async fn wait_for_index(&self, index: u64) {
-        self.installed.until(|| self.data.borrow().index >= index).await;
+        self.installed.until(|| self.meta.borrow().index >= index).await;
     }
 }
 
@@ -54,23 +54,23 @@ mod tests {
     #[test]
     fn older_state_never_replaces_a_newer_one() {
         let view = View::default();
-        let at = |index| Arc::new(ClusterMeta { index, ..ClusterMeta::default() });
-        view.install(at(3));
-        view.install(at(2));
+        let meta_at = |index| Arc::new(ClusterMeta { index, ..ClusterMeta::default() });
+        view.install(meta_at(3));
+        view.install(meta_at(2));
         assert_eq!(view.current().index, 3);
-        view.install(at(4));
+        view.install(meta_at(4));
         assert_eq!(view.current().index, 4);
     }
 
     #[test]
     fn waiter_wakes_when_its_index_is_reached() {
         let view = View::default();
-        let at = |index| Arc::new(ClusterMeta { index, ..ClusterMeta::default() });
+        let meta_at = |index| Arc::new(ClusterMeta { index, ..ClusterMeta::default() });
         let mut waiting = Box::pin(view.wait_for_index(3));
         assert!(block_on(poll_once(&mut waiting)).is_none());
-        view.install(at(2));
+        view.install(meta_at(2));
         assert!(block_on(poll_once(&mut waiting)).is_none());
-        view.install(at(5));
+        view.install(meta_at(5));
         block_on(waiting);
     }
 }

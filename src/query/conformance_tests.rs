@@ -22,7 +22,7 @@ pub(crate) fn write(
     source: &mut MemorySource,
     database: &str,
     retention_policy: &str,
-    unit: i64,
+    precision_ns: i64,
     data: &str,
 ) {
     let Ok(target) = source.resolve_policy(database, retention_policy) else { return };
@@ -52,12 +52,12 @@ pub(crate) fn write(
                 (name.to_string().into_bytes(), value)
             })
             .collect();
-        source.write(&target, &key.0, line.timestamp.map_or(NOW, |time| time * unit), fields);
+        source.write(&target, &key.0, line.timestamp.map_or(NOW, |time| time * precision_ns), fields);
     }
 }
 
 /// Parses a statement and resolves it for a request on the database `db`.
-pub(crate) fn resolved(text: &str) -> Statement {
+pub(crate) fn parse_and_resolve(text: &str) -> Statement {
     let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
     ResolvedStatement::new(statement, "db", "").statement().clone()
 }
@@ -139,11 +139,11 @@ fn server_suite_selects_match_influxdb() {
     let text = std::fs::read_to_string(format!("{dir}/server_suite.json"))
         .expect("failed to read server_suite.json");
     let cases: Vec<Json> = serde_json::from_str(&text).expect("failed to parse server_suite.json");
-    let only = std::env::var("TIDEMARK_CONFORMANCE_ONLY").unwrap_or_default();
+    let id_filter = std::env::var("TIDEMARK_CONFORMANCE_ONLY").unwrap_or_default();
     let (mut passed, mut failed, mut skipped) = (0, 0, 0);
     for case in &cases {
         let id = case["id"].as_str().unwrap_or_default();
-        if !id.contains(&only) || case["requires"].is_object() {
+        if !id.contains(&id_filter) || case["requires"].is_object() {
             continue;
         }
         let mut source = MemorySource::default();
@@ -200,18 +200,18 @@ fn server_suite_selects_match_influxdb() {
                         skipped += 1;
                         continue;
                     }
-                    let Some(got) = run_statements(&source, &query.statements, entry) else {
+                    let Some(actual) = run_statements(&source, &query.statements, entry) else {
                         skipped += 1;
                         continue;
                     };
-                    let is_match =
-                        serde_json::from_str::<Json>(&got).is_ok_and(|got| json_eq(&got, &entry["expected"]));
+                    let is_match = serde_json::from_str::<Json>(&actual)
+                        .is_ok_and(|actual| json_eq(&actual, &entry["expected"]));
                     if is_match || KNOWN_DIFFERENCES.iter().any(|id| entry["id"] == *id) {
                         passed += 1;
                     } else {
                         failed += 1;
                         println!(
-                            "{}\n  {command}\n  expected {}\n  actual   {got}",
+                            "{}\n  {command}\n  expected {}\n  actual   {actual}",
                             entry["id"], entry["expected"]
                         );
                     }

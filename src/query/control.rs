@@ -21,14 +21,15 @@ pub struct Limits {
 }
 
 /// Bytes per filled window: timestamp, value and presence bit, doubled while columns are joined.
-pub(crate) const FILLED_BYTES: u64 = 32;
+pub(crate) const FILLED_WINDOW_BYTES: u64 = 32;
 
 impl Limits {
     /// Returns the maximum number of windows that a fill may produce. The memory budget bounds it even if
     /// `max-select-buckets` is unlimited.
     #[inline]
     pub(crate) fn windows_max(&self) -> u64 {
-        let by_memory = if self.budget_bytes == 0 { u64::MAX } else { self.budget_bytes / FILLED_BYTES };
+        let by_memory =
+            if self.budget_bytes == 0 { u64::MAX } else { self.budget_bytes / FILLED_WINDOW_BYTES };
         if self.buckets_max == 0 { by_memory } else { self.buckets_max.min(by_memory) }
     }
 }
@@ -51,10 +52,10 @@ struct Inner {
     limits: Limits,
     points: Cell<u64>,
     used_bytes: Cell<u64>,
-    peak: Cell<u64>,
+    peak_bytes: Cell<u64>,
     /// Peak memory of the query's scans, summed over all cores.
-    scans_peak: Cell<u64>,
-    pace: YieldBudget,
+    scans_peak_bytes: Cell<u64>,
+    yield_budget: YieldBudget,
     /// Woken on cancellation, so that a task waiting for data stops immediately.
     waker: RefCell<Option<Waker>>,
     /// The number of live [`CleanupGuard`]s.
@@ -88,9 +89,9 @@ impl Control {
                 limits,
                 points: Cell::new(0),
                 used_bytes: Cell::new(0),
-                peak: Cell::new(0),
-                scans_peak: Cell::new(0),
-                pace: YieldBudget::new(),
+                peak_bytes: Cell::new(0),
+                scans_peak_bytes: Cell::new(0),
+                yield_budget: YieldBudget::new(),
                 waker: RefCell::default(),
                 active_cleanups: Cell::new(0),
             }),
@@ -158,7 +159,7 @@ impl Control {
         let total = self.inner.points.get() + points;
         self.inner.points.set(total);
         let max = self.inner.limits.points_max;
-        if max > 0 && total > max { Err(QueryError::PointsMax { wanted: total, max }) } else { Ok(()) }
+        if max > 0 && total > max { Err(QueryError::TooManyPoints { requested: total, max }) } else { Ok(()) }
     }
 
     /// Adjusts the query's memory use by `bytes`, which may be negative. Fails if the total exceeds the
@@ -167,9 +168,13 @@ impl Control {
     pub(crate) fn track_memory(&self, bytes: i64) -> Result<()> {
         let used = self.inner.used_bytes.get().saturating_add_signed(bytes);
         self.inner.used_bytes.set(used);
-        self.inner.peak.set(self.inner.peak.get().max(used));
+        self.inner.peak_bytes.set(self.inner.peak_bytes.get().max(used));
         let max = self.inner.limits.budget_bytes;
-        if max > 0 && used > max { Err(QueryError::Memory { wanted: used, max }) } else { Ok(()) }
+        if max > 0 && used > max {
+            Err(QueryError::MemoryLimitExceeded { requested: used, max })
+        } else {
+            Ok(())
+        }
     }
 
     /// Resets the point and memory counters before the query is retried.
@@ -186,25 +191,25 @@ impl Control {
     /// as an upper bound.
     #[inline]
     pub(crate) fn record_scan_peak(&self, peak_bytes: u64) {
-        self.inner.scans_peak.set(self.inner.scans_peak.get() + peak_bytes);
+        self.inner.scans_peak_bytes.set(self.inner.scans_peak_bytes.get() + peak_bytes);
     }
 
     /// Returns the query's peak memory in bytes, including its scans on all cores.
     pub fn peak_bytes(&self) -> u64 {
-        self.inner.peak.get() + self.inner.scans_peak.get()
+        self.inner.peak_bytes.get() + self.inner.scans_peak_bytes.get()
     }
 
     /// Yields if the time slice has expired, then checks for cancellation. Call it between steps whose cost
     /// grows with the size of the statement.
     pub(crate) async fn yield_if_due(&self) -> Result<()> {
-        self.inner.pace.consume_at_least(0).await;
+        self.inner.yield_budget.consume_at_least(0).await;
         self.check()
     }
 
     /// Charges about `nanoseconds` of work to the yield budget and yields if it is exhausted. Fails if the
     /// query was canceled. Every loop over rows must call this.
     pub(crate) async fn charge(&self, nanoseconds: u64) -> Result<()> {
-        self.inner.pace.consume(nanoseconds).await;
+        self.inner.yield_budget.consume(nanoseconds).await;
         self.check()
     }
 }
@@ -285,10 +290,13 @@ mod tests {
     fn points_and_bytes_are_counted_up_to_their_limits() {
         let bounded = control(10, 100);
         assert_eq!((bounded.count_points(4), bounded.count_points(6)), (Ok(()), Ok(())));
-        assert_eq!(bounded.count_points(1), Err(QueryError::PointsMax { wanted: 11, max: 10 }));
+        assert_eq!(bounded.count_points(1), Err(QueryError::TooManyPoints { requested: 11, max: 10 }));
         assert_eq!(bounded.points(), 11);
         assert_eq!(bounded.track_memory(100), Ok(()));
-        assert_eq!(bounded.track_memory(1), Err(QueryError::Memory { wanted: 101, max: 100 }));
+        assert_eq!(
+            bounded.track_memory(1),
+            Err(QueryError::MemoryLimitExceeded { requested: 101, max: 100 })
+        );
         assert_eq!((bounded.track_memory(-51), bounded.track_memory(20)), (Ok(()), Ok(())));
         bounded.record_scan_peak(7);
         bounded.record_scan_peak(8);

@@ -16,13 +16,13 @@ pub enum QueryError {
     /// A function does not accept the type of its argument. The text is InfluxDB's.
     UnsupportedType(String),
     /// `max-select-series` was exceeded.
-    SeriesMax { wanted: u64, max: u64 },
+    TooManySeries { requested: u64, max: u64 },
     /// `max-select-buckets` was exceeded.
-    BucketsMax { wanted: u64, max: u64 },
+    TooManyBuckets { requested: u64, max: u64 },
     /// `max-select-point` was exceeded.
-    PointsMax { wanted: u64, max: u64 },
+    TooManyPoints { requested: u64, max: u64 },
     /// The per-query memory limit was exceeded.
-    Memory { wanted: u64, max: u64 },
+    MemoryLimitExceeded { requested: u64, max: u64 },
     /// Canceled by `KILL QUERY`.
     Killed,
     /// `query-timeout` expired.
@@ -55,15 +55,17 @@ impl fmt::Display for QueryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Statement(text) | Self::UnsupportedType(text) => f.write_str(text),
-            Self::SeriesMax { wanted, max } => {
+            Self::TooManySeries { requested: wanted, max } => {
                 write!(f, "max-select-series limit exceeded: ({wanted}/{max})")
             }
-            Self::BucketsMax { wanted, max } => {
+            Self::TooManyBuckets { requested: wanted, max } => {
                 write!(f, "max-select-buckets limit exceeded: ({wanted}/{max})")
             }
             // The misspelling matches InfluxDB's message.
-            Self::PointsMax { wanted, max } => write!(f, "max-select-point limit exceeed: ({wanted}/{max})"),
-            Self::Memory { wanted, max } => write!(
+            Self::TooManyPoints { requested: wanted, max } => {
+                write!(f, "max-select-point limit exceeed: ({wanted}/{max})")
+            }
+            Self::MemoryLimitExceeded { requested: wanted, max } => write!(
                 f,
                 "query needs {wanted} bytes of memory, {max} are allowed: narrow the time range, select \
                  fewer series, or group by a longer interval"
@@ -88,8 +90,8 @@ impl From<MetaError> for QueryError {
 impl From<EngineError> for QueryError {
     fn from(error: EngineError) -> Self {
         match error {
-            EngineError::Budget { requested: wanted, max } => Self::Memory { wanted, max },
-            EngineError::Limit { requested: wanted, max, .. } => Self::SeriesMax { wanted, max },
+            EngineError::Budget { requested, max } => Self::MemoryLimitExceeded { requested, max },
+            EngineError::Limit { requested, max, .. } => Self::TooManySeries { requested, max },
             EngineError::Cancelled => Self::Killed,
             other => Self::Engine(other),
         }

@@ -30,9 +30,9 @@ pub async fn explain<D: DataSource, S: ResultSink>(
     clock: &dyn Fn() -> i64,
     sink: &mut S,
 ) -> Result<()> {
-    let began = clock();
+    let started_ns = clock();
     let (plan, _) = prepare(source, &statement.select, context).await?;
-    let planned = clock();
+    let planned_ns = clock();
     let mut cost = ScanCost::default();
     let mut shards = 0;
     add_cost(source, &plan, context, &mut cost, &mut shards).await?;
@@ -41,15 +41,15 @@ pub async fn explain<D: DataSource, S: ResultSink>(
         ExplainKind::Estimate => ("QUERY ESTIMATE", estimate_lines(shards, &cost)),
         ExplainKind::Analyze => {
             let (rows, batches) = run(source, &plan, context).await?;
-            let ended = clock();
+            let finished_ns = clock();
             (
                 "EXPLAIN ANALYZE",
                 vec![
                     ".".to_string(),
                     "└── select".to_string(),
-                    format!("    ├── execution_time: {}", duration(ended - planned)),
-                    format!("    ├── planning_time: {}", duration(planned - began)),
-                    format!("    ├── total_time: {}", duration(ended - began)),
+                    format!("    ├── execution_time: {}", duration(finished_ns - planned_ns)),
+                    format!("    ├── planning_time: {}", duration(planned_ns - started_ns)),
+                    format!("    ├── total_time: {}", duration(finished_ns - started_ns)),
                     format!("    ├── pushed_down: {}", plan.partials.is_some()),
                     format!("    ├── shards: {shards}"),
                     format!("    ├── series: {}", cost.series),
@@ -104,7 +104,7 @@ fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCos
         expressions.push("<nil>".to_string());
     }
     let aux: Vec<String> =
-        plan.aux.iter().map(|at| &plan.inputs[*at]).map(|input| expr_text(&reference(input))).collect();
+        plan.aux.iter().map(|at| &plan.inputs[*at]).map(|input| expr_text(&typed_ref(input))).collect();
     let mut lines = Vec::new();
     for (at, expression) in expressions.iter().enumerate() {
         if at > 0 {
@@ -131,13 +131,13 @@ fn format_typed_call(call: &Expr, plan: &Plan) -> String {
         if let Expr::VarRef(var) = part
             && let Some(input) = plan.inputs.iter().find(|input| input.name == var.name)
         {
-            *part = reference(input);
+            *part = typed_ref(input);
         }
     });
     expr_text(&call)
 }
 
-fn reference(input: &Input) -> Expr {
+fn typed_ref(input: &Input) -> Expr {
     let data_type = match input.kind {
         Type::Unknown => None,
         Type::Float => Some(DataType::Float),
@@ -216,7 +216,7 @@ mod tests {
 
     use super::*;
     use crate::Limits;
-    use crate::conformance_tests::{resolved, write};
+    use crate::conformance_tests::{parse_and_resolve, write};
     use crate::control::Control;
     use crate::result::{Cells, CollectingSink};
     use crate::source::memory::MemorySource;
@@ -228,8 +228,8 @@ mod tests {
         let mut source = MemorySource::default();
         source.create_database("db");
         write(&mut source, "db", "", 1, LINES);
-        source.files = ScanCost { files: 2, blocks: 30, block_bytes: 400 << 20, ..ScanCost::default() };
-        let Statement::Explain(explained) = resolved(statement) else { panic!("{statement}") };
+        source.base_cost = ScanCost { files: 2, blocks: 30, block_bytes: 400 << 20, ..ScanCost::default() };
+        let Statement::Explain(explained) = parse_and_resolve(statement) else { panic!("{statement}") };
         let context = Context { now: 1_000, control: Control::new(Limits::default()) };
         let (time, mut sink) = (Counter::new(0), CollectingSink::default());
         let clock = || time.replace(2 * time.get() + 1_000);

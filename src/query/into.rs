@@ -31,7 +31,7 @@ pub trait PointWriter {
 }
 
 /// Splits `0..rows` into runs with equal tag values. Without tags there is a single run.
-fn runs(tags: &[Column], rows: usize) -> Vec<Range<usize>> {
+fn equal_tag_runs(tags: &[Column], rows: usize) -> Vec<Range<usize>> {
     let mut starts = vec![0];
     if !tags.is_empty() {
         starts.extend((1..rows).filter(|&row| tags.iter().any(|tag| tag.get(row) != tag.get(row - 1))));
@@ -72,7 +72,7 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
         written += (0..batch.times.len())
             .filter(|row| batch.columns.iter().any(|column| column.is_present(*row)))
             .count() as i64;
-        for rows in runs(&tag_columns, batch.times.len()) {
+        for rows in equal_tag_runs(&tag_columns, batch.times.len()) {
             let mut tags = tags.clone();
             for (name, column) in plan.point_tags.iter().zip(&tag_columns) {
                 if let Some(Value::String(value)) = column.get(rows.start) {
@@ -104,7 +104,7 @@ mod tests {
     use tidemark_influxql::Statement;
 
     use super::*;
-    use crate::conformance_tests::{resolved, write};
+    use crate::conformance_tests::{parse_and_resolve, write};
     use crate::result::CollectingSink;
     use crate::source::memory::MemorySource;
     use crate::{Control, Limits};
@@ -153,7 +153,7 @@ mod tests {
                 "k,dc=x,host=a bottom=1 10|k,dc=y,host=a bottom=7 20",
             ),
         ] {
-            let Statement::Select(select) = resolved(&format!("SELECT {query}")) else {
+            let Statement::Select(select) = parse_and_resolve(&format!("SELECT {query}")) else {
                 panic!("not a SELECT: {query}");
             };
             let context = Context { control: Control::new(Limits::default()), now: 100 };

@@ -66,8 +66,8 @@ fn check_buckets(plan: &Plan, start: i64, end: i64, every: i64, limits: &Limits)
     let last = plan.windows.start_of(end.saturating_sub(1)) as i128;
     let buckets = (last - first + every as i128) / every as i128;
     if buckets > limits.buckets_max as i128 {
-        return Err(QueryError::BucketsMax {
-            wanted: u64::try_from(buckets).unwrap_or(u64::MAX),
+        return Err(QueryError::TooManyBuckets {
+            requested: u64::try_from(buckets).unwrap_or(u64::MAX),
             max: limits.buckets_max,
         });
     }

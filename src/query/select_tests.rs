@@ -7,7 +7,7 @@ use futures_lite::future::{block_on, or, poll_once};
 use serde_json::json;
 use tidemark_influxql::{Statement, parse_query};
 
-use super::conformance_tests::{resolved, run_statements, write};
+use super::conformance_tests::{parse_and_resolve, run_statements, write};
 use super::control::CancelReason;
 use super::error::QueryError;
 use super::exec::SelectStream;
@@ -62,7 +62,7 @@ fn consecutive_percentile_holes_end_the_result() {
                 let points = [(b'V', 10), (b'E', 1)]
                     .iter()
                     .find(|(letter, _)| *letter == kind)
-                    .map_or(0, |actual| actual.1);
+                    .map_or(0, |entry| entry.1);
                 (0..points).for_each(|point| {
                     lines += &format!("m,t=s{at} v={point} {}\n", window * 100 + point);
                 });
@@ -77,19 +77,19 @@ fn consecutive_percentile_holes_end_the_result() {
             ),
         );
         let json: serde_json::Value = serde_json::from_str(&text).expect("failed to parse the JSON response");
-        let windows = |one: &serde_json::Value| {
-            let all = one["values"].as_array().expect("`values` is not an array").iter().map(|row| {
+        let windows = |entry: &serde_json::Value| {
+            let labels = entry["values"].as_array().expect("`values` is not an array").iter().map(|row| {
                 let window = row[0].as_i64().expect("time is not an integer") / 100;
                 format!("{window}{}", if row[1].is_null() { "-" } else { "" })
             });
             format!(
                 "{}:{}",
-                one["tags"]["t"].as_str().expect("series has no tag `t`"),
-                all.collect::<Vec<_>>().join(",")
+                entry["tags"]["t"].as_str().expect("series has no tag `t`"),
+                labels.collect::<Vec<_>>().join(",")
             )
         };
-        let actual = json["results"][0]["series"].as_array().into_iter().flatten().map(windows);
-        assert_eq!(actual.collect::<Vec<_>>().join(" "), expected, "{series} {rest}");
+        let entry = json["results"][0]["series"].as_array().into_iter().flatten().map(windows);
+        assert_eq!(entry.collect::<Vec<_>>().join(" "), expected, "{series} {rest}");
     }
 }
 
@@ -279,7 +279,7 @@ fn percentile_holes_delay_its_column_among_sibling_calls() {
 
 /// Returns the tags, timestamps and first value column of each chunk, and the number of points read.
 fn query_chunks(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<String>)>, u64) {
-    let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
+    let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let control = Control::new(Limits::default());
     let context = Context { now: 0, control: control.clone() };
     let mut collected = CollectingSink::default();
@@ -316,8 +316,8 @@ fn long_result_is_split_into_ordered_chunks() {
         assert!(times.eq(0..20_000));
         let rows = chunks.iter().flat_map(|(_, times, values)| times.iter().zip(values));
         let non_zero: Vec<_> = rows.filter(|(_, value)| *value != "0").collect();
-        let want = [(0, "1"), (2_047, "2"), (2_048, "3"), (8_191, "4"), (8_192, "5"), (19_999, "6")];
-        assert!(non_zero.into_iter().map(|(time, value)| (*time, value.as_str())).eq(want));
+        let expected = [(0, "1"), (2_047, "2"), (2_048, "3"), (8_191, "4"), (8_192, "5"), (19_999, "6")];
+        assert!(non_zero.into_iter().map(|(time, value)| (*time, value.as_str())).eq(expected));
     }
 }
 
@@ -327,29 +327,29 @@ fn limit_and_offset_span_the_chunks_of_each_series() {
     let line = |at: i64| format!("m,h=a v={at} {at}\nm,h=b v={} {at}\n", 100 + at);
     let source = source(&(0..40).map(line).collect::<String>(), "");
     let rows = |query: &str| {
-        let mut all: Vec<(String, String)> = Vec::new();
+        let mut rows_by_series: Vec<(String, String)> = Vec::new();
         for (tags, times, values) in query_chunks(&source, query).0 {
             let rows = times.iter().zip(values).map(|(time, value)| format!("{time}:{value}"));
             let rows = rows.collect::<Vec<_>>().join(" ");
-            match all.last_mut().filter(|last| last.0 == tags) {
+            match rows_by_series.last_mut().filter(|last| last.0 == tags) {
                 Some(last) => last.1 += &format!(" {rows}"),
-                None => all.push((tags, rows)),
+                None => rows_by_series.push((tags, rows)),
             }
         }
-        all
+        rows_by_series
     };
     let series = |host: &str, first: i64, step: i64, value: &dyn Fn(i64) -> i64| {
         let times = (0..10).map(|at| first + step * at);
         let rows = times.map(|time| format!("{time}:{}", value(time)));
         (host.to_owned(), rows.collect::<Vec<_>>().join(" "))
     };
-    let both = |first, step| {
+    let both_series = |first, step| {
         let plain = |offset: i64| move |time| time + offset;
         [series("a", first, step, &plain(0)), series("b", first, step, &plain(100))]
     };
     let limited = "GROUP BY h LIMIT 10 OFFSET 9";
-    assert_eq!(rows(&format!("SELECT v FROM m {limited}")), both(9, 1));
-    let backwards: Vec<_> = both(30, -1).into_iter().rev().collect();
+    assert_eq!(rows(&format!("SELECT v FROM m {limited}")), both_series(9, 1));
+    let backwards: Vec<_> = both_series(30, -1).into_iter().rev().collect();
     assert_eq!(rows("SELECT v FROM m GROUP BY h ORDER BY time DESC LIMIT 10 OFFSET 9"), backwards);
     let sums = |offset: i64| move |time: i64| time * (time + 1) / 2 + offset * (time + 1);
     assert_eq!(
@@ -366,9 +366,9 @@ fn limit_and_offset_span_the_chunks_of_each_series() {
 #[test]
 fn limit_stops_the_scan_of_a_single_series() {
     let source = source(&(0..700).map(|at| format!("m v={at} {at}\n")).collect::<String>(), "");
-    let read = |query: &str| query_chunks(&source, query).1;
-    assert!(read("SELECT v FROM m LIMIT 3") <= 14);
-    assert_eq!(read("SELECT v FROM m"), 700);
+    let points_read = |query: &str| query_chunks(&source, query).1;
+    assert!(points_read("SELECT v FROM m LIMIT 3") <= 14);
+    assert_eq!(points_read("SELECT v FROM m"), 700);
 }
 
 #[test]
@@ -389,7 +389,7 @@ fn inner_series_are_regrouped_per_outer_series() {
 
 /// Returns whether a statement is planned without yielding.
 fn plans_without_yielding(source: &MemorySource, query: &str) -> bool {
-    let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
+    let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let context = Context { now: 0, control: Control::new(Limits::default()) };
     block_on(poll_once(prepare(source, &statement, &context))).is_some()
 }
@@ -398,14 +398,14 @@ fn plans_without_yielding(source: &MemorySource, query: &str) -> bool {
 fn planning_yields_when_a_wildcard_matches_many_fields() {
     let fields: Vec<String> = (0..3_000).map(|at| format!("f{at}=1")).collect();
     let source = source(&format!("narrow v=1 1\nwide,host=a {} 1\n", fields.join(",")), "");
-    for (query, at_once) in [
+    for (query, expect_no_yield) in [
         ("SELECT * FROM narrow", true),
         ("SELECT mean(*) FROM narrow", true),
         ("SELECT * FROM wide", false),
         ("SELECT mean(*) FROM wide GROUP BY *", false),
         ("SELECT max(f7) FROM (SELECT * FROM wide)", false),
     ] {
-        assert_eq!(plans_without_yielding(&source, query), at_once, "{query}");
+        assert_eq!(plans_without_yielding(&source, query), expect_no_yield, "{query}");
     }
 }
 
@@ -421,7 +421,7 @@ fn poll_to_completion<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)
 fn canceled_query_closes_its_sources_incrementally() {
     let source = source("m v=1 10", "");
     let text = format!("SELECT v FROM {}", ["m"; 1_000].join(", "));
-    let Statement::Select(statement) = resolved(&text) else { panic!("expected a SELECT") };
+    let Statement::Select(statement) = parse_and_resolve(&text) else { panic!("expected a SELECT") };
     for is_waiting in [false, true] {
         let control = Control::new(Limits::default());
         let context = Context { now: 0, control: control.clone() };
@@ -528,7 +528,7 @@ fn selector_with_aux_columns_reads_only_selected_rows() {
         }
     }
     let source = source(&lines, "");
-    for (query, expected, read_max) in [
+    for (query, expected, points_read_max) in [
         ("SELECT last(v), s FROM t GROUP BY host", "[[99,9,\"a99\"", 3),
         ("SELECT first(s), * FROM t WHERE host = 'b'", "[[0,\"b0\",\"b\",\"b0\",0", 1),
         ("SELECT max(v), host, s FROM t", "[[40,500,\"a\",\"a40\"", 3),
@@ -538,8 +538,8 @@ fn selector_with_aux_columns_reads_only_selected_rows() {
     ] {
         let actual = values(&source, query);
         assert!(actual.starts_with(expected), "{query}: {actual}");
-        let (_, read) = query_chunks(&source, query);
-        assert!(read <= read_max, "{query}: {read} points were read");
+        let (_, points_read) = query_chunks(&source, query);
+        assert!(points_read <= points_read_max, "{query}: {points_read} points were read");
     }
 }
 
@@ -597,7 +597,7 @@ fn a_field_compared_with_a_missing_tag_matches_nothing() {
 
 /// Runs a query with a memory limit of 1 MiB and returns the values of its first column.
 fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Cell>, QueryError> {
-    let Statement::Select(statement) = resolved(query) else { panic!("{query}") };
+    let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let control = Control::new(Limits { budget_bytes: 1 << 20, ..Limits::default() });
     let context = Context { now: 0, control };
     let mut collected = CollectingSink::default();
@@ -632,8 +632,8 @@ fn limit_bounds_the_fill_under_a_transformation() {
                     let rest = format!("GROUP BY time(1s) fill({fill}) ORDER BY time {order} {page}");
                     values_within_a_mebibyte(&source, &format!("SELECT {call} FROM m WHERE {range} {rest}"))
                 };
-                let all = query(short, "").expect("the reference query failed");
-                let expected: Vec<Cell> = all.into_iter().skip(1).take(2).collect();
+                let reference_values = query(short, "").expect("the reference query failed");
+                let expected: Vec<Cell> = reference_values.into_iter().skip(1).take(2).collect();
                 assert_eq!(query(long, "LIMIT 2 OFFSET 1"), Ok(expected), "{call} fill({fill}) {order}");
             }
         }
@@ -649,7 +649,7 @@ fn transformation_skips_null_windows() {
         assert_eq!(values_within_a_mebibyte(&source, &query), Ok(vec![Cell::Float(3.0)]), "{query}");
     }
     let unlimited = values_within_a_mebibyte(&source, &format!("SELECT difference(mean(v)) {rest} fill(0)"));
-    assert!(matches!(unlimited, Err(QueryError::Memory { .. })), "{unlimited:?}");
+    assert!(matches!(unlimited, Err(QueryError::MemoryLimitExceeded { .. })), "{unlimited:?}");
 }
 
 #[test]
@@ -658,9 +658,9 @@ fn limit_stops_the_scan_under_raw_transformations() {
     let source = source(&lines, "");
     for calls in ["difference(v)", "difference(v), cumulative_sum(w)"] {
         let query = format!("SELECT {calls} FROM m LIMIT 2 OFFSET 1");
-        let (chunks, read) = query_chunks(&source, &query);
+        let (chunks, points_read) = query_chunks(&source, &query);
         assert_eq!(chunks.iter().flat_map(|(_, _, values)| values).filter(|value| *value == "1").count(), 2);
-        assert!(read < 10_000, "{query}: {read} points were read");
+        assert!(points_read < 10_000, "{query}: {points_read} points were read");
     }
 }
 
@@ -702,16 +702,16 @@ fn an_outer_limit_bounds_the_fill_of_a_subquery() {
                 ("ASC", "time >= 998s AND time < 1020s", "time >= 998s AND time < 1000w"),
                 ("DESC", "time >= 990s AND time < 1012s", "time >= -1000w AND time < 1012s"),
             ] {
-                let all = format!("{} ORDER BY time {order}", outer.replace("INNER", inner));
-                let reference = query_json(&source, &all.replace("RANGE", short));
+                let unlimited_query = format!("{} ORDER BY time {order}", outer.replace("INNER", inner));
+                let reference = query_json(&source, &unlimited_query.replace("RANGE", short));
                 let json: serde_json::Value =
                     serde_json::from_str(&reference).expect("failed to parse the JSON response");
                 let series = json["results"][0]["series"].as_array().expect(&reference).iter();
-                let rows = series.flat_map(|one| {
-                    one["values"].as_array().expect("`values` is not an array").iter().skip(1).take(3)
+                let rows = series.flat_map(|entry| {
+                    entry["values"].as_array().expect("`values` is not an array").iter().skip(1).take(3)
                 });
                 let expected: Vec<_> = rows.map(|row| row[1].as_f64()).collect();
-                let query = format!("{all} LIMIT 3 OFFSET 1").replace("RANGE", long);
+                let query = format!("{unlimited_query} LIMIT 3 OFFSET 1").replace("RANGE", long);
                 let cells = values_within_a_mebibyte(&source, &query).expect(&query);
                 let number = |cell: Cell| match cell {
                     Cell::Float(value) => Some(value),
@@ -734,7 +734,7 @@ fn outer_limit_that_needs_too_many_windows_is_rejected() {
         format!("SELECT x FROM {inner} LIMIT 1000000"),
     ] {
         let actual = values_within_a_mebibyte(&source, &query);
-        assert!(matches!(actual, Err(QueryError::Memory { .. })), "{query}: {actual:?}");
+        assert!(matches!(actual, Err(QueryError::MemoryLimitExceeded { .. })), "{query}: {actual:?}");
     }
 }
 

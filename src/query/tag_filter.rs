@@ -82,8 +82,8 @@ pub(crate) fn regex_filter(regex: &Regex, name: Vec<u8>, negated: bool) -> TagFi
 fn reject_calls(expr: &Expr) -> Result<()> {
     let mut call = None;
     expr.walk(&mut |expr| {
-        if let Expr::Call(found) = expr {
-            call.get_or_insert(found);
+        if let Expr::Call(inner_call) = expr {
+            call.get_or_insert(inner_call);
         }
     });
     match call {
@@ -94,17 +94,17 @@ fn reject_calls(expr: &Expr) -> Result<()> {
 
 /// Fails if the condition compares two names, for statements in which InfluxDB compares their values.
 pub(crate) fn reject_compared_names(condition: &Expr) -> Result<()> {
-    let mut found = None;
+    let mut comparison = None;
     condition.walk(&mut |expr| {
         if let Expr::Binary(binary) = expr
             && [&binary.left, &binary.right]
                 .iter()
                 .all(|side| matches!(side.unparenthesized(), Expr::VarRef(_)))
         {
-            found.get_or_insert(expr);
+            comparison.get_or_insert(expr);
         }
     });
-    match found {
+    match comparison {
         Some(expr) => Err(QueryError::statement(format!("tags cannot be compared with each other: {expr}"))),
         None => Ok(()),
     }
@@ -159,13 +159,13 @@ mod tests {
 
     #[test]
     fn invalid_tag_conditions_are_rejected() {
-        for (text, want) in [
+        for (text, expected) in [
             ("a > 'x'", "invalid tag comparison operator"),
             ("kind > 5", "invalid tag comparison operator"),
             ("f(a) = 'x'", "invalid function call in condition: f(a)"),
             ("a", "invalid condition expression: a"),
         ] {
-            assert_eq!(filter(text), Err(want.to_string()), "{text}");
+            assert_eq!(filter(text), Err(expected.to_string()), "{text}");
         }
     }
 }

@@ -52,7 +52,7 @@ pub(crate) struct TagCoreIndex {
 impl TagCoreIndex {
     /// Indexes the series of a core. `keys` must hold all of its series keys, or more than `SERIES_MAX` of
     /// them.
-    pub(crate) async fn add_core(&mut self, core: usize, keys: &[Vec<u8>], budget: &YieldBudget) {
+    pub(crate) async fn add_core(&mut self, core: usize, keys: &[Vec<u8>], yield_budget: &YieldBudget) {
         for key in keys {
             if keys.len() > SERIES_MAX || self.cores.len() > TAGS_MAX {
                 self.unindexed.add(core);
@@ -64,7 +64,7 @@ impl TagCoreIndex {
                 self.cores.entry(hash).or_default().add(core);
                 tags += 1;
             }
-            budget.consume(INDEX_TAG_NS * tags).await;
+            yield_budget.consume(INDEX_TAG_NS * tags).await;
         }
     }
 
@@ -79,8 +79,8 @@ impl TagCoreIndex {
 
     /// Returns the cores that may have series matching `filter`.
     pub(crate) fn cores_for(&self, filter: &TagFilter) -> CoreSet {
-        let found = self.find(filter, &mut TERMS_MAX.clone());
-        CoreSet(found.0 | self.unindexed.0)
+        let matching = self.find(filter, &mut TERMS_MAX.clone());
+        CoreSet(matching.0 | self.unindexed.0)
     }
 
     /// Returns whether the index could exclude any core for `filter`.
@@ -97,18 +97,18 @@ impl TagCoreIndex {
                 self.cores.get(&self.hash(name, value)).copied().unwrap_or(CoreSet::NONE)
             }
             TagFilter::And(parts) => {
-                let all = parts.iter().map(|part| self.find(part, terms_left).0);
-                CoreSet(all.fold(CoreSet::ALL.0, |found, part| found & part))
+                let part_cores = parts.iter().map(|part| self.find(part, terms_left).0);
+                CoreSet(part_cores.fold(CoreSet::ALL.0, |matching, part| matching & part))
             }
             TagFilter::Or(parts) => {
-                let mut any = CoreSet::NONE;
+                let mut matching = CoreSet::NONE;
                 for part in parts {
-                    any.0 |= self.find(part, terms_left).0;
-                    if any == CoreSet::ALL {
+                    matching.0 |= self.find(part, terms_left).0;
+                    if matching == CoreSet::ALL {
                         break;
                     }
                 }
-                any
+                matching
             }
             TagFilter::Constant(false) => CoreSet::NONE,
             _ => CoreSet::ALL,
@@ -136,8 +136,8 @@ mod tests {
     }
 
     fn cores(index: &TagCoreIndex, filter: &TagFilter) -> Vec<usize> {
-        let found = index.cores_for(filter);
-        (0..3).filter(|core| found.may_contain(*core)).collect()
+        let matching = index.cores_for(filter);
+        (0..3).filter(|core| matching.may_contain(*core)).collect()
     }
 
     #[test]
@@ -156,17 +156,17 @@ mod tests {
     #[test]
     fn unprunable_filters_select_all_cores() {
         let index = build_index(&[&["m,h=a"], &["m,h=b"], &["m"]]);
-        let not = TagFilter::NotEqual { name: b"h".to_vec(), value: b"a".to_vec() };
-        let like = TagFilter::Matches { name: b"h".to_vec(), pattern: "a".to_owned() };
-        for filter in [tag_equals("h", ""), not, like.clone(), TagFilter::Constant(true)] {
+        let not_equal = TagFilter::NotEqual { name: b"h".to_vec(), value: b"a".to_vec() };
+        let regex = TagFilter::Matches { name: b"h".to_vec(), pattern: "a".to_owned() };
+        for filter in [tag_equals("h", ""), not_equal, regex.clone(), TagFilter::Constant(true)] {
             assert_eq!(cores(&index, &filter), [0, 1, 2]);
             assert!(!TagCoreIndex::can_prune(&filter));
         }
-        assert_eq!(cores(&index, &TagFilter::Or(vec![tag_equals("h", "a"), like.clone()])), [0, 1, 2]);
-        let both = TagFilter::And(vec![tag_equals("h", "a"), like]);
+        assert_eq!(cores(&index, &TagFilter::Or(vec![tag_equals("h", "a"), regex.clone()])), [0, 1, 2]);
+        let both = TagFilter::And(vec![tag_equals("h", "a"), regex]);
         assert!(cores(&index, &both) == [0] && TagCoreIndex::can_prune(&both));
-        let many = TagFilter::Or(vec![tag_equals("h", "a"); TERMS_MAX as usize]);
-        assert_eq!(cores(&index, &many), [0, 1, 2]);
+        let oversized_filter = TagFilter::Or(vec![tag_equals("h", "a"); TERMS_MAX as usize]);
+        assert_eq!(cores(&index, &oversized_filter), [0, 1, 2]);
     }
 
     #[test]

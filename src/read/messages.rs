@@ -86,9 +86,9 @@ impl BinaryCodec for ReadMessage {
                 peak_bytes.put(out);
                 chunks.put(out);
             }
-            Self::SplitByCore(lists) => {
+            Self::SplitByCore(shard_lists) => {
                 out.push(2);
-                lists.put(out);
+                shard_lists.put(out);
             }
             Self::Part { bytes, is_last } => {
                 out.push(3);
@@ -123,21 +123,21 @@ impl BinaryCodec for ReadMessage {
 }
 
 /// Sends one message. Fails if the caller has disconnected.
-pub(crate) async fn send(response: &mut dyn Responder, message: &ReadMessage) -> Result<(), RpcError> {
-    response.send(encode(message)).await
+pub(crate) async fn send(responder: &mut dyn Responder, message: &ReadMessage) -> Result<(), RpcError> {
+    responder.send(encode(message)).await
 }
 
 /// Runs `work` while sending keepalives to the caller.
 pub(crate) async fn with_keepalive<T>(
     runtime: &Runtime,
     work: impl Future<Output = T>,
-    response: &mut dyn Responder,
+    responder: &mut dyn Responder,
 ) -> Result<T, RpcError> {
     let mut work = pin!(work);
     loop {
         match runtime.timeout(KEEPALIVE_INTERVAL, work.as_mut()).await {
-            Some(done) => return Ok(done),
-            None => send(response, &ReadMessage::Keepalive).await?,
+            Some(output) => return Ok(output),
+            None => send(responder, &ReadMessage::Keepalive).await?,
         }
     }
 }

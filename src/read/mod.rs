@@ -172,7 +172,7 @@ impl FanOut {
     }
 
     async fn build_tag_index(&self, measurement: &[u8], by_core: ShardsByCore) -> EngineResult<TagCoreIndex> {
-        let (mut index, budget) = (TagCoreIndex::default(), YieldBudget::new());
+        let (mut index, yield_budget) = (TagCoreIndex::default(), YieldBudget::new());
         for (core, shards) in by_core {
             let request = SchemaQuery {
                 shards,
@@ -183,9 +183,9 @@ impl FanOut {
                 limit: SERIES_MAX as u64 + 1,
                 budget_bytes: INDEX_BUILD_BYTES_MAX,
             };
-            if let SchemaQueryReply::Series(keys) = self.cores.catalog(core, request).await? {
-                index.add_core(core, &keys, &budget).await;
-                drop_gradually(keys, &budget).await;
+            if let SchemaQueryReply::Series(keys) = self.cores.query_schema(core, request).await? {
+                index.add_core(core, &keys, &yield_budget).await;
+                drop_gradually(keys, &yield_budget).await;
             }
         }
         Ok(index)
@@ -294,10 +294,10 @@ impl FanOut {
     /// Returns whether this node has recently polled the other nodes and has metadata at least as new as
     /// theirs.
     fn is_meta_current(&self) -> bool {
-        let lag = self.cores.cluster_progress();
-        lag.valid_until_ns.is_none_or(|until_ns| {
+        let progress = self.cores.cluster_progress();
+        progress.valid_until_ns.is_none_or(|until_ns| {
             self.cores.runtime().monotonic_ns() < until_ns
-                && self.cores.view().current().index >= lag.newest_index
+                && self.cores.view().current().index >= progress.newest_index
         })
     }
 
@@ -343,7 +343,7 @@ impl FanOut {
         let time = if request.kind == SchemaQueryKind::Cost { request.time } else { TimeRange::ALL };
         let requests = by_core.into_iter().map(|(core, shards)| {
             let request = SchemaQuery { shards, time, ..request.clone() };
-            self.cores.catalog(core, request)
+            self.cores.query_schema(core, request)
         });
         let mut replies = Vec::new();
         for reply in join_all(requests.collect()).await {
@@ -431,11 +431,11 @@ impl DataSource for FanOut {
         let Some(info) = meta.database(database) else {
             return Err(QueryError::statement(format!("database not found: {database}")));
         };
-        let place = |policy: &Arc<RetentionPolicyInfo>| PolicyName {
+        let to_policy_name = |policy: &Arc<RetentionPolicyInfo>| PolicyName {
             database: database.to_owned(),
             retention_policy: policy.name.clone(),
         };
-        Ok(info.retention_policies.iter().map(place).collect())
+        Ok(info.retention_policies.iter().map(to_policy_name).collect())
     }
 
     fn group_ranges(&self, policy_name: &PolicyName, time: TimeRange) -> Vec<TimeRange> {

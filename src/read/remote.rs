@@ -132,11 +132,11 @@ impl Peers {
     async fn stream(
         &self,
         node: NodeId,
-        call: RpcMethod,
+        method: RpcMethod,
         body: Vec<u8>,
     ) -> Result<Box<dyn ResponseStream>, RpcError> {
         match self.nodes() {
-            Some(nodes) => nodes.stream(node, call, body, IDLE_TIMEOUT).await,
+            Some(nodes) => nodes.stream(node, method, body, IDLE_TIMEOUT).await,
             None => Err(RpcError::NotSent("this node has not joined a cluster".to_owned())),
         }
     }
@@ -175,10 +175,10 @@ impl Peers {
     pub(crate) async fn execute(
         &self,
         node: NodeId,
-        call: RpcMethod,
+        method: RpcMethod,
         body: Vec<u8>,
     ) -> Result<(), RemoteError> {
-        let mut stream = self.stream(node, call, body).await?;
+        let mut stream = self.stream(node, method, body).await?;
         read_parts(&mut *stream, 0).await.map(|_| ())
     }
 
@@ -233,7 +233,7 @@ impl Peers {
             return Ok(by_node);
         }
         Err(unavailable_error(
-            span(&unassigned),
+            covering_time_range(&unassigned),
             &format!("no replica is available ({})", selector.failure_reasons(&unassigned)),
         ))
     }
@@ -246,11 +246,11 @@ impl Peers {
         is_long: bool,
         staleness_max: u64,
     ) -> Result<Vec<ScanStream>, RemoteError> {
-        let time = span(&shards);
-        let mut lists = vec![shards.iter().map(|remote| remote.shard).collect()];
+        let time = covering_time_range(&shards);
+        let mut shard_lists = vec![shards.iter().map(|remote| remote.shard).collect()];
         let mut streams = Vec::new();
         for _ in 0..ROUNDS_MAX {
-            let requests = lists.drain(..).map(|shards| {
+            let requests = shard_lists.drain(..).map(|shards| {
                 let core_request = ScanRequest { shards, ..(*request).clone() };
                 let rpc = RemoteScanRequest { is_long, staleness_max, request: core_request };
                 self.begin_scan(node, time, rpc, Rc::clone(&request))
@@ -258,10 +258,10 @@ impl Peers {
             for started in join_all(requests.collect()).await {
                 match started? {
                     ScanStart::Scan(scan) => streams.push(ScanStream::pulled(Box::new(scan))),
-                    ScanStart::SplitByCore(more) => lists.extend(more),
+                    ScanStart::SplitByCore(lists_by_core) => shard_lists.extend(lists_by_core),
                 }
             }
-            if lists.is_empty() {
+            if shard_lists.is_empty() {
                 return Ok(streams);
             }
         }
@@ -307,8 +307,8 @@ impl Peers {
         let shards: Vec<ShardRef> = shards.iter().map(|remote| remote.shard).collect();
         let cache_key =
             SchemaCacheKey::for_remote_request(request, node, shards.iter().map(|shard| shard.shard));
-        let last = cache_key.as_ref().and_then(|cache_key| cache.borrow().get_unchecked(cache_key));
-        let (cached_version, cached) = match last {
+        let cache_entry = cache_key.as_ref().and_then(|cache_key| cache.borrow().get_unchecked(cache_key));
+        let (cached_version, cached) = match cache_entry {
             Some((cached_version, CachedValue::Reply(reply))) => (Some(cached_version), Some(reply)),
             _ => (None, None),
         };
@@ -349,7 +349,7 @@ impl Peers {
 }
 
 /// Returns the time range that covers all `shards`.
-fn span(shards: &[RemoteShard]) -> TimeRange {
+fn covering_time_range(shards: &[RemoteShard]) -> TimeRange {
     let start = shards.iter().map(|remote| remote.time.start).min().unwrap_or_default();
     TimeRange::new(start, shards.iter().map(|remote| remote.time.end).max().unwrap_or_default())
 }
@@ -377,21 +377,21 @@ async fn next_message(stream: &mut dyn ResponseStream) -> Result<ReadMessage, Re
 }
 
 async fn read_parts(stream: &mut dyn ResponseStream, bytes_max: u64) -> Result<Vec<u8>, RemoteError> {
-    let mut all = Vec::new();
+    let mut body = Vec::new();
     loop {
         let ReadMessage::Part { mut bytes, is_last } = next_message(stream).await? else {
             return Err(RemoteError::Unavailable("unexpected response type".to_owned()));
         };
-        let requested = (all.len() + bytes.len()) as u64;
+        let requested = (body.len() + bytes.len()) as u64;
         if requested > bytes_max {
             return Err(RemoteError::Fatal(Error::Budget { requested, max: bytes_max }));
         }
-        match all.is_empty() {
-            true => all = bytes,
-            false => all.append(&mut bytes),
+        match body.is_empty() {
+            true => body = bytes,
+            false => body.append(&mut bytes),
         }
         if is_last {
-            return Ok(all);
+            return Ok(body);
         }
     }
 }

@@ -78,7 +78,7 @@ impl ReplicaSelector {
     /// Returns whether a node has not failed and is less stale than the local replica, if there is one.
     pub(crate) fn is_candidate(&self, node: NodeId, local_staleness: Option<u64>) -> bool {
         !self.failed.borrow().contains_key(&node)
-            && local_staleness.is_none_or(|own| self.staleness_of(node) < own)
+            && local_staleness.is_none_or(|local| self.staleness_of(node) < local)
     }
 
     /// Selects a replica. Shards are spread over equally fast nodes, and stale or unreachable nodes come
@@ -114,20 +114,20 @@ mod tests {
 
     use super::*;
 
-    const BOTH: [NodeId; 2] = [NodeId(1), NodeId(2)];
+    const OWNERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
 
     fn chosen(selector: &ReplicaSelector, shard: u64, local_staleness: Option<u64>) -> Option<u64> {
         let shard = ShardRef { shard: ShardId(shard), group: ShardGroupId(1) };
-        let remote = RemoteShard { shard, owners: BOTH.to_vec(), local_staleness, time: TimeRange::ALL };
+        let remote = RemoteShard { shard, owners: OWNERS.to_vec(), local_staleness, time: TimeRange::ALL };
         selector.choose(&remote, |_| NodeState::Up { reply_ns: 1 }).map(|node| node.0)
     }
 
     #[test]
     fn recovering_replica_is_chosen_last() {
-        for (returning, expected) in [(1, 2), (2, 1)] {
+        for (recovering, expected) in [(1, 2), (2, 1)] {
             let progress = ClusterProgress {
-                behind: BOTH.to_vec(),
-                recovering: vec![NodeId(returning)],
+                behind: OWNERS.to_vec(),
+                recovering: vec![NodeId(recovering)],
                 ..ClusterProgress::default()
             };
             let selector = ReplicaSelector::new(Rc::new(progress));
@@ -141,6 +141,9 @@ mod tests {
         selector.record_failure(NodeId(1), "gone".to_owned());
         assert_eq!(chosen(&selector, 1, Some(1)), Some(2));
         selector.record_stale(NodeId(2));
-        assert_eq!([Some(1), Some(2), None].map(|own| chosen(&selector, 1, own)), [None, Some(2), Some(2)]);
+        assert_eq!(
+            [Some(1), Some(2), None].map(|local_staleness| chosen(&selector, 1, local_staleness)),
+            [None, Some(2), Some(2)]
+        );
     }
 }

@@ -178,13 +178,14 @@ mod tests {
         assert_eq!((cache.entries.len(), cache.bytes), (1, bytes), "one entry per key");
         insert_series(&mut cache, "large", REPLY_BYTES_MAX);
         assert_eq!(cache.entries.len(), 1, "an oversized reply is not cached");
-        let many = BYTES_MAX / 100_000 + 2;
-        for number in 0..many {
+        let entry_count = BYTES_MAX / 100_000 + 2;
+        for number in 0..entry_count {
             insert_series(&mut cache, &format!("m{number}"), 100_000);
             assert!(cache.bytes <= BYTES_MAX);
         }
         assert!(
-            cache.entries.len() < many && cache.entries.contains_key(&cache_key(&format!("m{}", many - 1)))
+            cache.entries.len() < entry_count
+                && cache.entries.contains_key(&cache_key(&format!("m{}", entry_count - 1)))
         );
     }
 
@@ -212,14 +213,15 @@ mod tests {
             budget_bytes: 0,
         };
         let shards = || [ShardId(1)].into_iter();
-        let is_a = TagFilter::Equal { name: b"t".to_vec(), value: b"a".to_vec() };
+        let filter = TagFilter::Equal { name: b"t".to_vec(), value: b"a".to_vec() };
         let unfiltered_key = SchemaCacheKey::for_request(&request(None), NodeId(1), shards());
-        assert!(unfiltered_key.is_some_and(|found| found.kind == LookupKind::Series(7)));
-        let (filtered_request, long) = (request(Some(is_a)), "x".repeat(FILTERED_KEY_BYTES_MAX).into_bytes());
+        assert!(unfiltered_key.is_some_and(|key| key.kind == LookupKind::Series(7)));
+        let (filtered_request, long_value) =
+            (request(Some(filter)), "x".repeat(FILTERED_KEY_BYTES_MAX).into_bytes());
         assert!(SchemaCacheKey::for_request(&filtered_request, NodeId(1), shards()).is_none());
         let remote_key = SchemaCacheKey::for_remote_request(&filtered_request, NodeId(1), shards());
-        assert!(remote_key.is_some_and(|found| matches!(found.kind, LookupKind::FilteredSeries(7, _))));
-        let long_filter = TagFilter::Equal { name: b"t".to_vec(), value: long };
+        assert!(remote_key.is_some_and(|key| matches!(key.kind, LookupKind::FilteredSeries(7, _))));
+        let long_filter = TagFilter::Equal { name: b"t".to_vec(), value: long_value };
         assert!(
             SchemaCacheKey::for_remote_request(&request(Some(long_filter)), NodeId(1), shards()).is_none()
         );

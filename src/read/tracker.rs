@@ -21,7 +21,7 @@ const ADMIN_RESERVED_SLOTS: u64 = 1;
 pub struct Tracker(Rc<Inner>);
 
 struct Inner {
-    running: RefCell<BTreeMap<u64, Running>>,
+    running_queries: RefCell<BTreeMap<u64, RunningQuery>>,
     next_id: Cell<u64>,
     id_step: u64,
     core: usize,
@@ -42,7 +42,7 @@ pub(crate) enum AdmissionClass {
     Exempt,
 }
 
-struct Running {
+struct RunningQuery {
     /// Empty until the query first yields.
     text: String,
     database: String,
@@ -60,7 +60,7 @@ pub(crate) struct QueryGuard {
 
 impl Drop for QueryGuard {
     fn drop(&mut self) {
-        self.inner.running.borrow_mut().remove(&self.id);
+        self.inner.running_queries.borrow_mut().remove(&self.id);
         if self.is_counted {
             self.inner.counts.add(self.inner.core, -1);
         }
@@ -71,7 +71,7 @@ impl QueryGuard {
     /// Sets the text that SHOW QUERIES displays. This can be deferred until the query first yields, because
     /// it cannot be listed earlier.
     pub(crate) fn set_text(&self, text: String) {
-        if let Some(query) = self.inner.running.borrow_mut().get_mut(&self.id) {
+        if let Some(query) = self.inner.running_queries.borrow_mut().get_mut(&self.id) {
             query.text = text;
         }
     }
@@ -81,7 +81,7 @@ impl Tracker {
     /// Creates the tracker for `core`. `counts` and `queries_max` are node-wide.
     pub(crate) fn new(core: usize, counts: Gauges, queries_max: u64) -> Self {
         Self(Rc::new(Inner {
-            running: RefCell::default(),
+            running_queries: RefCell::default(),
             next_id: Cell::new(core as u64 + 1),
             id_step: counts.len() as u64,
             core,
@@ -112,8 +112,8 @@ impl Tracker {
         let id = inner.next_id.get();
         inner.next_id.set(id + inner.id_step);
         let (text, database) = (String::new(), database.to_owned());
-        let query = Running { text, database, started_ns: now_ns, control };
-        inner.running.borrow_mut().insert(id, query);
+        let query = RunningQuery { text, database, started_ns: now_ns, control };
+        inner.running_queries.borrow_mut().insert(id, query);
         let is_counted = class != AdmissionClass::Exempt;
         if is_counted {
             inner.counts.add(inner.core, 1);
@@ -122,8 +122,8 @@ impl Tracker {
     }
 
     pub fn list(&self, now_ns: u64) -> Vec<QueryInfo> {
-        let running = self.0.running.borrow();
-        let info = |(id, query): (&u64, &Running)| QueryInfo {
+        let running = self.0.running_queries.borrow();
+        let info = |(id, query): (&u64, &RunningQuery)| QueryInfo {
             id: *id,
             text: query.text.clone(),
             database: query.database.clone(),
@@ -136,7 +136,7 @@ impl Tracker {
 
     /// Cancels a query at its next step.
     pub fn kill(&self, id: u64) -> KillOutcome {
-        match self.0.running.borrow().get(&id) {
+        match self.0.running_queries.borrow().get(&id) {
             None => KillOutcome::Unknown,
             Some(query) if query.control.is_canceled() => KillOutcome::AlreadyKilled,
             Some(query) => {
@@ -148,7 +148,7 @@ impl Tracker {
 
     /// Cancels all queries for shutdown.
     pub(crate) fn cancel_all(&self) {
-        for query in self.0.running.borrow().values() {
+        for query in self.0.running_queries.borrow().values() {
             query.control.cancel(CancelReason::Shutdown);
         }
     }
@@ -184,13 +184,13 @@ mod tests {
         let counts = Gauges::new(2);
         let trackers = [Tracker::new(0, counts.clone(), 2), Tracker::new(1, counts, 2)];
         let begin = |core: usize, class| trackers[core].begin("", Control::new(Limits::default()), 0, class);
-        let held = [begin(0, AdmissionClass::Normal).unwrap(), begin(1, AdmissionClass::Normal).unwrap()];
+        let admitted = [begin(0, AdmissionClass::Normal).unwrap(), begin(1, AdmissionClass::Normal).unwrap()];
         let limit_error = "max-concurrent-queries limit exceeded(2, 2)";
         assert!(begin(1, AdmissionClass::Normal).is_err_and(|error| error.to_string() == limit_error));
         let administrator = begin(1, AdmissionClass::Administrator).unwrap();
         assert!(begin(0, AdmissionClass::Administrator).is_err());
         let exempt = [begin(0, AdmissionClass::Exempt).unwrap(), begin(1, AdmissionClass::Exempt).unwrap()];
-        drop((held, administrator));
+        drop((admitted, administrator));
         let last = begin(0, AdmissionClass::Normal);
         assert!(last.is_ok());
         drop(exempt);

@@ -15,7 +15,7 @@ pub struct Host {
     /// The locked memory limit.
     pub memlock_bytes: u64,
     /// The open file limit.
-    pub files: u64,
+    pub open_files_max: u64,
 }
 
 /// Raises the soft resource limits, disables transparent huge pages, and returns the available resources.
@@ -28,7 +28,7 @@ pub fn detect() -> Host {
         cpu_quota,
         memory_bytes: machine_memory().min(groups.memory().unwrap_or(u64::MAX)),
         memlock_bytes: raise_limit(libc::RLIMIT_MEMLOCK),
-        files: raise_limit(libc::RLIMIT_NOFILE),
+        open_files_max: raise_limit(libc::RLIMIT_NOFILE),
         cpus,
     }
 }
@@ -42,12 +42,12 @@ pub fn descriptor_shortage() -> Option<String> {
     // number.
     let opened: Vec<i32> =
         (0..FILES_FREE_MIN).map(|_| unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) }).collect();
-    let is_short = opened.iter().any(|descriptor| *descriptor < 0);
+    let is_exhausted = opened.iter().any(|descriptor| *descriptor < 0);
     for descriptor in opened.into_iter().filter(|descriptor| *descriptor >= 0) {
         // SAFETY: the descriptor was opened above and is not shared.
         unsafe { libc::close(descriptor) };
     }
-    is_short.then(|| "too many open files and connections: raise the limit with ulimit -n".to_owned())
+    is_exhausted.then(|| "too many open files and connections: raise the limit with ulimit -n".to_owned())
 }
 
 /// Disables transparent huge pages. Request bodies and batches are short-lived, and zeroing 2 MB for each
@@ -198,7 +198,7 @@ impl ControlGroups {
     /// Returns the directories of the process's cgroup and its ancestors, outermost first. In a container the
     /// path may refer to the host's hierarchy, in which case only the root directory exists.
     fn dirs(&self, resource: &str) -> Vec<PathBuf> {
-        let mut found = Vec::new();
+        let mut dirs = Vec::new();
         for line in self.membership.lines() {
             let mut parts = line.splitn(3, ':').skip(1);
             let (Some(resources), Some(path)) = (parts.next(), parts.next()) else { continue };
@@ -208,14 +208,14 @@ impl ControlGroups {
             // A hierarchy is named after all of its controllers, and usually has a symlink for each one.
             let roots = [self.root.join(resources), self.root.join(resource)];
             let Some(root) = roots.into_iter().find(|root| root.is_dir()) else { continue };
-            found.push(root.clone());
+            dirs.push(root.clone());
             let mut dir = root;
             for part in path.split('/').filter(|part| !part.is_empty()) {
                 dir.push(part);
-                found.push(dir.clone());
+                dirs.push(dir.clone());
             }
         }
-        found
+        dirs
     }
 
     /// Returns the lowest memory limit of these cgroups.
@@ -254,12 +254,12 @@ mod tests {
         let host = detect();
         assert!(!host.cpus.is_empty() && host.cpu_quota >= 1);
         assert!(host.memory_bytes > 1 << 20);
-        assert!(host.files > 0);
+        assert!(host.open_files_max > 0);
     }
 
     #[test]
     fn cgroup_v1_and_v2_limits_are_detected() {
-        let check = |membership: &str, files: &[(&str, &str)], want: (Option<usize>, Option<u64>)| {
+        let check = |membership: &str, files: &[(&str, &str)], expected: (Option<usize>, Option<u64>)| {
             let root = tempfile::tempdir().unwrap();
             for (file, text) in files {
                 let file = root.path().join(file);
@@ -267,7 +267,7 @@ mod tests {
                 fs::write(file, text).unwrap();
             }
             let groups = ControlGroups { membership: membership.to_owned(), root: root.path().to_owned() };
-            assert_eq!((groups.cpus(), groups.memory()), want, "{membership}");
+            assert_eq!((groups.cpus(), groups.memory()), expected, "{membership}");
         };
         let v2 =
             [("cpu.max", "max 100000\n"), ("a/cpu.max", "150000 100000\n"), ("a/b/memory.max", "1000\n")];
@@ -291,17 +291,17 @@ mod tests {
 
     #[test]
     fn deprioritized_thread_may_use_all_cpus() {
-        let all = allowed_cpus();
-        let first = all[0];
+        let all_cpus = allowed_cpus();
+        let first = all_cpus[0];
         let thread = std::thread::spawn(move || {
             // SAFETY: `getpriority` takes no pointers. ID 0 refers to the calling thread.
             let nice = || unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
             // SAFETY: an all-zero `cpu_set_t` is valid, its size is passed correctly, and the CPU index is
             // below `CPU_SETSIZE`.
             unsafe {
-                let mut one: libc::cpu_set_t = std::mem::zeroed();
-                libc::CPU_SET(first, &mut one);
-                libc::sched_setaffinity(0, size_of_val(&one), &one);
+                let mut single_cpu: libc::cpu_set_t = std::mem::zeroed();
+                libc::CPU_SET(first, &mut single_cpu);
+                libc::sched_setaffinity(0, size_of_val(&single_cpu), &single_cpu);
             }
             let before = (allowed_cpus(), nice());
             deprioritize_thread();
@@ -309,7 +309,7 @@ mod tests {
         });
         let ((cpus, nice), after) = thread.join().expect("the test thread panicked");
         assert_eq!(cpus, [first]);
-        assert_eq!(after, (all, nice.max(AUXILIARY_NICE)));
+        assert_eq!(after, (all_cpus, nice.max(AUXILIARY_NICE)));
     }
 
     #[test]

@@ -244,11 +244,11 @@ impl Runtime {
         self.spawn(priority, async move {
             let mut task = std::pin::pin!(task);
             // If the caller is gone, cancel the work at its next wakeup.
-            let done = poll_fn(|cx| match sender.is_disconnected() {
+            let result = poll_fn(|cx| match sender.is_disconnected() {
                 true => Poll::Ready(None),
                 false => task.as_mut().poll(cx).map(Some),
             });
-            if let Some(value) = done.await {
+            if let Some(value) = result.await {
                 let _ = sender.try_send(value);
             }
         });
@@ -406,16 +406,16 @@ mod tests {
                 futures_lite::future::yield_now().await;
             }
         });
-        let mut seen = Vec::new();
+        let mut priorities = Vec::new();
         let mut context = Context::from_waker(Waker::noop());
         while let Some((priority, mut task)) = { queues.0.borrow_mut().pop() } {
-            seen.push(priority);
+            priorities.push(priority);
             if task.as_mut().poll(&mut context).is_pending() {
                 queues.0.borrow_mut().push((priority, task));
             }
         }
         let [ingest, interactive] = [Priority::Ingest, Priority::Interactive];
-        assert_eq!(seen, [ingest, ingest, interactive, ingest]);
+        assert_eq!(priorities, [ingest, ingest, interactive, ingest]);
         assert_eq!(steps.get(), 3);
     }
 }

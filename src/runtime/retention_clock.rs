@@ -50,7 +50,7 @@ pub fn start(dir: &Path) -> Result<(), String> {
             );
         }
         AHEAD_NS.store(skew.ahead_ns, Ordering::Relaxed);
-        if saved.is_none_or(|saved| state.is_worth_saving(&saved)) {
+        if saved.is_none_or(|saved| state.should_save(&saved)) {
             match save(&path, &state) {
                 Ok(()) => saved = Some(state),
                 Err(error) => {
@@ -60,13 +60,13 @@ pub fn start(dir: &Path) -> Result<(), String> {
         }
     };
     check();
-    let ticking = move || {
+    let check_loop = move || {
         loop {
             std::thread::sleep(INTERVAL);
             check();
         }
     };
-    let thread = std::thread::Builder::new().name("clock".to_owned()).spawn(ticking);
+    let thread = std::thread::Builder::new().name("clock".to_owned()).spawn(check_loop);
     thread.map(drop).map_err(|error| format!("failed to start the retention clock thread: {error}"))
 }
 
@@ -90,19 +90,19 @@ struct Skew {
 
 impl ClockState {
     /// Returns whether the saved state is too old, or differs in whether the system clock is trusted.
-    fn is_worth_saving(&self, saved: &Self) -> bool {
-        let moved_ns = self.time_ns.unwrap_or(0).abs_diff(saved.time_ns.unwrap_or(0));
-        moved_ns >= SAVE_INTERVAL_NS as u64 || (self.distrusted_ns > 0) != (saved.distrusted_ns > 0)
+    fn should_save(&self, saved: &Self) -> bool {
+        let change_ns = self.time_ns.unwrap_or(0).abs_diff(saved.time_ns.unwrap_or(0));
+        change_ns >= SAVE_INTERVAL_NS as u64 || (self.distrusted_ns > 0) != (saved.distrusted_ns > 0)
     }
 
     /// Advances the retention clock, given the system time and the process's uptime.
     fn update(&mut self, wall_ns: i64, uptime_ns: i64) -> Skew {
-        let passed_ns = uptime_ns - self.uptime_ns;
+        let elapsed_ns = uptime_ns - self.uptime_ns;
         self.uptime_ns = uptime_ns;
-        let expected_ns = self.time_ns.map_or(wall_ns, |time| time.saturating_add(passed_ns));
+        let expected_ns = self.time_ns.map_or(wall_ns, |time| time.saturating_add(elapsed_ns));
         let ahead_ns = wall_ns.saturating_sub(expected_ns);
         let was_distrusted = self.distrusted_ns > 0;
-        self.distrusted_ns = if ahead_ns > AHEAD_MAX_NS { self.distrusted_ns + passed_ns.max(1) } else { 0 };
+        self.distrusted_ns = if ahead_ns > AHEAD_MAX_NS { self.distrusted_ns + elapsed_ns.max(1) } else { 0 };
         if self.distrusted_ns == 0 || self.distrusted_ns >= DISTRUST_MAX_NS {
             *self = Self { time_ns: Some(wall_ns), distrusted_ns: 0, uptime_ns };
             return Skew { ahead_ns: 0, is_new: false };
@@ -177,7 +177,7 @@ mod tests {
         for minute in 1..100 {
             let jump = if (70..75).contains(&minute) { YEAR } else { 0 };
             state.update(50 * YEAR + minute * MINUTE + jump, minute * MINUTE);
-            if state.is_worth_saving(&saved) {
+            if state.should_save(&saved) {
                 saved = state;
                 saves.push(minute);
             }

@@ -204,9 +204,9 @@ impl Machine {
         let inner = &self.simulation.0;
         inner.killed_machines.borrow_mut().insert(self.id);
         let mut tasks = inner.tasks.borrow_mut();
-        let own = tasks.extract_if(.., |_, (machine, _)| *machine == self.id).collect::<Vec<_>>();
+        let killed_tasks = tasks.extract_if(.., |_, (machine, _)| *machine == self.id).collect::<Vec<_>>();
         drop(tasks);
-        drop(own);
+        drop(killed_tasks);
     }
 
     pub fn set_clock_ahead(&self, ahead_ns: i64) {
@@ -282,11 +282,11 @@ mod tests {
                 });
             }
             drop(sender);
-            let mut seen = Vec::new();
-            while let Ok(one) = receiver.recv_async().await {
-                seen.push(one);
+            let mut wakeups = Vec::new();
+            while let Ok(wakeup) = receiver.recv_async().await {
+                wakeups.push(wakeup);
             }
-            seen
+            wakeups
         })
     }
 
@@ -336,11 +336,11 @@ mod tests {
             assert_eq!(runtime.timeout(Duration::from_secs(5), never).await, None);
             assert_eq!(runtime.monotonic_ms(), 5000);
             let other = runtime.clone();
-            let ran = runtime.run(Priority::Background, async move {
+            let task = runtime.run(Priority::Background, async move {
                 other.sleep(Duration::from_secs(1)).await;
                 42
             });
-            assert_eq!(ran.await, Some(42));
+            assert_eq!(task.await, Some(42));
         });
     }
 }

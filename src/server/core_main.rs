@@ -51,37 +51,38 @@ pub(crate) struct CoreMain {
     pub certificates: Certificates,
     /// TLS configuration for `https://` subscriptions.
     pub subscriber_tls: Option<Arc<rustls::ClientConfig>>,
-    pub access: RpcAuth,
+    pub rpc_auth: RpcAuth,
     pub meta_rpc_channel: MetaRpcChannel,
     pub descriptor: NodeDescriptor,
     pub access_log: Option<flume::Sender<String>>,
-    pub recent: RecentWarnings,
+    pub recent_warnings: RecentWarnings,
     pub events: flume::Sender<Event>,
     pub commands: flume::Receiver<ControlCommand>,
 }
 
 impl CoreMain {
     pub(crate) async fn run(self, runtime: Runtime) {
-        let (events, failed) = (self.events.clone(), self.setup.barrier.failure_reporter());
+        let (events, report_failure) = (self.events.clone(), self.setup.barrier.failure_reporter());
         let core = self.setup.endpoint.core();
         if let Err(error) = self.try_run(runtime).await {
             let error = format!("core {core}: {error}");
-            failed(&error);
+            report_failure(&error);
             let _ = events.send(Event::Failed(error));
         }
     }
 
     async fn try_run(self, runtime: Runtime) -> Result<(), String> {
         let error_text = |error: tidemark_engine::Error| error.to_string();
-        let registry = Rc::new(ServiceRegistry { recent: self.recent, ..ServiceRegistry::default() });
-        let Sockets { http: http_socket, unix, nodes: node_socket, inputs: input_sockets } = self.sockets;
+        let registry =
+            Rc::new(ServiceRegistry { recent_warnings: self.recent_warnings, ..ServiceRegistry::default() });
+        let Sockets { http: http_socket, unix, rpc: rpc_socket, inputs: input_sockets } = self.sockets;
         let (request_bytes, monitors_peers) =
             (self.body_bytes / RPC_MEMORY_DIVISOR, self.setup.endpoint.core() == 0);
         let dispatcher = RpcDispatcher::new(&self.meta_rpc_channel);
-        let listener = node_socket.map(SocketListener::tcp).transpose();
+        let listener = rpc_socket.map(SocketListener::tcp).transpose();
         let listener = listener.map_err(|error| format!("failed to listen for RPC connections: {error}"))?;
-        let handshaker = Handshaker::new(runtime.clone(), Rc::new(SocketConnector), self.access);
-        let (peers, node_server) =
+        let handshaker = Handshaker::new(runtime.clone(), Rc::new(SocketConnector), self.rpc_auth);
+        let (peers, rpc_server) =
             rpc_listener::start(handshaker, listener, request_bytes, monitors_peers, Rc::clone(&dispatcher));
         let meta_requests = self.meta_rpc_channel.1;
         let events = self.events.clone();
@@ -152,7 +153,7 @@ impl CoreMain {
         // Keep serving RPCs until every core has drained. A write on any core may need Raft to create a shard
         // group, and Raft messages may arrive on any core.
         let _ = self.commands.recv_async().await;
-        node_server.finish();
+        rpc_server.finish();
         let _ = self.events.send(Event::Finished);
 
         let _ = self.commands.recv_async().await;

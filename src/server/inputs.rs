@@ -47,11 +47,11 @@ pub(crate) struct ListenerStats(RefCell<Vec<Box<dyn Fn() -> TaggedStats>>>);
 
 impl ListenerStats {
     pub(crate) fn statistics(&self) -> Vec<TaggedStats> {
-        self.0.borrow().iter().map(|count| count()).collect()
+        self.0.borrow().iter().map(|collect| collect()).collect()
     }
 
-    fn add(&self, count: impl Fn() -> TaggedStats + 'static) {
-        self.0.borrow_mut().push(Box::new(count));
+    fn add(&self, collect: impl Fn() -> TaggedStats + 'static) {
+        self.0.borrow_mut().push(Box::new(collect));
     }
 }
 
@@ -69,7 +69,7 @@ pub(crate) fn validate_config(config: &Config) -> Result<(), String> {
     }
     for section in config.collectd.iter().filter(|section| section.enabled) {
         joins_multivalue(section)?;
-        level(section)?;
+        security_level(section)?;
     }
     Ok(())
 }
@@ -84,44 +84,55 @@ fn is_tcp(section: &tidemark_config::Graphite) -> Result<bool, String> {
 
 /// Binds one socket per core for each enabled listener.
 pub(crate) fn bind(config: &Config, cores: usize) -> Result<Vec<InputSockets>, String> {
-    let mut all: Vec<InputSockets> = (0..cores).map(|_| InputSockets::default()).collect();
+    let mut core_sockets: Vec<InputSockets> = (0..cores).map(|_| InputSockets::default()).collect();
     let tcp = |address: &str| bind_all(address, cores, true, 0);
     for (position, section) in config.tcp.iter().enumerate().filter(|(_, section)| section.enabled) {
         let sockets = tcp(&section.bind_address)?;
-        all.iter_mut().zip(sockets).for_each(|(core, socket)| core.tcp.push((position, socket)));
+        core_sockets.iter_mut().zip(sockets).for_each(|(core, socket)| core.tcp.push((position, socket)));
     }
     for (position, section) in config.udp.iter().enumerate().filter(|(_, section)| section.enabled) {
         let sockets = bind_all(&section.bind_address, cores, false, section.read_buffer.0 as usize)?;
-        all.iter_mut().zip(sockets).for_each(|(core, socket)| core.udp.push((position, socket)));
+        core_sockets.iter_mut().zip(sockets).for_each(|(core, socket)| core.udp.push((position, socket)));
     }
     for (position, section) in config.graphite.iter().enumerate().filter(|(_, section)| section.enabled) {
         let is_tcp = is_tcp(section)?;
         let buffer = section.udp_read_buffer.0 as usize;
         let sockets = bind_all(&section.bind_address, cores, is_tcp, buffer)?;
-        all.iter_mut().zip(sockets).for_each(|(core, socket)| core.graphite.push((position, socket)));
+        core_sockets
+            .iter_mut()
+            .zip(sockets)
+            .for_each(|(core, socket)| core.graphite.push((position, socket)));
     }
     for (position, section) in config.opentsdb.iter().enumerate().filter(|(_, section)| section.enabled) {
         let sockets = tcp(&section.bind_address)?;
-        all.iter_mut().zip(sockets).for_each(|(core, socket)| core.opentsdb.push((position, socket)));
+        core_sockets
+            .iter_mut()
+            .zip(sockets)
+            .for_each(|(core, socket)| core.opentsdb.push((position, socket)));
     }
     for (position, section) in config.collectd.iter().enumerate().filter(|(_, section)| section.enabled) {
         let settings = collectd_settings(section)?;
         let sockets = bind_all(&section.bind_address, cores, false, section.read_buffer.0 as usize)?;
-        all.iter_mut()
+        core_sockets
+            .iter_mut()
             .zip(sockets)
             .for_each(|(core, socket)| core.collectd.push((position, socket, settings.clone())));
     }
-    Ok(all)
+    Ok(core_sockets)
 }
 
 fn collectd_settings(section: &tidemark_config::Collectd) -> Result<collectd::Settings, String> {
-    let types = types(Path::new(&section.typesdb)).map_err(|error| {
+    let types = read_types_db(Path::new(&section.typesdb)).map_err(|error| {
         format!(
             "failed to read collectd.typesdb {}: {error}; set it to the path of collectd's types.db",
             section.typesdb
         )
     })?;
-    Ok(collectd::Settings { types, join_values: joins_multivalue(section)?, security: protection(section)? })
+    Ok(collectd::Settings {
+        types,
+        join_values: joins_multivalue(section)?,
+        security: security_policy(section)?,
+    })
 }
 
 fn joins_multivalue(section: &tidemark_config::Collectd) -> Result<bool, String> {
@@ -132,13 +143,13 @@ fn joins_multivalue(section: &tidemark_config::Collectd) -> Result<bool, String>
     }
 }
 
-fn level(section: &tidemark_config::Collectd) -> Result<SecurityLevel, String> {
+fn security_level(section: &tidemark_config::Collectd) -> Result<SecurityLevel, String> {
     let invalid = || "collectd.security-level must be \"none\", \"sign\" or \"encrypt\"".to_owned();
     SecurityLevel::from_token(&section.security_level).ok_or_else(invalid)
 }
 
-fn protection(section: &tidemark_config::Collectd) -> Result<SecurityPolicy, String> {
-    let level = level(section)?;
+fn security_policy(section: &tidemark_config::Collectd) -> Result<SecurityPolicy, String> {
+    let level = security_level(section)?;
     let (users, exists) = match std::fs::read(&section.auth_file) {
         Ok(text) => (Users::parse(&text), true),
         Err(error) => (Err(error.to_string()), error.kind() != ErrorKind::NotFound),
@@ -158,19 +169,19 @@ fn protection(section: &tidemark_config::Collectd) -> Result<SecurityPolicy, Str
 }
 
 /// Reads a types.db file, or every file in a directory.
-fn types(path: &Path) -> std::io::Result<TypesDb> {
-    let mut all = TypesDb::default();
+fn read_types_db(path: &Path) -> std::io::Result<TypesDb> {
+    let mut types_db = TypesDb::default();
     if !path.is_dir() {
-        all.add(&std::fs::read_to_string(path)?);
-        return Ok(all);
+        types_db.add(&std::fs::read_to_string(path)?);
+        return Ok(types_db);
     }
     for entry in std::fs::read_dir(path)? {
         let path = entry?.path();
         if path.is_file() {
-            all.add(&std::fs::read_to_string(path)?);
+            types_db.add(&std::fs::read_to_string(path)?);
         }
     }
-    Ok(all)
+    Ok(types_db)
 }
 
 fn bind_all(address: &str, cores: usize, is_tcp: bool, read_buffer: usize) -> Result<Vec<OwnedFd>, String> {
@@ -244,14 +255,14 @@ fn start_tcp(
     };
     let input = Rc::new(tcp::TcpInput {
         shutdown: Rc::clone(shutdown),
-        login: config.http.auth_enabled.then(|| login_check(services, &settings.database)),
+        authenticator: config.http.auth_enabled.then(|| login_check(services, &settings.database)),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
         settings,
     });
-    let counting = Rc::clone(services);
+    let task_services = Rc::clone(services);
     accept(services, socket, tls, shutdown, move |stream| {
-        let (input, services) = (Rc::clone(&input), Rc::clone(&counting));
+        let (input, services) = (Rc::clone(&input), Rc::clone(&task_services));
         async move {
             let served = input.serve(stream).await?;
             counters::add(&services.cores.counters().tcp_points, served.points);
@@ -286,18 +297,18 @@ fn start_udp(
         settings,
         counters: Rc::default(),
     });
-    let (counted, bind) = (Rc::clone(&input.counters), section.bind_address.clone());
+    let (input_counters, bind) = (Rc::clone(&input.counters), section.bind_address.clone());
     listeners.add(move || TaggedStats {
         name: "udp",
         tags: vec![("bind", bind.clone())],
         values: vec![
-            ("bytesRx", counted.bytes.get()),
-            ("pointsParseFail", counted.points_failed.get()),
-            ("pointsRx", counted.lines.get()),
-            ("pointsTx", counted.points_written.get()),
-            ("readFail", counted.receive_errors.get()),
-            ("pointsDropped", counted.lines_dropped.get()),
-            ("datagramsDropped", counted.kernel_drops.get()),
+            ("bytesRx", input_counters.bytes.get()),
+            ("pointsParseFail", input_counters.points_failed.get()),
+            ("pointsRx", input_counters.lines.get()),
+            ("pointsTx", input_counters.points_written.get()),
+            ("readFail", input_counters.receive_errors.get()),
+            ("pointsDropped", input_counters.lines_dropped.get()),
+            ("datagramsDropped", input_counters.kernel_drops.get()),
         ],
     });
     services.cores.runtime().spawn(Priority::Ingest, input.run(UdpSocket::new(socket)));
@@ -324,23 +335,23 @@ fn start_graphite(
     let input = Rc::new(graphite::GraphiteInput {
         shutdown: Rc::clone(shutdown),
         templates: templates(section)?,
-        batches: shutdown.register(Batcher::start(settings, Rc::clone(&services.writer), runtime)),
+        batcher: shutdown.register(Batcher::start(settings, Rc::clone(&services.writer), runtime)),
         runtime: runtime.clone(),
         counters: graphite::GraphiteCounters::default(),
     });
     let protocol = section.protocol.to_ascii_lowercase();
-    let (counted, bind, proto) = (Rc::clone(&input), section.bind_address.clone(), protocol.clone());
+    let (stats_input, bind, proto) = (Rc::clone(&input), section.bind_address.clone(), protocol.clone());
     listeners.add(move || {
-        let counters = &counted.counters;
+        let counters = &stats_input.counters;
         let mut values = vec![
             ("pointsRx", counters.points.get()),
             ("bytesRx", counters.bytes.get()),
-            ("pointsParseFail", counters.points_bad.get()),
+            ("pointsParseFail", counters.points_invalid.get()),
             ("pointsNaNFail", counters.points_nan.get()),
             ("connsActive", counters.connections_open_now.get()),
             ("connsHandled", counters.connections.get()),
         ];
-        values.extend(batch_stats(&counted.batches.counters));
+        values.extend(batch_stats(&stats_input.batcher.counters));
         TaggedStats { name: "graphite", tags: vec![("bind", bind.clone()), ("proto", proto.clone())], values }
     });
     if protocol == "tcp" {
@@ -380,7 +391,7 @@ fn start_opentsdb(
         shutdown: Rc::clone(shutdown),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
-        batches: shutdown.register(Batcher::start(
+        batcher: shutdown.register(Batcher::start(
             settings,
             Rc::clone(&services.writer),
             services.cores.runtime(),
@@ -390,9 +401,9 @@ fn start_opentsdb(
         log_errors: section.log_point_errors,
         counters: opentsdb::OpenTsdbCounters::default(),
     });
-    let (counted, bind) = (Rc::clone(&input), section.bind_address.clone());
+    let (stats_input, bind) = (Rc::clone(&input), section.bind_address.clone());
     listeners.add(move || {
-        let counters = &counted.counters;
+        let counters = &stats_input.counters;
         let mut values = vec![
             ("httpConnsHandled", counters.http_connections.get()),
             ("tlConnsActive", counters.telnet_connections_open_now.get()),
@@ -408,7 +419,7 @@ fn start_opentsdb(
             ("connsHandled", counters.telnet_connections.get() + counters.http_connections.get()),
             ("droppedPointsInvalid", counters.points_invalid.get()),
         ];
-        values.extend(batch_stats(&counted.batches.counters));
+        values.extend(batch_stats(&stats_input.batcher.counters));
         TaggedStats { name: "opentsdb", tags: vec![("bind", bind.clone())], values }
     });
     accept(services, socket, tls, shutdown, move |stream| {
@@ -439,22 +450,22 @@ fn start_collectd(
         shutdown: Rc::clone(shutdown),
         settings: RefCell::new(settings),
         auth_file: AuthFile::new(&section.auth_file),
-        batches: shutdown.register(Batcher::start(batching, Rc::clone(&services.writer), runtime)),
+        batcher: shutdown.register(Batcher::start(batching, Rc::clone(&services.writer), runtime)),
         runtime: runtime.clone(),
         counters: collectd::CollectdCounters::default(),
         logged_types: RefCell::default(),
     });
-    let (counted, bind) = (Rc::clone(&input), section.bind_address.clone());
+    let (stats_input, bind) = (Rc::clone(&input), section.bind_address.clone());
     listeners.add(move || {
-        let counters = &counted.counters;
+        let counters = &stats_input.counters;
         let mut values = vec![
             ("pointsRx", counters.points.get()),
             ("bytesRx", counters.bytes.get()),
-            ("pointsParseFail", counters.datagrams_bad.get()),
+            ("pointsParseFail", counters.datagrams_invalid.get()),
             ("readFail", counters.receive_errors.get()),
             ("droppedPointsInvalid", counters.points_invalid.get()),
         ];
-        values.extend(batch_stats(&counted.batches.counters));
+        values.extend(batch_stats(&stats_input.batcher.counters));
         TaggedStats { name: "collectd", tags: vec![("bind", bind.clone())], values }
     });
     runtime.spawn(Priority::Ingest, async move { input.receive(UdpSocket::new(socket)).await });
@@ -493,8 +504,8 @@ fn login_check(services: &Rc<Services>, database: &str) -> login::Authenticator 
     Rc::new(move |user, password| {
         let (services, database) = (Rc::clone(&services), database.clone());
         Box::pin(async move {
-            let checked = services.credentials.check(&services.cores, &user, password).await;
-            match checked.map_err(|denied| denied.to_string())? {
+            let result = services.credentials.check(&services.cores, &user, password).await;
+            match result.map_err(|error| error.to_string())? {
                 user if user.is_authorized(Privilege::Write, &database) => Ok(()),
                 user => Err(format!(
                     "\"{}\" user is not authorized to write to database \"{database}\"",

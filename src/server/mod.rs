@@ -65,7 +65,7 @@ pub struct RunOptions {
     pub join: Option<String>,
     pub hostname: Option<String>,
     /// Serves only the parent process, on this Unix socket, and exits when the parent does.
-    pub receive: Option<PathBuf>,
+    pub offline_socket: Option<PathBuf>,
 }
 
 /// Runs a node until it receives a shutdown signal. Errors are messages for the operator.
@@ -79,12 +79,12 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     })?;
     config.join = options.join.clone().unwrap_or(config.join);
     config.hostname = options.hostname.clone().unwrap_or(config.hostname);
-    if let Some(socket) = &options.receive {
+    if let Some(socket) = &options.offline_socket {
         bootstrap::offline::receive_only(&mut config, socket);
         bootstrap::offline::exit_with_parent();
     }
-    let recent = RecentWarnings::default();
-    let log = process::log::start(&config.logging, recent.clone())
+    let recent_warnings = RecentWarnings::default();
+    let log = process::log::start(&config.logging, recent_warnings.clone())
         .map_err(|error| format!("failed to start logging: {error}"))?;
     if options.config.is_none() {
         tracing::info!("no configuration provided, using default settings");
@@ -112,16 +112,16 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         commit = crate::BUILD_COMMIT,
         cores = resources.cores,
         memory_per_core_mib = resources.core_bytes >> 20,
-        open_files_max = host.files,
+        open_files_max = host.open_files_max,
         data = %dirs.data.display(),
         "starting"
     );
     let access_log = access_log(&config);
     let lines = match (&access_log, config.http.log_enabled) {
         (Some(file), _) => Some(file.sender()),
-        (None, is_on) => is_on.then(|| log.sender()),
+        (None, is_enabled) => is_enabled.then(|| log.sender()),
     };
-    let node = Node { config: &config, resources: &resources, dirs: &dirs, host: &host, recent };
+    let node = Node { config: &config, resources: &resources, dirs: &dirs, host: &host, recent_warnings };
     let result = node.run(lines, access_log.as_ref(), signals);
     match &result {
         Ok(()) => tracing::info!("server shutdown completed"),
@@ -161,15 +161,15 @@ struct Node<'a> {
     resources: &'a Resources,
     dirs: &'a Dirs,
     host: &'a host::Host,
-    recent: RecentWarnings,
+    recent_warnings: RecentWarnings,
 }
 
 /// Startup state shared by all cores.
-struct Common {
+struct SharedSetup {
     certificates: Certificates,
-    access: RpcAuth,
+    rpc_auth: RpcAuth,
     descriptor: bootstrap::join::NodeDescriptor,
-    replayed: ReplayGauges,
+    replay_gauges: ReplayGauges,
     access_log: Option<flume::Sender<String>>,
     events: flume::Sender<Event>,
     meta_rpc_channel: rpc_dispatch::MetaRpcChannel,
@@ -186,54 +186,54 @@ impl Node<'_> {
     ) -> Result<(), String> {
         let cores = self.resources.cores;
         let config = self.config;
-        let (certificates, access) = (Certificates::read(config)?, rpc_listener::access(config)?);
+        let (certificates, rpc_auth) = (Certificates::read(config)?, rpc_listener::load_auth(config)?);
         let (mut sockets, address) = sockets::bind(config, cores)?;
-        let (node_sockets, node_address) = rpc_listener::bind(config, &access, cores)?;
+        let (node_sockets, rpc_address) = rpc_listener::bind(config, &rpc_auth, cores)?;
         for (core, socket) in sockets.iter_mut().zip(node_sockets) {
-            core.nodes = socket;
+            core.rpc = socket;
         }
         let descriptor = bootstrap::join::NodeDescriptor {
-            http_address: rpc_listener::advertised(config, address),
-            tcp_address: rpc_listener::advertised(config, node_address),
+            http_address: rpc_listener::advertised_address(config, address),
+            tcp_address: rpc_listener::advertised_address(config, rpc_address),
             is_meta: config.meta.enabled,
             is_data: config.data.enabled,
             cores: cores as u32,
         };
-        let (barrier, checkpoints) = startup_barriers(cores);
+        let (barrier_controller, barriers) = startup_barriers(cores);
         let (events_sender, events) = flume::unbounded();
-        let replayed = ReplayGauges::new(cores);
-        let progress = Progress::watch(replayed.clone());
-        let common = Common {
+        let replay_gauges = ReplayGauges::new(cores);
+        let progress = Progress::watch(replay_gauges.clone());
+        let shared = SharedSetup {
             certificates,
-            access,
+            rpc_auth,
             descriptor,
-            replayed,
+            replay_gauges,
             access_log: access_lines,
             events: events_sender,
             meta_rpc_channel: flume::unbounded(),
         };
-        let core_mains = self.prepare_cores(sockets, checkpoints, common)?;
+        let core_mains = self.prepare_cores(sockets, barriers, shared)?;
         let (commands, core_mains): (Vec<_>, Vec<_>) = core_mains.into_iter().unzip();
         let threads = self.start_cores(core_mains)?;
 
         let starting = async {
             for _ in 0..bootstrap::open::BARRIER_COUNT {
-                barrier.release_all().await?;
+                barrier_controller.release_all().await?;
             }
             drop(progress);
             // A first startup has created the journal by now.
             bootstrap::resources::restrict_meta(&self.dirs.meta);
             wait_for(&events, cores, Event::Serving).await.map(|()| true)
         };
-        let ended = async {
+        let interrupted = async {
             signals.wait_for_shutdown().await;
             Ok(false)
         };
-        if !block_on(or(starting, ended))? {
+        if !block_on(or(starting, interrupted))? {
             tracing::info!("signal received during startup; exiting");
             return Ok(());
         }
-        if let Some(address) = node_address {
+        if let Some(address) = rpc_address {
             tracing::info!(%address, "listening for other nodes");
         }
         if let Some(address) = address {
@@ -247,7 +247,7 @@ impl Node<'_> {
         block_on(or(self.handle_signals(&signals, &commands, access_log), wait_for_failure(&events)))?;
         process::systemd::notify(process::systemd::STOPPING);
         signals.force_exit_at(Instant::now() + SHUTDOWN_TIMEOUT);
-        for (command, done) in [
+        for (command, expected_event) in [
             (ControlCommand::Drain, Event::Drained),
             (ControlCommand::Finish, Event::Finished),
             (ControlCommand::Close, Event::Closed),
@@ -255,7 +255,7 @@ impl Node<'_> {
             for core in &commands {
                 let _ = core.send(command.clone());
             }
-            block_on(wait_for(&events, cores, done))?;
+            block_on(wait_for(&events, cores, expected_event))?;
         }
         for (core, thread) in threads.into_iter().enumerate() {
             thread.join().map_err(|error| format!("core {core}: {error}"))?;
@@ -267,23 +267,23 @@ impl Node<'_> {
     fn prepare_cores(
         &self,
         sockets: Vec<Sockets>,
-        checkpoints: Vec<StartupBarrier>,
-        common: Common,
+        barriers: Vec<StartupBarrier>,
+        shared: SharedSetup,
     ) -> Result<Vec<(flume::Sender<ControlCommand>, CoreMain)>, String> {
         let (config, cores) = (self.config, self.resources.cores);
         let subscriber_tls = tls::for_subscriber(config)?;
         let (wals, hints_path) = (self.dirs.wal_ids(), hints_dir(config, self.dirs));
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
-        let parts = MeshEndpoint::create_all(cores).into_iter().zip(checkpoints).zip(receivers).zip(sockets);
-        let core_mains = parts.enumerate().map(|(core, (((end, checkpoint), receiver), sockets))| {
+        let parts = MeshEndpoint::create_all(cores).into_iter().zip(barriers).zip(receivers).zip(sockets);
+        let core_mains = parts.enumerate().map(|(core, (((endpoint, barrier), receiver), sockets))| {
             let (command_sender, commands) = flume::unbounded();
             let setup = CoreSetup {
-                endpoint: end,
+                endpoint,
                 write_timeout: config.coordinator.write_timeout.std(),
                 store: store_setup(config, self.resources, core, &wals),
                 metadata: MetadataExchange { senders: senders.clone(), receiver },
-                barrier: checkpoint,
-                replay_progress: common.replayed.clone(),
+                barrier,
+                replay_progress: shared.replay_gauges.clone(),
             };
             let core_main = CoreMain {
                 config: config.clone(),
@@ -293,14 +293,14 @@ impl Node<'_> {
                 hints_dir: hints_path.clone(),
                 body_bytes: self.resources.core_bytes / BODY_MEMORY_DIVISOR,
                 sockets,
-                certificates: common.certificates.clone(),
+                certificates: shared.certificates.clone(),
                 subscriber_tls: subscriber_tls.clone(),
-                access: common.access.clone(),
-                meta_rpc_channel: common.meta_rpc_channel.clone(),
-                descriptor: common.descriptor.clone(),
-                access_log: common.access_log.clone(),
-                recent: self.recent.clone(),
-                events: common.events.clone(),
+                rpc_auth: shared.rpc_auth.clone(),
+                meta_rpc_channel: shared.meta_rpc_channel.clone(),
+                descriptor: shared.descriptor.clone(),
+                access_log: shared.access_log.clone(),
+                recent_warnings: self.recent_warnings.clone(),
+                events: shared.events.clone(),
                 commands,
             };
             (command_sender, core_main)
@@ -400,12 +400,12 @@ fn store_setup(config: &Config, resources: &Resources, core: usize, wals: &[u64]
 }
 
 /// Waits until every core has reported `expected`. Returns an error if a core fails.
-async fn wait_for(events: &flume::Receiver<Event>, cores: usize, wanted: Event) -> Result<(), String> {
-    let mut missing = cores;
-    while missing > 0 {
+async fn wait_for(events: &flume::Receiver<Event>, cores: usize, expected: Event) -> Result<(), String> {
+    let mut pending_cores = cores;
+    while pending_cores > 0 {
         match events.recv_async().await {
             Ok(Event::Failed(error)) => return Err(error),
-            Ok(event) if event == wanted => missing -= 1,
+            Ok(event) if event == expected => pending_cores -= 1,
             Ok(_) => {}
             Err(_) => return Err("a core stopped unexpectedly".to_owned()),
         }

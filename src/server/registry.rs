@@ -18,7 +18,7 @@ use crate::cluster::{Nodes, Peers};
 use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
-    CoreStats, GapClocks, KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount,
+    CoreStats, GapTimestamps, KillOutcome, LateRanges, LateWatch, NodeHistory, QueryInfo, SenderCount,
     StatementStats, TaggedStats,
 };
 use crate::http::Http;
@@ -43,7 +43,7 @@ pub(crate) struct ServiceRegistry {
     /// Rejected lines waiting to be stored. Used only on core 0.
     pub pending_rejects: Rc<RejectBuffer>,
     pub rejects: OnceCell<Rc<RejectStore<UringDisk>>>,
-    pub recent: RecentWarnings,
+    pub recent_warnings: RecentWarnings,
 }
 
 impl ServiceRegistry {
@@ -71,14 +71,14 @@ impl NodeServices for ServiceRegistry {
         })
     }
 
-    fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
-        self.services.get().map_or_else(Vec::new, |services| services.writer.late.exchange(watches))
+    fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateRanges> {
+        self.services.get().map_or_else(Vec::new, |services| services.writer.late_tracker.exchange(watches))
     }
 
     fn observe_write(&self, group: ShardGroupId, time: i64) -> Option<Box<dyn WriteObserver + '_>> {
-        let services = self.services.get().filter(|services| !services.writer.late.is_empty())?;
+        let services = self.services.get().filter(|services| !services.writer.late_tracker.is_empty())?;
         let recorder =
-            services.writer.late.replica_recorder(&services.cores.view().current(), group, time)?;
+            services.writer.late_tracker.replica_recorder(&services.cores.view().current(), group, time)?;
         Some(Box::new(recorder))
     }
 
@@ -90,11 +90,11 @@ impl NodeServices for ServiceRegistry {
     ) -> LocalFuture<Result<(), String>> {
         let service = self.continuous_queries.get().cloned();
         Box::pin(async move {
-            let off = || "continuous queries are not running on this node".to_owned();
-            let (done, ran) = flume::bounded(1);
-            let request = RunRequest { database, name, time, done };
-            service.ok_or_else(off)?.send_async(request).await.map_err(|_| off())?;
-            ran.recv_async().await.map_err(|_| off())?
+            let not_running = || "continuous queries are not running on this node".to_owned();
+            let (done, result) = flume::bounded(1);
+            let request = RunRequest { database, name, time, reply: done };
+            service.ok_or_else(not_running)?.send_async(request).await.map_err(|_| not_running())?;
+            result.recv_async().await.map_err(|_| not_running())?
         })
     }
 
@@ -102,8 +102,8 @@ impl NodeServices for ServiceRegistry {
         self.services.get()?.writer.backend().oldest_hints()
     }
 
-    fn gaps(&self) -> GapClocks {
-        self.services.get().map_or_else(GapClocks::default, |services| services.writer.backend().gaps())
+    fn gaps(&self) -> GapTimestamps {
+        self.services.get().map_or_else(GapTimestamps::default, |services| services.writer.backend().gaps())
     }
 
     fn hint_other_owners(
@@ -122,12 +122,12 @@ impl NodeServices for ServiceRegistry {
     }
 
     fn tagged_stats(&self) -> Vec<TaggedStats> {
-        let mut all = self.listeners.statistics();
-        all.extend(self.subscriber.get().into_iter().flat_map(Subscriber::statistics));
-        all.extend(
+        let mut stats = self.listeners.statistics();
+        stats.extend(self.subscriber.get().into_iter().flat_map(Subscriber::statistics));
+        stats.extend(
             self.services.get().into_iter().flat_map(|services| services.writer.backend().statistics()),
         );
-        all
+        stats
     }
 
     fn statement_stats(&self) -> Vec<StatementStats> {
@@ -135,7 +135,7 @@ impl NodeServices for ServiceRegistry {
     }
 
     fn history(&self, since_ms: i64) -> NodeHistory {
-        NodeHistory { samples: self.history.since(since_ms), warnings: self.recent.list() }
+        NodeHistory { samples: self.history.since(since_ms), warnings: self.recent_warnings.list() }
     }
 
     fn watch_rejects(&self, database: &str) {

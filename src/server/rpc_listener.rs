@@ -23,7 +23,7 @@ use crate::cluster::{self, Handshaker, Peers, RpcAuth};
 const RPC_BIND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Loads the credentials for authentication between nodes.
-pub(crate) fn access(config: &Config) -> Result<RpcAuth, String> {
+pub(crate) fn load_auth(config: &Config) -> Result<RpcAuth, String> {
     let secret = config.nodes.shared_secret.as_bytes();
     let secret = (!secret.is_empty()).then(|| Secret::new(secret));
     Ok(RpcAuth { secret, tls: tls::for_nodes(config)?, ..RpcAuth::default() })
@@ -49,9 +49,9 @@ pub(crate) fn bind(
     }
 }
 
-fn bind_all(config: &Config, access: &RpcAuth, cores: usize) -> Result<(Vec<OwnedFd>, SocketAddr), String> {
+fn bind_all(config: &Config, auth: &RpcAuth, cores: usize) -> Result<(Vec<OwnedFd>, SocketAddr), String> {
     let mut address = socket_address(&config.bind_address).map_err(|error| error.to_string())?;
-    if access.is_unauthenticated() && !address.ip().is_loopback() {
+    if auth.is_unauthenticated() && !address.ip().is_loopback() {
         return Err(
             "a non-loopback bind-address requires nodes.shared-secret or nodes.certificate".to_owned()
         );
@@ -70,7 +70,7 @@ fn bind_all(config: &Config, access: &RpcAuth, cores: usize) -> Result<(Vec<Owne
 
 /// Returns the address to advertise for a listener. Uses `hostname` if it is set, and the system's host name
 /// for a wildcard address. Loopback addresses are returned unchanged.
-pub(crate) fn advertised(config: &Config, address: Option<SocketAddr>) -> String {
+pub(crate) fn advertised_address(config: &Config, address: Option<SocketAddr>) -> String {
     let Some(address) = address else { return String::new() };
     if address.ip().is_loopback() || config.hostname.is_empty() && !address.ip().is_unspecified() {
         return address.to_string();

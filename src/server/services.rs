@@ -121,11 +121,11 @@ impl Services {
         if !section.enabled {
             return None;
         }
-        let statistics = section.query_stats_enabled && config.monitor.store_enabled;
+        let stores_statistics = section.query_stats_enabled && config.monitor.store_enabled;
         let settings = continuous_query::Settings {
             run_interval: section.run_interval.std(),
             log_enabled: section.log_enabled,
-            statistics_database: statistics.then(|| config.monitor.store_database.clone()),
+            statistics_database: stores_statistics.then(|| config.monitor.store_database.clone()),
         };
         let (sender, requests) = flume::bounded(RUN_REQUESTS_MAX);
         let (this, runtime) = (NodeId(self.cores.node()), self.cores.runtime().clone());
@@ -163,15 +163,15 @@ impl Services {
         if config.shard_precreation.enabled {
             let precreation = &config.shard_precreation;
             let (interval, advance) = (precreation.check_interval.std(), precreation.advance_period.std());
-            let owners = self.writer.backend().clone();
+            let backend = self.writer.backend().clone();
             runtime.spawn(
                 Priority::Control,
-                precreate::run(cores.clone(), owners, interval, advance, config.engine.shards_per_node),
+                precreate::run(cores.clone(), backend, interval, advance, config.engine.shards_per_node),
             );
         }
         if config.monitor.store_enabled {
-            let stored = monitor::run(cores.clone(), Rc::clone(&self.writer), Rc::clone(config));
-            runtime.spawn(Priority::Control, stored);
+            let monitor_task = monitor::run(cores.clone(), Rc::clone(&self.writer), Rc::clone(config));
+            runtime.spawn(Priority::Control, monitor_task);
         }
     }
 }
@@ -180,7 +180,7 @@ impl Services {
 pub async fn attach_to_cluster<D: Disk>(
     cores: &Cores,
     executor: &Executor,
-    owners: &WriteBackend,
+    backend: &WriteBackend,
     config: &Config,
     peers: Peers,
     hints_disk: D,
@@ -191,7 +191,7 @@ pub async fn attach_to_cluster<D: Disk>(
     let limits = HintLimits::per_core(hinted_handoff, write_timeout, cores.count());
     let hints = HintQueues::open(hints_disk, HintContext::new(cores, Rc::clone(&nodes)), limits).await?;
     executor.join(Rc::clone(&nodes));
-    owners.join(PeerContext {
+    backend.join(PeerContext {
         nodes: Rc::clone(&nodes),
         hints: Rc::new(hints.clone()),
         runtime: cores.runtime().clone(),
@@ -199,7 +199,7 @@ pub async fn attach_to_cluster<D: Disk>(
         send_credits: RefCell::default(),
     });
     if let Some(meta) = meta {
-        let (unreachable, copy_nodes) = (owners.clone(), Rc::clone(&nodes));
+        let (unreachable, copy_nodes) = (backend.clone(), Rc::clone(&nodes));
         let unreachable = move || unreachable.unreachable_nodes();
         let copies =
             shard_copy::run(cores.clone(), copy_nodes, meta.clone(), unreachable, hints.gap_recorder());

@@ -15,14 +15,14 @@ pub(crate) struct Sockets {
     pub http: Option<OwnedFd>,
     pub unix: Option<OwnedFd>,
     /// The RPC socket.
-    pub nodes: Option<OwnedFd>,
+    pub rpc: Option<OwnedFd>,
     pub inputs: inputs::InputSockets,
 }
 
 /// Binds every core's sockets without listening yet, so that clients do not hang during WAL replay.
 pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
     let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
-    let mut bound = None;
+    let mut http_address = None;
     if config.http.enabled {
         let requested = socket_address(&config.http.bind_address).map_err(|error| error.to_string())?;
         let listen_error = |error| format!("cannot listen on {requested}: {error}");
@@ -34,7 +34,7 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Optio
             address = uring::local_address(&socket).map_err(listen_error)?;
             core.http = Some(socket);
         }
-        bound = Some(address);
+        http_address = Some(address);
     }
     if config.http.unix_socket_enabled {
         let path = &config.http.bind_socket;
@@ -49,5 +49,5 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Optio
     for (core, inputs) in sockets.iter_mut().zip(inputs::bind(config, cores)?) {
         core.inputs = inputs;
     }
-    Ok((sockets, bound))
+    Ok((sockets, http_address))
 }

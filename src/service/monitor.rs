@@ -48,10 +48,10 @@ async fn store(
         cores.propose(create).await.map_err(|error| error.to_string())?;
     }
     let now = cores.runtime().wall_ns();
-    let mut all = stats::statistics(&stats::collect_core_stats(cores).await, config);
-    all.extend(stats::collect_tagged(cores).await);
-    all.extend(stats::shards::statistics(cores, config).await);
-    let lines = format_lines(&all, hostname, now - now.rem_euclid(interval.as_nanos() as i64));
+    let mut statistics = stats::statistics(&stats::collect_core_stats(cores).await, config);
+    statistics.extend(stats::collect_tagged(cores).await);
+    statistics.extend(stats::shards::statistics(cores, config).await);
+    let lines = format_lines(&statistics, hostname, now - now.rem_euclid(interval.as_nanos() as i64));
     let request = WriteRequest {
         database,
         retention_policy: POLICY,
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn statistics_are_formatted_with_a_hostname_tag() {
         let statistic = |tags, values| Statistic { key: String::new(), name: "shard", tags, values };
-        let all = [
+        let statistics = [
             statistic(
                 vec![("path", "/a b".to_owned()), ("database", "d".to_owned())],
                 vec![("a", 1), ("b", -2)],
@@ -101,7 +101,7 @@ mod tests {
             statistic(Vec::new(), Vec::new()),
         ];
         assert_eq!(
-            String::from_utf8(format_lines(&all, "here", 10)).unwrap(),
+            String::from_utf8(format_lines(&statistics, "here", 10)).unwrap(),
             "shard,database=d,hostname=here,path=/a\\ b a=1i,b=-2i 10\n"
         );
     }

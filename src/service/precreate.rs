@@ -12,10 +12,10 @@ use crate::write::WriteBackend;
 /// Precreates shard groups periodically until the core shuts down.
 pub(crate) async fn run(
     cores: Cores,
-    owners: WriteBackend,
+    backend: WriteBackend,
     check_interval: Duration,
-    advance: Duration,
-    slices: u32,
+    advance_period: Duration,
+    shards_per_node: u32,
 ) {
     loop {
         cores.runtime().sleep(check_interval).await;
@@ -26,9 +26,9 @@ pub(crate) async fn run(
         for command in due_commands(
             &cores.view().current(),
             now,
-            advance.as_nanos() as i64,
-            slices,
-            &owners.unreachable_nodes(),
+            advance_period.as_nanos() as i64,
+            shards_per_node,
+            &backend.unreachable_nodes(),
         ) {
             let Command::CreateShardGroup { database, retention_policy, timestamp, .. } = command.clone()
             else {
@@ -49,23 +49,25 @@ pub(crate) async fn run(
 
 /// Returns a create command for each retention policy whose last shard group ends within `advance` of `now`.
 fn due_commands(
-    data: &ClusterMeta,
+    meta: &ClusterMeta,
     now: i64,
     advance: i64,
-    slices: u32,
+    shards_per_node: u32,
     unreachable: &[NodeId],
 ) -> Vec<Command> {
     let mut commands = Vec::new();
-    for database in &data.databases {
+    for database in &meta.databases {
         for policy in &database.retention_policies {
-            let Some(last) = policy.live_groups().last() else { continue };
-            if now < last.end && last.end < now.saturating_add(advance) && policy.group_at(last.end).is_none()
+            let Some(last_group) = policy.live_groups().last() else { continue };
+            if now < last_group.end
+                && last_group.end < now.saturating_add(advance)
+                && policy.group_at(last_group.end).is_none()
             {
                 commands.push(Command::CreateShardGroup {
                     database: database.name.clone(),
                     retention_policy: policy.name.clone(),
-                    timestamp: last.end,
-                    shards_per_node: slices,
+                    timestamp: last_group.end,
+                    shards_per_node,
                     unreachable: unreachable.to_vec(),
                 });
             }
@@ -86,8 +88,8 @@ pub(crate) mod tests {
     pub(crate) const HOUR: i64 = 3_600 * 1_000_000_000;
 
     /// Returns metadata with one database, one retention policy and one shard group.
-    pub(crate) fn with_group(duration: i64, timestamp: i64) -> (ClusterMeta, Arc<ShardGroupInfo>) {
-        let mut data = ClusterMeta::default();
+    pub(crate) fn meta_with_group(duration: i64, timestamp: i64) -> (ClusterMeta, Arc<ShardGroupInfo>) {
+        let mut meta = ClusterMeta::default();
         let spec = RetentionPolicySpec { duration: Some(duration), ..RetentionPolicySpec::default() };
         let commands = [
             Command::SetNode {
@@ -108,23 +110,23 @@ pub(crate) mod tests {
             },
         ];
         for command in commands {
-            apply(&mut data, &command).expect("failed to apply the command");
+            apply(&mut meta, &command).expect("failed to apply the command");
         }
         let group =
-            data.retention_policy("db", "").expect("retention policy not found").shard_groups[0].clone();
-        (data, group)
+            meta.retention_policy("db", "").expect("retention policy not found").shard_groups[0].clone();
+        (meta, group)
     }
 
     #[test]
     fn next_group_is_due_shortly_before_the_last_ends() {
-        let (mut data, group) = with_group(48 * HOUR, 10 * 24 * HOUR);
+        let (mut meta, group) = meta_with_group(48 * HOUR, 10 * 24 * HOUR);
         let half_an_hour = HOUR / 2;
-        assert_eq!(due_commands(&data, group.end - HOUR, half_an_hour, 0, &[]), vec![]);
-        let commands = due_commands(&data, group.end - 1_000, half_an_hour, 0, &[]);
+        assert_eq!(due_commands(&meta, group.end - HOUR, half_an_hour, 0, &[]), vec![]);
+        let commands = due_commands(&meta, group.end - 1_000, half_an_hour, 0, &[]);
         assert_eq!(commands.len(), 1);
-        apply(&mut data, &commands[0]).expect("failed to create the shard group");
-        assert_eq!(due_commands(&data, group.end - 1_000, half_an_hour, 0, &[]), vec![]);
-        let policy = data.retention_policy("db", "").expect("retention policy not found");
+        apply(&mut meta, &commands[0]).expect("failed to create the shard group");
+        assert_eq!(due_commands(&meta, group.end - 1_000, half_an_hour, 0, &[]), vec![]);
+        let policy = meta.retention_policy("db", "").expect("retention policy not found");
         assert_eq!(policy.shard_groups[1].start, group.end);
     }
 }

@@ -46,7 +46,7 @@ const LOADED_BYTES_MAX: u64 = 4 << 20;
 /// A summary of one journal segment.
 struct Segment {
     /// The sequence number of the segment's first record.
-    first: u64,
+    first_sequence: u64,
     newest_ns: i64,
     /// The database ids of its lines, as in [`Entry`].
     databases: BTreeSet<Option<DatabaseId>>,
@@ -86,9 +86,9 @@ pub(crate) struct RejectStore<D: Disk> {
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
     buffer: Rc<RejectBuffer>,
-    view: View,
+    meta_view: View,
     /// Prevents reads of the journal while it is being modified.
-    access: LocalMutex,
+    journal_lock: LocalMutex,
 }
 
 fn journal_options() -> JournalOptions {
@@ -119,7 +119,14 @@ impl<D: Disk> RejectStore<D> {
                 "the journal of rejected lines is corrupt"
             );
         }
-        Ok(Self { disk, journal, segments: RefCell::new(segments), buffer, view, access: LocalMutex::new() })
+        Ok(Self {
+            disk,
+            journal,
+            segments: RefCell::new(segments),
+            buffer,
+            meta_view: view,
+            journal_lock: LocalMutex::new(),
+        })
     }
 
     /// Periodically flushes buffered lines and removes old ones, until the core shuts down.
@@ -133,8 +140,8 @@ impl<D: Disk> RejectStore<D> {
     }
 
     async fn flush(&self, now_ns: i64) -> Result<()> {
-        let _guard = self.access.lock().await;
-        let meta = self.view.current();
+        let _guard = self.journal_lock.lock().await;
+        let meta = self.meta_view.current();
         let buffer = without_dropped_databases(self.buffer.take(), &meta);
         if !buffer.is_empty() {
             let mut record = Record::new();
@@ -151,7 +158,7 @@ impl<D: Disk> RejectStore<D> {
                 self.journal.roll().await?;
             }
             self.segments.borrow_mut().pop_front();
-            let next = self.segments.borrow().front().map(|next| next.first);
+            let next = self.segments.borrow().front().map(|next| next.first_sequence);
             self.journal.release(next.unwrap_or(self.journal.next_sequence())).await?;
         }
         Ok(())
@@ -165,25 +172,25 @@ impl<D: Disk> RejectStore<D> {
             return Ok(());
         }
         let entries = Vec::from(self.read(meta, now_ns, |_| true).await?.entries);
-        let first = self.journal.next_sequence();
+        let first_sequence = self.journal.next_sequence();
         self.journal.rewrite(&[&encode_reject_record(&entries)]).await?;
         let mut segments = self.segments.borrow_mut();
         segments.clear();
-        record_in_segment(&mut segments, first, &entries);
+        record_in_segment(&mut segments, first_sequence, &entries);
         Ok(())
     }
 
     /// Returns the lines of a database, newest first. An empty name selects all databases.
     pub(crate) async fn list(&self, database: &str, now_ns: i64) -> Result<Vec<Reject>> {
-        let _guard = self.access.lock().await;
-        let meta = self.view.current();
-        let is_wanted = |(id, reject): &Entry| {
+        let _guard = self.journal_lock.lock().await;
+        let meta = self.meta_view.current();
+        let filter = |(id, reject): &Entry| {
             (database.is_empty() || reject.database == database)
                 && meta.database(&reject.database).is_some_and(|current| Some(current.id) == *id)
         };
-        let mut found = self.read(&meta, now_ns, is_wanted).await?;
-        found.extend(self.buffer.rejects.borrow().iter().filter(|entry| is_wanted(entry)).cloned());
-        Ok(found.entries.into_iter().rev().map(|(_, reject)| reject).collect())
+        let mut newest = self.read(&meta, now_ns, filter).await?;
+        newest.extend(self.buffer.rejects.borrow().iter().filter(|entry| filter(entry)).cloned());
+        Ok(newest.entries.into_iter().rev().map(|(_, reject)| reject).collect())
     }
 
     /// Reads the newest lines that match `filter` from the journal, except expired ones and those of dropped
@@ -192,15 +199,15 @@ impl<D: Disk> RejectStore<D> {
         &self,
         meta: &ClusterMeta,
         now_ns: i64,
-        is_wanted: impl Fn(&Entry) -> bool,
+        filter: impl Fn(&Entry) -> bool,
     ) -> Result<NewestEntries> {
-        let mut found = NewestEntries::default();
+        let mut newest = NewestEntries::default();
         let mut replay = Replay::open(self.disk.clone(), DIR, journal_options()).await?;
         while let Some(record) = replay.next().await? {
             let entries = without_dropped_databases(decode_reject_record(record.body), meta).into_iter();
-            found.extend(entries.filter(|entry| entry.1.time_ns >= now_ns - AGE_MAX_NS && is_wanted(entry)));
+            newest.extend(entries.filter(|entry| entry.1.time_ns >= now_ns - AGE_MAX_NS && filter(entry)));
         }
-        Ok(found)
+        Ok(newest)
     }
 
     pub(crate) async fn close(&self, now_ns: i64) -> Result<()> {
@@ -260,15 +267,15 @@ fn decode_reject_record(body: &[u8]) -> Vec<Entry> {
 }
 
 /// Updates the summary of the segment that starts at `first_sequence` with these lines.
-fn record_in_segment(segments: &mut VecDeque<Segment>, first: u64, entries: &[Entry]) {
+fn record_in_segment(segments: &mut VecDeque<Segment>, first_sequence: u64, entries: &[Entry]) {
     let newest_ns = entries.iter().map(|(_, reject)| reject.time_ns).max().unwrap_or(0);
     let databases = entries.iter().map(|(id, _)| *id);
     match segments.back_mut() {
-        Some(segment) if segment.first == first => {
+        Some(segment) if segment.first_sequence == first_sequence => {
             segment.newest_ns = segment.newest_ns.max(newest_ns);
             segment.databases.extend(databases);
         }
-        _ => segments.push_back(Segment { first, newest_ns, databases: databases.collect() }),
+        _ => segments.push_back(Segment { first_sequence, newest_ns, databases: databases.collect() }),
     }
 }
 
@@ -377,8 +384,8 @@ mod tests {
     #[test]
     fn rejects_of_dropped_database_are_hidden_then_erased() {
         Simulation::new(1).block_on(async move {
-            let (disk, current) = (SimDisk::new(1), view());
-            let rejects = RejectStore::open(disk.clone(), Rc::default(), current.clone())
+            let (disk, meta_view) = (SimDisk::new(1), view());
+            let rejects = RejectStore::open(disk.clone(), Rc::default(), meta_view.clone())
                 .await
                 .expect("failed to open the store");
             // Records of version 1 have no ids.
@@ -389,7 +396,7 @@ mod tests {
             ]));
             rejects.journal.append_record(record).await.expect("failed to write");
             rejects.journal.close().await.expect("failed to close");
-            let rejects = RejectStore::open(disk.clone(), Rc::default(), current.clone())
+            let rejects = RejectStore::open(disk.clone(), Rc::default(), meta_view.clone())
                 .await
                 .expect("failed to open the store");
             assert_eq!(lines(&rejects, "", 1).await, ["b1", "a1"]);
@@ -397,7 +404,7 @@ mod tests {
             rejects.flush(2).await.expect("failed to flush the store");
             rejects.buffer.add(vec![reject(3, "a", "a3".into())]);
 
-            apply_commands(&current, &[Command::DropDatabase { name: "a".into() }, create("a")]);
+            apply_commands(&meta_view, &[Command::DropDatabase { name: "a".into() }, create("a")]);
             assert_eq!(lines(&rejects, "", 3).await, ["b2", "b1"]);
             rejects.flush(3).await.expect("failed to flush the store");
             rejects.buffer.add(vec![reject(4, "b", "b4".into())]);

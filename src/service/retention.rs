@@ -25,15 +25,15 @@ pub(crate) async fn run(cores: Cores, check_interval: Duration) {
 
 /// Deletes expired shard groups and prunes long-deleted ones from the metadata.
 pub(crate) async fn enforce(cores: &Cores, now: i64) {
-    let data = cores.view().current();
-    for id in expired(&data, now) {
+    let meta = cores.view().current();
+    for id in expired_groups(&meta, now) {
         tracing::info!(shard_group = id.0, "deleting an expired shard group");
         if let Err(error) = cores.propose(Command::DeleteShardGroup { id, now }).await {
             tracing::warn!(shard_group = id.0, %error, "failed to delete an expired shard group; will retry");
         }
     }
     let before = now.saturating_sub(DELETED_GROUP_RETENTION_NS);
-    if has_prunable_groups(&data, before)
+    if has_prunable_groups(&meta, before)
         && let Err(error) = cores.propose(Command::PruneShardGroups { before }).await
     {
         tracing::warn!(%error, "failed to prune deleted shard groups; will retry");
@@ -41,8 +41,8 @@ pub(crate) async fn enforce(cores: &Cores, now: i64) {
 }
 
 /// Returns the live shard groups that ended before their policy's retention window.
-fn expired(data: &ClusterMeta, now: i64) -> Vec<ShardGroupId> {
-    policies(data)
+fn expired_groups(meta: &ClusterMeta, now: i64) -> Vec<ShardGroupId> {
+    policies(meta)
         .filter(|policy| policy.duration > 0)
         .flat_map(|policy| {
             policy
@@ -53,31 +53,31 @@ fn expired(data: &ClusterMeta, now: i64) -> Vec<ShardGroupId> {
         .collect()
 }
 
-fn has_prunable_groups(data: &ClusterMeta, before: i64) -> bool {
-    policies(data)
+fn has_prunable_groups(meta: &ClusterMeta, before: i64) -> bool {
+    policies(meta)
         .any(|policy| policy.shard_groups.iter().any(|group| group.deleted_at.is_some_and(|at| at < before)))
 }
 
-fn policies(data: &ClusterMeta) -> impl Iterator<Item = &tidemark_meta::RetentionPolicyInfo> {
-    data.databases.iter().flat_map(|database| database.retention_policies.iter().map(|policy| &**policy))
+fn policies(meta: &ClusterMeta) -> impl Iterator<Item = &tidemark_meta::RetentionPolicyInfo> {
+    meta.databases.iter().flat_map(|database| database.retention_policies.iter().map(|policy| &**policy))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::precreate::tests::{HOUR, with_group};
+    use super::super::precreate::tests::{HOUR, meta_with_group};
     use super::*;
 
     #[test]
     fn group_expires_only_after_its_last_point_does() {
-        let (data, group) = with_group(48 * HOUR, 10 * 24 * HOUR);
+        let (meta, group) = meta_with_group(48 * HOUR, 10 * 24 * HOUR);
         let retained_until = group.end + 48 * HOUR;
-        assert_eq!(expired(&data, retained_until), vec![]);
-        assert_eq!(expired(&data, retained_until + 1), vec![group.id]);
+        assert_eq!(expired_groups(&meta, retained_until), vec![]);
+        assert_eq!(expired_groups(&meta, retained_until + 1), vec![group.id]);
     }
 
     #[test]
     fn infinite_retention_expires_nothing() {
-        let (data, _) = with_group(0, 0);
-        assert_eq!(expired(&data, i64::MAX), vec![]);
+        let (meta, _) = meta_with_group(0, 0);
+        assert_eq!(expired_groups(&meta, i64::MAX), vec![]);
     }
 }

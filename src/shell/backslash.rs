@@ -89,8 +89,8 @@ pub(crate) fn run(session: &mut Session, line: &str) -> Result {
     }
 }
 
-fn on_or_off(is_on: bool) -> &'static str {
-    if is_on { "on" } else { "off" }
+fn on_or_off(is_enabled: bool) -> &'static str {
+    if is_enabled { "on" } else { "off" }
 }
 
 /// Quotes an identifier unless the user already did.
@@ -183,7 +183,7 @@ mod tests {
         let text = r#"{"results":[{"series":[{"name":"m","columns":["tagKey"],"values":[["host"]]}]},
             {"series":[{"name":"m","columns":["fieldKey","fieldType"],"values":[["n","integer"]]}]}]}"#;
         let rows = column_descriptions(&serde_json::from_str(text).unwrap());
-        let want = [("host", "tag"), ("n", "integer field")];
-        assert_eq!(rows, want.map(|(name, kind)| (name.to_owned(), kind.to_owned())));
+        let expected = [("host", "tag"), ("n", "integer field")];
+        assert_eq!(rows, expected.map(|(name, kind)| (name.to_owned(), kind.to_owned())));
     }
 }

@@ -67,8 +67,8 @@ pub(crate) fn set_format(session: &mut Session, name: &str) -> Result {
             Ok(())
         }
         None => {
-            let known = FORMATS.map(|(name, _)| name).join(", ");
-            session.print_line(&format!("Unknown format {name:?}. Please use one of {known}."))
+            let format_names = FORMATS.map(|(name, _)| name).join(", ");
+            session.print_line(&format!("Unknown format {name:?}. Please use one of {format_names}."))
         }
     }
 }

@@ -284,9 +284,9 @@ struct CursorContext<'a> {
 impl CursorContext<'_> {
     fn candidates(&self) -> Vec<Candidate> {
         let Some(first) = self.preceding.first() else {
-            let mut all = keyword_candidates(&STATEMENTS);
-            all.extend(COMMANDS.iter().map(|word| candidate(word.name, word.help)));
-            return all;
+            let mut candidates = keyword_candidates(&STATEMENTS);
+            candidates.extend(COMMANDS.iter().map(|word| candidate(word.name, word.help)));
+            return candidates;
         };
         let last = &self.preceding[self.preceding.len() - 1];
         if last.is("ON") {
@@ -347,10 +347,10 @@ impl CursorContext<'_> {
     }
 
     fn sources(&self) -> Vec<Candidate> {
-        let mut all =
+        let mut candidates =
             names(self.catalog, NameList::Measurements { database: self.database() }, "measurement");
-        all.extend(names(self.catalog, NameList::Databases, "database"));
-        all
+        candidates.extend(names(self.catalog, NameList::Databases, "database"));
+        candidates
     }
 
     /// Offers retention policies after `db.`, and measurements after `db.rp.` or `rp.`.
@@ -439,37 +439,37 @@ impl CursorContext<'_> {
     }
 
     fn columns(&self, with_functions: bool) -> Vec<Candidate> {
-        let mut all = self.fields();
-        all.extend(self.tags());
+        let mut candidates = self.fields();
+        candidates.extend(self.tags());
         if with_functions {
-            all.extend(functions(|kind| !matches!(kind, "fill" | "empty windows" | "time zone")));
+            candidates.extend(functions(|kind| !matches!(kind, "fill" | "empty windows" | "time zone")));
         }
-        all.extend(keyword_candidates(&["FROM", "AS", "INTO", "DISTINCT"]));
-        all
+        candidates.extend(keyword_candidates(&["FROM", "AS", "INTO", "DISTINCT"]));
+        candidates
     }
 
     fn condition(&self, last: &Token) -> Vec<Candidate> {
         let starts_operand = ["WHERE", "AND", "OR", "("].iter().any(|word| last.is(word));
         let is_comparison = last.kind == SpanKind::Operator && !last.is(")");
         if starts_operand || is_comparison {
-            let mut all = vec![candidate("time", "timestamp")];
-            all.extend(self.tags());
-            all.extend(self.fields());
-            all.push(candidate("now()", "time"));
-            return all;
+            let mut candidates = vec![candidate("time", "timestamp")];
+            candidates.extend(self.tags());
+            candidates.extend(self.fields());
+            candidates.push(candidate("now()", "time"));
+            return candidates;
         }
         keyword_candidates(&["AND", "OR", "GROUP BY", "ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"])
     }
 
     fn group_by(&self, last: &Token) -> Vec<Candidate> {
         if last.is("BY") || last.is(",") {
-            let mut all = vec![candidate("time(", "windows"), candidate("*", "all tags")];
-            all.extend(self.tags());
-            return all;
+            let mut candidates = vec![candidate("time(", "windows"), candidate("*", "all tags")];
+            candidates.extend(self.tags());
+            return candidates;
         }
-        let mut all = functions(|kind| matches!(kind, "empty windows" | "fill" | "time zone"));
-        all.extend(keyword_candidates(&["ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"]));
-        all
+        let mut candidates = functions(|kind| matches!(kind, "empty windows" | "fill" | "time zone"));
+        candidates.extend(keyword_candidates(&["ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"]));
+        candidates
     }
 
     /// Offers tag values if the cursor follows `tag =` in a `WHERE` clause.
@@ -484,7 +484,7 @@ impl CursorContext<'_> {
         let tags = self
             .catalog
             .names(NameList::Tags { database: database.clone(), measurement: measurement.clone() });
-        if !tags.iter().any(|known| known.text == tag) {
+        if !tags.iter().any(|tag_key| tag_key.text == tag) {
             return None;
         }
         let values = self.catalog.names(NameList::TagValues { database, measurement, tag });
@@ -517,11 +517,11 @@ fn functions(include: impl Fn(&str) -> bool) -> Vec<Candidate> {
 
 /// Returns the candidates that start with `prefix`, followed by the non-keywords that contain it. Keywords
 /// are lowercased if the prefix starts with a lowercase letter.
-fn matching(prefix: &str, all: Vec<Candidate>) -> Vec<Candidate> {
+fn matching(prefix: &str, candidates: Vec<Candidate>) -> Vec<Candidate> {
     let needle = prefix.trim_start_matches(['"', '\'']).to_lowercase();
     let is_lower = prefix.starts_with(|matches: char| matches.is_lowercase());
     let (mut matches, mut substring_matches) = (Vec::new(), Vec::new());
-    for mut candidate in all {
+    for mut candidate in candidates {
         let text = candidate.text.trim_start_matches(['"', '\'']).to_lowercase();
         if is_lower && candidate.kind == "keyword" {
             candidate.text = candidate.text.to_lowercase();
@@ -565,12 +565,12 @@ mod tests {
     }
 
     /// Checks the leading candidates for `line`, in which `|` marks the cursor.
-    fn check(line: &str, want: &[&str]) {
+    fn check(line: &str, expected: &[&str]) {
         let cursor = line.find('|').unwrap();
         let completion = complete(&line.replace('|', ""), cursor, &catalog());
         let texts: Vec<&str> =
             completion.candidates.iter().map(|candidate| candidate.text.as_str()).collect();
-        assert!(texts.starts_with(want), "{line}: {texts:?}");
+        assert!(texts.starts_with(expected), "{line}: {texts:?}");
     }
 
     #[test]

@@ -438,12 +438,12 @@ fn trusted_certificates() -> Vec<Certificate<'static>> {
     let env_path = std::env::var("SSL_CERT_FILE").ok();
     for path in env_path.iter().map(String::as_str).chain(CERTIFICATE_FILES) {
         let Ok(pem) = std::fs::read(path) else { continue };
-        let found: Vec<_> = CertificateDer::pem_slice_iter(&pem)
+        let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem)
             .flatten()
             .map(|der| Certificate::from_der(&der).to_owned())
             .collect();
-        if !found.is_empty() {
-            return found;
+        if !certificates.is_empty() {
+            return certificates;
         }
     }
     Vec::new()
@@ -467,7 +467,7 @@ mod tests {
 
     #[test]
     fn address_parses_all_supported_forms() {
-        for (text, want) in [
+        for (text, expected) in [
             ("localhost:8086", "http://localhost:8086"),
             ("h", "http://h:8086"),
             ("h:1", "http://h:1"),
@@ -477,7 +477,7 @@ mod tests {
             ("::1", "http://[::1]:8086"),
             (":9", "http://localhost:9"),
         ] {
-            assert_eq!(Address::parse(text, false).unwrap().url(), want);
+            assert_eq!(Address::parse(text, false).unwrap().url(), expected);
         }
         assert_eq!(Address::parse("h", true).unwrap().url(), "https://h:8086");
         assert!(Address::parse("h:x", false).is_err());

@@ -180,8 +180,12 @@ fn export_rows(
 }
 
 /// Returns the fields of a measurement whose type differs between shard groups.
-fn mixed_type_fields(connection: &Connection, place: &PolicyRef, measurement: &str) -> Result<Vec<String>> {
-    let (database, policy) = (quote_ident(&place.database), quote_ident(&place.name));
+fn mixed_type_fields(
+    connection: &Connection,
+    policy_ref: &PolicyRef,
+    measurement: &str,
+) -> Result<Vec<String>> {
+    let (database, policy) = (quote_ident(&policy_ref.database), quote_ident(&policy_ref.name));
     let from = quote_ident(measurement);
     let mut fields =
         column(&query_series(connection, &format!("SHOW FIELD KEYS ON {database} FROM {policy}.{from}"))?, 0);

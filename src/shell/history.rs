@@ -38,8 +38,8 @@ pub(crate) fn open(path: Option<&Path>) -> Box<dyn History> {
 
 /// Returns all entries, oldest first.
 pub(crate) fn lines(history: &dyn History) -> Vec<String> {
-    let all = history.search(SearchQuery::everything(SearchDirection::Forward, None)).unwrap_or_default();
-    all.into_iter().map(|item| item.command_line).collect()
+    let entries = history.search(SearchQuery::everything(SearchDirection::Forward, None)).unwrap_or_default();
+    entries.into_iter().map(|item| item.command_line).collect()
 }
 
 /// Returns the line with passwords redacted, or `None` if it must not be stored at all.
@@ -123,12 +123,12 @@ mod tests {
         ] {
             history.save(HistoryItem::from_command_line(line)).unwrap();
         }
-        let want =
+        let expected =
             ["SHOW DATABASES", "CREATE USER a WITH PASSWORD [REDACTED]", "set password for a = [REDACTED]"];
-        assert_eq!(lines(history.as_ref()), want);
+        assert_eq!(lines(history.as_ref()), expected);
         drop(history);
         let text = std::fs::read_to_string(&file).unwrap();
         assert!(text.contains("SHOW DATABASES") && !text.contains("secret"), "{text}");
-        assert_eq!(lines(open(Some(&file)).as_ref()), want);
+        assert_eq!(lines(open(Some(&file)).as_ref()), expected);
     }
 }

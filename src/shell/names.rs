@@ -89,12 +89,12 @@ mod tests {
     #[test]
     fn insert_parses_database_and_policy() {
         let check = |text: &'static str, database: Option<&str>, policy: Option<&str>, line: &'static str| {
-            let want = Insert {
+            let expected = Insert {
                 database: database.map(str::to_owned),
                 retention_policy: policy.map(str::to_owned),
                 line,
             };
-            assert_eq!(insert(text), Ok(want), "{text}");
+            assert_eq!(insert(text), Ok(expected), "{text}");
         };
         check("insert cpu,h=a v=1", None, None, " cpu,h=a v=1");
         check("INSERT INTO rp cpu v=1 5", None, Some("rp"), "cpu v=1 5");

@@ -131,9 +131,9 @@ pub(crate) fn end_of_line(text: &str) -> usize {
     if !words::is_insert(&text[..first]) {
         return first;
     }
-    let mut scan = LineEndScanner::default();
-    let end = scan.find(text.as_bytes(), 0);
-    if scan.is_quoted() { first } else { (end + 1).min(text.len()) }
+    let mut scanner = LineEndScanner::default();
+    let end = scanner.find(text.as_bytes(), 0);
+    if scanner.is_quoted() { first } else { (end + 1).min(text.len()) }
 }
 
 #[cfg(test)]
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn statement_is_complete_when_it_parses() {
-        for (text, want) in [
+        for (text, expected) in [
             ("", Completeness::Empty),
             ("  -- nothing", Completeness::Empty),
             ("SHOW DATABASES", Completeness::Complete),
@@ -153,7 +153,7 @@ mod tests {
             ("SELECT v;", Completeness::Invalid),
             ("SELEC v FROM m", Completeness::Invalid),
         ] {
-            assert_eq!(completeness(text), want, "{text:?}");
+            assert_eq!(completeness(text), expected, "{text:?}");
         }
     }
 

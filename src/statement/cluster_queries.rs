@@ -111,11 +111,11 @@ pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
 
 pub(crate) async fn local_queries(cores: &Cores) -> Result<Vec<QueryInfo>, Error> {
     let requests = (0..cores.count()).map(|core| cores.queries(core));
-    let mut all = Vec::new();
+    let mut node_queries = Vec::new();
     for queries in join_all(requests.collect()).await {
-        all.extend(queries?);
+        node_queries.extend(queries?);
     }
-    Ok(all)
+    Ok(node_queries)
 }
 
 async fn kill_local(cores: &Cores, id: u64) -> Result<KillOutcome, Error> {
@@ -152,21 +152,22 @@ impl ClusterQueries {
         node != NodeId(self.cores.node()) && !self.peers.is_reachable(node)
     }
 
-    pub(crate) async fn list(&self, data: &ClusterMeta) -> Result<RunningQueries> {
+    pub(crate) async fn list(&self, meta: &ClusterMeta) -> Result<RunningQueries> {
         let local_node = NodeId(self.cores.node());
-        let has_others = data.nodes.len() > 1;
-        let others = data.nodes.iter().filter(|node| node.id != local_node);
+        let has_others = meta.nodes.len() > 1;
+        let others = meta.nodes.iter().filter(|node| node.id != local_node);
         let requests = others.clone().map(|node| self.call::<Vec<QueryInfo>>(node.id, NodeRequest::List));
         let mut running = RunningQueries { queries: Vec::new(), unreachable: Vec::new() };
-        let mut found = vec![(local_node, local_queries(&self.cores).await.map_err(QueryError::Engine)?)];
+        let mut queries_by_node =
+            vec![(local_node, local_queries(&self.cores).await.map_err(QueryError::Engine)?)];
         for (node, queries) in others.zip(join_all(requests.collect()).await) {
             match queries {
-                Some(queries) => found.push((node.id, queries)),
+                Some(queries) => queries_by_node.push((node.id, queries)),
                 None => running.unreachable.push(display_address(node).to_owned()),
             }
         }
-        for (id, queries) in found {
-            let node = data.nodes.iter().find(|node| node.id == id).filter(|_| has_others);
+        for (id, queries) in queries_by_node {
+            let node = meta.nodes.iter().find(|node| node.id == id).filter(|_| has_others);
             let node = node.map(|node| RunningNode { id: node.id.0, host: display_address(node).to_owned() });
             running.queries.extend(queries.into_iter().map(|query| RunningQuery {
                 id: query.id,
@@ -181,40 +182,40 @@ impl ClusterQueries {
         Ok(running)
     }
 
-    pub(crate) async fn rejects(&self, data: &ClusterMeta, database: &str) -> Result<Rejects> {
+    pub(crate) async fn rejects(&self, meta: &ClusterMeta, database: &str) -> Result<Rejects> {
         let local_node = NodeId(self.cores.node());
-        let mut found = self.cores.rejects(database.to_owned()).await.map_err(QueryError::Engine)?;
-        let others: Vec<&NodeInfo> = data.nodes.iter().filter(|node| node.id != local_node).collect();
+        let mut all_rejects = self.cores.rejects(database.to_owned()).await.map_err(QueryError::Engine)?;
+        let others: Vec<&NodeInfo> = meta.nodes.iter().filter(|node| node.id != local_node).collect();
         let requests = others
             .iter()
             .map(|node| self.call::<Vec<Reject>>(node.id, NodeRequest::Rejects(database.to_owned())));
         let mut unreachable = Vec::new();
         for (node, rejects) in others.iter().zip(join_all(requests.collect()).await) {
             match rejects {
-                Some(rejects) => found.extend(rejects),
+                Some(rejects) => all_rejects.extend(rejects),
                 None => unreachable.push(display_address(node).to_owned()),
             }
         }
         // Another node may not have applied a drop yet.
-        found.retain(|reject| data.database(&reject.database).is_some());
-        found.sort_by_key(|reject| std::cmp::Reverse(reject.time_ns));
-        Ok(Rejects { rejects: found, unreachable })
+        all_rejects.retain(|reject| meta.database(&reject.database).is_some());
+        all_rejects.sort_by_key(|reject| std::cmp::Reverse(reject.time_ns));
+        Ok(Rejects { rejects: all_rejects, unreachable })
     }
 
     /// Kills a query, on the node `host` if given. `local_names` are the host names of this node.
     pub(crate) async fn kill(
         &self,
-        data: &ClusterMeta,
+        meta: &ClusterMeta,
         local_names: &[&str],
         id: u64,
         host: Option<&str>,
     ) -> Result<()> {
         let local_node = NodeId(self.cores.node());
         let host = host.filter(|host| !host.is_empty());
-        let mut others: Vec<&NodeInfo> = data.nodes.iter().filter(|node| node.id != local_node).collect();
+        let mut others: Vec<&NodeInfo> = meta.nodes.iter().filter(|node| node.id != local_node).collect();
         let is_local = |host: &str| {
             local_names.contains(&host)
-                || data.nodes.iter().any(|node| node.id == local_node && matches_host(node, host))
+                || meta.nodes.iter().any(|node| node.id == local_node && matches_host(node, host))
         };
         let mut outcome = KillOutcome::Unknown;
         if host.is_none_or(is_local) {

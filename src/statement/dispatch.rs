@@ -33,7 +33,7 @@ impl Context {
             retention_policy: statement.retention_policy(),
             now: self.now,
             budget_bytes: self.budget_bytes,
-            budget: &self.yield_budget,
+            yield_budget: &self.yield_budget,
         }
     }
 
@@ -147,12 +147,12 @@ pub(crate) async fn execute(
             show::meta::queries(&running.queries, sink).await
         }
         Statement::ShowRejects { .. } => {
-            let found = environment.rejects(resolved.database()).await?;
-            for node in &found.unreachable {
+            let listing = environment.rejects(resolved.database()).await?;
+            for node in &listing.unreachable {
                 let warning = format!("node {node} is unreachable: its rejected lines are not listed");
                 sink.message("warning", &warning).await?;
             }
-            show::meta::rejects(&found.rejects, sink).await
+            show::meta::rejects(&listing.rejects, sink).await
         }
         Statement::KillQuery { id, host } => environment.kill_query(*id, host.as_deref()).await,
         Statement::ShowStats { module } => {
@@ -164,8 +164,8 @@ pub(crate) async fn execute(
     }
 }
 
-async fn send_series(all: Vec<Series>, sink: &mut impl ResultSink) -> Result<()> {
-    for series in all {
+async fn send_series(results: Vec<Series>, sink: &mut impl ResultSink) -> Result<()> {
+    for series in results {
         sink.series(series).await?;
     }
     Ok(())

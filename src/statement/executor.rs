@@ -309,8 +309,8 @@ impl Executor {
         }
         // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
         cores.wait_for_cancelled().await;
-        let took_ns = runtime.monotonic_ns() - started_ns;
-        counters::add(&counters.query_duration_ns, took_ns);
+        let elapsed_ns = runtime.monotonic_ns() - started_ns;
+        counters::add(&counters.query_duration_ns, elapsed_ns);
         counters::add(&counters.query_memory_bytes, control.peak_bytes());
         counters::add(&counters.queries_finished, 1);
         if admission != AdmissionClass::Exempt {
@@ -318,12 +318,13 @@ impl Executor {
             let ended_ms = runtime.wall_ns() / 1_000_000;
             let text = truncated_text(statement, STATS_KEY_BYTES_MAX);
             let retention_policy = &request.retention_policy;
-            let run = Execution { retention_policy, took_ns, memory_bytes, is_failed, ended_ms };
+            let run =
+                Execution { retention_policy, duration_ns: elapsed_ns, memory_bytes, is_failed, ended_ms };
             let example = || (!has_secret(statement)).then(|| display_text(statement));
             inner.statistics.record(&request.database, &text, &run, example);
         }
-        if inner.log_after.is_some_and(|after| took_ns > after.as_nanos() as u64) {
-            let (took_ms, memory_bytes) = (took_ns / 1_000_000, control.peak_bytes());
+        if inner.log_after.is_some_and(|after| elapsed_ns > after.as_nanos() as u64) {
+            let (took_ms, memory_bytes) = (elapsed_ns / 1_000_000, control.peak_bytes());
             let query = display_text(statement);
             tracing::warn!(%query, database = %request.database, took_ms, memory_bytes, "slow query");
         }

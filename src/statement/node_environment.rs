@@ -82,19 +82,20 @@ impl Environment for NodeEnvironment {
     }
 
     async fn cluster_status(&self) -> ClusterStatus {
-        let (lag, now_ns) = (self.cores.cluster_progress(), self.cores.runtime().monotonic_ns());
-        let silent = lag.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
-        let clock = self.cores.version().0;
-        let lacking = lag
+        let (progress, now_ns) = (self.cores.cluster_progress(), self.cores.runtime().monotonic_ns());
+        let unreachable =
+            progress.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
+        let timestamp = self.cores.version().0;
+        let lag_ns = progress
             .oldest_missing
             .iter()
-            .map(|(node, since)| (*node, clock.saturating_sub(lag.watermark.max(*since))))
+            .map(|(node, since)| (*node, timestamp.saturating_sub(progress.watermark.max(*since))))
             .collect();
         ClusterStatus {
-            lag_ns: lacking,
+            lag_ns,
             leader: self.cores.leader().await,
-            behind: lag.behind.clone(),
-            unreachable: silent.collect(),
+            lagging: progress.behind.clone(),
+            unreachable: unreachable.collect(),
         }
     }
 
@@ -114,14 +115,14 @@ impl Environment for NodeEnvironment {
 
     async fn statistics(&self, module: Option<&str>) -> Result<Vec<Series>> {
         let cores = stats::collect_core_stats(&self.cores).await;
-        let mut all = stats::statistics(&cores, &self.config);
-        all.extend(stats::collect_tagged(&self.cores).await);
+        let mut statistics = stats::statistics(&cores, &self.config);
+        statistics.extend(stats::collect_tagged(&self.cores).await);
         if module.is_none_or(|module| stats::shards::NAMES.contains(&module)) {
-            all.extend(stats::shards::statistics(&self.cores, &self.config).await);
+            statistics.extend(stats::shards::statistics(&self.cores, &self.config).await);
         }
-        all.retain(|statistic| module.is_none_or(|module| statistic.name == module));
-        all.sort_by(|a, b| a.name.cmp(b.name));
-        let series = all.into_iter().map(|statistic| {
+        statistics.retain(|statistic| module.is_none_or(|module| statistic.name == module));
+        statistics.sort_by(|a, b| a.name.cmp(b.name));
+        let series = statistics.into_iter().map(|statistic| {
             let mut values = statistic.values;
             values.sort_unstable();
             let columns: Vec<&str> = values.iter().map(|(name, _)| *name).collect();
@@ -141,7 +142,7 @@ impl Environment for NodeEnvironment {
         let now_ns = self.cores.runtime().wall_ns();
         let text = |text: &str| Cell::text(text);
         let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let all = [
+        let modules = [
             (
                 "build",
                 vec![
@@ -166,7 +167,7 @@ impl Environment for NodeEnvironment {
             ),
         ];
         let meta = self.meta();
-        let selected = all.into_iter().filter(|(name, _)| module.is_none_or(|module| module == *name));
+        let selected = modules.into_iter().filter(|(name, _)| module.is_none_or(|module| module == *name));
         let series = selected.map(|(name, values)| {
             let columns: Vec<&str> = values.iter().map(|(column, _)| *column).collect();
             let row = values.iter().map(|(_, cell)| cell.clone()).collect();

@@ -105,8 +105,8 @@ async fn warnings(cores: &Cores) -> Value {
 async fn statements(cores: &Cores) -> Value {
     let requests =
         (0..cores.count()).map(|core| async move { cores.statement_stats(core).await.unwrap_or_default() });
-    let all = merged(join_all(requests.collect()).await.into_iter().flatten());
-    let entries = all.into_iter().take(REPORTED_STATEMENTS_MAX).map(|stats| {
+    let merged_stats = merged(join_all(requests.collect()).await.into_iter().flatten());
+    let entries = merged_stats.into_iter().take(REPORTED_STATEMENTS_MAX).map(|stats| {
         let example = stats.example.map(|one| json!({ "q": one.text, "rp": one.retention_policy }));
         json!({
             "text": stats.text, "database": stats.database, "calls": stats.calls, "errors": stats.errors,
@@ -140,8 +140,8 @@ impl Reports {
 
     /// Returns a JSON array with each node's ID, addresses, state and report. The report is `null` if the
     /// node does not respond.
-    pub(crate) async fn collect_all(&self, data: &ClusterMeta, topic: Topic) -> String {
-        let requests = data.nodes.iter().map(|node| self.node_entry(node, topic)).collect();
+    pub(crate) async fn collect_all(&self, meta: &ClusterMeta, topic: Topic) -> String {
+        let requests = meta.nodes.iter().map(|node| self.node_entry(node, topic)).collect();
         format!("[{}]", join_all(requests).await.join(","))
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct Statistics {
 /// The cost and outcome of one statement execution.
 pub(crate) struct Execution<'a> {
     pub retention_policy: &'a str,
-    pub took_ns: u64,
+    pub duration_ns: u64,
     pub memory_bytes: u64,
     pub is_failed: bool,
     pub ended_ms: i64,
@@ -53,15 +53,15 @@ impl Statistics {
         });
         stats.calls += 1;
         stats.errors += u64::from(run.is_failed);
-        stats.total_ns += run.took_ns;
-        stats.longest_ns = stats.longest_ns.max(run.took_ns);
+        stats.total_ns += run.duration_ns;
+        stats.longest_ns = stats.longest_ns.max(run.duration_ns);
         stats.memory_bytes = stats.memory_bytes.max(run.memory_bytes);
         stats.last_ms = stats.last_ms.max(run.ended_ms);
-        if stats.example.as_ref().is_none_or(|stored| stored.duration_ns < run.took_ns)
+        if stats.example.as_ref().is_none_or(|stored| stored.duration_ns < run.duration_ns)
             && let Some(text) = example().filter(|text| text.len() <= EXAMPLE_BYTES_MAX)
         {
             let retention_policy = bounded_name(run.retention_policy).to_owned();
-            stats.example = Some(StatementExample { text, retention_policy, duration_ns: run.took_ns });
+            stats.example = Some(StatementExample { text, retention_policy, duration_ns: run.duration_ns });
         }
     }
 
@@ -72,9 +72,9 @@ impl Statistics {
 
 /// Merges the statistics of all cores, sorted by descending total time.
 pub(crate) fn merged(per_core: impl IntoIterator<Item = StatementStats>) -> Vec<StatementStats> {
-    let mut all: HashMap<(String, String), StatementStats> = HashMap::new();
+    let mut totals: HashMap<(String, String), StatementStats> = HashMap::new();
     for stats in per_core {
-        match all.entry((stats.database.clone(), stats.text.clone())) {
+        match totals.entry((stats.database.clone(), stats.text.clone())) {
             hashbrown::hash_map::Entry::Vacant(entry) => _ = entry.insert(stats),
             hashbrown::hash_map::Entry::Occupied(mut entry) => {
                 let sum = entry.get_mut();
@@ -93,39 +93,39 @@ pub(crate) fn merged(per_core: impl IntoIterator<Item = StatementStats>) -> Vec<
             }
         }
     }
-    let mut all: Vec<_> = all.into_values().collect();
-    all.sort_by(|a, b| b.total_ns.cmp(&a.total_ns).then_with(|| a.text.cmp(&b.text)));
-    all
+    let mut totals: Vec<_> = totals.into_values().collect();
+    totals.sort_by(|a, b| b.total_ns.cmp(&a.total_ns).then_with(|| a.text.cmp(&b.text)));
+    totals
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn run(took_ns: u64, is_failed: bool) -> Execution<'static> {
+    fn run(duration_ns: u64, is_failed: bool) -> Execution<'static> {
         Execution {
             retention_policy: "",
-            took_ns,
-            memory_bytes: took_ns * 2,
+            duration_ns,
+            memory_bytes: duration_ns * 2,
             is_failed,
-            ended_ms: took_ns as i64,
+            ended_ms: duration_ns as i64,
         }
     }
 
     #[test]
     fn statements_differing_only_in_literals_are_grouped() {
-        let (one, other) = (Statistics::default(), Statistics::default());
+        let (core_0, core_1) = (Statistics::default(), Statistics::default());
         let slowest = "SELECT v FROM m WHERE host = 'b' AND time > now() - 5m";
         for (statistics, text, run) in [
-            (&one, "SELECT v FROM m WHERE host = 'a' AND time > now() - 1h", run(10, false)),
-            (&one, slowest, run(30, true)),
-            (&other, "SELECT v FROM m WHERE host = 'c' AND time > now() - 5m", run(20, false)),
-            (&other, "SHOW DATABASES", run(1, false)),
+            (&core_0, "SELECT v FROM m WHERE host = 'a' AND time > now() - 1h", run(10, false)),
+            (&core_0, slowest, run(30, true)),
+            (&core_1, "SELECT v FROM m WHERE host = 'c' AND time > now() - 5m", run(20, false)),
+            (&core_1, "SHOW DATABASES", run(1, false)),
         ] {
             statistics.record("db", text, &run, || Some(text.to_owned()));
         }
-        let all = merged(one.list().into_iter().chain(other.list()));
-        let want = StatementStats {
+        let totals = merged(core_0.list().into_iter().chain(core_1.list()));
+        let expected = StatementStats {
             text: "SELECT v FROM m WHERE host = ? AND time > now() - ?".into(),
             database: "db".into(),
             calls: 3,
@@ -140,7 +140,7 @@ mod tests {
                 duration_ns: 30,
             }),
         };
-        assert_eq!((all.len(), &all[0]), (2, &want));
+        assert_eq!((totals.len(), &totals[0]), (2, &expected));
     }
 
     #[test]
@@ -158,7 +158,7 @@ mod tests {
         for at in 0..STATEMENTS_MAX as u64 + 10 {
             statistics.record("", &format!("SELECT v{at} FROM m"), &run(1_000 - at, false), || None);
         }
-        let all = merged(statistics.list());
-        assert_eq!((all.len(), all[0].total_ns), (STATEMENTS_MAX, 1_000));
+        let totals = merged(statistics.list());
+        assert_eq!((totals.len(), totals[0].total_ns), (STATEMENTS_MAX, 1_000));
     }
 }

@@ -10,7 +10,7 @@ use tidemark_influxql::{ResolvedStatement, parse_statement};
 use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, NodeInfo, Outcome, apply};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{CollectingSink, Series};
-use tidemark_query::show::fixture::{FakeSource, print};
+use tidemark_query::show::fixture::{FakeSource, format_result};
 use tidemark_query::show::meta::{ClusterStatus, RunningNode, RunningQuery};
 
 use super::cluster_queries::{Rejects, RunningQueries};
@@ -18,7 +18,7 @@ use super::*;
 
 /// A fake single-core server that commits metadata commands immediately and only records requests to cores.
 struct Server {
-    catalog: FakeSource,
+    source: FakeSource,
     deletes: RefCell<Vec<DeleteTarget>>,
     removed_shards: RefCell<Vec<(ShardGroupId, ShardId)>>,
     /// Whether to simulate a node of a cluster.
@@ -28,7 +28,7 @@ struct Server {
 impl Server {
     fn new() -> Self {
         let server = Self {
-            catalog: FakeSource::recorded(),
+            source: FakeSource::recorded(),
             deletes: RefCell::default(),
             removed_shards: RefCell::default(),
             is_clustered: false,
@@ -41,7 +41,7 @@ impl Server {
             is_data: true,
             cores: 1,
         };
-        server.catalog.meta.borrow_mut().nodes.push(node);
+        server.source.meta.borrow_mut().nodes.push(node);
         server
     }
 
@@ -51,22 +51,22 @@ impl Server {
         let mut sink = CollectingSink::default();
         let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         let statement = ResolvedStatement::new(statement, database, "");
-        match block_on(execute(&statement, &context, &self.catalog, self, &mut sink)) {
-            Ok(()) => print(&sink),
+        match block_on(execute(&statement, &context, &self.source, self, &mut sink)) {
+            Ok(()) => format_result(&sink),
             Err(error) => format!("error: {error}"),
         }
     }
 
     fn check(&self, cases: &[(&str, &str)]) {
-        for (text, want) in cases {
-            assert_eq!(self.execute_as(text, "db0", None), *want, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(self.execute_as(text, "db0", None), *expected, "{text}");
         }
     }
 }
 
 impl Environment for Server {
     fn meta(&self) -> Arc<ClusterMeta> {
-        Arc::new(self.catalog.meta.borrow().clone())
+        Arc::new(self.source.meta.borrow().clone())
     }
 
     fn retention_autocreate(&self) -> bool {
@@ -74,7 +74,7 @@ impl Environment for Server {
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
-        apply::apply(&mut self.catalog.meta.borrow_mut(), &command)
+        apply::apply(&mut self.source.meta.borrow_mut(), &command)
     }
 
     async fn hash_password(&self, password: String) -> Result<String> {
@@ -102,7 +102,7 @@ impl Environment for Server {
     async fn cluster_status(&self) -> ClusterStatus {
         ClusterStatus {
             leader: Some(NodeId(1)),
-            behind: vec![NodeId(1)],
+            lagging: vec![NodeId(1)],
             lag_ns: vec![(NodeId(1), 61_500_000_000)],
             unreachable: Vec::new(),
         }
@@ -337,7 +337,7 @@ fn deletes_resolve_to_existing_measurements() {
     assert_eq!(range.measurements, Some(names));
     assert_eq!(range.series, Some(TagFilter::Equal { name: "host".into(), value: "server01".into() }));
     assert_eq!(range.time, TimeRange::new(TimeRange::ALL.start, 10));
-    assert!(measurement.whole_measurements);
+    assert!(measurement.drops_measurements);
 }
 
 #[test]
@@ -354,10 +354,10 @@ fn show_queries_names_nodes_and_warns_if_unreachable() {
     let mut sink = CollectingSink::default();
     let context = Context { user: None, now: 0, budget_bytes: 0, yield_budget: Default::default() };
     let statement = ResolvedStatement::new(Statement::ShowQueries, "", "");
-    block_on(execute(&statement, &context, &server.catalog, &server, &mut sink))
+    block_on(execute(&statement, &context, &server.source, &server, &mut sink))
         .expect("failed to run SHOW QUERIES");
     assert_eq!(
-        print(&sink),
+        format_result(&sink),
         ": 1 1 h1:8088 SHOW QUERIES db0 9µs running, 2 2 h2:8088 SHOW QUERIES db0 1m1s running"
     );
     let columns = ["qid", "node_id", "tcp_host", "query", "database", "duration", "status"];

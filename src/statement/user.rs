@@ -17,9 +17,9 @@ pub(crate) async fn create(
         return Err(MetaError::UsernameRequired.into());
     }
     if let Some(existing) = environment.meta().user(name) {
-        let same = existing.admin == admin
+        let is_identical = existing.admin == admin
             && environment.verify_password(password.to_owned(), existing.hash.clone()).await?;
-        return if same { Ok(()) } else { Err(MetaError::UserExists.into()) };
+        return if is_identical { Ok(()) } else { Err(MetaError::UserExists.into()) };
     }
     let hash = environment.hash_password(password.to_owned()).await?;
     ddl::propose(environment, Command::CreateUser { name: name.to_owned(), hash, admin }).await

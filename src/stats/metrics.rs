@@ -76,7 +76,7 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("store_points", "points written", |store| store.points_written),
     ("store_values", "field values written", |store| store.values_written),
     ("store_points_dropped", "points dropped because of field type conflicts", |store| store.points_dropped),
-    ("store_writes_refused", "writes rejected because a memory pool was full", |store| store.writes_refused),
+    ("store_writes_refused", "writes rejected because a memory pool was full", |store| store.writes_rejected),
     ("store_points_cache_full", "points in writes that failed because a cache was full", |store| {
         store.points_cache_full
     }),
@@ -106,13 +106,13 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("index_bytes_now", "bytes used by active indexes", |store| store.index_bytes_now),
     ("write_pool_bytes_now", "bytes of the write pool in use", |store| store.write_pool_used_now),
     ("write_pool_limit_bytes_now", "size limit of the write pool in bytes", |store| store.write_pool_max_now),
-    ("write_pool_refused", "reservations rejected by the write pool", |store| store.write_pool_refused),
+    ("write_pool_refused", "reservations rejected by the write pool", |store| store.write_pool_rejections),
     ("index_pool_bytes_now", "bytes of the index pool in use", |store| store.index_pool_used_now),
     ("index_pool_limit_bytes_now", "size limit of the index pool in bytes", |store| store.index_pool_max_now),
-    ("index_pool_refused", "writes rejected by the index pool", |store| store.index_pool_refused),
+    ("index_pool_refused", "writes rejected by the index pool", |store| store.index_pool_rejections),
     ("query_pool_bytes_now", "bytes of the query pool in use", |store| store.query_pool_used_now),
     ("query_pool_limit_bytes_now", "size limit of the query pool in bytes", |store| store.query_pool_max_now),
-    ("query_pool_refused", "reservations rejected by the query pool", |store| store.query_pool_refused),
+    ("query_pool_refused", "reservations rejected by the query pool", |store| store.query_pool_rejections),
     ("block_cache_bytes_now", "bytes used by the block cache", |store| store.block_cache_bytes_now),
     ("block_cache_limit_bytes_now", "size limit of the block cache in bytes", |store| {
         store.block_cache_max_now

@@ -119,7 +119,7 @@ pub(crate) fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic>
                 ("req", sum(|core| core.counters.write_requests)),
                 ("writeOk", sum(|core| core.store.batches_written)),
                 ("writeDrop", sum(|core| core.store.points_dropped)),
-                ("writeError", sum(|core| core.store.writes_refused)),
+                ("writeError", sum(|core| core.store.writes_rejected)),
                 ("writeTimeout", sum(|core| core.counters.write_timeouts)),
             ],
         },
@@ -181,7 +181,7 @@ mod tests {
             (counters.queries_executed, counters.queries_finished, counters.query_memory_bytes) =
                 (base + 4, base + 5, base + 6);
             (counters.continuous_queries_ok, counters.continuous_queries_failed) = (base + 7, base + 8);
-            (store.points_written, store.points_dropped, store.batches_written, store.writes_refused) =
+            (store.points_written, store.points_dropped, store.batches_written, store.writes_rejected) =
                 (base + 40, base + 50, base + 60, base + 70);
             (core.body_pool_used, core.net.connections_open) = (base + 80, base + 90);
         }

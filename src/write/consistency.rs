@@ -32,11 +32,11 @@ impl Consistency {
     }
 
     /// Returns the number of acknowledgments required from `replica_count` replicas.
-    pub fn required(self, owners: usize) -> usize {
+    pub fn required_acks(self, replica_count: usize) -> usize {
         match self {
             Self::Any | Self::Reachable | Self::One => 1,
-            Self::Quorum => owners / 2 + 1,
-            Self::All => owners,
+            Self::Quorum => replica_count / 2 + 1,
+            Self::All => replica_count,
         }
     }
 }
@@ -54,7 +54,8 @@ mod tests {
 
     #[test]
     fn quorum_is_a_majority() {
-        let required = |level: Consistency| (1..=5).map(|owners| level.required(owners)).collect::<Vec<_>>();
+        let required =
+            |level: Consistency| (1..=5).map(|owners| level.required_acks(owners)).collect::<Vec<_>>();
         assert_eq!(required(Consistency::Quorum), [1, 2, 2, 3, 3]);
         assert_eq!(required(Consistency::All), [1, 2, 3, 4, 5]);
         assert_eq!(required(Consistency::Any), [1; 5]);

@@ -186,7 +186,7 @@ mod tests {
 
     /// Returns whether Telegraf's `influxdb` and `influxdb_v2` outputs keep a batch that got this response.
     fn telegraf_retries(status: u16, text: &str) -> (bool, bool) {
-        let discards = [
+        let discard_phrases = [
             "retention policy not found",
             "hinted handoff queue not empty",
             "points beyond retention policy",
@@ -194,7 +194,7 @@ mod tests {
             "unable to parse",
         ];
         let v1 = text.contains("database not found")
-            || (status >= 500 && !discards.iter().any(|phrase| text.contains(phrase)));
+            || (status >= 500 && !discard_phrases.iter().any(|phrase| text.contains(phrase)));
         (v1, status >= 500 || matches!(status, 401 | 403 | 413 | 429))
     }
 
@@ -218,7 +218,7 @@ mod tests {
     #[test]
     fn telegraf_keeps_its_batch_on_every_retryable_error() {
         let text = || format!("node 2: {}", DISCARD_PHRASES.join(", "));
-        let engine = [
+        let engine_errors = [
             Error::Corrupted { file: text(), offset: 0, what: text() },
             Error::Io { operation: "write".into(), path: text(), errno: libc::EIO },
             Error::ReadOnly { reason: text() },
@@ -230,13 +230,13 @@ mod tests {
             Error::Closed,
             Error::Invalid(text()),
         ];
-        let meta = [
+        let meta_errors = [
             MetaError::Unavailable(text()),
             MetaError::NodeNotFound,
             MetaError::DatabaseNotFound("db".into()),
             MetaError::RetentionPolicyNotFound("rp".into()),
         ];
-        let own = [
+        let write_errors = [
             WriteError::DatabaseRequired,
             WriteError::InvalidConsistency,
             WriteError::InvalidPrecision("x".into()),
@@ -246,7 +246,12 @@ mod tests {
             WriteError::too_few_replicas(),
             WriteError::shard_dropped(),
         ];
-        for error in engine.map(WriteError::from).into_iter().chain(meta.map(WriteError::from)).chain(own) {
+        for error in engine_errors
+            .map(WriteError::from)
+            .into_iter()
+            .chain(meta_errors.map(WriteError::from))
+            .chain(write_errors)
+        {
             let retries = telegraf_retries(error.status(), &error.to_string());
             assert_eq!(retries, should_be_retried(&error), "{} {error}", error.status());
         }

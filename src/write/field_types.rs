@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 
-use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, fetch_types};
 use tidemark_engine::model::ShardGroupId;
 use tidemark_engine::store::WriteOutcome;
 
@@ -29,10 +29,10 @@ pub(crate) async fn check(
     authority: &impl TypeAuthority,
 ) -> Result<WriteOutcome, WriteError> {
     let group: ShardGroupId = routed.write.group;
-    let unknown = types.borrow().unknown(group, &routed.write.batch);
-    for requested in unknown {
-        let resolved = look_up(types, || authority.resolve_types(routed, requested.clone())).await?;
+    let unresolved_fields = types.borrow().unknown_fields(group, &routed.write.batch);
+    for requested in unresolved_fields {
+        let resolved = fetch_types(types, || authority.resolve_types(routed, requested.clone())).await?;
         types.borrow_mut().insert(group, &resolved);
     }
-    Ok(types.borrow().admit(group, &mut routed.write.batch).into())
+    Ok(types.borrow().remove_conflicts(group, &mut routed.write.batch).into())
 }

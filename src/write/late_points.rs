@@ -1,7 +1,7 @@
 //! Tracks late points: writes to windows that a continuous query has already computed.
 //!
 //! A [`LateWatch`] identifies a query's source and the time up to which it has been computed. Each core
-//! records the earlier time ranges that receive writes, and returns them as [`LateMark`]s when it receives
+//! records the earlier time ranges that receive writes, and returns them as [`LateRanges`]s when it receives
 //! new watches. A write is checked only after it is stored, so if a query advances its watch before reading,
 //! each point is either visible to the query or recorded as late.
 //!
@@ -22,7 +22,7 @@ use tidemark_line_protocol::{Flow, Point, Rejection, Sink};
 use tidemark_meta::ClusterMeta;
 
 use crate::cores::Cores;
-use crate::cores::request::{LateMark, LateWatch};
+use crate::cores::request::{LateRanges, LateWatch};
 use crate::cores::serve::observer::WriteObserver;
 
 /// Beyond this many ranges, the two closest are merged. This bounds memory at the cost of extra
@@ -35,9 +35,9 @@ pub(crate) struct TimeRangeSet(Vec<TimeRange>);
 
 impl TimeRangeSet {
     pub(crate) fn new(ranges: &[TimeRange]) -> Self {
-        let mut all = Self::default();
-        ranges.iter().for_each(|range| all.add(*range));
-        all
+        let mut set = Self::default();
+        ranges.iter().for_each(|range| set.add(*range));
+        set
     }
 
     pub(crate) fn as_slice(&self) -> &[TimeRange] {
@@ -53,11 +53,11 @@ impl TimeRangeSet {
         if range.is_empty() {
             return;
         }
-        let from = self.0.partition_point(|known| known.end < range.start);
-        let to = self.0.partition_point(|known| known.start <= range.end);
-        let touched = &self.0[from..to];
-        let start = touched.first().map_or(range.start, |first| first.start.min(range.start));
-        let end = touched.last().map_or(range.end, |last| last.end.max(range.end));
+        let from = self.0.partition_point(|existing| existing.end < range.start);
+        let to = self.0.partition_point(|existing| existing.start <= range.end);
+        let overlapping = &self.0[from..to];
+        let start = overlapping.first().map_or(range.start, |first| first.start.min(range.start));
+        let end = overlapping.last().map_or(range.end, |last| last.end.max(range.end));
         self.0.splice(from..to, [TimeRange::new(start, end)]);
         if self.0.len() > RANGES_MAX {
             self.merge_closest();
@@ -66,10 +66,10 @@ impl TimeRangeSet {
 
     /// Subtracts a range from the set.
     pub(crate) fn remove(&mut self, range: TimeRange) {
-        let remaining = self.0.iter().flat_map(|known| {
-            let before = TimeRange::new(known.start, known.end.min(range.start));
-            let after = TimeRange::new(known.start.max(range.end), known.end);
-            if known.overlaps(&range) { [Some(before), Some(after)] } else { [Some(*known), None] }
+        let remaining = self.0.iter().flat_map(|existing| {
+            let before = TimeRange::new(existing.start, existing.end.min(range.start));
+            let after = TimeRange::new(existing.start.max(range.end), existing.end);
+            if existing.overlaps(&range) { [Some(before), Some(after)] } else { [Some(*existing), None] }
         });
         self.0 = remaining.flatten().filter(|range| !range.is_empty()).collect();
     }
@@ -89,21 +89,21 @@ impl TimeRangeSet {
     }
 }
 
-binary_struct!(LateWatch { id, database, retention_policy, measurement, before, grain });
-binary_struct!(LateMark { watch_id, ranges });
+binary_struct!(LateWatch { id, database, retention_policy, measurement, before, granularity_ns });
+binary_struct!(LateRanges { watch_id, ranges });
 
 impl LateWatch {
     /// Returns the start of the time bucket that contains `time`. Buckets are aligned to the query's windows.
-    fn grain_start(&self, time: i64) -> i64 {
+    fn bucket_start(&self, time: i64) -> i64 {
         // Guard against a non-positive bucket length, because the watch may come from another node.
-        let grain = i128::from(self.grain.max(1));
+        let grain = i128::from(self.granularity_ns.max(1));
         time.saturating_sub((i128::from(time) - i128::from(self.before)).rem_euclid(grain) as i64)
     }
 
     /// Returns the time bucket that contains `time`.
     fn bucket(&self, time: i64) -> TimeRange {
-        let start = self.grain_start(time);
-        TimeRange::new(start, start.saturating_add(self.grain.max(1)))
+        let start = self.bucket_start(time);
+        TimeRange::new(start, start.saturating_add(self.granularity_ns.max(1)))
     }
 
     fn matches_measurement(&self, measurement: &[u8]) -> bool {
@@ -112,12 +112,12 @@ impl LateWatch {
 
     /// Returns the time before which a point received at `now` is late.
     fn late_before(&self, now: i64) -> i64 {
-        self.before.max(self.grain_start(now))
+        self.before.max(self.bucket_start(now))
     }
 }
 
 /// Installs new watches on every core of this node, and returns the late ranges recorded for the old ones.
-pub(crate) async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateMark> {
+pub(crate) async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateRanges> {
     let mut marks = Vec::new();
     for core in 0..cores.count() {
         match cores.exchange_late(core, watches.to_vec()).await {
@@ -131,25 +131,25 @@ pub(crate) async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) 
 /// One core's watches and the ranges recorded for each.
 #[derive(Default)]
 pub struct LateTracker {
-    watched: RefCell<Vec<(LateWatch, TimeRangeSet)>>,
+    watches: RefCell<Vec<(LateWatch, TimeRangeSet)>>,
     /// Incremented by every exchange.
     generation: Cell<u64>,
 }
 
 impl LateTracker {
     /// Replaces the watches and returns the late ranges recorded for the previous ones.
-    pub(crate) fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateMark> {
+    pub(crate) fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateRanges> {
         self.generation.set(self.generation.get() + 1);
         let watches = watches.into_iter().map(|watch| (watch, TimeRangeSet::default())).collect();
-        let previous = self.watched.replace(watches).into_iter();
+        let previous = self.watches.replace(watches).into_iter();
         previous
             .filter(|(_, recorded)| !recorded.is_empty())
-            .map(|(watch, recorded)| LateMark { watch_id: watch.id, ranges: recorded.0 })
+            .map(|(watch, recorded)| LateRanges { watch_id: watch.id, ranges: recorded.0 })
             .collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.watched.borrow().is_empty()
+        self.watches.borrow().is_empty()
     }
 
     /// Returns whether a point with timestamp `earliest` may be late for any watch.
@@ -160,7 +160,7 @@ impl LateTracker {
         earliest: i64,
         now: i64,
     ) -> bool {
-        self.watched.borrow().iter().any(|(watch, _)| {
+        self.watches.borrow().iter().any(|(watch, _)| {
             earliest < watch.late_before(now)
                 && watch.database == database
                 && watch.retention_policy == retention_policy
@@ -174,7 +174,14 @@ impl LateTracker {
         retention_policy: &'a str,
         now: i64,
     ) -> LateRecorder<'a> {
-        LateRecorder { late: self, database, retention_policy, now, generation: 0, shapes: Vec::new() }
+        LateRecorder {
+            tracker: self,
+            database,
+            retention_policy,
+            now,
+            generation: 0,
+            watches_by_shape: Vec::new(),
+        }
     }
 
     /// Returns a recorder for rows that this core stores in `group`, which contains `time`. Returns `None` if
@@ -192,7 +199,7 @@ impl LateTracker {
             let policy = meta.retention_policy(&watch.database, &watch.retention_policy);
             policy.and_then(|policy| policy.group_at(time)).is_some_and(|found| found.id == group)
         };
-        let watched = self.watched.borrow();
+        let watched = self.watches.borrow();
         let watches = watched.iter().map(|(watch, _)| watch).filter(|watch| reads_group(watch));
         let written: Vec<_> = watches.map(|watch| (watch.clone(), TimeRangeSet::default())).collect();
         (!written.is_empty()).then_some(ReplicaRecorder { late: self, written })
@@ -247,7 +254,7 @@ impl WriteObserver for ReplicaRecorder<'_> {
     }
 
     fn stored(&mut self, now: i64) {
-        let mut watched = self.late.watched.borrow_mut();
+        let mut watched = self.late.watches.borrow_mut();
         for (earlier, buckets) in &self.written {
             // The watches of one query differ only in their source, so any of them can hold the ranges.
             let current = watched.iter_mut().find(|(watch, _)| watch.id == earlier.id);
@@ -260,28 +267,28 @@ impl WriteObserver for ReplicaRecorder<'_> {
 
 /// Records the late points of one body.
 pub(crate) struct LateRecorder<'a> {
-    late: &'a LateTracker,
+    tracker: &'a LateTracker,
     database: &'a str,
     retention_policy: &'a str,
     /// The time when the request was received, in nanoseconds.
     now: i64,
     generation: u64,
     /// For each shape id, the watches that match its measurement, each with the last range seen.
-    shapes: Vec<Option<Vec<(usize, TimeRange)>>>,
+    watches_by_shape: Vec<Option<Vec<(usize, TimeRange)>>>,
 }
 
 impl LateRecorder<'_> {
     pub(crate) fn record(&mut self, point: &Point<'_>) {
-        let mut watched = self.late.watched.borrow_mut();
-        if self.generation != self.late.generation.get() {
-            self.generation = self.late.generation.get();
-            self.shapes.clear();
+        let mut watched = self.tracker.watches.borrow_mut();
+        if self.generation != self.tracker.generation.get() {
+            self.generation = self.tracker.generation.get();
+            self.watches_by_shape.clear();
         }
         let shape = point.shape.id as usize;
-        if self.shapes.len() <= shape {
-            self.shapes.resize(shape + 1, None);
+        if self.watches_by_shape.len() <= shape {
+            self.watches_by_shape.resize(shape + 1, None);
         }
-        let shape_watches = self.shapes[shape].get_or_insert_with(|| {
+        let shape_watches = self.watches_by_shape[shape].get_or_insert_with(|| {
             let matching = watched.iter().enumerate().filter(|(_, (watch, _))| {
                 watch.database == self.database
                     && watch.retention_policy == self.retention_policy
@@ -289,14 +296,14 @@ impl LateRecorder<'_> {
             });
             matching.map(|(at, _)| (at, TimeRange::new(0, 0))).collect()
         });
-        for (at, last) in shape_watches {
+        for (at, last_range) in shape_watches {
             let (watch, recorded) = &mut watched[*at];
-            if last.contains(point.timestamp) {
+            if last_range.contains(point.timestamp) {
                 continue;
             }
-            *last = watch.bucket(point.timestamp);
+            *last_range = watch.bucket(point.timestamp);
             if point.timestamp < watch.late_before(self.now) {
-                recorded.add(*last);
+                recorded.add(*last_range);
             }
         }
     }
@@ -323,60 +330,60 @@ mod tests {
 
     #[test]
     fn adjacent_ranges_are_merged() {
-        let mut all = TimeRangeSet::default();
+        let mut set = TimeRangeSet::default();
         for (start, end) in [(10, 20), (40, 50), (20, 30), (0, 5), (45, 60), (7, 7)] {
-            all.add(TimeRange::new(start, end));
+            set.add(TimeRange::new(start, end));
         }
-        assert_eq!(all.0, ranges(&[(0, 5), (10, 30), (40, 60)]));
-        all.remove(TimeRange::new(15, 45));
-        assert_eq!(all.0, ranges(&[(0, 5), (10, 15), (45, 60)]));
-        all.remove_before(12);
-        assert_eq!(all.0, ranges(&[(12, 15), (45, 60)]));
+        assert_eq!(set.0, ranges(&[(0, 5), (10, 30), (40, 60)]));
+        set.remove(TimeRange::new(15, 45));
+        assert_eq!(set.0, ranges(&[(0, 5), (10, 15), (45, 60)]));
+        set.remove_before(12);
+        assert_eq!(set.0, ranges(&[(12, 15), (45, 60)]));
     }
 
     #[test]
     fn excess_ranges_are_merged_without_losing_coverage() {
-        let mut all = TimeRangeSet::default();
+        let mut set = TimeRangeSet::default();
         for at in 0..10_000 {
-            all.add(TimeRange::new(at * 10, at * 10 + 1 + at % 7));
+            set.add(TimeRange::new(at * 10, at * 10 + 1 + at % 7));
         }
-        assert_eq!(all.0.len(), RANGES_MAX);
-        assert!((0..10_000).all(|at| all.0.iter().any(|range| range.contains(at * 10))));
+        assert_eq!(set.0.len(), RANGES_MAX);
+        assert!((0..10_000).all(|at| set.0.iter().any(|range| range.contains(at * 10))));
     }
 
-    fn write(late: &LateTracker, body: &str, now: i64) {
+    fn write(tracker: &LateTracker, body: &str, now: i64) {
         let options =
             Options { precision: Precision::Nanosecond, now: 0, unsigned: false, validate_keys: false };
         let mut parser = Parser::new(options, Scratch::default());
-        parser.step(body.as_bytes(), &mut late.recorder("db", "rp", now), usize::MAX);
+        parser.step(body.as_bytes(), &mut tracker.recorder("db", "rp", now), usize::MAX);
     }
 
     #[test]
     fn only_late_points_of_watched_sources_are_recorded() {
-        let watch = |number, measurement: Option<&str>| LateWatch {
-            id: number,
+        let watch = |id, measurement: Option<&str>| LateWatch {
+            id,
             database: "db".into(),
             retention_policy: "rp".into(),
             measurement: measurement.map(Into::into),
             before: 100,
-            grain: 10,
+            granularity_ns: 10,
         };
-        let late = LateTracker::default();
-        assert_eq!(late.exchange(vec![watch(0, Some("m")), watch(1, None)]), vec![]);
-        assert!(late.may_be_late("db", "rp", 99, 0));
-        assert!(!late.may_be_late("db", "rp", 100, 0) && !late.may_be_late("db", "other", 0, 0));
-        write(&late, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n", 0);
-        let mut marks = late.exchange(vec![]);
+        let tracker = LateTracker::default();
+        assert_eq!(tracker.exchange(vec![watch(0, Some("m")), watch(1, None)]), vec![]);
+        assert!(tracker.may_be_late("db", "rp", 99, 0));
+        assert!(!tracker.may_be_late("db", "rp", 100, 0) && !tracker.may_be_late("db", "other", 0, 0));
+        write(&tracker, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n", 0);
+        let mut marks = tracker.exchange(vec![]);
         marks.sort_by_key(|mark| mark.watch_id);
         assert_eq!(
             marks,
             vec![
-                LateMark { watch_id: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
-                LateMark { watch_id: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
+                LateRanges { watch_id: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
+                LateRanges { watch_id: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
             ]
         );
-        write(&late, "m v=1 5\n", 0);
-        assert_eq!(late.exchange(vec![]), vec![]);
+        write(&tracker, "m v=1 5\n", 0);
+        assert_eq!(tracker.exchange(vec![]), vec![]);
     }
 
     #[test]
@@ -387,7 +394,7 @@ mod tests {
             retention_policy: "rp".into(),
             measurement: Some("m".into()),
             before,
-            grain: 10,
+            granularity_ns: 10,
         };
         let late = LateTracker::default();
         late.exchange(vec![watch(100)]);
@@ -397,26 +404,29 @@ mod tests {
         recorder.add_rows(b"other", &[50]);
         assert_eq!(late.exchange(vec![watch(110)]), []);
         recorder.stored(0);
-        assert_eq!(late.exchange(vec![]), [LateMark { watch_id: 0, ranges: ranges(&[(0, 10), (100, 110)]) }]);
+        assert_eq!(
+            late.exchange(vec![]),
+            [LateRanges { watch_id: 0, ranges: ranges(&[(0, 10), (100, 110)]) }]
+        );
     }
 
     #[test]
     fn outdated_watch_records_points_of_ended_windows() {
         let (database, retention_policy) = ("db".into(), "rp".into());
-        let late = LateTracker::default();
-        late.exchange(vec![LateWatch {
+        let tracker = LateTracker::default();
+        tracker.exchange(vec![LateWatch {
             id: 0,
             database,
             retention_policy,
             measurement: None,
             before: 103,
-            grain: 10,
+            granularity_ns: 10,
         }]);
-        assert!(late.may_be_late("db", "rp", 152, 155) && !late.may_be_late("db", "rp", 153, 155));
-        write(&late, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
+        assert!(tracker.may_be_late("db", "rp", 152, 155) && !tracker.may_be_late("db", "rp", 153, 155));
+        write(&tracker, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
         assert_eq!(
-            late.exchange(vec![]),
-            [LateMark { watch_id: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
+            tracker.exchange(vec![]),
+            [LateRanges { watch_id: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
         );
     }
 }

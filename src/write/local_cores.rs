@@ -20,12 +20,12 @@ use crate::cores::{Cores, InFlightWrites};
 pub struct LocalCores {
     cores: Cores,
     /// Shards per node in a new shard group. 0 derives the number from the largest node.
-    slices: u32,
+    shards_per_node: u32,
 }
 
 impl LocalCores {
-    pub(crate) fn new(cores: Cores, slices: u32) -> Self {
-        Self { cores, slices }
+    pub(crate) fn new(cores: Cores, shards_per_node: u32) -> Self {
+        Self { cores, shards_per_node }
     }
 }
 
@@ -49,7 +49,7 @@ impl LocalReplica for LocalCores {
             database: database.to_owned(),
             retention_policy: policy.to_owned(),
             timestamp,
-            shards_per_node: self.slices,
+            shards_per_node: self.shards_per_node,
             unreachable,
         };
         self.cores.propose(command).await.map(|_| ())
@@ -105,7 +105,7 @@ impl Backend for LocalCores {
                 results[at] = Err(WriteError::Unavailable(format!("shard {shard} is on other nodes")));
                 continue;
             };
-            match by_core.iter_mut().find(|(known, ..)| *known == core) {
+            match by_core.iter_mut().find(|(existing_core, ..)| *existing_core == core) {
                 Some((_, positions, writes)) => {
                     positions.push(at);
                     writes.push(routed.write);
@@ -116,8 +116,8 @@ impl Backend for LocalCores {
         let calls = by_core.into_iter().map(|(core, positions, writes)| async move {
             (positions, self.cores.write(core, writes).await)
         });
-        for (positions, written) in join_all(calls.collect()).await {
-            match written {
+        for (positions, result) in join_all(calls.collect()).await {
+            match result {
                 Ok(outcomes) => {
                     positions.into_iter().zip(outcomes).for_each(|(at, outcome)| results[at] = Ok(outcome));
                 }

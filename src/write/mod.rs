@@ -115,7 +115,7 @@ impl WriteRequest<'_> {
 
 /// The result of a fully successful write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Written {
+pub struct WriteSummary {
     pub points: u64,
 }
 
@@ -141,17 +141,26 @@ pub struct Writer<B> {
     streams: StreamQueue,
     /// Whether the one-time messages about truncated names and invalid UTF-8 were logged.
     has_logged_truncation: Cell<bool>,
-    has_logged_encoding: Cell<bool>,
-    pub late: LateTracker,
+    has_logged_invalid_utf8: Cell<bool>,
+    pub late_tracker: LateTracker,
     pub taps: Taps,
     pub rejects: RejectCollector,
 }
 
 impl<B: Backend> Writer<B> {
     pub fn new(backend: B) -> Self {
-        let (buffers, streams, has_logged_truncation, has_logged_encoding) = Default::default();
-        let (late, taps, rejects) = Default::default();
-        Self { backend, buffers, streams, has_logged_truncation, has_logged_encoding, late, taps, rejects }
+        let (buffers, streams, has_logged_truncation, has_logged_invalid_utf8) = Default::default();
+        let (late_tracker, taps, rejects) = Default::default();
+        Self {
+            backend,
+            buffers,
+            streams,
+            has_logged_truncation,
+            has_logged_invalid_utf8,
+            late_tracker,
+            taps,
+            rejects,
+        }
     }
 
     pub fn backend(&self) -> &B {
@@ -159,9 +168,13 @@ impl<B: Backend> Writer<B> {
     }
 
     /// Stores all valid points of `body`. They are durable on success.
-    pub async fn write_lines(&self, request: &WriteRequest<'_>, body: &[u8]) -> Result<Written, WriteError> {
+    pub async fn write_lines(
+        &self,
+        request: &WriteRequest<'_>,
+        body: &[u8],
+    ) -> Result<WriteSummary, WriteError> {
         let mut buffers = self.take_buffers();
-        let result = self.write_with(request, body, &mut buffers).await;
+        let result = self.parse_and_send_lines(request, body, &mut buffers).await;
         self.notify_observers(request, Body::Lines(body), &mut buffers).await;
         self.return_buffers(buffers);
         result
@@ -173,7 +186,7 @@ impl<B: Backend> Writer<B> {
         &self,
         request: &WriteRequest<'_>,
         points: &Points,
-    ) -> Result<Written, WriteError> {
+    ) -> Result<WriteSummary, WriteError> {
         if let Some(name) = points.trimmed_name()
             && !self.has_logged_truncation.replace(true)
         {
@@ -183,21 +196,21 @@ impl<B: Backend> Writer<B> {
             );
         }
         let mut buffers = self.take_buffers();
-        let result = self.route(request, points, &mut buffers.router).await;
+        let result = self.route_and_send_points(request, points, &mut buffers.router).await;
         self.notify_observers(request, Body::Points(points), &mut buffers).await;
         self.return_buffers(buffers);
         result
     }
 
-    async fn route(
+    async fn route_and_send_points(
         &self,
         request: &WriteRequest<'_>,
         points: &Points,
         router: &mut Router,
-    ) -> Result<Written, WriteError> {
+    ) -> Result<WriteSummary, WriteError> {
         router.begin(self.policy(request)?, retention_time(request.now));
         let mut at = 0;
-        self.read_to_end(request, router, |router| points.step(&mut at, router, POINTS_PER_YIELD)).await?;
+        self.route_and_send(request, router, |router| points.step(&mut at, router, POINTS_PER_YIELD)).await?;
         build_result(router.points(), &router.drops, None)
     }
 
@@ -207,7 +220,7 @@ impl<B: Backend> Writer<B> {
 
     fn return_buffers(&self, mut buffers: WriteBuffers) {
         if let Some(series) = buffers.scratch.take_non_utf8_key()
-            && !self.has_logged_encoding.replace(true)
+            && !self.has_logged_invalid_utf8.replace(true)
         {
             tracing::info!(
                 series,
@@ -221,16 +234,16 @@ impl<B: Backend> Writer<B> {
         }
     }
 
-    async fn write_with(
+    async fn parse_and_send_lines(
         &self,
         request: &WriteRequest<'_>,
         body: &[u8],
         buffers: &mut WriteBuffers,
-    ) -> Result<Written, WriteError> {
+    ) -> Result<WriteSummary, WriteError> {
         let WriteBuffers { scratch, router } = buffers;
         router.begin(self.policy(request)?, retention_time(request.now));
         let mut parser = Parser::new(request.options(), std::mem::take(scratch));
-        self.read_to_end(request, router, |router| parser.step(body, router, BYTES_PER_YIELD)).await?;
+        self.route_and_send(request, router, |router| parser.step(body, router, BYTES_PER_YIELD)).await?;
         let errors;
         (errors, *scratch) = parser.into_errors();
         build_result(router.points(), &router.drops, errors)
@@ -238,7 +251,7 @@ impl<B: Backend> Writer<B> {
 
     /// Feeds the rest of a body to the router, one `step` at a time, and sends everything. A failure does not
     /// stop the later rounds, because not every sender retries. Returns the first error.
-    async fn read_to_end(
+    async fn route_and_send(
         &self,
         request: &WriteRequest<'_>,
         router: &mut Router,
@@ -252,7 +265,7 @@ impl<B: Backend> Writer<B> {
                 }
                 Step::Paused => {
                     if let Err(error) = self.create_missing_group(request, router).await {
-                        router.skip_missing();
+                        router.skip_points_without_group();
                         result = result.and(Err(error));
                     }
                 }
@@ -265,18 +278,23 @@ impl<B: Backend> Writer<B> {
 
     /// Parses the body again if late-point watches or subscriptions need its points (step 6).
     async fn notify_observers(&self, request: &WriteRequest<'_>, body: Body<'_>, buffers: &mut WriteBuffers) {
-        if self.late.is_empty() && self.taps.is_empty() {
+        if self.late_tracker.is_empty() && self.taps.is_empty() {
             return;
         }
-        let Some(earliest) = buffers.router.earliest() else { return };
+        let Some(earliest) = buffers.router.earliest_timestamp() else { return };
         let Ok(policy) = self.policy(request) else { return };
         let (database, policy) = (request.database, policy.name.as_str());
         // A write that failed may have stored some of its points.
-        let is_late = self.late.may_be_late(database, policy, earliest, request.now);
+        let is_late = self.late_tracker.may_be_late(database, policy, earliest, request.now);
         let is_subscribed = buffers.router.may_be_stored && self.taps.has_tap_for(database, policy);
         if is_late {
-            self.reparse(request, body, buffers, &mut self.late.recorder(database, policy, request.now))
-                .await;
+            self.reparse(
+                request,
+                body,
+                buffers,
+                &mut self.late_tracker.recorder(database, policy, request.now),
+            )
+            .await;
         }
         if is_subscribed {
             let mut collector = subscription_tap::LineCollector::default();
@@ -313,8 +331,8 @@ impl<B: Backend> Writer<B> {
         &self,
         request: &WriteRequest<'_>,
     ) -> Result<Arc<tidemark_meta::RetentionPolicyInfo>, WriteError> {
-        let metadata = self.backend.metadata();
-        let database = metadata
+        let meta = self.backend.metadata();
+        let database = meta
             .database(request.database)
             .ok_or_else(|| WriteError::DatabaseNotFound(request.database.to_owned()))?;
         let name = match request.retention_policy {
@@ -331,7 +349,7 @@ impl<B: Backend> Writer<B> {
         request: &WriteRequest<'_>,
         router: &mut Router,
     ) -> Result<(), WriteError> {
-        let Some(timestamp) = router.take_missing() else { return Ok(()) };
+        let Some(timestamp) = router.take_missing_group_time() else { return Ok(()) };
         let policy = self.policy(request)?;
         if policy.group_at(timestamp).is_none() {
             self.backend.create_shard_group(request.database, &policy.name, timestamp).await?;
@@ -346,8 +364,8 @@ impl<B: Backend> Writer<B> {
 
     /// Sends the router's batches to their owners concurrently.
     async fn send(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
-        let (version, node) = self.backend.version();
-        let (batches, lines) = router.take(version, node);
+        let (timestamp, node) = self.backend.version();
+        let (batches, lines) = router.take_batches(timestamp, node);
         // A replica that rejects a batch gets it later as a hint.
         router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
         let mut first_error = None;
@@ -369,15 +387,19 @@ impl<B: Backend> Writer<B> {
 }
 
 /// Builds the client's result. As in InfluxDB, dropped points take precedence over parse errors.
-fn build_result(routed: u64, drops: &DroppedPoints, errors: Option<String>) -> Result<Written, WriteError> {
+fn build_result(
+    routed_points: u64,
+    drops: &DroppedPoints,
+    parse_errors: Option<String>,
+) -> Result<WriteSummary, WriteError> {
     if let Some(reason) = drops.reason() {
         let reason = reason.to_owned();
-        let written = routed.saturating_sub(drops.count);
+        let written = routed_points.saturating_sub(drops.count);
         return Err(WriteError::Partial { reason, dropped: drops.count, written });
     }
-    match errors {
-        Some(errors) if routed == 0 => Err(WriteError::Unparsable(errors)),
-        Some(reason) => Err(WriteError::Partial { reason, dropped: 0, written: routed }),
-        None => Ok(Written { points: routed }),
+    match parse_errors {
+        Some(parse_errors) if routed_points == 0 => Err(WriteError::Unparsable(parse_errors)),
+        Some(reason) => Err(WriteError::Partial { reason, dropped: 0, written: routed_points }),
+        None => Ok(WriteSummary { points: routed_points }),
     }
 }

@@ -24,7 +24,7 @@ const BATCHES_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// InfluxDB's error for points older than the retention policy allows.
-pub(crate) const BEYOND_POLICY: &str = "points beyond retention policy";
+pub(crate) const BEYOND_RETENTION_ERROR: &str = "points beyond retention policy";
 
 /// Builds the per-shard batches of one write request.
 #[derive(Default)]
@@ -37,12 +37,12 @@ pub struct Router {
     /// Each group's start time and index in `routes`, sorted by start time.
     routes_by_start: Vec<(i64, u32)>,
     /// Position in `routes` of the last point's group.
-    current: usize,
+    current_route: usize,
     /// The timestamp of the point whose shard group does not exist yet.
-    missing: Option<i64>,
+    missing_group_time: Option<i64>,
     /// Set after shard group creation fails. Points without a group are then skipped for the rest of the
     /// request.
-    skips_missing: bool,
+    skips_points_without_group: bool,
     batches: Vec<PendingBatch>,
     /// The number of batches in use. The rest are retained for their allocations.
     batch_count: usize,
@@ -51,11 +51,11 @@ pub struct Router {
     /// Maps (series, batch) to the series' position, for batches other than its most recent one.
     earlier_positions: HashMap<(u32, u32), u32>,
     /// Incremented whenever the batches are taken, which invalidates `last_locations`.
-    epoch: u32,
+    generation: u32,
     bytes: usize,
     points: u64,
     /// The earliest timestamp in the request.
-    earliest: i64,
+    earliest_timestamp: i64,
     pub drops: DroppedPoints,
     /// Whether any replica may have stored part of this request.
     pub may_be_stored: bool,
@@ -76,7 +76,7 @@ struct PendingBatch {
     /// The index of the batch's shard group in `routes`.
     route: usize,
     /// The shard's position in its group.
-    position: usize,
+    shard_index: usize,
     builder: BatchBuilder,
     /// The line number of each row.
     lines: Vec<u32>,
@@ -88,7 +88,7 @@ struct PendingBatch {
 /// The most recent location of a series.
 #[derive(Clone, Copy, Default)]
 struct SeriesLocation {
-    epoch: u32,
+    generation: u32,
     route: u32,
     batch: u32,
     position: u32,
@@ -100,32 +100,32 @@ pub struct RoutedBatch {
     /// The shard group as of routing, or as of the last `refresh_owners`.
     pub group: Arc<ShardGroupInfo>,
     /// The shard's position in its group.
-    position: usize,
+    shard_index: usize,
 }
 
 impl RoutedBatch {
     pub(crate) fn shard(&self) -> &ShardInfo {
-        &self.group.shards[self.position]
+        &self.group.shards[self.shard_index]
     }
 
     /// Updates the shard's owners from `meta`. Returns `false` if the shard no longer exists.
-    pub(crate) fn refresh_owners(&mut self, metadata: &ClusterMeta) -> bool {
-        let Some(group) = metadata.live_group(self.group.id) else { return false };
+    pub(crate) fn refresh_owners(&mut self, meta: &ClusterMeta) -> bool {
+        let Some(group) = meta.live_group(self.group.id) else { return false };
         let Some(position) = group.shards.iter().position(|shard| shard.id == self.write.shard) else {
             return false;
         };
-        (self.group, self.position) = (Arc::clone(group), position);
+        (self.group, self.shard_index) = (Arc::clone(group), position);
         true
     }
 
-    pub(crate) fn is_dropped_in(&self, metadata: &ClusterMeta) -> bool {
-        metadata.live_group(self.group.id).and_then(|group| group.shard(self.write.shard)).is_none()
+    pub(crate) fn is_dropped_in(&self, meta: &ClusterMeta) -> bool {
+        meta.live_group(self.group.id).and_then(|group| group.shard(self.write.shard)).is_none()
     }
 
     /// Returns another batch for the same shard.
     pub(crate) fn with_batch(&self, batch: Batch) -> Self {
         let write = ShardWrite { shard: self.write.shard, group: self.write.group, batch };
-        Self { write, group: Arc::clone(&self.group), position: self.position }
+        Self { write, group: Arc::clone(&self.group), shard_index: self.shard_index }
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -141,23 +141,23 @@ impl Router {
     pub fn begin(&mut self, policy: Arc<RetentionPolicyInfo>, now: i64) {
         self.retention_cutoff = policy.retention_cutoff(now);
         self.policy = Some(policy);
-        self.missing = None;
-        self.skips_missing = false;
-        self.drop_batches();
+        self.missing_group_time = None;
+        self.skips_points_without_group = false;
+        self.clear_batches();
         self.points = 0;
-        self.earliest = i64::MAX;
+        self.earliest_timestamp = i64::MAX;
         self.drops = DroppedPoints::default();
         self.may_be_stored = false;
     }
 
     /// Takes the timestamp that needs a new shard group before parsing can resume.
-    pub(crate) fn take_missing(&mut self) -> Option<i64> {
-        self.missing.take()
+    pub(crate) fn take_missing_group_time(&mut self) -> Option<i64> {
+        self.missing_group_time.take()
     }
 
     /// Skips points without a shard group from now on. The caller reports the write as failed.
-    pub(crate) fn skip_missing(&mut self) {
-        self.skips_missing = true;
+    pub(crate) fn skip_points_without_group(&mut self) {
+        self.skips_points_without_group = true;
     }
 
     /// Replaces the policy with a newer version that has the missing shard group.
@@ -176,35 +176,35 @@ impl Router {
     }
 
     /// Returns the earliest timestamp of the routed points, if there are any.
-    pub(crate) fn earliest(&self) -> Option<i64> {
-        (self.points > 0).then_some(self.earliest)
+    pub(crate) fn earliest_timestamp(&self) -> Option<i64> {
+        (self.points > 0).then_some(self.earliest_timestamp)
     }
 
     /// Finishes all batches with the given version. Also returns their line numbers, for reporting dropped
     /// rows.
-    pub fn take(&mut self, version: u64, node: u64) -> (Vec<RoutedBatch>, Vec<RoutedLines>) {
+    pub fn take_batches(&mut self, version: u64, node: u64) -> (Vec<RoutedBatch>, Vec<RoutedLines>) {
         let (mut batches, mut lines) =
             (Vec::with_capacity(self.batch_count), Vec::with_capacity(self.batch_count));
         for pending in &mut self.batches[..self.batch_count] {
-            let (group, position) = (Arc::clone(&self.routes[pending.route].group), pending.position);
+            let (group, position) = (Arc::clone(&self.routes[pending.route].group), pending.shard_index);
             let batch = pending.builder.finish(version, node);
             let write = ShardWrite { shard: group.shards[position].id, group: group.id, batch };
-            batches.push(RoutedBatch { write, group, position });
+            batches.push(RoutedBatch { write, group, shard_index: position });
             lines.push(RoutedLines(std::mem::take(&mut pending.lines)));
         }
-        self.drop_batches();
+        self.clear_batches();
         (batches, lines)
     }
 
     /// Records the rows that an owner dropped.
     pub(crate) fn record_outcome(&mut self, routed_lines: &RoutedLines, outcome: &WriteOutcome) {
-        if let Some((row, reason)) = &outcome.first {
+        if let Some((row, reason)) = &outcome.first_dropped {
             let line = routed_lines.0.get(*row as usize).copied().unwrap_or(u32::MAX);
-            self.drops.record(line, u64::from(outcome.dropped), || describe(reason));
+            self.drops.record(line, u64::from(outcome.dropped), || format_drop_reason(reason));
         }
     }
 
-    fn drop_batches(&mut self) {
+    fn clear_batches(&mut self) {
         for pending in &mut self.batches[..self.batch_count] {
             pending.builder.clear();
             pending.lines.clear();
@@ -214,12 +214,12 @@ impl Router {
         self.batch_count = 0;
         self.routes.clear();
         self.routes_by_start.clear();
-        self.current = 0;
+        self.current_route = 0;
         self.earlier_positions.clear();
-        self.epoch = self.epoch.wrapping_add(1);
-        if self.epoch == 0 {
+        self.generation = self.generation.wrapping_add(1);
+        if self.generation == 0 {
             self.last_locations.clear();
-            self.epoch = 1;
+            self.generation = 1;
         }
         self.bytes = 0;
     }
@@ -246,7 +246,7 @@ impl Router {
     /// Returns the batch for `hash` in the current shard group, and starts it if necessary.
     #[inline]
     fn batch_for(&mut self, hash: u64) -> u32 {
-        let route = &self.routes[self.current];
+        let route = &self.routes[self.current_route];
         let position = shard_position(hash, route.batches.len());
         route.batches[position].checked_sub(1).unwrap_or_else(|| self.begin_batch(position))
     }
@@ -254,12 +254,12 @@ impl Router {
     /// Starts the batch for a shard of the current shard group.
     #[cold]
     fn begin_batch(&mut self, position: usize) -> u32 {
-        let route = &mut self.routes[self.current];
+        let route = &mut self.routes[self.current_route];
         if self.batch_count == self.batches.len() {
             self.batches.push(PendingBatch::default());
         }
         let pending = &mut self.batches[self.batch_count];
-        (pending.route, pending.position) = (self.current, position);
+        (pending.route, pending.shard_index) = (self.current_route, position);
         self.batch_count += 1;
         route.batches[position] = self.batch_count as u32;
         self.batch_count as u32 - 1
@@ -283,18 +283,19 @@ impl Router {
         }
         let batch = self.batch_for(point.hash);
         let last = self.last_locations[series];
-        if last.epoch == self.epoch {
+        if last.generation == self.generation {
             self.earlier_positions.insert((point.series, last.batch), last.position);
         }
-        let known = match self.earlier_positions.is_empty() {
+        let earlier_position = match self.earlier_positions.is_empty() {
             true => None,
             false => self.earlier_positions.get(&(point.series, batch)).copied(),
         };
-        let position = known.unwrap_or_else(|| {
+        let position = earlier_position.unwrap_or_else(|| {
             self.bytes += point.key.len() + 10;
             self.batches[batch as usize].builder.add_series(point.hash, point.key)
         });
-        let location = SeriesLocation { epoch: self.epoch, route: self.current as u32, batch, position };
+        let location =
+            SeriesLocation { generation: self.generation, route: self.current_route as u32, batch, position };
         self.last_locations[series] = location;
         location
     }
@@ -305,17 +306,17 @@ impl Sink for Router {
     fn point(&mut self, point: &Point<'_>) -> Flow {
         let timestamp = point.timestamp;
         if timestamp < self.retention_cutoff {
-            self.drops.record(point.line, 1, || BEYOND_POLICY.to_owned());
+            self.drops.record(point.line, 1, || BEYOND_RETENTION_ERROR.to_owned());
             return Flow::Continue;
         }
         let is_current =
-            self.routes.get(self.current).is_some_and(|r| r.start <= timestamp && timestamp < r.end);
+            self.routes.get(self.current_route).is_some_and(|r| r.start <= timestamp && timestamp < r.end);
         if !is_current {
             match self.route_at(timestamp) {
-                Some(at) => self.current = at,
-                None if self.skips_missing => return Flow::Continue,
+                Some(at) => self.current_route = at,
+                None if self.skips_points_without_group => return Flow::Continue,
                 None => {
-                    self.missing = Some(timestamp);
+                    self.missing_group_time = Some(timestamp);
                     return Flow::Pause;
                 }
             }
@@ -324,7 +325,10 @@ impl Sink for Router {
             self.add_uncached_series(point)
         } else {
             let location = match self.last_locations.get(point.series as usize) {
-                Some(location) if location.epoch == self.epoch && location.route as usize == self.current => {
+                Some(location)
+                    if location.generation == self.generation
+                        && location.route as usize == self.current_route =>
+                {
                     *location
                 }
                 _ => self.locate_series(point),
@@ -337,7 +341,7 @@ impl Sink for Router {
         pending.lines.push(point.line);
         self.bytes += point.values.len() + 8;
         self.points += 1;
-        self.earliest = self.earliest.min(timestamp);
+        self.earliest_timestamp = self.earliest_timestamp.min(timestamp);
         Flow::Continue
     }
 
@@ -356,8 +360,8 @@ impl PendingBatch {
         }
         let builder = &mut self.builder;
         let position = *self.shapes.entry(id).or_insert_with(|| {
-            let names: usize = point.shape.field_refs().map(|(_, name)| name.len() + 2).sum();
-            *bytes += point.shape.measurement.len() + names;
+            let names_bytes: usize = point.shape.field_refs().map(|(_, name)| name.len() + 2).sum();
+            *bytes += point.shape.measurement.len() + names_bytes;
             builder.add_shape(&point.shape.measurement, point.shape.field_refs())
         });
         self.last_shape = (id + 1, position);
@@ -369,29 +373,29 @@ impl PendingBatch {
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct DroppedPoints {
     pub count: u64,
-    first: Option<(u32, String)>,
+    first_dropped: Option<(u32, String)>,
 }
 
 impl DroppedPoints {
     pub(crate) fn record(&mut self, line: u32, count: u64, reason: impl FnOnce() -> String) {
         self.count += count;
-        if self.first.as_ref().is_none_or(|(first, _)| line < *first) {
-            self.first = Some((line, reason()));
+        if self.first_dropped.as_ref().is_none_or(|(first, _)| line < *first) {
+            self.first_dropped = Some((line, reason()));
         }
     }
 
     /// Returns the reason for the first dropped line, if any.
     pub(crate) fn reason(&self) -> Option<&str> {
-        self.first.as_ref().map(|(_, reason)| reason.as_str())
+        self.first_dropped.as_ref().map(|(_, reason)| reason.as_str())
     }
 }
 
 /// Formats a drop reason as InfluxDB's error message.
-pub(crate) fn describe(reason: &DropReason) -> String {
+pub(crate) fn format_drop_reason(reason: &DropReason) -> String {
     struct Conflict<'a>(&'a FieldTypeConflict);
     impl fmt::Display for Conflict<'_> {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            let FieldTypeConflict { measurement, field, given, existing } = self.0;
+            let FieldTypeConflict { measurement, field, input_type: given, existing } = self.0;
             write!(
                 f,
                 "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, \

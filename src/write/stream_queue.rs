@@ -23,7 +23,7 @@ pub(crate) struct StreamQueue(Rc<State>);
 #[derive(Default)]
 struct State {
     /// Active bodies, oldest first.
-    open: RefCell<Vec<Rc<Body>>>,
+    active_bodies: RefCell<Vec<Rc<Body>>>,
     /// Raised when a body stops blocking later ones.
     unblocked: Signal,
 }
@@ -44,12 +44,12 @@ pub(crate) struct StreamTicket {
 impl StreamQueue {
     /// Joins the back of the queue. Returns `None` if [`STREAMS_MAX`] bodies are active.
     pub(crate) fn enter(&self) -> Option<StreamTicket> {
-        let mut open = self.0.open.borrow_mut();
-        if open.len() == STREAMS_MAX {
+        let mut active_bodies = self.0.active_bodies.borrow_mut();
+        if active_bodies.len() == STREAMS_MAX {
             return None;
         }
         let body = Rc::new(Body::default());
-        open.push(Rc::clone(&body));
+        active_bodies.push(Rc::clone(&body));
         Some(StreamTicket { queue: self.clone(), body })
     }
 }
@@ -87,15 +87,15 @@ impl StreamTicket {
     }
 
     fn is_blocked(&self) -> bool {
-        let open = self.queue.0.open.borrow();
-        let mut earlier = open.iter().take_while(|body| !Rc::ptr_eq(body, &self.body));
+        let active_bodies = self.queue.0.active_bodies.borrow();
+        let mut earlier = active_bodies.iter().take_while(|body| !Rc::ptr_eq(body, &self.body));
         earlier.any(|body| body.has_input.get() && body.bytes.get() < PRIORITY_BYTES_MAX)
     }
 }
 
 impl Drop for StreamTicket {
     fn drop(&mut self) {
-        self.queue.0.open.borrow_mut().retain(|body| !Rc::ptr_eq(body, &self.body));
+        self.queue.0.active_bodies.borrow_mut().retain(|body| !Rc::ptr_eq(body, &self.body));
         self.queue.0.unblocked.raise();
     }
 }
@@ -113,7 +113,7 @@ mod tests {
         block_on(poll_once(ticket.await_in_turn(ready(())))).is_some()
     }
 
-    fn starve(ticket: &StreamTicket) {
+    fn poll_without_input(ticket: &StreamTicket) {
         assert!(block_on(poll_once(ticket.await_in_turn(pending::<()>()))).is_none());
     }
 
@@ -125,7 +125,7 @@ mod tests {
         assert!(may_read(&second), "the first body has no input yet");
         assert!(may_read(&first));
         assert!(!may_read(&second) && !may_read(&third));
-        starve(&first);
+        poll_without_input(&first);
         assert!(!may_read(&third), "the second body has input");
         assert!(may_read(&second));
         second.set_idle();
@@ -146,25 +146,26 @@ mod tests {
             drop(second);
             third.await_in_turn(ready(())).await;
         };
-        let passing = async {
+        let unblock = async {
             futures_lite::future::yield_now().await;
             poll_once(first.await_in_turn(pending::<()>())).await;
         };
-        block_on(futures_lite::future::zip(reading, passing));
+        block_on(futures_lite::future::zip(reading, unblock));
     }
 
     #[test]
     fn long_body_loses_priority_after_the_byte_limit() {
         let queue = StreamQueue::default();
-        let [long, other] = [(); 2].map(|()| queue.enter().expect("failed to start a streaming write"));
-        assert!(may_read(&long));
-        long.record_bytes(PRIORITY_BYTES_MAX - 1);
-        let mut waiting = pin!(other.await_in_turn(ready(())));
+        let [large_body, later_body] =
+            [(); 2].map(|()| queue.enter().expect("failed to start a streaming write"));
+        assert!(may_read(&large_body));
+        large_body.record_bytes(PRIORITY_BYTES_MAX - 1);
+        let mut waiting = pin!(later_body.await_in_turn(ready(())));
         assert!(block_on(poll_once(waiting.as_mut())).is_none());
-        let passing = async {
+        let unblock = async {
             futures_lite::future::yield_now().await;
-            long.record_bytes(1);
+            large_body.record_bytes(1);
         };
-        block_on(futures_lite::future::zip(waiting, passing));
+        block_on(futures_lite::future::zip(waiting, unblock));
     }
 }

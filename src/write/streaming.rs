@@ -11,7 +11,7 @@ use tidemark_runtime::retention_clock::retention_time;
 use super::router::Router;
 use super::stream_queue::StreamTicket;
 use super::{
-    BYTES_PER_YIELD, Backend, WriteBuffers, WriteError, WriteRequest, Writer, Written, build_result,
+    BYTES_PER_YIELD, Backend, WriteBuffers, WriteError, WriteRequest, WriteSummary, Writer, build_result,
 };
 
 /// A write whose body is still arriving. If it is dropped before `finish`, no points are stored.
@@ -21,7 +21,7 @@ pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
     parser: Parser,
     router: Router,
     /// Unparsed input: the start of a line, or everything received since streaming stopped.
-    rest: Vec<u8>,
+    unparsed: Vec<u8>,
     is_stopped: bool,
     ticket: StreamTicket,
 }
@@ -34,7 +34,7 @@ impl<B: Backend> Writer<B> {
         &'w self,
         request: WriteRequest<'r>,
     ) -> Option<StreamingWrite<'w, 'r, B>> {
-        if !self.late.is_empty() || !self.taps.is_empty() {
+        if !self.late_tracker.is_empty() || !self.taps.is_empty() {
             return None;
         }
         let policy = self.policy(&request).ok()?;
@@ -42,8 +42,8 @@ impl<B: Backend> Writer<B> {
         let WriteBuffers { scratch, mut router } = self.take_buffers();
         router.begin(policy, retention_time(request.now));
         let parser = Parser::new(request.options(), scratch);
-        let (rest, is_stopped) = (Vec::new(), false);
-        Some(StreamingWrite { writer: self, request, parser, router, rest, is_stopped, ticket })
+        let (unparsed, is_stopped) = (Vec::new(), false);
+        Some(StreamingWrite { writer: self, request, parser, router, unparsed, is_stopped, ticket })
     }
 }
 
@@ -56,20 +56,20 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
     /// Parses or buffers the next bytes of the body.
     pub(crate) async fn push(&mut self, mut bytes: &[u8]) {
         self.ticket.record_bytes(bytes.len());
-        if !self.is_stopped && !self.rest.is_empty() {
+        if !self.is_stopped && !self.unparsed.is_empty() {
             // Complete the line that the previous chunk started. Try only up to the next newline, because a
             // multi-line string would otherwise be parsed again for each of its lines.
             let Some(newline) = memchr::memchr(b'\n', bytes) else {
-                self.rest.extend_from_slice(bytes);
+                self.unparsed.extend_from_slice(bytes);
                 return;
             };
-            self.rest.extend_from_slice(&bytes[..=newline]);
+            self.unparsed.extend_from_slice(&bytes[..=newline]);
             bytes = &bytes[newline + 1..];
-            let mut rest = std::mem::take(&mut self.rest);
-            let consumed = self.parse(&rest).await;
-            self.is_stopped |= consumed < rest.len();
-            rest.drain(..consumed);
-            self.rest = rest;
+            let mut unparsed = std::mem::take(&mut self.unparsed);
+            let consumed = self.parse(&unparsed).await;
+            self.is_stopped |= consumed < unparsed.len();
+            unparsed.drain(..consumed);
+            self.unparsed = unparsed;
         }
         if !self.is_stopped
             && let Some(newline) = memchr::memrchr(b'\n', bytes)
@@ -77,7 +77,7 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
             let consumed = self.parse(&bytes[..=newline]).await;
             bytes = &bytes[consumed..];
         }
-        self.rest.extend_from_slice(bytes);
+        self.unparsed.extend_from_slice(bytes);
     }
 
     /// Parses lines and returns the number of bytes consumed.
@@ -106,15 +106,15 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
     }
 
     /// Stores all valid points of the completed body. They are durable on success.
-    pub(crate) async fn finish(self) -> Result<Written, WriteError> {
-        let Self { writer, request, mut parser, mut router, rest, ticket: turn, .. } = self;
+    pub(crate) async fn finish(self) -> Result<WriteSummary, WriteError> {
+        let Self { writer, request, mut parser, mut router, unparsed: rest, ticket, .. } = self;
         // The retention policy may have been dropped since the write began. The owners detect dropped shard
         // groups.
         writer.policy(&request)?;
-        turn.set_idle();
+        ticket.set_idle();
         parser.begin_chunk(true);
         let step = |router: &mut Router| parser.step(&rest, router, BYTES_PER_YIELD);
-        let parsed = writer.read_to_end(&request, &mut router, step).await;
+        let parsed = writer.route_and_send(&request, &mut router, step).await;
         let (errors, scratch) = parser.into_errors();
         let result = parsed.and_then(|()| build_result(router.points(), &router.drops, errors));
         writer.return_buffers(WriteBuffers { scratch, router });
@@ -129,7 +129,7 @@ mod tests {
 
     use super::*;
     use crate::write::stream_queue::STREAMS_MAX;
-    use crate::write::tests::{FakeBackend, fake, request, rows, sent_batches};
+    use crate::write::tests::{FakeBackend, fake_backend, request, rows, sent_batches};
 
     const TIME: i64 = 1_000_000_000_000;
 
@@ -137,10 +137,14 @@ mod tests {
         block_on(stream.push(bytes));
     }
 
-    fn write_split(writer: &Writer<FakeBackend>, body: &[u8], cuts: &[usize]) -> Result<Written, WriteError> {
+    fn write_split(
+        writer: &Writer<FakeBackend>,
+        body: &[u8],
+        split_offsets: &[usize],
+    ) -> Result<WriteSummary, WriteError> {
         let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
         let mut at = 0;
-        for &cut in cuts {
+        for &cut in split_offsets {
             push(&mut stream, &body[at..cut]);
             at = cut;
         }
@@ -148,15 +152,15 @@ mod tests {
         block_on(stream.finish())
     }
 
-    fn check(body: &[u8], cuts: &[usize]) {
-        let (whole, split) = (Writer::new(fake(0)), Writer::new(fake(0)));
-        let text = || format!("{:?} cut at {cuts:?}", String::from_utf8_lossy(body));
+    fn check(body: &[u8], split_offsets: &[usize]) {
+        let (buffered, streamed) = (Writer::new(fake_backend(0)), Writer::new(fake_backend(0)));
+        let text = || format!("{:?} cut at {split_offsets:?}", String::from_utf8_lossy(body));
         // Write twice, because the second body uses state cached from the first.
         for _ in 0..2 {
-            let expected = block_on(whole.write_lines(&request(""), body));
-            assert_eq!(write_split(&split, body, cuts), expected, "{}", text());
+            let expected = block_on(buffered.write_lines(&request(""), body));
+            assert_eq!(write_split(&streamed, body, split_offsets), expected, "{}", text());
         }
-        assert_eq!(sent_batches(&split), sent_batches(&whole), "{}", text());
+        assert_eq!(sent_batches(&streamed), sent_batches(&buffered), "{}", text());
     }
 
     #[test]
@@ -172,7 +176,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn split_body_parses_like_whole_body(
+        fn streamed_body_parses_like_buffered_body(
             lines in prop::collection::vec(prop::sample::select(vec![
                 "cpu,host=a,region=eu user=1i,system=2i 1000000000001",
                 "cpu,host=b,region=eu user=12345i,system=20000i 1000000000002",
@@ -190,18 +194,18 @@ mod tests {
                 "far v=1 9000000000000000",
             ]), 1..40),
             newline in "\n?",
-            cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..6),
+            split_offsets in prop::collection::vec(any::<prop::sample::Index>(), 0..6),
         ) {
             let body = lines.join("\n") + &newline;
-            let mut cuts: Vec<_> = cuts.iter().map(|cut| cut.index(body.len() + 1)).collect();
-            cuts.sort_unstable();
-            check(body.as_bytes(), &cuts);
+            let mut split_offsets: Vec<_> = split_offsets.iter().map(|cut| cut.index(body.len() + 1)).collect();
+            split_offsets.sort_unstable();
+            check(body.as_bytes(), &split_offsets);
         }
     }
 
     #[test]
     fn group_is_created_early_but_points_wait_for_finish() {
-        let writer = Writer::new(fake(0));
+        let writer = Writer::new(fake_backend(0));
         let body: String =
             (0..600_000).map(|at| format!("cpu,host=h{} v={at}i {}\n", at % 100, TIME + at)).collect();
         for round in 1..3 {
@@ -215,19 +219,19 @@ mod tests {
                 "round {round}: the first line must create the shard group"
             );
             assert!(
-                stream.rest.len() < 100,
+                stream.unparsed.len() < 100,
                 "the chunk was not fully parsed: {} bytes are left",
-                stream.rest.len()
+                stream.unparsed.len()
             );
             // The batches fill up, which stops streaming.
             chunks.for_each(|chunk| push(&mut stream, chunk));
-            assert!(stream.rest.len() > 200_000);
+            assert!(stream.unparsed.len() > 200_000);
             assert_eq!(
                 rows(&writer).len(),
                 before,
                 "round {round}: points were sent before the body was complete"
             );
-            assert_eq!(block_on(stream.finish()), Ok(Written { points: 600_000 }));
+            assert_eq!(block_on(stream.finish()), Ok(WriteSummary { points: 600_000 }));
             assert_eq!(rows(&writer).len(), before + 600_000);
             assert_eq!(writer.backend().groups_created(), 1);
         }
@@ -235,25 +239,25 @@ mod tests {
 
     #[test]
     fn dropped_write_stores_nothing_and_frees_its_slot() {
-        let writer = Writer::new(fake(0));
+        let writer = Writer::new(fake_backend(0));
         for _ in 0..2 * STREAMS_MAX {
             push(
                 &mut writer.begin_streaming(request("")).expect("failed to start a streaming write"),
                 b"m v=1\nm v=2\nm v=",
             );
         }
-        let mut all: Vec<_> = (0..STREAMS_MAX)
+        let mut streams: Vec<_> = (0..STREAMS_MAX)
             .map(|_| writer.begin_streaming(request("")).expect("failed to start a streaming write"))
             .collect();
         assert!(writer.begin_streaming(request("")).is_none(), "the limit on streaming writes must apply");
-        all.pop();
+        streams.pop();
         assert!(writer.begin_streaming(request("")).is_some());
         assert!(rows(&writer).is_empty());
     }
 
     #[test]
     fn database_dropped_during_write_is_not_found() {
-        let writer = Writer::new(fake(0));
+        let writer = Writer::new(fake_backend(0));
         block_on(writer.write_lines(&request(""), b"m v=1")).expect("failed to write");
         let mut stream = writer.begin_streaming(request("")).expect("failed to start a streaming write");
         push(&mut stream, b"m v=2\n");

@@ -23,10 +23,10 @@ pub struct Tap {
     pub retention_policy: String,
     pub sender: flume::Sender<Lines>,
     /// Bytes queued for the consumer, limited by `bytes_max`.
-    pub bytes: Rc<Cell<u64>>,
+    pub queued_bytes: Rc<Cell<u64>>,
     pub bytes_max: u64,
     /// Points dropped because the queue was full.
-    pub points_lost: Rc<Cell<u64>>,
+    pub points_dropped: Rc<Cell<u64>>,
 }
 
 /// The taps of a core.
@@ -52,11 +52,11 @@ impl Taps {
             if tap.database != database || tap.retention_policy != retention_policy {
                 continue;
             }
-            let bytes = tap.bytes.get() + lines.bytes.len() as u64;
+            let bytes = tap.queued_bytes.get() + lines.bytes.len() as u64;
             if bytes <= tap.bytes_max && tap.sender.try_send(lines.clone()).is_ok() {
-                tap.bytes.set(bytes);
+                tap.queued_bytes.set(bytes);
             } else {
-                tap.points_lost.set(tap.points_lost.get() + lines.points);
+                tap.points_dropped.set(tap.points_dropped.get() + lines.points);
             }
         }
     }
@@ -144,18 +144,18 @@ mod tests {
             database: "db".into(),
             retention_policy: "rp".into(),
             sender,
-            bytes: Rc::default(),
+            queued_bytes: Rc::default(),
             bytes_max: 100,
-            points_lost: Rc::default(),
+            points_dropped: Rc::default(),
         };
         let taps = Taps::default();
         taps.replace(vec![tap.clone()]);
         let lines = |bytes: usize| Lines { bytes: vec![0; bytes].into(), points: 3 };
         taps.publish("db", "rp", &lines(101));
-        assert_eq!(tap.points_lost.get(), 3);
+        assert_eq!(tap.points_dropped.get(), 3);
         taps.publish("db", "other", &lines(10));
         taps.publish("db", "rp", &lines(10));
         taps.publish("db", "rp", &lines(10));
-        assert_eq!((tap.points_lost.get(), tap.bytes.get(), receiver.len()), (6, 10, 1));
+        assert_eq!((tap.points_dropped.get(), tap.queued_bytes.get(), receiver.len()), (6, 10, 1));
     }
 }

@@ -18,22 +18,22 @@ const NOW: i64 = 400_000 * HOUR;
 /// A backend that records the batches it receives and can inject failures.
 #[derive(Default)]
 pub(crate) struct FakeBackend {
-    data: RefCell<Arc<ClusterMeta>>,
+    meta: RefCell<Arc<ClusterMeta>>,
     groups_created: Cell<u64>,
     /// Received batches by shard id.
     received: RefCell<BTreeMap<u64, Vec<Batch>>>,
     /// Rows with these field names are dropped as type conflicts.
-    conflicting: RefCell<Vec<Vec<u8>>>,
-    pub(crate) fail: RefCell<Option<Error>>,
+    conflicting_fields: RefCell<Vec<Vec<u8>>>,
+    pub(crate) injected_error: RefCell<Option<Error>>,
     /// Returned for every batch after storing it, as when too few replicas respond.
-    fail_after_storing: RefCell<Option<WriteError>>,
+    error_after_storing: RefCell<Option<WriteError>>,
     /// Makes shard group creation fail.
     has_no_leader: Cell<bool>,
     yields: Cell<u64>,
 }
 
 /// Returns a backend with the database `db`, whose default policy retains data for `duration` ns.
-pub(crate) fn fake(duration: i64) -> FakeBackend {
+pub(crate) fn fake_backend(duration: i64) -> FakeBackend {
     let policy = |name: &str, duration| {
         Arc::new(RetentionPolicyInfo {
             id: Default::default(),
@@ -52,13 +52,13 @@ pub(crate) fn fake(duration: i64) -> FakeBackend {
         retention_policies: vec![policy("autogen", duration), policy("other", 0)],
         continuous_queries: Vec::new(),
     };
-    let data = ClusterMeta { databases: vec![Arc::new(database)], ..ClusterMeta::default() };
-    FakeBackend { data: RefCell::new(Arc::new(data)), ..FakeBackend::default() }
+    let meta = ClusterMeta { databases: vec![Arc::new(database)], ..ClusterMeta::default() };
+    FakeBackend { meta: RefCell::new(Arc::new(meta)), ..FakeBackend::default() }
 }
 
 impl Backend for FakeBackend {
     fn metadata(&self) -> Arc<ClusterMeta> {
-        self.data.borrow().clone()
+        self.meta.borrow().clone()
     }
 
     async fn create_shard_group(
@@ -73,17 +73,21 @@ impl Backend for FakeBackend {
         }
         let group_id = self.groups_created.get() + 1;
         self.groups_created.set(group_id);
-        let mut data = (**self.data.borrow()).clone();
-        let mut database = (*data.databases[0]).clone();
+        let mut meta = (**self.meta.borrow()).clone();
+        let mut database = (*meta.databases[0]).clone();
         let at = database
             .retention_policies
             .iter()
-            .position(|known| known.name == policy)
+            .position(|existing| existing.name == policy)
             .expect("retention policy not found");
-        let mut changed = (*database.retention_policies[at]).clone();
+        let mut updated_policy = (*database.retention_policies[at]).clone();
         let start = timestamp - timestamp.rem_euclid(HOUR);
-        let shard = |slice| ShardInfo { id: ShardId(group_id * 10 + slice), epoch: 0, owners: Vec::new() };
-        changed.shard_groups.push(Arc::new(ShardGroupInfo {
+        let shard = |shard_index| ShardInfo {
+            id: ShardId(group_id * 10 + shard_index),
+            epoch: 0,
+            owners: Vec::new(),
+        };
+        updated_policy.shard_groups.push(Arc::new(ShardGroupInfo {
             id: ShardGroupId(group_id),
             start,
             end: start + HOUR,
@@ -91,10 +95,10 @@ impl Backend for FakeBackend {
             type_authority: NodeId(1),
             shards: (0..4).map(shard).collect(),
         }));
-        changed.shard_groups.sort_by_key(|group| group.start);
-        database.retention_policies[at] = Arc::new(changed);
-        data.databases[0] = Arc::new(database);
-        *self.data.borrow_mut() = Arc::new(data);
+        updated_policy.shard_groups.sort_by_key(|group| group.start);
+        database.retention_policies[at] = Arc::new(updated_policy);
+        meta.databases[0] = Arc::new(database);
+        *self.meta.borrow_mut() = Arc::new(meta);
         Ok(())
     }
 
@@ -108,7 +112,7 @@ impl Backend for FakeBackend {
         _: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
         futures_lite::future::yield_now().await;
-        if let Some(error) = self.fail.borrow().clone() {
+        if let Some(error) = self.injected_error.borrow().clone() {
             return batches.iter().map(|_| Err(error.clone().into())).collect();
         }
         let mut outcomes = Vec::new();
@@ -121,22 +125,23 @@ impl Backend for FakeBackend {
             let mut outcome = WriteOutcome::default();
             for (at, row) in batch.rows().enumerate() {
                 let shape = batch.shape(row.shape);
-                let hit =
-                    shape.fields().find(|(_, name)| self.conflicting.borrow().iter().any(|c| c == name));
-                if let Some((given, field)) = hit {
+                let conflict = shape
+                    .fields()
+                    .find(|(_, name)| self.conflicting_fields.borrow().iter().any(|c| c == name));
+                if let Some((input_type, field)) = conflict {
                     outcome.dropped += 1;
-                    outcome.first.get_or_insert((
+                    outcome.first_dropped.get_or_insert((
                         at as u32,
                         DropReason::FieldTypeConflict(FieldTypeConflict {
                             measurement: shape.measurement().to_vec(),
                             field: field.to_vec(),
-                            given,
+                            input_type,
                             existing: FieldType::Float,
                         }),
                     ));
                 }
             }
-            outcomes.push(self.fail_after_storing.borrow().clone().map_or(Ok(outcome), Err));
+            outcomes.push(self.error_after_storing.borrow().clone().map_or(Ok(outcome), Err));
             self.received.borrow_mut().entry(write.shard.0).or_default().push(batch);
         }
         outcomes
@@ -154,7 +159,7 @@ impl FakeBackend {
 
     /// Drops every database.
     pub(crate) fn drop_all(&self) {
-        *self.data.borrow_mut() = Arc::new(ClusterMeta::default());
+        *self.meta.borrow_mut() = Arc::new(ClusterMeta::default());
     }
 }
 
@@ -170,7 +175,7 @@ pub(crate) fn request(policy: &str) -> WriteRequest<'_> {
     }
 }
 
-fn write(writer: &Writer<FakeBackend>, body: &str) -> Result<Written, WriteError> {
+fn write(writer: &Writer<FakeBackend>, body: &str) -> Result<WriteSummary, WriteError> {
     block_on(writer.write_lines(&request(""), body.as_bytes()))
 }
 
@@ -198,7 +203,7 @@ pub(crate) fn rows(writer: &Writer<FakeBackend>) -> Vec<(String, i64)> {
 
 #[test]
 fn points_of_uncached_series_are_written() {
-    let writer = Writer::new(fake(0));
+    let writer = Writer::new(fake_backend(0));
     // Send enough bodies without repeated series that the parser stops caching them.
     let mut expected = Vec::new();
     for body in 0..8 {
@@ -206,7 +211,7 @@ fn points_of_uncached_series_are_written() {
         let number = |at: i64| at - i64::from(at % 10 == 9);
         let series = |at: i64| format!("cpu,host=h{body}_{},padding={}", number(at), "x".repeat(100));
         let lines: Vec<_> = (0..10_000).map(|at| format!("{} v={at}i {}", series(at), NOW + at)).collect();
-        assert_eq!(write(&writer, &lines.join("\n")), Ok(Written { points: 10_000 }));
+        assert_eq!(write(&writer, &lines.join("\n")), Ok(WriteSummary { points: 10_000 }));
         expected.extend((0..10_000).map(|at| (series(at), NOW + at)));
     }
     expected.sort();
@@ -215,19 +220,19 @@ fn points_of_uncached_series_are_written() {
 
 #[test]
 fn each_point_reaches_its_shard_exactly_once() {
-    let writer = Writer::new(fake(0));
+    let writer = Writer::new(fake_backend(0));
     let lines: Vec<_> =
         (0..500).map(|at| format!("cpu,host=h{} v={at}i {}", at % 37, NOW + (at % 5) * HOUR + at)).collect();
-    assert_eq!(write(&writer, &lines.join("\n")), Ok(Written { points: 500 }));
+    assert_eq!(write(&writer, &lines.join("\n")), Ok(WriteSummary { points: 500 }));
     assert_eq!(writer.backend().groups_created.get(), 5);
     let mut expected: Vec<_> =
         (0..500).map(|at| (format!("cpu,host=h{}", at % 37), NOW + (at % 5) * HOUR + at)).collect();
     expected.sort();
     assert_eq!(rows(&writer), expected);
-    let data = writer.backend().metadata();
+    let meta = writer.backend().metadata();
     for (shard, batches) in &*writer.backend().received.borrow() {
         assert_eq!(batches.len(), 1, "one batch per shard");
-        let policy = data.retention_policy("db", "").expect("retention policy not found");
+        let policy = meta.retention_policy("db", "").expect("retention policy not found");
         let group = policy
             .shard_groups
             .iter()
@@ -248,10 +253,10 @@ fn each_point_reaches_its_shard_exactly_once() {
 
 #[test]
 fn large_body_is_sent_in_rounds_and_yields() {
-    let writer = Writer::new(fake(0));
+    let writer = Writer::new(fake_backend(0));
     let body: String =
         (0..600_000).map(|at| format!("cpu,host=h{} v={at}i {}\n", at % 100, NOW + at)).collect();
-    assert_eq!(write(&writer, &body), Ok(Written { points: 600_000 }));
+    assert_eq!(write(&writer, &body), Ok(WriteSummary { points: 600_000 }));
     assert_eq!(rows(&writer).len(), 600_000);
     assert!(writer.backend().yields.get() > 20);
     assert!(writer.backend().received.borrow().values().all(|batches| batches.len() > 1));
@@ -259,8 +264,8 @@ fn large_body_is_sent_in_rounds_and_yields() {
 
 #[test]
 fn failed_round_does_not_stop_later_rounds() {
-    let writer = Writer::new(fake(0));
-    *writer.backend().fail_after_storing.borrow_mut() = Some(WriteError::too_few_replicas());
+    let writer = Writer::new(fake_backend(0));
+    *writer.backend().error_after_storing.borrow_mut() = Some(WriteError::too_few_replicas());
     let text = "x".repeat(10_000);
     let body: String = (0..1_000).map(|at| format!("m s=\"{text}\" {}\n", NOW + at)).collect();
     assert_eq!(write(&writer, &body), Err(WriteError::too_few_replicas()));
@@ -269,29 +274,29 @@ fn failed_round_does_not_stop_later_rounds() {
 
 #[test]
 fn failed_group_creation_affects_only_its_points() {
-    let writer = Writer::new(fake(0));
+    let writer = Writer::new(fake_backend(0));
     write(&writer, "m v=1").expect("failed to create the current shard group");
     writer.backend().has_no_leader.set(true);
     let body = format!("a v=1\nb v=1 {}\nc v=1", NOW + HOUR);
     assert_eq!(write(&writer, &body), Err(WriteError::Unavailable("no leader".to_owned())));
     assert_eq!(rows(&writer), ["a", "c", "m"].map(|name| (name.to_owned(), NOW)));
     writer.backend().has_no_leader.set(false);
-    assert_eq!(write(&writer, &body), Ok(Written { points: 3 }));
+    assert_eq!(write(&writer, &body), Ok(WriteSummary { points: 3 }));
 }
 
 #[test]
 fn body_spanning_many_groups_is_fully_written() {
-    let writer = Writer::new(fake(0));
+    let writer = Writer::new(fake_backend(0));
     let body: String = (0..3_000).map(|at| format!("cpu v={at}i {}\n", NOW - at * HOUR)).collect();
-    assert_eq!(write(&writer, &body), Ok(Written { points: 3_000 }));
+    assert_eq!(write(&writer, &body), Ok(WriteSummary { points: 3_000 }));
     assert_eq!(rows(&writer).len(), 3_000);
 }
 
 #[test]
 fn blank_bodies_succeed() {
-    let writer = Writer::new(fake(0));
+    let writer = Writer::new(fake_backend(0));
     for body in ["", "\n\n", "# nothing\n"] {
-        assert_eq!(write(&writer, body), Ok(Written { points: 0 }));
+        assert_eq!(write(&writer, body), Ok(WriteSummary { points: 0 }));
     }
     assert!(writer.backend().received.borrow().is_empty());
 }
@@ -303,7 +308,7 @@ fn check_error(writer: &Writer<FakeBackend>, body: &str, status: u16, text: &str
 
 #[test]
 fn partial_write_reports_the_first_rejected_line() {
-    let writer = Writer::new(fake(24 * HOUR));
+    let writer = Writer::new(fake_backend(24 * HOUR));
     check_error(
         &writer,
         "m v=\nm",
@@ -319,7 +324,7 @@ fn partial_write_reports_the_first_rejected_line() {
     );
     assert_eq!(rows(&writer), [("m".to_owned(), NOW)]);
     check_error(&writer, "m v=1 1\nm v=2", 400, "partial write: points beyond retention policy dropped=1");
-    writer.backend().conflicting.borrow_mut().push(b"bad".to_vec());
+    writer.backend().conflicting_fields.borrow_mut().push(b"bad".to_vec());
     check_error(
         &writer,
         "m v=1\nm,t=a bad=1i\nm,t=b bad=1i\nm v=1 1\nm,time=1 v=1",
@@ -343,7 +348,7 @@ fn partial_write_reports_the_first_rejected_line() {
 
 #[test]
 fn unknown_database_or_policy_is_rejected() {
-    let writer = Writer::new(fake(0));
+    let writer = Writer::new(fake_backend(0));
     let error = |database, policy| {
         let request = WriteRequest { database, ..request(policy) };
         block_on(writer.write_lines(&request, b"m v=1")).expect_err("the write must be rejected").to_string()
@@ -354,60 +359,60 @@ fn unknown_database_or_policy_is_rejected() {
 
 #[test]
 fn full_write_pool_returns_a_retryable_error() {
-    let writer = Writer::new(fake(0));
-    *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
+    let writer = Writer::new(fake_backend(0));
+    *writer.backend().injected_error.borrow_mut() = Some(Error::Full { what: "write pool".into() });
     let error = write(&writer, "m v=1").expect_err("the write must fail while the pool is full");
     assert_eq!((error.status(), error.retry_after()), (503, Some(1)));
-    *writer.backend().fail.borrow_mut() = None;
-    assert_eq!(write(&writer, "m v=1"), Ok(Written { points: 1 }), "the retry must succeed");
+    *writer.backend().injected_error.borrow_mut() = None;
+    assert_eq!(write(&writer, "m v=1"), Ok(WriteSummary { points: 1 }), "the retry must succeed");
 }
 
 #[test]
 fn write_uses_the_named_retention_policy() {
-    let writer = Writer::new(fake(HOUR));
+    let writer = Writer::new(fake_backend(HOUR));
     let written = block_on(writer.write_lines(&request("other"), b"m v=1 1\nm v=2 2"));
-    assert_eq!(written, Ok(Written { points: 2 }));
+    assert_eq!(written, Ok(WriteSummary { points: 2 }));
 }
 
 fn subscribe(writer: &Writer<FakeBackend>) -> flume::Receiver<subscription_tap::Lines> {
-    let (sender, copies) = flume::unbounded();
+    let (sender, receiver) = flume::unbounded();
     writer.taps.replace(vec![subscription_tap::Tap {
         database: "db".to_owned(),
         retention_policy: "autogen".to_owned(),
         sender,
-        bytes: Default::default(),
+        queued_bytes: Default::default(),
         bytes_max: 1 << 20,
-        points_lost: Default::default(),
+        points_dropped: Default::default(),
     }]);
-    copies
+    receiver
 }
 
 #[test]
 fn subscribers_get_points_that_a_failed_write_stored() {
-    let writer = Writer::new(fake(0));
-    let copies = subscribe(&writer);
+    let writer = Writer::new(fake_backend(0));
+    let receiver = subscribe(&writer);
     for error in [WriteError::too_few_replicas(), WriteError::Timeout] {
-        *writer.backend().fail_after_storing.borrow_mut() = Some(error.clone());
+        *writer.backend().error_after_storing.borrow_mut() = Some(error.clone());
         assert_eq!(write(&writer, "m v=1 5"), Err(error));
-        assert_eq!(copies.try_recv().expect("the subscriber received nothing").bytes, "m v=1 5\n");
+        assert_eq!(receiver.try_recv().expect("the subscriber received nothing").bytes, "m v=1 5\n");
     }
-    *writer.backend().fail.borrow_mut() = Some(Error::Full { what: "write pool".into() });
+    *writer.backend().injected_error.borrow_mut() = Some(Error::Full { what: "write pool".into() });
     write(&writer, "m v=1 5").expect_err("the write must fail while the pool is full");
-    assert!(copies.is_empty(), "nothing was stored");
+    assert!(receiver.is_empty(), "nothing was stored");
 }
 
 /// Prometheus, Graphite, OpenTSDB, collectd and `SELECT INTO` write points without line protocol.
 #[test]
-fn structured_points_are_routed_and_tapped_like_lines() {
-    let writer = Writer::new(fake(24 * HOUR));
-    let copies = subscribe(&writer);
-    writer.late.exchange(vec![crate::cores::request::LateWatch {
+fn structured_points_are_routed_and_published_like_lines() {
+    let writer = Writer::new(fake_backend(24 * HOUR));
+    let receiver = subscribe(&writer);
+    writer.late_tracker.exchange(vec![crate::cores::request::LateWatch {
         id: 0,
         database: "db".to_owned(),
         retention_policy: "autogen".to_owned(),
         measurement: None,
         before: NOW,
-        grain: 10,
+        granularity_ns: 10,
     }]);
     let mut points = Points::default();
     for (value, time) in [(1, NOW), (2, NOW - 2 * HOUR), (3, 1), (4, NOW)] {
@@ -419,10 +424,10 @@ fn structured_points_are_routed_and_tapped_like_lines() {
     assert_eq!(error.to_string(), "partial write: points beyond retention policy dropped=1");
     let key = r"m,t=a\ b".to_owned();
     assert_eq!(rows(&writer), [(key.clone(), NOW - 2 * HOUR), (key.clone(), NOW), (key.clone(), NOW)]);
-    let copied = copies.try_recv().expect("the subscriber received nothing").bytes;
+    let copied = receiver.try_recv().expect("the subscriber received nothing").bytes;
     let lines: String = [(1, NOW), (2, NOW - 2 * HOUR), (3, 1), (4, NOW)]
         .map(|(value, time)| format!("{key} v={value}i {time}\n"))
         .concat();
     assert_eq!(String::from_utf8_lossy(&copied), lines);
-    assert_eq!(writer.late.exchange(Vec::new()).len(), 1);
+    assert_eq!(writer.late_tracker.exchange(Vec::new()).len(), 1);
 }

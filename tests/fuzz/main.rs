@@ -43,25 +43,29 @@ fn main() {
         }
         return;
     }
-    let chosen: Vec<_> = TARGETS
+    let selected_targets: Vec<_> = TARGETS
         .iter()
         .filter(|target| names.is_empty() || names.iter().any(|name| name == target.name))
         .collect();
-    assert!(!chosen.is_empty(), "unknown target; available targets: {:?}", TARGETS.map(|target| target.name));
+    assert!(
+        !selected_targets.is_empty(),
+        "unknown target; available targets: {:?}",
+        TARGETS.map(|target| target.name)
+    );
     std::panic::set_hook(Box::new(|panic| {
         println!("{panic}");
         save_failing_input();
         std::process::abort();
     }));
-    for target in chosen {
+    for target in selected_targets {
         let started = Instant::now();
         let mut mutator = Mutator::new(seed, (target.seeds)());
         let mut inputs = 0u64;
         while started.elapsed() < Duration::from_secs(seconds) {
-            CURRENT.replace((target.name, mutator.next()));
+            CURRENT_INPUT.replace((target.name, mutator.next()));
             let took = || {
                 let start = Instant::now();
-                CURRENT.with_borrow(|(_, input)| (target.run)(input));
+                CURRENT_INPUT.with_borrow(|(_, input)| (target.run)(input));
                 start.elapsed()
             };
             // A single timing is unreliable on a busy machine.
@@ -81,12 +85,12 @@ fn main() {
 
 thread_local! {
     /// The running target and its input.
-    static CURRENT: RefCell<(&'static str, Vec<u8>)> = const { RefCell::new(("", Vec::new())) };
+    static CURRENT_INPUT: RefCell<(&'static str, Vec<u8>)> = const { RefCell::new(("", Vec::new())) };
 }
 
 /// Saves the failing input to a file and prints the command that replays it.
 fn save_failing_input() {
-    CURRENT.with_borrow(|(name, input)| {
+    CURRENT_INPUT.with_borrow(|(name, input)| {
         let file = std::env::temp_dir().join(format!("tidemark-fuzz-{name}-{}", std::process::id()));
         match std::fs::write(&file, input) {
             Ok(()) => println!("replay with scripts/fuzz --replay {} {name}", file.display()),

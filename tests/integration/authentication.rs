@@ -22,8 +22,8 @@ fn token(claims: serde_json::Value, secret: &str, algorithm: jsonwebtoken::Algor
 fn node_with_users(extra_config: &str) -> Node {
     let node = Node::start(&format!("auth-enabled = true\nshared-secret = \"{SECRET}\"\n{extra_config}"));
     let client = node.client();
-    let first = "CREATE USER root WITH PASSWORD 'ro:ot' WITH ALL PRIVILEGES";
-    assert_eq!(query(&client, "", &[], first).body.trim_end(), r#"{"results":[{"statement_id":0}]}"#);
+    let create_admin = "CREATE USER root WITH PASSWORD 'ro:ot' WITH ALL PRIVILEGES";
+    assert_eq!(query(&client, "", &[], create_admin).body.trim_end(), r#"{"results":[{"statement_id":0}]}"#);
     let setup = "CREATE DATABASE db; CREATE DATABASE other; CREATE USER reader WITH PASSWORD 'r'; \
                  CREATE USER writer WITH PASSWORD 'w'; GRANT READ ON db TO reader; \
                  GRANT WRITE ON db TO writer";
@@ -80,8 +80,8 @@ fn all_credential_types_are_verified() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_secs();
     use jsonwebtoken::Algorithm::{HS256, HS384, HS512};
     let bearer = |claims, secret: &str, algorithm| format!("Bearer {}", token(claims, secret, algorithm));
-    let later = now + 600;
-    let good = bearer(serde_json::json!({"username": "root", "exp": later}), SECRET, HS256);
+    let expiry = now + 600;
+    let valid_bearer = bearer(serde_json::json!({"username": "root", "exp": expiry}), SECRET, HS256);
     let cases: Vec<(&str, String, u16, &str)> = vec![
         ("", String::new(), 401, "unable to parse authentication credentials"),
         ("u=root&p=ro:ot", String::new(), 200, ""),
@@ -93,8 +93,8 @@ fn all_credential_types_are_verified() {
         ("", "Basic OnBhc3M=".into(), 401, "username required"),
         ("", "Token root:ro:ot".into(), 200, ""),
         ("", "Token root".into(), 401, "unable to parse authentication credentials"),
-        ("", good.clone(), 200, ""),
-        ("", good.clone() + "x", 401, "signature is invalid"),
+        ("", valid_bearer.clone(), 200, ""),
+        ("", valid_bearer.clone() + "x", 401, "signature is invalid"),
         (
             "",
             bearer(serde_json::json!({"username": "root"}), SECRET, HS256),
@@ -107,32 +107,32 @@ fn all_credential_types_are_verified() {
             401,
             "token is expired",
         ),
-        ("", bearer(serde_json::json!({"exp": later}), SECRET, HS256), 401, "token must contain a username"),
+        ("", bearer(serde_json::json!({"exp": expiry}), SECRET, HS256), 401, "token must contain a username"),
         (
             "",
-            bearer(serde_json::json!({"username": 1, "exp": later}), SECRET, HS256),
+            bearer(serde_json::json!({"username": 1, "exp": expiry}), SECRET, HS256),
             401,
             "username in token must be a string",
         ),
         (
             "",
-            bearer(serde_json::json!({"username": "nobody", "exp": later}), SECRET, HS256),
+            bearer(serde_json::json!({"username": "nobody", "exp": expiry}), SECRET, HS256),
             401,
             "user not found",
         ),
         (
             "",
-            bearer(serde_json::json!({"username": "root", "exp": later, "nbf": later}), SECRET, HS256),
+            bearer(serde_json::json!({"username": "root", "exp": expiry, "nbf": expiry}), SECRET, HS256),
             401,
             "token is not valid yet",
         ),
         (
             "",
-            bearer(serde_json::json!({"username": "root", "exp": later, "nbf": now - 10}), SECRET, HS384),
+            bearer(serde_json::json!({"username": "root", "exp": expiry, "nbf": now - 10}), SECRET, HS384),
             200,
             "",
         ),
-        ("", bearer(serde_json::json!({"username": "root", "exp": later}), SECRET, HS512), 200, ""),
+        ("", bearer(serde_json::json!({"username": "root", "exp": expiry}), SECRET, HS512), 200, ""),
         // {"alg":"RS256","typ":"JWT"}
         (
             "",
@@ -142,7 +142,7 @@ fn all_credential_types_are_verified() {
         ),
         (
             "",
-            bearer(serde_json::json!({"username": "root", "exp": later}), "", HS256),
+            bearer(serde_json::json!({"username": "root", "exp": expiry}), "", HS256),
             401,
             "signature is invalid",
         ),
@@ -327,7 +327,7 @@ fn secrets_in_urls_and_invalid_statements_are_redacted() {
     client.query("", "CREATE DATABASE db");
     let address = format!("127.0.0.1:{}", free_port());
     let create = "CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS";
-    let bound = format!("params={}", encode(r#"{"p":"s3cret"}"#));
+    let bound_parameters = format!("params={}", encode(r#"{"p":"s3cret"}"#));
     let mut output = String::new();
     for (parameters, statement) in [
         ("readonly=true", format!("{create} ALL 'http://me:s3cret@{address}'")),
@@ -337,7 +337,7 @@ fn secrets_in_urls_and_invalid_statements_are_redacted() {
         ("", format!("{create} 'http://me:s3cret@{address}'")),
         ("", "CREATE USER a WITH PASSWORD \"s3cret\"".to_owned()),
         ("", "SET PASSWORD FOR \"a;b\" = 's3cret'".to_owned()),
-        (&bound, "CREATE USER b WITH PASSWORD $p".to_owned()),
+        (&bound_parameters, "CREATE USER b WITH PASSWORD $p".to_owned()),
     ] {
         // A GET adds a warning that quotes the statement.
         let path = format!("/query?{parameters}&q={}", encode(&statement));

@@ -12,7 +12,7 @@ use crate::support::{Load, Node, wait_until};
 
 /// Builds a `tidemarkd` command that uses the node's directories.
 pub fn command(node: &Node, arguments: &[&str]) -> Command {
-    let dir = node.data();
+    let dir = node.data_root();
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
     command
         .args(arguments)
@@ -29,7 +29,7 @@ pub fn tidemarkd(node: &Node, arguments: &[&str]) -> Output {
 }
 
 /// Asserts that a command succeeded and returns its standard output.
-pub fn printed(output: &Output) -> String {
+pub fn stdout_of_success(output: &Output) -> String {
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{out}{err}");
     out.into_owned()
@@ -59,43 +59,49 @@ fn backup_restores_under_a_new_name_and_shard_count() {
     assert_eq!(client.write("db=d", &lines(0, 300)).status, 204);
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (backup_path, address) = (dir.path().to_str().expect("invalid UTF-8"), client.address.as_str());
-    printed(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
+    stdout_of_success(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
     let before = count_files(dir.path());
     assert_eq!(client.write("db=d", &lines(290, 330)).status, 204);
     client.query("d", "DELETE FROM m WHERE host = 'h7'");
-    printed(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
+    stdout_of_success(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
     assert!(count_files(dir.path()) > before);
 
     let count = |node: &Node, database: &str| node.client().query(database, "SELECT count(n), sum(v) FROM m");
-    let want = count(&node, "d");
-    assert!(want.contains("[0,323,"), "{want}");
+    let expected = count(&node, "d");
+    assert!(expected.contains("[0,323,"), "{expected}");
     // Restore into the same server under another name.
-    printed(&tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", backup_path]));
-    assert_eq!(count(&node, "e"), want);
-    assert_eq!(count(&node, "d"), want);
+    stdout_of_success(&tidemarkd(
+        &node,
+        &["restore", "-host", address, "-db", "d", "-newdb", "e", backup_path],
+    ));
+    assert_eq!(count(&node, "e"), expected);
+    assert_eq!(count(&node, "d"), expected);
 
     // Round-trip through InfluxDB's portable format.
     let portable = tempfile::tempdir().expect("failed to create a temporary directory");
     let portable_path = portable.path().to_str().expect("invalid UTF-8");
-    printed(&tidemarkd(&node, &["backup", "-portable", "-db", "d", "-host", address, portable_path]));
-    let mut third = Node::start("");
-    third.stop();
-    printed(&tidemarkd(&third, &["import-influxdb", portable_path]));
-    third.restart();
-    assert_eq!(count(&third, "d"), want);
+    stdout_of_success(&tidemarkd(
+        &node,
+        &["backup", "-portable", "-db", "d", "-host", address, portable_path],
+    ));
+    let mut portable_node = Node::start("");
+    portable_node.stop();
+    stdout_of_success(&tidemarkd(&portable_node, &["import-influxdb", portable_path]));
+    portable_node.restart();
+    assert_eq!(count(&portable_node, "d"), expected);
 
-    let mut other = Node::start("[engine]\ncores = 1");
-    other.stop();
-    let config = other.data().join("one-core");
+    let mut restored_node = Node::start("[engine]\ncores = 1");
+    restored_node.stop();
+    let config = restored_node.data_root().join("one-core");
     fs::write(&config, "[engine]\ncores = 1\n").expect("failed to write the file");
-    printed(&tidemarkd(
-        &other,
+    stdout_of_success(&tidemarkd(
+        &restored_node,
         &["restore", "-config", config.to_str().expect("invalid UTF-8"), backup_path],
     ));
-    other.restart();
-    assert_eq!(count(&other, "d"), want);
-    assert!(other.client().query("", "SHOW USERS").contains(r#"["u",true]"#));
-    let policies = other.client().query("d", "SHOW RETENTION POLICIES");
+    restored_node.restart();
+    assert_eq!(count(&restored_node, "d"), expected);
+    assert!(restored_node.client().query("", "SHOW USERS").contains(r#"["u",true]"#));
+    let policies = restored_node.client().query("d", "SHOW RETENTION POLICIES");
     assert!(policies.contains(r#"["a b","0s","24h0m0s",1,true]"#), "{policies}");
 }
 
@@ -107,7 +113,7 @@ fn restore_rejects_corrupt_metadata() {
     assert_eq!(client.write("db=d", &lines(0, 100)).status, 204);
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (backup_path, address) = (dir.path().to_str().expect("invalid UTF-8"), client.address.as_str());
-    printed(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
+    stdout_of_success(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
     let metadata = dir.path().join("catalogue");
     fs::write(&metadata, b"?").expect("failed to write the file");
     let output = tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", backup_path]);
@@ -122,9 +128,9 @@ fn transfer_routes_reject_cross_origin_requests() {
         node.client().request(method, path, headers, b"").status
     };
     assert_eq!(status("GET", "/move/catalogue", &[]), 200);
-    let elsewhere = [("Origin", "http://example.org")];
-    assert_eq!(status("GET", "/move/catalogue", &elsewhere), 403);
-    assert_eq!(status("POST", "/move/file?group=1&shard=1&node=1&name=1", &elsewhere), 403);
+    let cross_origin = [("Origin", "http://example.org")];
+    assert_eq!(status("GET", "/move/catalogue", &cross_origin), 403);
+    assert_eq!(status("POST", "/move/file?group=1&shard=1&node=1&name=1", &cross_origin), 403);
     assert_eq!(status("POST", "/move/file?group=1&shard=1&node=1&name=1", &[]), 404);
 }
 
@@ -142,15 +148,15 @@ fn backup_under_load_contains_all_acknowledged_points() {
     for round in 1..=rounds {
         load.run(&client, || std::thread::sleep(Duration::from_millis(700)));
         let before = load.acknowledged();
-        load.begin_copy();
+        load.begin_backup();
         load.run(&client, || {
-            _ = printed(&tidemarkd(&node, &["backup", "-host", &client.address, backup_path]))
+            _ = stdout_of_success(&tidemarkd(&node, &["backup", "-host", &client.address, backup_path]))
         });
-        let mut other = Node::start("[engine]\ncores = 1");
-        other.stop();
-        printed(&tidemarkd(&other, &["restore", backup_path]));
-        other.restart();
-        load.check_copy(&other.client(), &format!("round {round}"));
+        let mut restored_node = Node::start("[engine]\ncores = 1");
+        restored_node.stop();
+        stdout_of_success(&tidemarkd(&restored_node, &["restore", backup_path]));
+        restored_node.restart();
+        load.check_backup(&restored_node.client(), &format!("round {round}"));
         println!(
             "round {round}: {before} batches acknowledged before the backup, {} after",
             load.acknowledged()
@@ -182,38 +188,44 @@ fn cluster_backup_restores_into_a_different_cluster_size() {
     nodes[0].client().query("two", "DELETE FROM m WHERE host = 'h7'");
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let backup_path = dir.path().to_str().expect("invalid UTF-8");
-    printed(&tidemarkd(&nodes[2], &["backup", "-host", &nodes[2].client().address, backup_path]));
-    let want = sums(&nodes[0]);
-    assert!(want.contains("\"h7\"") && want.matches("\"h8\"").count() == 2, "{want}");
-    let verified = printed(&tidemarkd(&nodes[2], &["inspect", "verify", backup_path]));
-    assert!(verified.contains("no corruption found"), "{verified}");
+    stdout_of_success(&tidemarkd(&nodes[2], &["backup", "-host", &nodes[2].client().address, backup_path]));
+    let expected = sums(&nodes[0]);
+    assert!(expected.contains("\"h7\"") && expected.matches("\"h8\"").count() == 2, "{expected}");
+    let verify_output = stdout_of_success(&tidemarkd(&nodes[2], &["inspect", "verify", backup_path]));
+    assert!(verify_output.contains("no corruption found"), "{verify_output}");
     // A second backup through another node downloads nothing.
-    let again = printed(&tidemarkd(&nodes[0], &["backup", "-host", &nodes[0].client().address, backup_path]));
-    assert!(again.contains("\n0 bytes in "), "{again}");
+    let second_output = stdout_of_success(&tidemarkd(
+        &nodes[0],
+        &["backup", "-host", &nodes[0].client().address, backup_path],
+    ));
+    assert!(second_output.contains("\n0 bytes in "), "{second_output}");
 
     // Restore into one stopped node, then restore that node's backup into a running two-node cluster.
-    let mut alone = Node::start("[engine]\ncores = 2");
-    alone.stop();
-    printed(&tidemarkd(&alone, &["restore", backup_path]));
-    alone.restart();
-    assert_eq!(sums(&alone), want);
-    let other = tempfile::tempdir().expect("failed to create a temporary directory");
-    let backup_path = other.path().to_str().expect("invalid UTF-8");
-    printed(&tidemarkd(&alone, &["backup", "-host", &alone.client().address, backup_path]));
+    let mut standalone = Node::start("[engine]\ncores = 2");
+    standalone.stop();
+    stdout_of_success(&tidemarkd(&standalone, &["restore", backup_path]));
+    standalone.restart();
+    assert_eq!(sums(&standalone), expected);
+    let second_dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let backup_path = second_dir.path().to_str().expect("invalid UTF-8");
+    stdout_of_success(&tidemarkd(
+        &standalone,
+        &["backup", "-host", &standalone.client().address, backup_path],
+    ));
     let first = Node::start_member("");
     let second = Node::start_member(&first.bind_address);
-    printed(&tidemarkd(&second, &["restore", "-host", &second.client().address, backup_path]));
-    assert_eq!(sums(&first), want);
-    assert_eq!(sums(&second), want);
+    stdout_of_success(&tidemarkd(&second, &["restore", "-host", &second.client().address, backup_path]));
+    assert_eq!(sums(&first), expected);
+    assert_eq!(sums(&second), expected);
 
     // Exporting a single cluster node fails with advice. Exporting the backup yields all data.
     let [mut node, ..] = nodes;
     node.stop();
-    let out = other.path().join("out");
+    let out = second_dir.path().join("out");
     let out = out.to_str().expect("valid UTF-8");
     let rejected = tidemarkd(&node, &["export-influxdb", out]);
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("-backup COPY"));
-    let exported = printed(&tidemarkd(&node, &["export-influxdb", "-backup", backup_path, out]));
+    let exported = stdout_of_success(&tidemarkd(&node, &["export-influxdb", "-backup", backup_path, out]));
     assert!(exported.contains("two.autogen: 784 values"), "{exported}");
 }
 
@@ -226,13 +238,13 @@ fn restore_keeps_the_progress_of_an_existing_continuous_query() {
     client.query("", &format!("CREATE CONTINUOUS QUERY q ON d BEGIN {select} END"));
     let progress = || client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
     wait_until("the query has run", || progress().contains("\"q\""));
-    printed(&tidemarkd(&node, &["backup", "-host", &client.address, "backup"]));
-    let backed_up = progress();
-    wait_until("the query has run again", || progress() != backed_up);
+    stdout_of_success(&tidemarkd(&node, &["backup", "-host", &client.address, "backup"]));
+    let progress_at_backup = progress();
+    wait_until("the query has run again", || progress() != progress_at_backup);
     node.stop();
     node.configuration = "[engine]\ncores = 1\n[continuous_queries]\nenabled = false".to_owned();
     node.restart();
     let before = progress();
-    printed(&tidemarkd(&node, &["restore", "-host", &client.address, "backup"]));
+    stdout_of_success(&tidemarkd(&node, &["restore", "-host", &client.address, "backup"]));
     assert_eq!(progress(), before);
 }

@@ -17,7 +17,7 @@ const IDLE_WINDOW: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CancelMethod {
     Kill,
-    ClientGone,
+    Disconnect,
     /// `query-timeout`.
     Timeout,
 }
@@ -59,19 +59,19 @@ fn random_string(number: u64) -> String {
 /// Returns a query that lists all series of `tagged` and spends milliseconds on each.
 fn slow_show_series() -> String {
     // No value matches, and there is no required literal that would let the regex fail early.
-    let differs = (500..503).map(|length| format!("t !~ /[ab]*a[ab]{{{length}}}[c-z]/"));
-    format!("SHOW SERIES FROM tagged WHERE {}", differs.collect::<Vec<_>>().join(" AND "))
+    let conditions = (500..503).map(|length| format!("t !~ /[ab]*a[ab]{{{length}}}[c-z]/"));
+    format!("SHOW SERIES FROM tagged WHERE {}", conditions.collect::<Vec<_>>().join(" AND "))
 }
 
 /// Returns, for each phase, a statement that spends minutes in it.
 fn statements() -> Vec<(&'static str, String)> {
-    let times = |source: &str, count: usize| vec![source; count].join(", ");
+    let repeat = |source: &str, count: usize| vec![source; count].join(", ");
     // No row matches, and the regex takes one step per state and byte to fail.
     let pattern = "[ab]*a[ab]{500}[c-z]";
     vec![
         ("listing", slow_show_series()),
-        ("planning", format!("SELECT v FROM {}", times("/kind/", 50))),
-        ("scanning", format!("SELECT count(s) FROM {} WHERE s =~ /{pattern}/", times("text", 1_000))),
+        ("planning", format!("SELECT v FROM {}", repeat("/kind/", 50))),
+        ("scanning", format!("SELECT count(s) FROM {} WHERE s =~ /{pattern}/", repeat("text", 1_000))),
         (
             "aggregating",
             "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m WHERE time >= 0s AND time < 20000s \
@@ -79,7 +79,7 @@ fn statements() -> Vec<(&'static str, String)> {
                 .to_owned(),
         ),
         // The client never reads the response.
-        ("encoding", format!("SELECT v FROM {}", times("m", 1_000))),
+        ("encoding", format!("SELECT v FROM {}", repeat("m", 1_000))),
     ]
 }
 
@@ -97,7 +97,7 @@ fn is_idle(node: &Node) -> bool {
     node.cpu_time() - before < IDLE_CPU
 }
 
-fn check(node: &Node, phase: &str, statement: &str, how: CancelMethod) {
+fn check(node: &Node, phase: &str, statement: &str, method: CancelMethod) {
     let client = node.client();
     let timeouts = || node.log().matches("query timed out").count();
     let timeouts_before = timeouts();
@@ -110,7 +110,7 @@ fn check(node: &Node, phase: &str, statement: &str, how: CancelMethod) {
         body.len()
     )
     .expect("failed to write to the socket");
-    if how == CancelMethod::Timeout {
+    if method == CancelMethod::Timeout {
         // On a busy machine, the query may time out before SHOW QUERIES lists it.
         wait_until(&format!("{phase}: the query times out"), || timeouts() > timeouts_before);
     } else {
@@ -120,13 +120,13 @@ fn check(node: &Node, phase: &str, statement: &str, how: CancelMethod) {
             !ids.is_empty()
         });
         std::thread::sleep(PHASE_DELAY);
-        match how {
+        match method {
             CancelMethod::Kill => drop(client.query("", &format!("KILL QUERY {}", ids[0]))),
             _ => drop(stream),
         }
     }
-    wait_until(&format!("{phase}, {how:?}: the query is gone"), || running_query_ids(&client).is_empty());
-    wait_until(&format!("{phase}, {how:?}: all cores are idle"), || is_idle(node));
+    wait_until(&format!("{phase}, {method:?}: the query is gone"), || running_query_ids(&client).is_empty());
+    wait_until(&format!("{phase}, {method:?}: all cores are idle"), || is_idle(node));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn kill_stops_a_query_in_every_phase() {
 fn disconnect_stops_a_query_in_every_phase() {
     let node = node_with_data("");
     for (phase, statement) in statements() {
-        check(&node, phase, &statement, CancelMethod::ClientGone);
+        check(&node, phase, &statement, CancelMethod::Disconnect);
     }
 }
 

@@ -74,8 +74,11 @@ fn parse(text: &str) -> Vec<Case> {
 impl Case {
     /// Returns the path, percent-encoding characters that are not allowed in a request line.
     fn target(&self) -> String {
-        let plain = |c: char| c.is_ascii_graphic() && !"\"<>{}|\\^`+;".contains(c);
-        self.path.chars().map(|c| if plain(c) { c.to_string() } else { encode(&c.to_string()) }).collect()
+        let is_allowed = |c: char| c.is_ascii_graphic() && !"\"<>{}|\\^`+;".contains(c);
+        self.path
+            .chars()
+            .map(|c| if is_allowed(c) { c.to_string() } else { encode(&c.to_string()) })
+            .collect()
     }
 
     fn send(&self, client: &Client) -> crate::support::client::Reply {
@@ -103,8 +106,11 @@ impl Case {
         let request = format!("{} {}", self.method, self.path);
         assert_eq!(reply.status, self.status, "{request}: {}", reply.body);
         for (name, value) in &self.expected_headers {
-            let got = reply.header(&name.to_lowercase());
-            assert!(got.is_some_and(|got| value.is_empty() || got == value), "{request}: {name} is {got:?}");
+            let actual = reply.header(&name.to_lowercase());
+            assert!(
+                actual.is_some_and(|actual| value.is_empty() || actual == value),
+                "{request}: {name} is {actual:?}"
+            );
         }
         assert_eq!(reply.body.lines().collect::<Vec<_>>(), self.expected_body, "{request}");
     }

@@ -47,8 +47,8 @@ fn lines(from: u64) -> String {
         .collect()
 }
 
-fn write(node: &Node, level: &str, lines: &str) -> u16 {
-    node.client().write(&format!("db=d&precision=s&consistency={level}"), lines).status
+fn write(node: &Node, consistency: &str, lines: &str) -> u16 {
+    node.client().write(&format!("db=d&precision=s&consistency={consistency}"), lines).status
 }
 
 /// Asserts that every node counts `points` points.
@@ -82,8 +82,8 @@ fn nodes_agree_during_and_after_an_outage() {
 
     second.restart();
     let has_recovered = || second.client().query("d", COUNT).contains(",6000,");
-    let took = wait_until("the restarted node has all points", has_recovered);
-    assert!(took < Duration::from_secs(20), "{took:?}");
+    let elapsed = wait_until("the restarted node has all points", has_recovered);
+    assert!(elapsed < Duration::from_secs(20), "{elapsed:?}");
     assert_point_count(&[&first, &second, &third], 6_000);
     wait_until("all nodes are listed as up", || servers().matches("\"up\"").count() == 6);
     assert_eq!(servers().matches("\"leader\"").count(), 1, "{}", servers());
@@ -157,18 +157,18 @@ fn cluster_matches_a_single_node_with_any_node_down() {
     let expected = query_results(&standalone);
     assert!(expected.iter().all(|response| response.contains("\"series\"")), "{expected:#?}");
     let check = |node: &Node, when: &str| {
-        for ((query, expected), found) in QUERIES.iter().zip(&expected).zip(query_results(node)) {
-            assert_eq!(found, *expected, "{when}: {query}");
+        for ((query, expected), actual) in QUERIES.iter().zip(&expected).zip(query_results(node)) {
+            assert_eq!(actual, *expected, "{when}: {query}");
         }
     };
     nodes.iter().for_each(|node| check(node, "all nodes up"));
-    for down in 0..3 {
-        nodes[down].kill();
-        for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != down) {
-            check(node, &format!("node {} is down, querying node {}", down + 1, at + 1));
+    for down_index in 0..3 {
+        nodes[down_index].kill();
+        for (at, node) in nodes.iter().enumerate().filter(|(at, _)| *at != down_index) {
+            check(node, &format!("node {} is down, querying node {}", down_index + 1, at + 1));
         }
-        nodes[down].restart();
-        check(&nodes[down], "after the restart");
+        nodes[down_index].restart();
+        check(&nodes[down_index], "after the restart");
         wait_until_caught_up(&nodes);
     }
 }
@@ -271,27 +271,29 @@ fn rolling_restart_fails_no_requests() {
     nodes[0].client().query("", "CREATE DATABASE d WITH REPLICATION 3");
     let batches = AtomicU64::new(0);
     // The first node restarts last, because it is the only voter until the others have been promoted.
-    for at in (0..3).rev() {
-        let others = [1, 2].map(|next| nodes[(at + next) % 3].client());
+    for node_index in (0..3).rev() {
+        let others = [1, 2].map(|next| nodes[(node_index + next) % 3].client());
         std::thread::scope(|scope| {
             let restart = scope.spawn(|| {
-                nodes[at].stop();
-                nodes[at].upgrade();
+                nodes[node_index].stop();
+                nodes[node_index].upgrade();
                 // Five batches include one that starts a shard group.
-                let wanted = batches.load(Relaxed) + 5;
-                wait_until("writes succeed while the node is down", || batches.load(Relaxed) >= wanted);
-                nodes[at].restart();
+                let target_batches = batches.load(Relaxed) + 5;
+                wait_until("writes succeed while the node is down", || {
+                    batches.load(Relaxed) >= target_batches
+                });
+                nodes[node_index].restart();
                 wait_until_caught_up(&nodes);
-                wait_for_three_voters(&nodes[at..]);
+                wait_for_three_voters(&nodes[node_index..]);
             });
             for client in others.iter().cycle().take_while(|_| !restart.is_finished()) {
                 // Every fourth batch starts a new shard group.
                 let reply = client
                     .write("db=d&precision=s&consistency=quorum", &lines(batches.load(Relaxed) * WEEK / 4));
-                assert_eq!(reply.status, 204, "node {} restarts: {}", at + 1, reply.body);
+                assert_eq!(reply.status, 204, "node {} restarts: {}", node_index + 1, reply.body);
                 batches.fetch_add(1, Relaxed);
                 let response = client.query("d", COUNT);
-                assert!(!response.contains("error"), "node {} restarts: {response}", at + 1);
+                assert!(!response.contains("error"), "node {} restarts: {response}", node_index + 1);
             }
         });
     }

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::PipeWriter;
 use std::process::Command;
 
-use crate::backup::printed;
+use crate::backup::stdout_of_success;
 use crate::foreign_files::ONE_CORE;
 use crate::support::Node;
 
@@ -26,7 +26,7 @@ fn config_accepts_values_that_influxdb_accepts() {
             _ => text += &format!("[{section}]\n{setting}\n"),
         }
         std::fs::write(file.path(), text).expect("written");
-        let output = printed(&command.arg(file.path()).output().expect("it runs"));
+        let output = stdout_of_success(&command.arg(file.path()).output().expect("it runs"));
         assert!(output.contains(expected), "{setting}: {output}");
     };
     check("", "INFLUXDB_HTTP_ENQUEUED_WRITE_TIMEOUT=30000000000", "\"30000000000ns\"");
@@ -88,7 +88,7 @@ fn output_to_a_full_disk_is_an_error() {
 fn every_spelling_of_version_prints_the_commit() {
     let expected = format!("(git: {} {})", tidemark::BUILD_BRANCH, tidemark::BUILD_COMMIT);
     for argument in ["version", "-version", "--version"] {
-        let output = printed(&tidemarkd(&[argument]).output().expect("it runs"));
+        let output = stdout_of_success(&tidemarkd(&[argument]).output().expect("it runs"));
         assert!(output.starts_with("Tidemark v") && output.contains(&expected), "{output}");
     }
     let mut git = Command::new("git");

@@ -92,11 +92,11 @@ fn console_api_reports_statements_health_and_warnings() {
     assert_eq!(health["now"]["tidemark_store_points_total"], 2);
 
     let warnings = get_json(&client, &[], "/ui/api/warnings");
-    let slow =
+    let is_slow_query =
         |warning: &&serde_json::Value| warning["fields"]["query"] == "SELECT v FROM m WHERE host = 'c'";
     let warning = warnings[0]["report"]
         .as_array()
-        .and_then(|all| all.iter().find(slow))
+        .and_then(|all| all.iter().find(is_slow_query))
         .expect("no slow query warning");
     assert_eq!(warning["text"], "slow query");
 }

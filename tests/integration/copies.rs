@@ -8,7 +8,7 @@ use crate::support::Node;
 
 fn copy_data_dir(node: &Node) -> tempfile::TempDir {
     let copy = tempfile::tempdir().expect("failed to create a temporary directory");
-    let status = Command::new("cp").arg("-a").arg(node.data().join(".")).arg(copy.path()).status();
+    let status = Command::new("cp").arg("-a").arg(node.data_root().join(".")).arg(copy.path()).status();
     assert!(status.expect("failed to run cp").success());
     copy
 }
@@ -43,12 +43,12 @@ fn startup_rejects_stale_or_foreign_wal() {
     let mut original = node_with_point();
     original.kill();
     let copy = copy_data_dir(&original);
-    let log = startup_error(copy.path(), original.data());
+    let log = startup_error(copy.path(), original.data_root());
     assert!(log.contains("belongs to the data directory"), "{log}");
     original.restart();
     assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
     original.kill();
-    let log = startup_error(original.data(), copy.path());
+    let log = startup_error(original.data_root(), copy.path());
     assert!(log.contains("the existing WAL is in"), "{log}");
 }
 
@@ -60,6 +60,6 @@ fn startup_rejects_wal_copied_before_last_writes() {
     original.signal(libc::SIGCONT);
     assert_eq!(original.client().write("db=d", "m v=2 2").status, 204);
     original.kill();
-    let log = startup_error(original.data(), copy.path());
+    let log = startup_error(original.data_root(), copy.path());
     assert!(log.contains("the existing WAL is in"), "{log}");
 }

@@ -1,6 +1,6 @@
 //! Backup, restore and export of a field that has two types in one shard.
 
-use crate::backup::{printed, tidemarkd};
+use crate::backup::{stdout_of_success, tidemarkd};
 use crate::support::Node;
 
 #[test]
@@ -17,10 +17,10 @@ fn both_types_of_a_field_survive_backup_restore_and_export() {
     assert_eq!(client.write("db=d", "m v=\"two\" 2\nm v=\"three\" 3").status, 204);
 
     // Restored values do not overwrite values that the shard already has.
-    printed(&run("backup", &["-db", "old", &path("integers")]));
-    printed(&run("restore", &["-db", "old", "-newdb", "d", &path("integers")]));
-    printed(&run("backup", &["-db", "d", &path("both")]));
-    printed(&run("restore", &["-db", "d", "-newdb", "copy", &path("both")]));
+    stdout_of_success(&run("backup", &["-db", "old", &path("integers")]));
+    stdout_of_success(&run("restore", &["-db", "old", "-newdb", "d", &path("integers")]));
+    stdout_of_success(&run("backup", &["-db", "d", &path("both")]));
+    stdout_of_success(&run("restore", &["-db", "d", "-newdb", "copy", &path("both")]));
     for database in ["d", "copy"] {
         for (statement, expected) in [
             ("SHOW FIELD KEYS", r#"[["v","integer"],["v","string"]]"#),
@@ -37,7 +37,7 @@ fn both_types_of_a_field_survive_backup_restore_and_export() {
     assert!(!portable.status.success() && error.contains("InfluxDB allows one type"), "{error}");
 
     node.stop();
-    let export = printed(&tidemarkd(&node, &["inspect", "export", "-db", "copy"]));
+    let export = stdout_of_success(&tidemarkd(&node, &["inspect", "export", "-db", "copy"]));
     let lines: Vec<&str> = export.lines().filter(|line| line.starts_with("m ")).collect();
     assert_eq!(lines, ["m v=1i 1", "m v=\"two\" 2", "m v=\"three\" 3"]);
 }

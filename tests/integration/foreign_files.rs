@@ -8,22 +8,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-use tidemark_meta::codec::{decode_data, encode_data};
+use tidemark_meta::codec::{decode_meta, encode_meta};
 
-use crate::backup::{printed, tidemarkd};
-use crate::move_in::weeks;
+use crate::backup::{stdout_of_success, tidemarkd};
+use crate::move_in::create_weekly_source;
 use crate::shell::{import, shell};
 use crate::support::{Node, wait_until};
 
 pub const ONE_CORE: &str = "[engine]\ncores = 1";
 
-pub fn text(path: &Path) -> &str {
+pub fn path_str(path: &Path) -> &str {
     path.to_str().expect("path is not UTF-8")
 }
 
 /// Returns the error message of a command that must exit with status 1.
 #[track_caller]
-pub fn failure(output: &Output) -> String {
+pub fn stderr_of_failure(output: &Output) -> String {
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{}{error}", String::from_utf8_lossy(&output.stdout));
     error
@@ -38,7 +38,7 @@ pub fn node_with_point() -> Node {
 }
 
 /// Creates a file that stands for a user's own data, which no command may modify.
-fn put(path: PathBuf) -> PathBuf {
+fn create_user_file(path: PathBuf) -> PathBuf {
     fs::create_dir_all(path.parent().expect("path has no parent")).expect("failed to create the directory");
     fs::write(&path, "keep").expect("failed to write the file");
     path
@@ -50,11 +50,11 @@ fn assert_unchanged(path: &Path) {
 }
 
 /// Returns every file below a directory with its content.
-pub fn tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub fn read_tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
     for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
         match path.is_dir() {
-            true => files.extend(tree(&path)),
+            true => files.extend(read_tree(&path)),
             false => _ = files.insert(path.clone(), fs::read(&path).expect("failed to read the file")),
         }
     }
@@ -62,166 +62,177 @@ pub fn tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 }
 
 fn run_import(node: &Node, work: &Path, source: &Path) -> Output {
-    tidemarkd(node, &["import-influxdb", "-host", &node.client().address, "-work", text(work), text(source)])
+    tidemarkd(
+        node,
+        &["import-influxdb", "-host", &node.client().address, "-work", path_str(work), path_str(source)],
+    )
 }
 
 #[test]
 fn import_rejects_a_foreign_work_directory() {
     let node = Node::start(ONE_CORE);
-    let disk = node.data().join("disk");
-    weeks(&disk.join("influxdb"), 1);
-    put(disk.join("notes.txt"));
-    put(disk.join("lock"));
-    let before = tree(&disk);
-    assert!(failure(&run_import(&node, &disk, &disk.join("influxdb"))).contains("new or empty directory"));
-    assert_eq!(tree(&disk), before);
+    let disk = node.data_root().join("disk");
+    create_weekly_source(&disk.join("influxdb"), 1);
+    create_user_file(disk.join("notes.txt"));
+    create_user_file(disk.join("lock"));
+    let before = read_tree(&disk);
+    assert!(
+        stderr_of_failure(&run_import(&node, &disk, &disk.join("influxdb")))
+            .contains("new or empty directory")
+    );
+    assert_eq!(read_tree(&disk), before);
 }
 
 #[test]
 fn import_removes_only_a_work_directory_that_it_created() {
     let node = Node::start(ONE_CORE);
-    let [source, new, empty] = ["source", "new", "empty"].map(|name| node.data().join(name));
-    weeks(&source, 1);
-    printed(&run_import(&node, &new, &source));
-    assert!(!new.exists(), "{:?}", tree(&new).keys());
+    let [source, new, empty] = ["source", "new", "empty"].map(|name| node.data_root().join(name));
+    create_weekly_source(&source, 1);
+    stdout_of_success(&run_import(&node, &new, &source));
+    assert!(!new.exists(), "{:?}", read_tree(&new).keys());
     fs::create_dir(&empty).expect("failed to create the directory");
-    printed(&run_import(&node, &empty, &source));
+    stdout_of_success(&run_import(&node, &empty, &source));
     assert_eq!(fs::read_dir(&empty).expect("the directory was removed").count(), 0);
 }
 
 #[test]
 fn import_resumes_unmarked_work_directory_and_keeps_other_files() {
     let node = Node::start(ONE_CORE);
-    let [source, work] = ["source", "work"].map(|name| node.data().join(name));
-    weeks(&source, 2);
+    let [source, work] = ["source", "work"].map(|name| node.data_root().join(name));
+    create_weekly_source(&source, 2);
     // A value of the wrong type makes the import fail, which leaves the work directory behind.
     node.client().query("", "CREATE DATABASE d");
     assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
-    let mut user_files = vec![put(node.data().join("work-left-out.txt"))];
-    failure(&run_import(&node, &work, &source));
+    let mut user_files = vec![create_user_file(node.data_root().join("work-left-out.txt"))];
+    stderr_of_failure(&run_import(&node, &work, &source));
     let _ = fs::remove_file(work.join(".tidemark-work"));
-    user_files.extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| put(work.join(name))));
+    user_files
+        .extend(["2024-10-15.txt", "a.tmp", "photos/a.jpg"].map(|name| create_user_file(work.join(name))));
     let output = String::from_utf8(run_import(&node, &work, &source).stdout).expect("invalid UTF-8");
     assert!(output.contains(" were already completed") && !output.contains("[1/"), "{output}");
-    weeks(&node.data().join("nothing"), 0);
-    printed(&run_import(&node, &work, &node.data().join("nothing")));
+    create_weekly_source(&node.data_root().join("nothing"), 0);
+    stdout_of_success(&run_import(&node, &work, &node.data_root().join("nothing")));
     user_files.iter().for_each(|path| assert_unchanged(path));
 }
 
 #[test]
 fn import_keeps_other_files_among_unpacked_archives() {
     let node = Node::start(ONE_CORE);
-    let [source, work] = ["source", "work"].map(|name| node.data().join(name));
-    weeks(&source, 1);
+    let [source, work] = ["source", "work"].map(|name| node.data_root().join(name));
+    create_weekly_source(&source, 1);
     // A value of the wrong type makes the import fail, which leaves the work directory behind.
     node.client().query("", "CREATE DATABASE d");
     assert_eq!(node.client().write("db=d", "m v=true 9").status, 204);
-    failure(&run_import(&node, &work, &source));
-    let record =
-        tree(&work).into_keys().find(|path| text(path).ends_with(".record")).expect("no record file found");
+    stderr_of_failure(&run_import(&node, &work, &source));
+    let record = read_tree(&work)
+        .into_keys()
+        .find(|path| path_str(path).ends_with(".record"))
+        .expect("no record file found");
     fs::remove_file(&record).expect("failed to remove the file");
-    let user_files = put(record.with_extension("unpacked").join("0/notes.txt"));
-    failure(&run_import(&node, &work, &source));
-    assert_unchanged(&user_files);
+    let user_file = create_user_file(record.with_extension("unpacked").join("0/notes.txt"));
+    stderr_of_failure(&run_import(&node, &work, &source));
+    assert_unchanged(&user_file);
 }
 
 fn backup(node: &Node, flags: &[&str], directory: &Path) -> Output {
-    tidemarkd(node, &[&["backup", "-host", &node.client().address], flags, &[text(directory)]].concat())
+    tidemarkd(node, &[&["backup", "-host", &node.client().address], flags, &[path_str(directory)]].concat())
 }
 
 #[test]
 fn backup_rejects_a_foreign_directory() {
     let node = node_with_point();
     for (at, name) in ["data/photos/2024/a.jpg", "data/2024/10/a.jpg", "catalogue"].into_iter().enumerate() {
-        let directory = node.data().join(at.to_string());
-        let file = put(directory.join(name));
-        assert!(failure(&backup(&node, &[], &directory)).contains("new or empty directory"));
-        assert_eq!(tree(&directory), BTreeMap::from([(file, b"keep".to_vec())]));
+        let directory = node.data_root().join(at.to_string());
+        let file = create_user_file(directory.join(name));
+        assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("new or empty directory"));
+        assert_eq!(read_tree(&directory), BTreeMap::from([(file, b"keep".to_vec())]));
     }
 }
 
 #[test]
 fn backup_continues_an_unmarked_backup_and_keeps_other_files() {
     let node = node_with_point();
-    let directory = node.data().join("backup");
-    printed(&backup(&node, &[], &directory));
-    let shard_files: Vec<PathBuf> = tree(&directory.join("data")).into_keys().collect();
+    let directory = node.data_root().join("backup");
+    stdout_of_success(&backup(&node, &[], &directory));
+    let shard_files: Vec<PathBuf> = read_tree(&directory.join("data")).into_keys().collect();
     // Simulate an interrupted first backup by an earlier release.
     let _ = fs::remove_file(directory.join(".tidemark-backup"));
     fs::remove_file(directory.join("catalogue")).expect("failed to remove the file");
-    assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
+    assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
 
     let _ = fs::remove_file(directory.join(".tidemark-backup"));
-    let user_files =
-        [shard_files[0].with_file_name("notes"), directory.join("data/photos/2024/a.jpg")].map(put);
-    assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
+    let user_files = [shard_files[0].with_file_name("notes"), directory.join("data/photos/2024/a.jpg")]
+        .map(create_user_file);
+    assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
     node.client().query("", "DROP DATABASE d");
-    printed(&backup(&node, &[], &directory));
+    stdout_of_success(&backup(&node, &[], &directory));
     user_files.iter().for_each(|path| assert_unchanged(path));
 }
 
 #[test]
 fn backup_does_not_follow_symbolic_links() {
     let node = node_with_point();
-    let directory = node.data().join("backup");
-    printed(&backup(&node, &[], &directory));
-    let outside = put(node.data().join("outside/1/000000001.tsm"));
-    symlink(node.data().join("outside"), directory.join("data/999")).expect("failed to create the symlink");
-    assert!(failure(&backup(&node, &[], &directory)).contains("symbolic link"));
+    let directory = node.data_root().join("backup");
+    stdout_of_success(&backup(&node, &[], &directory));
+    let outside = create_user_file(node.data_root().join("outside/1/000000001.tsm"));
+    symlink(node.data_root().join("outside"), directory.join("data/999"))
+        .expect("failed to create the symlink");
+    assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("symbolic link"));
     assert_unchanged(&outside);
 }
 
 #[test]
 fn backup_follows_a_linked_data_directory() {
     let node = node_with_point();
-    let [directory, disk] = ["backup", "disk"].map(|name| node.data().join(name));
-    let user_files = put(disk.join("lost+found/1"));
+    let [directory, disk] = ["backup", "disk"].map(|name| node.data_root().join(name));
+    let user_file = create_user_file(disk.join("lost+found/1"));
     fs::create_dir(&directory).expect("failed to create the directory");
     symlink(&disk, directory.join("data")).expect("failed to create the symlink");
-    printed(&backup(&node, &[], &directory));
-    assert_eq!(tree(&disk).len(), 3, "a manifest and a TSM file are added");
+    stdout_of_success(&backup(&node, &[], &directory));
+    assert_eq!(read_tree(&disk).len(), 3, "a manifest and a TSM file are added");
     fs::remove_file(directory.join(".tidemark-backup")).expect("failed to remove the file");
-    assert!(printed(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
-    printed(&tidemarkd(&node, &["inspect", "verify", text(&directory)]));
+    assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
+    stdout_of_success(&tidemarkd(&node, &["inspect", "verify", path_str(&directory)]));
 
     // Neither a second backup nor a changed link may take over another directory's shards.
-    let second = node.data().join("second");
+    let second = node.data_root().join("second");
     fs::create_dir(&second).expect("failed to create the directory");
     symlink(&disk, second.join("data")).expect("failed to create the symlink");
-    assert!(failure(&backup(&node, &[], &second)).contains("new or empty directory"));
+    assert!(stderr_of_failure(&backup(&node, &[], &second)).contains("new or empty directory"));
     fs::remove_file(second.join("data")).expect("failed to remove the file");
-    printed(&backup(&node, &[], &second));
-    for other in [second.join("data"), node.data().join("data/data")] {
+    stdout_of_success(&backup(&node, &[], &second));
+    for other in [second.join("data"), node.data_root().join("data/data")] {
         fs::remove_file(directory.join("data")).expect("failed to remove the file");
         symlink(other, directory.join("data")).expect("failed to create the symlink");
-        assert!(failure(&backup(&node, &[], &directory)).contains("a server or another backup"));
+        assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("a server or another backup"));
     }
-    assert_unchanged(&user_files);
+    assert_unchanged(&user_file);
 }
 
 #[test]
 fn backup_accepts_a_directory_with_unrelated_files() {
     let node = node_with_point();
-    let directory = node.data().join("backup");
-    let user_files = ["backup.log", "lock", "photos/a.jpg"].map(|name| put(directory.join(name)));
-    printed(&backup(&node, &[], &directory));
-    printed(&backup(&node, &[], &directory));
+    let directory = node.data_root().join("backup");
+    let user_files =
+        ["backup.log", "lock", "photos/a.jpg"].map(|name| create_user_file(directory.join(name)));
+    stdout_of_success(&backup(&node, &[], &directory));
+    stdout_of_success(&backup(&node, &[], &directory));
     user_files.iter().for_each(|path| assert_unchanged(path));
 }
 
 #[test]
 fn portable_backup_only_adds_files() {
     let node = node_with_point();
-    let directory = node.data().join("backup");
+    let directory = node.data_root().join("backup");
     let now = chrono::Utc::now();
     let times = (0..60).map(|seconds| now + chrono::TimeDelta::seconds(seconds));
     let names = times.map(|time| time.format("%Y%m%dT%H%M%SZ.meta").to_string());
     let user_files: Vec<_> =
-        names.chain(["copy/a.txt".to_owned()]).map(|name| put(directory.join(name))).collect();
-    printed(&backup(&node, &["-portable"], &directory));
+        names.chain(["copy/a.txt".to_owned()]).map(|name| create_user_file(directory.join(name))).collect();
+    stdout_of_success(&backup(&node, &["-portable"], &directory));
     user_files.iter().for_each(|path| assert_unchanged(path));
     assert_eq!(
-        tree(&directory).len(),
+        read_tree(&directory).len(),
         user_files.len() + 3,
         "a manifest, the metadata and one shard are added"
     );
@@ -230,23 +241,24 @@ fn portable_backup_only_adds_files() {
 #[test]
 fn export_influxdb_does_not_write_outside_its_directory() {
     let node = node_with_point();
-    let directory = node.data().join("backup");
-    printed(&backup(&node, &[], &directory));
+    let directory = node.data_root().join("backup");
+    stdout_of_success(&backup(&node, &[], &directory));
     let path = directory.join("catalogue");
-    let mut metadata = decode_data(&fs::read(&path).expect("failed to read the file"))
+    let mut metadata = decode_meta(&fs::read(&path).expect("failed to read the file"))
         .expect("failed to decode the metadata");
     Arc::make_mut(&mut metadata.databases[0]).name = "../../escaped".to_owned();
-    fs::write(&path, encode_data(&metadata)).expect("written");
+    fs::write(&path, encode_meta(&metadata)).expect("written");
     assert!(
-        failure(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"])).contains("invalid name")
+        stderr_of_failure(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"]))
+            .contains("invalid name")
     );
-    assert!(!node.data().join("escaped").exists());
+    assert!(!node.data_root().join("escaped").exists());
 }
 
 #[test]
 fn a_pid_file_does_not_replace_another_file() {
     let directory = tempfile::tempdir().expect("failed to create a temporary directory");
-    let file = put(directory.path().join("tidemark.conf"));
+    let file = create_user_file(directory.path().join("tidemark.conf"));
     let path = file.clone();
     let log = Node::startup_error_prepared(ONE_CORE, move |command| _ = command.arg("-pidfile").arg(&path));
     assert!(log.contains("is not a pid file"), "{log}");
@@ -269,30 +281,30 @@ fn a_unix_socket_is_replaced_only_if_it_is_stale() {
 #[test]
 fn a_server_does_not_start_on_a_backup() {
     let node = node_with_point();
-    let directory = node.data().join("backup");
-    printed(&backup(&node, &[], &directory));
-    let (before, path) = (tree(&directory), directory.clone());
+    let directory = node.data_root().join("backup");
+    stdout_of_success(&backup(&node, &[], &directory));
+    let (before, path) = (read_tree(&directory), directory.clone());
     let log =
         Node::startup_error_prepared(ONE_CORE, move |command| _ = command.env("TIDEMARK_DATA_DIR", &path));
     assert!(log.contains("tidemarkd restore"), "{log}");
-    assert_eq!(tree(&directory), before);
+    assert_eq!(read_tree(&directory), before);
 }
 
 #[test]
 fn a_server_with_metadata_does_not_start_on_a_backup() {
     let mut node = node_with_point();
-    let [directory, link] = ["backup", "link"].map(|name| node.data().join(name));
-    printed(&backup(&node, &[], &directory));
+    let [directory, link] = ["backup", "link"].map(|name| node.data_root().join(name));
+    stdout_of_success(&backup(&node, &[], &directory));
     node.stop();
     symlink(&directory, &link).expect("failed to create the symlink");
     let check = |key: &'static str, path: PathBuf| {
-        let (before, root) = (tree(&directory), node.data().to_owned());
+        let (before, root) = (read_tree(&directory), node.data_root().to_owned());
         let log = Node::startup_error_prepared(ONE_CORE, move |command| {
             command.env("TIDEMARK_META_DIR", root.join("meta")).env("TIDEMARK_DATA_DIR", root.join("data"));
             command.env("TIDEMARK_DATA_WAL_DIR", root.join("wal")).env(key, &path);
         });
         assert!(log.contains("tidemarkd restore"), "{key}: {log}");
-        assert_eq!(tree(&directory), before, "{key}");
+        assert_eq!(read_tree(&directory), before, "{key}");
     };
     check("TIDEMARK_DATA_DIR", directory.clone());
     check("TIDEMARK_META_DIR", link);
@@ -304,12 +316,15 @@ fn a_server_with_metadata_does_not_start_on_a_backup() {
 #[test]
 fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
     let mut node = node_with_point();
-    let directory = node.data().join("backup");
-    printed(&backup(&node, &[], &directory));
+    let directory = node.data_root().join("backup");
+    stdout_of_success(&backup(&node, &[], &directory));
     // Release 7031218 accepted the data directory itself as the destination.
-    fs::copy(directory.join("catalogue"), node.data().join("data/catalogue"))
+    fs::copy(directory.join("catalogue"), node.data_root().join("data/catalogue"))
         .expect("failed to copy the file");
-    assert!(failure(&backup(&node, &[], &node.data().join("data"))).contains("data directory of a server"));
+    assert!(
+        stderr_of_failure(&backup(&node, &[], &node.data_root().join("data")))
+            .contains("data directory of a server")
+    );
     node.stop();
     node.restart();
 }
@@ -319,9 +334,9 @@ fn removing_a_hint_journal_keeps_other_files() {
     let mut node = Node::start(ONE_CORE);
     node.stop();
     // The node has no core with this number, so the journal is merged into another and removed.
-    let file = put(node.data().join("data/hints/gaps/2024/a.jpg"));
+    let file = create_user_file(node.data_root().join("data/hints/gaps/2024/a.jpg"));
     node.restart();
-    wait_until("the journal is merged", || node.data().join("data/hints/gaps/0").exists());
+    wait_until("the journal is merged", || node.data_root().join("data/hints/gaps/0").exists());
     node.stop();
     assert_unchanged(&file);
 }
@@ -329,8 +344,8 @@ fn removing_a_hint_journal_keeps_other_files() {
 #[test]
 fn output_files_replace_only_earlier_output() {
     let node = node_with_point();
-    printed(&backup(&node, &[], &node.data().join("backup")));
-    let lines = node.data().join("lines");
+    stdout_of_success(&backup(&node, &[], &node.data_root().join("backup")));
+    let lines = node.data_root().join("lines");
     fs::write(&lines, "m v=2 2\nm v= 3\n").expect("failed to write the file");
     // Each closure returns the command's standard error.
     let commands: [&dyn Fn(&str) -> String; 4] = [
@@ -343,13 +358,13 @@ fn output_files_replace_only_earlier_output() {
         &|path| import(&node, &lines, &["-database", "d", "-rejects", path]).err,
     ];
     for (at, command) in commands.into_iter().enumerate() {
-        let path = put(node.data().join(at.to_string()));
-        assert!(command(text(&path)).contains("is not earlier output"), "command {at}");
+        let path = create_user_file(node.data_root().join(at.to_string()));
+        assert!(command(path_str(&path)).contains("is not earlier output"), "command {at}");
         assert_unchanged(&path);
         fs::remove_file(&path).expect("failed to remove the file");
-        let first = (command(text(&path)), fs::read(&path).expect("failed to read the file"));
+        let first = (command(path_str(&path)), fs::read(&path).expect("failed to read the file"));
         assert_eq!(
-            (command(text(&path)), fs::read(&path).expect("failed to read the file")),
+            (command(path_str(&path)), fs::read(&path).expect("failed to read the file")),
             first,
             "command {at}"
         );
@@ -359,14 +374,15 @@ fn output_files_replace_only_earlier_output() {
 #[test]
 fn an_import_does_not_overwrite_its_input_or_a_foreign_resume_file() {
     let node = node_with_point();
-    let path = node.data().join("rejects");
+    let path = node.data_root().join("rejects");
     let content =
         b"# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:\n# unable to parse x\nm v=2 2\nm,t=\xff v=3 3\n";
     fs::write(&path, content).expect("failed to write the file");
-    assert_eq!(import(&node, &path, &["-rejects", text(&path)]).status, 1);
+    assert_eq!(import(&node, &path, &["-rejects", path_str(&path)]).status, 1);
     assert_eq!(fs::read(&path).expect("failed to read the file"), content);
     // The last line stops the import, which then saves its position.
-    let user_files = ["rejects.resume", "rejects.resume.new"].map(|name| put(node.data().join(name)));
+    let user_files =
+        ["rejects.resume", "rejects.resume.new"].map(|name| create_user_file(node.data_root().join(name)));
     assert!(import(&node, &path, &[]).err.contains("is not UTF-8"));
     user_files.iter().for_each(|path| assert_unchanged(path));
 }
@@ -374,12 +390,12 @@ fn an_import_does_not_overwrite_its_input_or_a_foreign_resume_file() {
 #[test]
 fn an_export_that_cannot_start_keeps_the_previous_one() {
     let node = node_with_point();
-    let path = node.data().join("export.gz");
+    let path = node.data_root().join("export.gz");
     // An earlier release left an empty gzip stream when an export failed.
     let empty = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast()).finish();
     fs::write(&path, empty.expect("failed to compress")).expect("failed to write the file");
     let export =
-        |database| shell(&node, &["-export", "-compressed", "-database", database, "-path", text(&path)]);
+        |database| shell(&node, &["-export", "-compressed", "-database", database, "-path", path_str(&path)]);
     assert_eq!(export("d").err, "");
     let previous = fs::read(&path).expect("failed to read the file");
     assert!(export("mistyped").err.contains("database not found"));
@@ -389,11 +405,11 @@ fn an_export_that_cannot_start_keeps_the_previous_one() {
 #[test]
 fn an_export_does_not_replace_a_hand_written_import_file() {
     let node = node_with_point();
-    let path = node.data().join("import");
+    let path = node.data_root().join("import");
     for policy in ["", "CREATE RETENTION POLICY p ON e DURATION 1d REPLICATION 1\n"] {
         let content = format!("# DDL\nCREATE DATABASE e\n{policy}# DML\n# CONTEXT-DATABASE: e\nm v=1 1\n");
         fs::write(&path, &content).expect("failed to write the file");
-        assert!(shell(&node, &["-export", "-path", text(&path)]).err.contains("is not earlier output"));
+        assert!(shell(&node, &["-export", "-path", path_str(&path)]).err.contains("is not earlier output"));
         assert_eq!(fs::read_to_string(&path).expect("failed to read the file"), content);
     }
 }
@@ -401,11 +417,13 @@ fn an_export_does_not_replace_a_hand_written_import_file() {
 #[test]
 fn a_redirection_replaces_only_results() {
     let node = node_with_point();
-    let path = node.data().join("out.csv");
+    let path = node.data_root().join("out.csv");
     let check = |content: &[u8], is_replaced: bool| {
         fs::write(&path, content).expect("failed to write the file");
-        let run =
-            shell(&node, &["-format", "csv", "-execute", &format!("\\o {}\nSHOW DATABASES", text(&path))]);
+        let run = shell(
+            &node,
+            &["-format", "csv", "-execute", &format!("\\o {}\nSHOW DATABASES", path_str(&path))],
+        );
         assert_eq!(run.err.is_empty(), is_replaced, "{content:?}: {}", run.err);
         assert_eq!(fs::read(&path).expect("failed to read the file") != content, is_replaced, "{content:?}");
     };
@@ -424,12 +442,12 @@ fn a_redirection_replaces_only_results() {
 
 /// Returns the command lines of both kinds of export, each up to the value of `-path`.
 fn export_commands(node: &Node) -> [String; 2] {
-    let directory = node.data().join("backup");
-    printed(&backup(node, &[], &directory));
+    let directory = node.data_root().join("backup");
+    stdout_of_success(&backup(node, &[], &directory));
     let address = node.client().address.replace(':', " -port ");
     [
         format!("'{}' -host {address} -export -path", env!("CARGO_BIN_EXE_tidemark")),
-        format!("'{}' inspect export '{}' -path", env!("CARGO_BIN_EXE_tidemarkd"), text(&directory)),
+        format!("'{}' inspect export '{}' -path", env!("CARGO_BIN_EXE_tidemarkd"), path_str(&directory)),
     ]
 }
 
@@ -445,14 +463,14 @@ fn run_script(directory: &Path, script: &str) -> Output {
 #[test]
 fn an_export_that_fails_midway_keeps_the_previous_one() {
     let node = node_with_point();
-    let directory = node.data().join("exports");
+    let directory = node.data_root().join("exports");
     for export in export_commands(&node) {
-        printed(&run_script(&directory, &format!("{export} export")));
-        let before = tree(&directory);
+        stdout_of_success(&run_script(&directory, &format!("{export} export")));
+        let before = read_tree(&directory);
         for name in ["export", "new"] {
             let output = run_script(&directory, &format!("trap '' XFSZ; ulimit -f 0; {export} {name}"));
-            assert!(failure(&output).contains("File too large"), "{export}");
-            assert_eq!(tree(&directory), before, "{export}");
+            assert!(stderr_of_failure(&output).contains("File too large"), "{export}");
+            assert_eq!(read_tree(&directory), before, "{export}");
         }
     }
 }
@@ -467,8 +485,9 @@ fn an_export_writes_through_links_pipes_and_descriptors() {
             "EXPORT /dev/stdout",
             "touch out; exec 3<out; EXPORT /dev/stdout >out; cat <&3",
         ] {
-            let output = run_script(&node.data().join(at.to_string()), &script.replace("EXPORT", export));
-            assert!(printed(&output).ends_with("m v=1 1\n"), "{export}: {script}");
+            let output =
+                run_script(&node.data_root().join(at.to_string()), &script.replace("EXPORT", export));
+            assert!(stdout_of_success(&output).ends_with("m v=1 1\n"), "{export}: {script}");
         }
     }
 }
@@ -476,15 +495,15 @@ fn an_export_writes_through_links_pipes_and_descriptors() {
 #[test]
 fn an_export_of_corrupt_data_keeps_the_previous_one() {
     let node = node_with_point();
-    let (directory, [_, export]) = (node.data().join("exports"), export_commands(&node));
-    printed(&run_script(&directory, &format!("{export} export")));
+    let (directory, [_, export]) = (node.data_root().join("exports"), export_commands(&node));
+    stdout_of_success(&run_script(&directory, &format!("{export} export")));
     let previous = fs::read(directory.join("export")).expect("failed to read the file");
-    let mut files = tree(&node.data().join("backup")).into_keys();
-    fs::write(files.find(|path| text(path).ends_with(".tsm")).expect("no TSM file found"), "x")
+    let mut files = read_tree(&node.data_root().join("backup")).into_keys();
+    fs::write(files.find(|path| path_str(path).ends_with(".tsm")).expect("no TSM file found"), "x")
         .expect("failed to write the file");
-    assert!(failure(&run_script(&directory, &format!("{export} export"))).contains(".partial"));
+    assert!(stderr_of_failure(&run_script(&directory, &format!("{export} export"))).contains(".partial"));
     assert_eq!(fs::read(directory.join("export")).expect("failed to read the file"), previous);
-    assert_eq!(tree(&directory).len(), 2);
+    assert_eq!(read_tree(&directory).len(), 2);
 }
 
 #[test]
@@ -492,12 +511,12 @@ fn a_redirection_replaces_results_in_every_format_without_the_attribute() {
     let node = node_with_point();
     for format in ["column", "csv", "json", "table", "vertical", "markdown", "ndjson"] {
         for query in ["SELECT * FROM m", "SHOW DATABASES"] {
-            let path = node.data().join(format);
+            let path = node.data_root().join(format);
             let run = |script: &str| shell(&node, &["-database", "d", "-format", format, "-execute", script]);
             let results = run(query).out;
             assert!(!results.is_empty(), "{format}");
             fs::write(&path, results).expect("failed to write the file");
-            assert_eq!(run(&format!("\\o {}\n{query}", text(&path))).err, "", "{format}: {query}");
+            assert_eq!(run(&format!("\\o {}\n{query}", path_str(&path))).err, "", "{format}: {query}");
             fs::remove_file(&path).expect("failed to remove the file");
         }
     }
@@ -506,7 +525,7 @@ fn a_redirection_replaces_results_in_every_format_without_the_attribute() {
 #[test]
 fn hand_written_files_with_the_headings_of_output_are_kept() {
     let node = node_with_point();
-    let [path, lines] = ["by-hand", "lines"].map(|name| node.data().join(name));
+    let [path, lines] = ["by-hand", "lines"].map(|name| node.data_root().join(name));
     fs::write(&lines, "m v=2 2\n").expect("failed to write the file");
     for content in [
         "# DML\n# CONTEXT-DATABASE:d\n# CONTEXT-RETENTION-POLICY:autogen\n# my data\nm v=5 5\n",
@@ -514,8 +533,8 @@ fn hand_written_files_with_the_headings_of_output_are_kept() {
         "# DDL\nCREATE DATABASE a\n# DML\n",
     ] {
         fs::write(&path, content).expect("failed to write the file");
-        assert_eq!(shell(&node, &["-export", "-path", text(&path)]).status, 1);
-        assert_eq!(import(&node, &lines, &["-database", "d", "-rejects", text(&path)]).status, 1);
+        assert_eq!(shell(&node, &["-export", "-path", path_str(&path)]).status, 1);
+        assert_eq!(import(&node, &lines, &["-database", "d", "-rejects", path_str(&path)]).status, 1);
         assert_eq!(fs::read_to_string(&path).expect("failed to read the file"), content);
     }
 }
@@ -524,9 +543,9 @@ fn hand_written_files_with_the_headings_of_output_are_kept() {
 fn backup_with_a_wrong_or_narrower_selection_changes_nothing() {
     let node = node_with_point();
     node.client().query("", "CREATE DATABASE e; CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 1");
-    let directory = node.data().join("backup");
-    printed(&backup(&node, &[], &directory));
-    let before = tree(&directory);
+    let directory = node.data_root().join("backup");
+    stdout_of_success(&backup(&node, &[], &directory));
+    let before = read_tree(&directory);
     for (flags, expected) in [
         ("-db typo", "database not found"),
         ("-db d -rp typo", "retention policy not found"),
@@ -535,12 +554,12 @@ fn backup_with_a_wrong_or_narrower_selection_changes_nothing() {
         ("-rp r", "filters exclude"),
         ("-start 2030-01-01T00:00:00Z", "filters exclude"),
     ] {
-        let error = failure(&backup(&node, &flags.split(' ').collect::<Vec<_>>(), &directory));
+        let error = stderr_of_failure(&backup(&node, &flags.split(' ').collect::<Vec<_>>(), &directory));
         assert!(error.contains(expected), "{flags}: {error}");
-        assert_eq!(tree(&directory), before, "{flags}");
+        assert_eq!(read_tree(&directory), before, "{flags}");
     }
     node.client().query("", "DROP DATABASE d");
-    printed(&backup(&node, &[], &directory));
+    stdout_of_success(&backup(&node, &[], &directory));
     assert_eq!(fs::read_dir(directory.join("data")).expect("failed to list the directory").count(), 0);
 }
 
@@ -548,18 +567,18 @@ fn backup_with_a_wrong_or_narrower_selection_changes_nothing() {
 fn backup_keeps_the_shards_of_another_backup_behind_the_same_link() {
     let node = node_with_point();
     node.client().query("", "CREATE DATABASE e");
-    let [first, second, disk] = ["first", "second", "disk"].map(|name| node.data().join(name));
+    let [first, second, disk] = ["first", "second", "disk"].map(|name| node.data_root().join(name));
     for directory in [&first, &disk] {
         fs::create_dir(directory).expect("failed to create the directory");
     }
     symlink(&disk, first.join("data")).expect("failed to create the symlink");
-    printed(&backup(&node, &[], &first));
-    printed(&backup(&node, &["-db", "e"], &second));
+    stdout_of_success(&backup(&node, &[], &first));
+    stdout_of_success(&backup(&node, &["-db", "e"], &second));
     fs::remove_dir(second.join("data")).expect("failed to remove the directory");
     symlink(&disk, second.join("data")).expect("failed to create the symlink");
-    let before = tree(&disk);
-    printed(&backup(&node, &["-db", "e"], &second));
-    assert_eq!(tree(&disk), before);
+    let before = read_tree(&disk);
+    stdout_of_success(&backup(&node, &["-db", "e"], &second));
+    assert_eq!(read_tree(&disk), before);
 }
 
 #[test]
@@ -567,21 +586,21 @@ fn backup_rejects_a_target_inside_a_server() {
     let node = node_with_point();
     for name in ["meta", "meta/new", "wal", "wal/new/new", "data/data", "data/new", "new/../wal"] {
         for flags in [&[][..], &["-portable"]] {
-            let error = failure(&backup(&node, flags, &node.data().join(name)));
+            let error = stderr_of_failure(&backup(&node, flags, &node.data_root().join(name)));
             assert!(error.contains("directory of a server"), "{name}: {error}");
         }
     }
-    assert!(["meta/new", "wal/new", "data/new"].iter().all(|name| !node.data().join(name).exists()));
+    assert!(["meta/new", "wal/new", "data/new"].iter().all(|name| !node.data_root().join(name).exists()));
 }
 
 #[test]
 fn backup_with_a_moving_start_keeps_a_rolling_window() {
     let node = node_with_point();
     assert_eq!(node.client().write("db=d", "m v=2 1600000000000000000").status, 204);
-    let directory = node.data().join("backup");
+    let directory = node.data_root().join("backup");
     let groups = || fs::read_dir(directory.join("data")).expect("failed to list the directory").count();
-    printed(&backup(&node, &[], &directory));
+    stdout_of_success(&backup(&node, &[], &directory));
     assert_eq!(groups(), 2);
-    printed(&backup(&node, &["-start", "2020-01-01T00:00:00Z"], &directory));
+    stdout_of_success(&backup(&node, &["-start", "2020-01-01T00:00:00Z"], &directory));
     assert_eq!(groups(), 1);
 }

@@ -40,14 +40,14 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     let ballast = volume.path().join("ballast");
     std::fs::write(&ballast, vec![1; 40 << 20]).expect("failed to write the ballast file");
 
-    let mut accepted = 0;
+    let mut accepted_batches = 0;
     let rejected = loop {
-        let reply = write(&client, accepted);
+        let reply = write(&client, accepted_batches);
         match reply.status {
-            204 => accepted += 1,
+            204 => accepted_batches += 1,
             _ => break reply,
         }
-        assert!(accepted < 2_000, "the disk never filled up");
+        assert!(accepted_batches < 2_000, "the disk never filled up");
     };
     assert_eq!(rejected.status, 503, "{}", rejected.body);
     assert!(
@@ -56,7 +56,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
         rejected.body
     );
     assert!(rejected.header("retry-after").is_some());
-    assert!(accepted > 0);
+    assert!(accepted_batches > 0);
     let health = client.request("GET", "/health", &[], b"");
     assert_eq!(health.status, 503, "{}", health.body);
     // The rejected write may be partially stored, so the exact count is unknown.
@@ -65,7 +65,7 @@ fn full_disk_rejects_writes_until_space_is_freed() {
 
     std::fs::remove_file(&ballast).expect("failed to remove the file");
     let freed_at = Instant::now();
-    while write(&client, accepted).status != 204 {
+    while write(&client, accepted_batches).status != 204 {
         assert!(
             freed_at.elapsed() < RECOVERY_TIMEOUT,
             "writes are still rejected after space was freed:\n{}",
@@ -73,6 +73,6 @@ fn full_disk_rejects_writes_until_space_is_freed() {
         );
         std::thread::sleep(Duration::from_millis(100));
     }
-    accepted += 1;
-    assert!(count(&client).contains(&format!("[0,{}]", accepted * 5_000)), "{}", count(&client));
+    accepted_batches += 1;
+    assert!(count(&client).contains(&format!("[0,{}]", accepted_batches * 5_000)), "{}", count(&client));
 }

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use socket2::SockRef;
 
-use crate::support::receiver::LOCALHOST;
+use crate::support::receiver::LOCALHOST_PEM;
 use crate::support::{Client, Node, WAIT_TIMEOUT, encode, free_port, wait_until};
 
 /// Runs for minutes over the points of [`node_with_points`].
-const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM slow \
+const ENDLESS_QUERY: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM slow \
                        WHERE time >= 0s AND time < 20000s GROUP BY time(100ms) FILL(previous)";
 
 /// How a sender ends its connection.
@@ -42,24 +42,24 @@ fn query(statements: &str) -> String {
 
 /// Sends `text` and disconnects while the server is paused, so that it sees the data and the disconnect
 /// together. Returns the socket if the connection is only half-closed.
-fn send(node: &Node, address: &str, text: &str, end: Disconnect) -> Option<TcpStream> {
+fn send(node: &Node, address: &str, text: &str, disconnect: Disconnect) -> Option<TcpStream> {
     node.signal(libc::SIGSTOP);
     let mut stream = TcpStream::connect(address).expect("socket I/O failed");
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("socket I/O failed");
     stream.write_all(text.as_bytes()).expect("socket I/O failed");
-    match end {
+    match disconnect {
         Disconnect::HalfClose => stream.shutdown(Shutdown::Write).expect("socket I/O failed"),
         Disconnect::Close => {}
         Disconnect::Reset => {
             SockRef::from(&stream).set_linger(Some(Duration::ZERO)).expect("socket I/O failed")
         }
     }
-    let half_closed = matches!(end, Disconnect::HalfClose).then_some(stream);
+    let half_closed = matches!(disconnect, Disconnect::HalfClose).then_some(stream);
     node.signal(libc::SIGCONT);
     half_closed
 }
 
-fn response(mut stream: impl Read) -> String {
+fn read_response(mut stream: impl Read) -> String {
     let mut text = String::new();
     stream.read_to_string(&mut text).expect("socket I/O failed");
     text
@@ -70,7 +70,7 @@ fn wait_for_points(client: &Client, measurement: &str, count: usize) {
 }
 
 /// Returns the ID of the running [`ENDLESS_QUERY`].
-fn endless_query(client: &Client) -> Option<u64> {
+fn endless_query_id(client: &Client) -> Option<u64> {
     let json: serde_json::Value =
         serde_json::from_str(&client.query("", "SHOW QUERIES")).expect("response is not JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array()?;
@@ -84,10 +84,10 @@ fn http_writes_survive_a_hangup() {
         "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\""
     ));
     let (client, opentsdb) = (node.client(), format!("127.0.0.1:{port}"));
-    for end in DISCONNECTS {
-        let line = |time: usize| format!("{end:?} value=1 {time}\n");
+    for disconnect in DISCONNECTS {
+        let line = |time: usize| format!("{disconnect:?} value=1 {time}\n");
         let chunk = format!("{:x}\r\n{}\r\n0\r\n\r\n", line(4).len(), line(4));
-        let put = format!(r#"{{"metric":"{end:?}","timestamp":5,"value":1}}"#);
+        let put = format!(r#"{{"metric":"{disconnect:?}","timestamp":5,"value":1}}"#);
         let mut points = 0;
         for (address, text) in [
             (&client.address, post("/write?db=db", "", &line(1))),
@@ -101,11 +101,11 @@ fn http_writes_survive_a_hangup() {
             (&client.address, (10..15).map(|time| post("/write?db=db", "", &line(time))).collect()),
         ] {
             let requests = text.matches("POST ").count();
-            if let Some(stream) = send(&node, address, &text, end) {
-                assert_eq!(response(stream).matches("HTTP/1.1 204 ").count(), requests, "{text}");
+            if let Some(stream) = send(&node, address, &text, disconnect) {
+                assert_eq!(read_response(stream).matches("HTTP/1.1 204 ").count(), requests, "{text}");
             }
             points += requests;
-            wait_for_points(&client, &format!("{end:?}"), points);
+            wait_for_points(&client, &format!("{disconnect:?}"), points);
         }
     }
 }
@@ -116,7 +116,7 @@ fn a_truncated_body_stores_nothing() {
     let client = node.client();
     let text = post("/write?db=db", "", "cut v=1 1\ncut v=2 22");
     let stream = send(&node, &client.address, &text[..text.len() - 1], Disconnect::HalfClose).unwrap();
-    assert!(response(stream).starts_with("HTTP/1.1 400 "));
+    assert!(read_response(stream).starts_with("HTTP/1.1 400 "));
     assert!(!client.query("db", "SHOW MEASUREMENTS").contains("cut"));
 }
 
@@ -124,14 +124,16 @@ fn a_truncated_body_stores_nothing() {
 fn changes_survive_a_hangup_and_the_query_after_them_is_cancelled() {
     let node = node_with_points("");
     let client = node.client();
-    for end in [Disconnect::Close, Disconnect::Reset] {
-        let statements = format!("CREATE DATABASE {end:?}; SELECT v INTO {end:?} FROM slow; {ENDLESS}");
+    for disconnect in [Disconnect::Close, Disconnect::Reset] {
+        let statements = format!(
+            "CREATE DATABASE {disconnect:?}; SELECT v INTO {disconnect:?} FROM slow; {ENDLESS_QUERY}"
+        );
         // The write runs only after the endless query has ended.
-        let text = query(&statements) + &post("/write?db=db", "", &format!("{end:?} v=3 3"));
-        send(&node, &client.address, &text, end);
-        wait_for_points(&client, &format!("{end:?}"), 3);
-        assert!(client.query("", "SHOW DATABASES").contains(&format!("{end:?}")));
-        wait_until("the query is cancelled", || endless_query(&client).is_none());
+        let text = query(&statements) + &post("/write?db=db", "", &format!("{disconnect:?} v=3 3"));
+        send(&node, &client.address, &text, disconnect);
+        wait_for_points(&client, &format!("{disconnect:?}"), 3);
+        assert!(client.query("", "SHOW DATABASES").contains(&format!("{disconnect:?}")));
+        wait_until("the query is cancelled", || endless_query_id(&client).is_none());
     }
 }
 
@@ -139,14 +141,14 @@ fn changes_survive_a_hangup_and_the_query_after_them_is_cancelled() {
 fn a_half_closed_client_gets_the_response_to_a_slow_query() {
     let node = node_with_points("");
     let client = node.client();
-    let stream = send(&node, &client.address, &query(ENDLESS), Disconnect::HalfClose).unwrap();
+    let stream = send(&node, &client.address, &query(ENDLESS_QUERY), Disconnect::HalfClose).unwrap();
     assert_eq!(
         stream.peek(&mut [0]).unwrap(),
         1,
         "the server did not probe the half-closed connection during the query"
     );
-    client.query("", &format!("KILL QUERY {}", endless_query(&client).unwrap()));
-    let text = response(stream);
+    client.query("", &format!("KILL QUERY {}", endless_query_id(&client).unwrap()));
+    let text = read_response(stream);
     assert!(text.starts_with("HTTP/1.1 200 OK\r\n") && text.contains("query interrupted"), "{text}");
 }
 
@@ -155,10 +157,10 @@ fn a_half_closed_client_gets_the_response_to_a_slow_query() {
 fn streaming_response(client: &Client, version: &str) -> (TcpStream, String) {
     let mut stream = TcpStream::connect(&client.address).expect("socket I/O failed");
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("socket I/O failed");
-    let path = format!("/query?db=db&chunked=true&q={}", encode(&format!("SHOW DATABASES; {ENDLESS}")));
+    let path = format!("/query?db=db&chunked=true&q={}", encode(&format!("SHOW DATABASES; {ENDLESS_QUERY}")));
     let request = post(&path, "", "").replace("HTTP/1.1", version);
     stream.write_all(request.as_bytes()).expect("socket I/O failed");
-    wait_until("the query runs", || endless_query(client).is_some());
+    wait_until("the query runs", || endless_query_id(client).is_some());
     let (mut text, mut buffer) = (String::new(), [0; 4096]);
     while !text.contains("}]}]}") {
         let count = stream.read(&mut buffer).expect("socket I/O failed");
@@ -183,17 +185,17 @@ fn dechunked(mut body: &str) -> String {
 }
 
 #[test]
-fn a_client_that_leaves_between_two_chunks_cancels_its_query() {
+fn disconnect_between_chunks_cancels_the_query() {
     let node = node_with_points("");
     let client = node.client();
     for version in ["HTTP/1.1", "HTTP/1.0"] {
         drop(streaming_response(&client, version));
-        wait_until("the query is cancelled", || endless_query(&client).is_none());
+        wait_until("the query is cancelled", || endless_query_id(&client).is_none());
     }
 }
 
 #[test]
-fn a_client_that_half_closes_between_two_chunks_gets_the_whole_response() {
+fn half_close_between_chunks_gets_the_complete_response() {
     let node = node_with_points("");
     let client = node.client();
     for version in ["HTTP/1.1", "HTTP/1.0"] {
@@ -204,8 +206,8 @@ fn a_client_that_half_closes_between_two_chunks_gets_the_whole_response() {
             1,
             "the server did not probe the half-closed connection during the query"
         );
-        client.query("", &format!("KILL QUERY {}", endless_query(&client).unwrap()));
-        let text = start + &response(stream);
+        client.query("", &format!("KILL QUERY {}", endless_query_id(&client).unwrap()));
+        let text = start + &read_response(stream);
         let body = text.split_once("\r\n\r\n").unwrap().1;
         let body = if version == "HTTP/1.1" { dechunked(body) } else { body.to_owned() };
         assert!(body.ends_with("query interrupted\"}]}\n"), "{text}");
@@ -214,13 +216,13 @@ fn a_client_that_half_closes_between_two_chunks_gets_the_whole_response() {
 }
 
 #[test]
-fn a_client_that_half_closes_and_leaves_later_cancels_its_query() {
+fn disconnect_after_half_close_cancels_the_query() {
     let node = node_with_points("");
     let client = node.client();
     for is_streaming in [false, true] {
         let mut stream = match is_streaming {
             true => streaming_response(&client, "HTTP/1.1").0,
-            false => send(&node, &client.address, &query(ENDLESS), Disconnect::HalfClose).unwrap(),
+            false => send(&node, &client.address, &query(ENDLESS_QUERY), Disconnect::HalfClose).unwrap(),
         };
         if is_streaming {
             stream.shutdown(Shutdown::Write).unwrap();
@@ -230,7 +232,7 @@ fn a_client_that_half_closes_and_leaves_later_cancels_its_query() {
             "the server did not probe the half-closed connection during the query"
         );
         drop(stream);
-        wait_until("the query is cancelled", || endless_query(&client).is_none());
+        wait_until("the query is cancelled", || endless_query_id(&client).is_none());
     }
 }
 
@@ -244,16 +246,16 @@ fn lines_survive_a_hangup_on_every_stream_listener() {
         )
     });
     let node = node_with_points(&sections.collect::<String>());
-    for end in DISCONNECTS {
+    for disconnect in DISCONNECTS {
         // The first lines provoke responses, which a closed socket rejects.
         let texts = [
-            format!("bad\n\nbad\n\n{end:?} value=1 1\n"),
-            format!("version\nversion\nversion\nput {end:?} 1500000000 1\n"),
-            format!("{end:?} 1 1600000000\n"),
+            format!("bad\n\nbad\n\n{disconnect:?} value=1 1\n"),
+            format!("version\nversion\nversion\nput {disconnect:?} 1500000000 1\n"),
+            format!("{disconnect:?} 1 1600000000\n"),
         ];
         for (at, (text, port)) in texts.iter().zip(ports).enumerate() {
-            let _open = send(&node, &format!("127.0.0.1:{port}"), text, end);
-            wait_for_points(&node.client(), &format!("{end:?}"), at + 1);
+            let _open = send(&node, &format!("127.0.0.1:{port}"), text, disconnect);
+            wait_for_points(&node.client(), &format!("{disconnect:?}"), at + 1);
         }
     }
 }
@@ -272,27 +274,28 @@ fn writes_over_a_unix_socket_survive_a_hangup() {
 fn writes_over_tls_survive_a_hangup() {
     let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
     let path = directory.path().join("localhost.pem");
-    std::fs::write(&path, LOCALHOST).unwrap();
+    std::fs::write(&path, LOCALHOST_PEM).unwrap();
     let node = node_with_points(&format!(
         "[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\ndatabase = \"db\"\n\
          tls-enabled = true\ncertificate = {path:?}"
     ));
     let mut roots = rustls::RootCertStore::empty();
-    let certificate = rustls::pki_types::pem::PemObject::from_pem_slice(LOCALHOST.as_bytes());
+    let certificate = rustls::pki_types::pem::PemObject::from_pem_slice(LOCALHOST_PEM.as_bytes());
     roots.add(certificate.unwrap()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = Arc::new(builder.unwrap().with_root_certificates(roots).with_no_client_auth());
-    for end in [Disconnect::HalfClose, Disconnect::Close] {
-        let put =
-            |time| post("/api/put", "", &format!(r#"{{"metric":"{end:?}","timestamp":{time},"value":1}}"#));
+    for disconnect in [Disconnect::HalfClose, Disconnect::Close] {
+        let put = |time| {
+            post("/api/put", "", &format!(r#"{{"metric":"{disconnect:?}","timestamp":{time},"value":1}}"#))
+        };
         let session = rustls::ClientConnection::new(Arc::clone(&config), "127.0.0.1".try_into().unwrap());
         let socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
         socket.set_nodelay(true).unwrap();
         let mut stream = rustls::StreamOwned::new(session.unwrap(), socket);
         stream.write_all((1..=5).map(put).collect::<String>().as_bytes()).unwrap();
         stream.flush().unwrap();
-        if matches!(end, Disconnect::HalfClose) {
+        if matches!(disconnect, Disconnect::HalfClose) {
             stream.sock.shutdown(Shutdown::Write).unwrap();
             let mut text = String::new();
             // The server may close without a `close_notify`, as this client did.
@@ -300,6 +303,6 @@ fn writes_over_tls_survive_a_hangup() {
             assert_eq!(text.matches("HTTP/1.1 204 ").count(), 5, "{text}");
         }
         drop(stream);
-        wait_for_points(&node.client(), &format!("{end:?}"), 5);
+        wait_for_points(&node.client(), &format!("{disconnect:?}"), 5);
     }
 }

@@ -5,7 +5,7 @@ use crate::shell::{ShellOutput, import, shell};
 use crate::support::Node;
 
 fn import_text(node: &Node, text: &str) -> ShellOutput {
-    let path = node.data().join("import");
+    let path = node.data_root().join("import");
     std::fs::write(&path, text).expect("failed to write the import file");
     import(node, &path, &["-database", "d"])
 }
@@ -77,7 +77,7 @@ fn import_can_replace_default_policy_of_new_database() {
 #[test]
 fn write_only_user_can_import_into_existing_database() {
     let mut node = node_with_point();
-    let path = node.data().join("export");
+    let path = node.data_root().join("export");
     let path_arg = path.to_str().expect("path is not UTF-8");
     assert_eq!(shell(&node, &["-export", "-database", "d", "-path", path_arg]).err, "");
     node.client().query(

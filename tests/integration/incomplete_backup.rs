@@ -3,7 +3,7 @@
 
 use std::process::Output;
 
-use crate::backup::{printed, tidemarkd};
+use crate::backup::{stdout_of_success, tidemarkd};
 use crate::cluster::three_nodes;
 use crate::support::{Node, wait_until};
 
@@ -39,13 +39,16 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
         let written = first.client().write(&format!("db={database}&consistency=all"), &lines());
         assert_eq!(written.status, 204, "{}", written.body);
     }
-    let want = ["one", "two"].map(|database| aggregates(&first, database));
+    let expected = ["one", "two"].map(|database| aggregates(&first, database));
     third.kill();
 
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (backup_path, address) = (dir.path().to_str().expect("invalid UTF-8"), second.client().address);
-    let backup = |more: &[&str], backup_path: &str| {
-        code_and_output(&tidemarkd(&second, &[&["backup", "-host", &address], more, &[backup_path]].concat()))
+    let backup = |flags: &[&str], backup_path: &str| {
+        code_and_output(&tidemarkd(
+            &second,
+            &[&["backup", "-host", &address], flags, &[backup_path]].concat(),
+        ))
     };
     let (code, text) = backup(&[], backup_path);
     assert_eq!(code, Some(1), "{text}");
@@ -58,11 +61,11 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     assert_eq!(code, Some(0), "{text}");
 
     // Restore recovers the available shards and reports the missing ones.
-    let (part, code, text) = restored(backup_path);
+    let (partial_node, code, text) = restored(backup_path);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("MISSING: one.autogen, group ") && !text.contains("MISSING: two."), "{text}");
-    assert_eq!(aggregates(&part, "two"), want[1]);
-    let hosts = aggregates(&part, "one").matches("\"host\"").count();
+    assert_eq!(aggregates(&partial_node, "two"), expected[1]);
+    let hosts = aggregates(&partial_node, "one").matches("\"host\"").count();
     assert!(hosts > 0 && hosts < 50, "{hosts}");
 
     third.restart();
@@ -71,8 +74,8 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     let (code, text) = backup(&[], backup_path);
     assert_eq!(code, Some(0), "{text}");
     assert!(!text.contains("MISSING"), "{text}");
-    printed(&tidemarkd(&second, &["inspect", "verify", backup_path]));
-    let (complete, code, text) = restored(backup_path);
+    stdout_of_success(&tidemarkd(&second, &["inspect", "verify", backup_path]));
+    let (complete_node, code, text) = restored(backup_path);
     assert_eq!(code, Some(0), "{text}");
-    assert_eq!(["one", "two"].map(|database| aggregates(&complete, database)), want);
+    assert_eq!(["one", "two"].map(|database| aggregates(&complete_node, database)), expected);
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::backup::{printed, tidemarkd};
+use crate::backup::{stdout_of_success, tidemarkd};
 use crate::support::Node;
 
 /// Writes two policies and two weeks of data, with several field types, deletes and overwrites. Field `f` has
@@ -26,10 +26,10 @@ fn fill(node: &Node) {
     client.query("d", "DELETE FROM m WHERE host = 'h2'");
 }
 
-fn files(dir: &Path, out: &mut Vec<PathBuf>) {
+fn collect_files(dir: &Path, out: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.path() {
-            path if path.is_dir() => files(&path, out),
+            path if path.is_dir() => collect_files(&path, out),
             path => out.push(path),
         }
     }
@@ -54,7 +54,7 @@ fn sorted(text: &str) -> Vec<&str> {
 fn inspect_reports_and_exports_a_stopped_server() {
     let mut node = Node::start("[engine]\ncores = 2");
     fill(&node);
-    let from_server = printed(&tidemark(&node, &["-export"]));
+    let from_server = stdout_of_success(&tidemark(&node, &["-export"]));
     let rejected = tidemarkd(&node, &["inspect"]);
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("a server is running on"));
 
@@ -65,15 +65,16 @@ fn inspect_reports_and_exports_a_stopped_server() {
     node.stop();
     assert_export_round_trips(&node, &from_server);
 
-    let before = contents(node.data());
-    let report = printed(&tidemarkd(&node, &["inspect"]));
+    let before = contents(node.data_root());
+    let report = stdout_of_success(&tidemarkd(&node, &["inspect"]));
     assert!(report.contains("data directory of one node, 1 databases, 0 users"), "{report}");
     assert!(report.contains("  d.autogen\n") && report.contains("  d.a b\n"), "{report}");
-    let measurements = printed(&tidemarkd(&node, &["inspect", "report", "-measurements", "-db", "d"]));
+    let measurements =
+        stdout_of_success(&tidemarkd(&node, &["inspect", "report", "-measurements", "-db", "d"]));
     assert!(measurements.contains("d.a b.odd name"), "{measurements}");
-    let verified = printed(&tidemarkd(&node, &["inspect", "verify"]));
-    assert!(verified.contains("no corruption found"), "{verified}");
-    assert!(contents(node.data()) == before, "inspect modified the data directory");
+    let verify_output = stdout_of_success(&tidemarkd(&node, &["inspect", "verify"]));
+    assert!(verify_output.contains("no corruption found"), "{verify_output}");
+    assert!(contents(node.data_root()) == before, "inspect modified the data directory");
 }
 
 /// The WAL also contains rejected rows, and overwrites and deletes of data in TSM files.
@@ -102,30 +103,30 @@ fn export_of_a_killed_server_matches_its_query_results() {
     assert_eq!(client.write("db=d", &for_all_hosts("f=2i 6")).status, 204);
     client.query("d", "DELETE FROM m WHERE host = 'h3' AND time <= 2");
     assert_eq!(client.write("db=d", "m,host=h3 v=5 2").status, 204);
-    let from_server = printed(&tidemark(&node, &["-export"]));
+    let from_server = stdout_of_success(&tidemark(&node, &["-export"]));
     assert!(from_server.contains("m,host=h4 v=3,w=1 1\n") && from_server.contains("m,host=h3 v=5 2\n"));
     node.kill();
-    let before = contents(node.data());
+    let before = contents(node.data_root());
     assert_export_round_trips(&node, &from_server);
-    assert!(contents(node.data()) == before, "inspect modified the data directory");
+    assert!(contents(node.data_root()) == before, "inspect modified the data directory");
     node.restart();
-    assert_eq!(sorted(&printed(&tidemark(&node, &["-export"]))), sorted(&from_server));
+    assert_eq!(sorted(&stdout_of_success(&tidemark(&node, &["-export"]))), sorted(&from_server));
 }
 
 /// Asserts that importing the stopped node's export into a new node reproduces `from_server`.
 fn assert_export_round_trips(node: &Node, from_server: &str) {
-    let saved = node.data().join("saved.gz");
-    let path = saved.to_str().expect("invalid UTF-8");
-    printed(&tidemarkd(node, &["inspect", "export", "-path", path, "-compressed"]));
+    let export_file = node.data_root().join("saved.gz");
+    let path = export_file.to_str().expect("invalid UTF-8");
+    stdout_of_success(&tidemarkd(node, &["inspect", "export", "-path", path, "-compressed"]));
     let other = Node::start("");
-    printed(&tidemark(&other, &["-import", "-path", path, "-compressed"]));
-    assert_eq!(sorted(&printed(&tidemark(&other, &["-export"]))), sorted(from_server));
-    fs::remove_file(saved).expect("failed to remove the file");
+    stdout_of_success(&tidemark(&other, &["-import", "-path", path, "-compressed"]));
+    assert_eq!(sorted(&stdout_of_success(&tidemark(&other, &["-export"]))), sorted(from_server));
+    fs::remove_file(export_file).expect("failed to remove the file");
 }
 
 fn contents(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut paths = Vec::new();
-    files(dir, &mut paths);
+    collect_files(dir, &mut paths);
     paths.sort();
     paths.into_iter().map(|path| (path.clone(), fs::read(&path).expect("failed to read the file"))).collect()
 }
@@ -141,9 +142,9 @@ fn corruption_is_located_and_the_rest_is_exported() {
         .collect();
     assert_eq!(client.write("db=d", &lines).status, 204);
     node.stop();
-    let complete = printed(&tidemarkd(&node, &["inspect", "export"]));
+    let full_export = stdout_of_success(&tidemarkd(&node, &["inspect", "export"]));
     let mut paths = Vec::new();
-    files(&node.data().join("data/data"), &mut paths);
+    collect_files(&node.data_root().join("data/data"), &mut paths);
     let path = paths.iter().find(|path| path.extension().is_some_and(|ending| ending == "tsm"));
     let path = path.expect("no TSM file found");
     let mut bytes = fs::read(path).expect("failed to read the file");
@@ -155,12 +156,16 @@ fn corruption_is_located_and_the_rest_is_exported() {
     let stderr = String::from_utf8_lossy(&verified.stderr);
     assert_eq!(verified.status.code(), Some(1), "{stderr}");
     assert!(stderr.contains(&format!("corrupt: {} at byte", path.display())), "{stderr}");
-    let saved = tidemarkd(&node, &["inspect", "export"]);
-    assert_eq!(saved.status.code(), Some(1));
-    let saved = String::from_utf8_lossy(&saved.stdout);
-    let (saved, complete) = (saved.lines().count(), complete.lines().count());
-    assert!(saved < complete && saved > complete / 2, "{saved} of {complete} lines");
+    let partial_export = tidemarkd(&node, &["inspect", "export"]);
+    assert_eq!(partial_export.status.code(), Some(1));
+    let partial_export = String::from_utf8_lossy(&partial_export.stdout);
+    let (partial_export, full_export) = (partial_export.lines().count(), full_export.lines().count());
+    assert!(
+        partial_export < full_export && partial_export > full_export / 2,
+        "{partial_export} of {full_export} lines"
+    );
 
-    let dumped = printed(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("invalid UTF-8")]));
+    let dumped =
+        stdout_of_success(&tidemarkd(&node, &["inspect", "dump", path.to_str().expect("invalid UTF-8")]));
     assert!(dumped.contains("m,host=h2\n") && dumped.contains("v (float): "), "{dumped}");
 }

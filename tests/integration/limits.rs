@@ -28,9 +28,9 @@ fn max_row_limit_truncates_unless_chunked() {
         )
     );
     // Statements after the limit is reached are not executed.
-    let more = query(&client, "", "SELECT v FROM m WHERE t = 'a' LIMIT 3; SHOW DATABASES");
+    let response = query(&client, "", "SELECT v FROM m WHERE t = 'a' LIMIT 3; SHOW DATABASES");
     assert_eq!(
-        more,
+        response,
         format!(
             r#"{{"results":[{{"statement_id":0,"series":[{{"name":"m","columns":["time","v"],"values":{rows}}}]}}]}}"#
         )
@@ -120,7 +120,7 @@ fn cors_headers_and_request_ids_are_returned() {
 }
 
 /// A query that runs until it is killed.
-const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m \
+const ENDLESS_QUERY: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m \
                        WHERE time >= 0s AND time < 20000s GROUP BY time(100ms) FILL(previous)";
 
 #[test]
@@ -136,7 +136,7 @@ fn admin_can_kill_a_query_at_the_concurrency_limit() {
     );
     assert_eq!(client.write(&format!("{user}&db=db"), "m v=1 1\nm v=2 10000000000000\n").status, 204);
     std::thread::scope(|scope| {
-        let endless = scope.spawn(|| query(&node.client(), user, ENDLESS));
+        let endless = scope.spawn(|| query(&node.client(), user, ENDLESS_QUERY));
         let mut id = None;
         wait_until("the query is listed", || {
             // SHOW QUERIES is never rejected and does not use a query slot.

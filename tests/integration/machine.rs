@@ -45,12 +45,12 @@ fn low_fd_limit_works_and_health_reports_exhaustion() {
     let mut connections = Vec::new();
     // The server may close files in the meantime, so keep opening connections.
     wait_until("/health reports descriptor exhaustion", || {
-        while node.descriptors() < FD_LIMIT - 4 {
-            let open = node.descriptors();
+        while node.open_descriptors() < FD_LIMIT - 4 {
+            let open = node.open_descriptors();
             connections.push(TcpStream::connect(&client.address).expect("failed to connect"));
             // The count may not rise, because the server may close a file as it accepts the connection.
             let started = Instant::now();
-            while node.descriptors() <= open && started.elapsed() < Duration::from_secs(1) {
+            while node.open_descriptors() <= open && started.elapsed() < Duration::from_secs(1) {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
@@ -58,11 +58,11 @@ fn low_fd_limit_works_and_health_reports_exhaustion() {
         reply.status == 503 && reply.body.contains("ulimit -n")
     });
     // A new shard group needs more files. This write may fail, but it must not disable writes permanently.
-    let late = format!("m,host=late v=1i {}", 1_000 * DAY_NS);
-    client.write("db=db", &late);
+    let new_group_line = format!("m,host=late v=1i {}", 1_000 * DAY_NS);
+    client.write("db=db", &new_group_line);
     drop(connections);
     wait_until("descriptors are available again", || health().status == 200);
-    assert_eq!(client.write("db=db", &late).body, "");
+    assert_eq!(client.write("db=db", &new_group_line).body, "");
 }
 
 /// If the clock jumps ten years ahead, all data appears to have expired.
@@ -74,7 +74,7 @@ fn forward_clock_jump_does_not_expire_data() {
     node.stop();
     // Simulate the jump by setting the persisted time ten years back.
     let saved_ns = now_ns - 3_650 * DAY_NS;
-    std::fs::write(node.data().join("data/clock"), format!("{saved_ns} 0\n"))
+    std::fs::write(node.data_root().join("data/clock"), format!("{saved_ns} 0\n"))
         .expect("failed to write the file");
     node.restart();
     wait_until("the clock jump is logged", || node.log().contains("the clock is ahead"));

@@ -19,11 +19,11 @@ struct Case {
     body: &'static [u8],
     status: u16,
     /// The expected response body.
-    text: String,
+    expected_body: String,
 }
 
 fn case(method: &'static str, path: &'static str, body: &'static [u8], status: u16, text: &str) -> Case {
-    Case { method, path, headers: &[], body, status, text: text.to_owned() }
+    Case { method, path, headers: &[], body, status, expected_body: text.to_owned() }
 }
 
 /// Builds a case that expects this JSON error response.
@@ -113,15 +113,15 @@ fn writes() -> Vec<Case> {
 }
 
 fn queries() -> Vec<Case> {
-    let missing = "missing required parameter \"q\"";
+    let missing_query_error = "missing required parameter \"q\"";
     vec![
-        error("/query?db=db", b"", 400, missing),
-        error("/query?db=db&q=", b"", 400, missing),
-        error("/query?db=db&q=++", b"", 400, missing),
-        error("/query?db=db&q=%zz", b"", 400, missing),
+        error("/query?db=db", b"", 400, missing_query_error),
+        error("/query?db=db&q=", b"", 400, missing_query_error),
+        error("/query?db=db&q=++", b"", 400, missing_query_error),
+        error("/query?db=db&q=%zz", b"", 400, missing_query_error),
         Case {
             headers: &[("Content-Type", "multipart/form-data; boundary=x")],
-            ..error("/query?db=db", b"junk", 400, missing)
+            ..error("/query?db=db", b"junk", 400, missing_query_error)
         },
         error(
             "/query?db=db&q=selec+1",
@@ -205,7 +205,9 @@ fn malformed_requests_match_influxdb_and_change_nothing() {
         data + &client.query("", "SHOW DATABASES; SHOW SHARDS")
     };
     let before = state(&client);
-    for Case { method, path, headers, body, status, text } in writes().into_iter().chain(queries()) {
+    for Case { method, path, headers, body, status, expected_body: text } in
+        writes().into_iter().chain(queries())
+    {
         let reply = client.request(method, path, headers, body);
         let body_text = String::from_utf8_lossy(body);
         assert_eq!(

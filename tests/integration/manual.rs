@@ -142,8 +142,8 @@ impl Page {
 
 /// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
-    let is_kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
-    heading.to_lowercase().chars().filter(is_kept).collect::<String>().replace(' ', "-")
+    let is_allowed = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
+    heading.to_lowercase().chars().filter(is_allowed).collect::<String>().replace(' ', "-")
 }
 
 /// Returns false for a URL with a scheme, such as `https:` or `mailto:`.

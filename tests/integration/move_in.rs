@@ -12,7 +12,7 @@ use tidemark_tools::tsm1::meta::{
 };
 use tidemark_tools::tsm1::tsm_writer::TsmWriter;
 
-use crate::backup::{command, printed, tidemarkd};
+use crate::backup::{command, stdout_of_success, tidemarkd};
 use crate::kill::seed;
 use crate::oracle::Random;
 use crate::oracle::random::env_number;
@@ -23,7 +23,7 @@ const WEEK: i64 = 7 * 24 * HOUR;
 
 type Values<'a> = &'a [(&'a str, Vec<i64>, ColumnData)];
 
-fn tsm(path: &Path, values: Values<'_>) {
+fn write_tsm(path: &Path, values: Values<'_>) {
     fs::create_dir_all(path.parent().expect("path has no parent")).expect("failed to create the directory");
     let mut writer = TsmWriter::create(path).expect("failed to create the TSM file");
     for (key, times, values) in values {
@@ -49,12 +49,12 @@ fn policy(name: &str, duration: i64, groups: Vec<Group>) -> Policy {
 
 /// Creates an InfluxDB directory with two weeks of data: overwrites, deletes, a field with two types, unusual
 /// names, and a value in the wrong shard group.
-fn source(root: &Path) {
+fn create_source(root: &Path) {
     let floats = |values: &[f64]| ColumnData::Float(values.to_vec());
     let mut texts = StringColumn::default();
     ["a \"b\"", "line\nfeed", ""].iter().for_each(|text| texts.push(text.as_bytes()));
     let shard = |id: u64| root.join(format!("data/plant/autogen/{id}"));
-    tsm(
+    write_tsm(
         &shard(1).join("000000001-000000001.tsm"),
         &[
             (r"eq\=al,host=a#!~#v", vec![1], floats(&[0.5])),
@@ -68,7 +68,7 @@ fn source(root: &Path) {
     // A tombstone applies only to its own file, not to later ones.
     fs::write(shard(1).join("000000001-000000001.tombstone"), "m,host=a!b#!~#v\n")
         .expect("failed to write the file");
-    tsm(
+    write_tsm(
         &shard(1).join("000000002-000000001.tsm"),
         &[
             ("m,host=a!b#!~#v", vec![2], floats(&[20.0])),
@@ -76,7 +76,7 @@ fn source(root: &Path) {
             ("two#!~#v", vec![3], ColumnData::Integer(vec![7])),
         ],
     );
-    tsm(
+    write_tsm(
         &shard(2).join("000000001-000000001.tsm"),
         &[("m,host=a#!~#v", vec![WEEK, WEEK + 5], floats(&[4.0, 5.0]))],
     );
@@ -117,9 +117,9 @@ fn source(root: &Path) {
 
 fn check_values(node: &Node) {
     let client = node.client();
-    let check = |statement: &str, want: &str| {
+    let check = |statement: &str, expected: &str| {
         let response = client.query("plant", statement);
-        assert!(response.contains(want), "{statement}: {response}, not {want}");
+        assert!(response.contains(expected), "{statement}: {response}, not {expected}");
     };
     check(
         "SELECT n, s, v FROM m WHERE host = 'a'",
@@ -139,15 +139,18 @@ fn influxdb_data_survives_import_and_export() {
     node.stop();
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (from, to) = (dir.path().join("from"), dir.path().join("to"));
-    source(&from);
-    let plan =
-        printed(&tidemarkd(&node, &["import-influxdb", "-dry-run", from.to_str().expect("valid UTF-8")]));
+    create_source(&from);
+    let plan = stdout_of_success(&tidemarkd(
+        &node,
+        &["import-influxdb", "-dry-run", from.to_str().expect("valid UTF-8")],
+    ));
     assert!(plan.contains("plant.autogen: 2 shard groups") && plan.contains("about 20 values"), "{plan}");
     let output = tidemarkd(&node, &["import-influxdb", from.to_str().expect("valid UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     // Two boolean values conflict with the integer field.
     assert_eq!(output.status.code(), Some(1), "{out}{err}");
-    let skipped = fs::read_to_string(node.data().join("data/move-in-left-out.txt")).expect("the file exists");
+    let skipped =
+        fs::read_to_string(node.data_root().join("data/move-in-left-out.txt")).expect("the file exists");
     assert!(skipped.contains("two v=true 1\n") && skipped.contains("two v=false 2\n"), "{skipped}");
     assert!(out.contains("2  ") && !out.contains("MISSING"), "{out}{err}");
 
@@ -173,32 +176,32 @@ fn influxdb_data_survives_import_and_export() {
 
     let output = tidemarkd(&node, &["export-influxdb", to.to_str().expect("valid UTF-8")]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let mut again = Node::start("");
-    again.stop();
-    let output = tidemarkd(&again, &["import-influxdb", to.to_str().expect("valid UTF-8")]);
+    let mut reimported = Node::start("");
+    reimported.stop();
+    let output = tidemarkd(&reimported, &["import-influxdb", to.to_str().expect("valid UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{out}{err}");
-    again.restart();
-    check_values(&again);
+    reimported.restart();
+    check_values(&reimported);
 }
 
 #[test]
 fn online_import_keeps_live_writes_and_pauses_until_finish() {
     let node = Node::start("");
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    source(dir.path());
+    create_source(dir.path());
     let (from, client) = (dir.path().to_str().expect("invalid UTF-8"), node.client());
     let import = |flags: &[&str]| {
         let arguments = [&["import-influxdb", "-host", client.address.as_str()], flags, &[from]].concat();
         tidemarkd(&node, &arguments)
     };
-    printed(&import(&["-meta-only"]));
+    stdout_of_success(&import(&["-meta-only"]));
     // Write a newer value for one point, and fix the type of a field.
     assert_eq!(client.write("db=plant", "m,host=a v=-3 3\ntwo v=true 9").status, 204);
     let output = import(&[]);
     assert_eq!(output.status.code(), Some(1), "one value has a type conflict");
     let skipped =
-        fs::read_to_string(node.data().join("tidemark-move-in-left-out.txt")).expect("the file exists");
+        fs::read_to_string(node.data_root().join("tidemark-move-in-left-out.txt")).expect("the file exists");
     assert!(skipped.contains("two v=7i 3\n"), "{skipped}");
     let values = client.query("plant", "SELECT v FROM m WHERE host = 'a'");
     assert!(values.contains("[[1,1],[2,-0],[3,-3],"), "{values}");
@@ -209,7 +212,7 @@ fn online_import_keeps_live_writes_and_pauses_until_finish() {
         client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
     assert!(paused.contains(r#"["year long","0s","168h0m0s",1,false]"#), "{paused}");
     assert!(!paused.contains("hourly") && !paused.contains("away"), "{paused}");
-    printed(&import(&["-finish"]));
+    stdout_of_success(&import(&["-finish"]));
     let resumed =
         client.query("plant", "SHOW RETENTION POLICIES; SHOW CONTINUOUS QUERIES; SHOW SUBSCRIPTIONS");
     assert!(resumed.contains(r#"["year long","8760h0m0s","168h0m0s",1,false]"#), "{resumed}");
@@ -221,7 +224,7 @@ fn import_reports_corruption_with_file_and_offset() {
     let mut node = Node::start("");
     node.stop();
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    source(dir.path());
+    create_source(dir.path());
     let path = dir.path().join("data/plant/autogen/2/000000001-000000001.tsm");
     let mut bytes = fs::read(&path).expect("failed to read the file");
     bytes[12] ^= 1;
@@ -234,11 +237,11 @@ fn import_reports_corruption_with_file_and_offset() {
 }
 
 /// Creates an InfluxDB directory with `count` weekly shards.
-pub fn weeks(root: &Path, count: i64) {
+pub fn create_weekly_source(root: &Path, count: i64) {
     let groups = (0..count).map(|at| group(at as u64 + 1, at * WEEK)).collect();
     for at in 0..count {
         let path = root.join(format!("data/d/autogen/{}/000000001-000000001.tsm", at + 1));
-        tsm(&path, &[("m#!~#v", vec![at * WEEK, at * WEEK + 1], ColumnData::Integer(vec![at, at]))]);
+        write_tsm(&path, &[("m#!~#v", vec![at * WEEK, at * WEEK + 1], ColumnData::Integer(vec![at, at]))]);
     }
     let databases = vec![Database {
         name: "d".to_owned(),
@@ -257,7 +260,7 @@ fn killed_import_resumes_without_loss() {
     const WEEKS: i64 = 40;
     let (kills, seed) = (env_number("TIDEMARK_MOVE_KILLS", 3), seed("TIDEMARK_KILL_SEED"));
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    weeks(dir.path(), WEEKS);
+    create_weekly_source(dir.path(), WEEKS);
     let from = dir.path().to_str().expect("invalid UTF-8");
     let (mut random, mut killed) = (Random::new(seed), 0);
     while killed < kills {
@@ -277,11 +280,11 @@ fn killed_import_resumes_without_loss() {
             child.wait().expect("failed to wait for the process");
             killed += 1;
         }
-        printed(&tidemarkd(&node, &["import-influxdb", from]));
+        stdout_of_success(&tidemarkd(&node, &["import-influxdb", from]));
         node.restart();
         let response = node.client().query("d", "SELECT count(v), sum(v) FROM m");
-        let want = format!("[0,{},{}]", 2 * WEEKS, WEEKS * (WEEKS - 1));
-        assert!(response.contains(&want), "seed {seed}, {killed} kills: {response}");
+        let expected = format!("[0,{},{}]", 2 * WEEKS, WEEKS * (WEEKS - 1));
+        assert!(response.contains(&expected), "seed {seed}, {killed} kills: {response}");
         println!("{killed} kills, seed {seed}");
     }
 }
@@ -293,7 +296,7 @@ fn files_imported_as_root_belong_to_the_directory_owner() {
     const NOBODY: u32 = 65_534;
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let root = dir.path();
-    source(&root.join("from"));
+    create_source(&root.join("from"));
     // Other users may not have access to the build directory.
     fs::copy(env!("CARGO_BIN_EXE_tidemarkd"), root.join("tidemarkd")).expect("failed to copy the file");
     fs::create_dir(root.join("data")).expect("failed to create the directory");
@@ -322,17 +325,17 @@ fn files_imported_as_root_belong_to_the_directory_owner() {
 #[test]
 fn an_existing_infinite_policy_is_not_shortened() {
     let mut node = Node::start("[engine]\ncores = 1");
-    let source_directory = node.data().join("source");
-    source(&source_directory);
+    let source_directory = node.data_root().join("source");
+    create_source(&source_directory);
     let (from, client) = (source_directory.to_str().expect("invalid UTF-8"), node.client());
     client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
     let check = || {
         let policies = client.query("plant", "SHOW RETENTION POLICIES");
         assert!(policies.contains(r#"["year long","0s","168h0m0s",1,true]"#), "{policies}");
     };
-    printed(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-meta-only", from]));
+    stdout_of_success(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-meta-only", from]));
     let finished =
-        printed(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-finish", from]));
+        stdout_of_success(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-finish", from]));
     check();
     assert!(finished.contains(r#"ALTER RETENTION POLICY "year long" ON plant DURATION 8760h"#), "{finished}");
     node.stop();
@@ -346,8 +349,8 @@ fn an_existing_infinite_policy_is_not_shortened() {
 fn finish_completes_a_migration_that_the_previous_release_began() {
     let check = |is_legacy: bool, has_own_history: bool, duration: &str| {
         let node = Node::start("[engine]\ncores = 1");
-        let [from, work] = ["source", "tidemark-move-in"].map(|name| node.data().join(name));
-        source(&from);
+        let [from, work] = ["source", "tidemark-move-in"].map(|name| node.data_root().join(name));
+        create_source(&from);
         let (from, client) = (from.to_str().expect("invalid UTF-8"), node.client());
         if !is_legacy {
             client.query("", "CREATE DATABASE plant WITH DURATION INF NAME \"year long\"");
@@ -364,7 +367,7 @@ fn finish_completes_a_migration_that_the_previous_release_began() {
         }
         let line = if has_own_history { "own v=1 1" } else { "forwarded v=1" };
         assert_eq!(client.write("db=plant&rp=year%20long", line).status, 204);
-        printed(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-finish", from]));
+        stdout_of_success(&tidemarkd(&node, &["import-influxdb", "-host", &client.address, "-finish", from]));
         let policies = client.query("plant", "SHOW RETENTION POLICIES");
         assert!(policies.contains(&format!(r#"["year long","{duration}","#)), "{policies}");
     };

@@ -11,7 +11,7 @@ use tidemark_net::mux::ResetCode;
 use tidemark_net::mux::client::{ClientEvent, ClientState, OutgoingRequest};
 use tidemark_net::mux::handshake::{Handshake, Identity, Lane, RequestLimits, Secret};
 
-use super::support::receiver::LOCALHOST;
+use super::support::receiver::LOCALHOST_PEM;
 use super::support::{Node, wait_until};
 
 const SECRET: &str = "known to every node of the cluster";
@@ -24,7 +24,7 @@ const LIST_QUERIES: [u8; 1] = [1];
 
 /// Sends an RPC and returns the first event of its response.
 fn send_rpc(stream: &mut TcpStream, state: &mut ClientState, method: u16, body: Vec<u8>) -> ClientEvent {
-    let request = OutgoingRequest { call: method, is_urgent: false, body, deadline_ms: None, window: 1_000 };
+    let request = OutgoingRequest { method, is_urgent: false, body, deadline_ms: None, window: 1_000 };
     let number = state.start_call(request).expect("no free stream number");
     loop {
         state.write_frames(0);
@@ -51,8 +51,8 @@ fn connect(port: u16) -> TcpStream {
 fn perform_handshake<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S, RequestLimits), String> {
     let wall_ns =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_nanos() as i64;
-    let window = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 20 };
-    let identity = Identity { cluster: 0, node: 0, wall_ns, limits: window, nonce: [1; 16] };
+    let limits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 20 };
+    let identity = Identity { cluster: 0, node: 0, wall_ns, limits, nonce: [1; 16] };
     let secret = (!secret.is_empty()).then(|| Secret::new(secret.as_bytes()));
     let mut handshake = Handshake::dial(identity, secret, Lane::LowLatency, 0);
     loop {
@@ -85,8 +85,8 @@ fn rpc_port(node: &Node) -> u16 {
 fn rpc_requires_the_secret_and_logs_mismatch_once() {
     let node = Node::start(&format!("[nodes]\nshared-secret = \"{SECRET}\"\n"));
     let port = rpc_port(&node);
-    let (mut stream, window) = perform_handshake(connect(port), SECRET).expect("the secret was rejected");
-    let mut state = ClientState::new(window, 0);
+    let (mut stream, limits) = perform_handshake(connect(port), SECRET).expect("the secret was rejected");
+    let mut state = ClientState::new(limits, 0);
     let unknown = send_rpc(&mut stream, &mut state, UNKNOWN_METHOD, vec![1; 100_000]);
     assert!(matches!(unknown, ClientEvent::Reset { code: ResetCode::Unsupported, .. }), "{unknown:?}");
     let queries = send_rpc(&mut stream, &mut state, RpcMethod::Core.number(), LIST_QUERIES.to_vec());
@@ -107,18 +107,18 @@ fn rpc_requires_the_secret_and_logs_mismatch_once() {
 fn rpc_over_tls_requires_a_client_certificate() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = dir.path().join("pem");
-    std::fs::write(&file, LOCALHOST).expect("failed to write the file");
+    std::fs::write(&file, LOCALHOST_PEM).expect("failed to write the file");
     let file = file.display();
     let node = Node::start(&format!("[nodes]\ncertificate = \"{file}\"\nca = \"{file}\"\n"));
     let port = rpc_port(&node);
-    let trusted: Vec<_> = CertificateDer::pem_slice_iter(LOCALHOST.as_bytes()).flatten().collect();
+    let trusted: Vec<_> = CertificateDer::pem_slice_iter(LOCALHOST_PEM.as_bytes()).flatten().collect();
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(trusted.clone());
     let builder =
         rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
     let builder = builder.with_safe_default_protocol_versions().expect("unsupported TLS versions");
     let builder = builder.with_root_certificates(roots);
-    let key = PrivateKeyDer::from_pem_slice(LOCALHOST.as_bytes()).expect("invalid private key");
+    let key = PrivateKeyDer::from_pem_slice(LOCALHOST_PEM.as_bytes()).expect("invalid private key");
     let with_certificate =
         builder.clone().with_client_auth_cert(trusted, key).expect("key does not match the certificate");
     let connect_tls = |config: rustls::ClientConfig| {

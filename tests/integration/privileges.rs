@@ -32,7 +32,7 @@ fn two_databases() -> Node {
 }
 
 #[test]
-fn every_way_to_name_a_database_is_authorized_as_executed() {
+fn authorization_checks_the_database_that_a_statement_uses() {
     let node = two_databases();
     let client = node.client();
     let mut failures = Vec::new();
@@ -133,8 +133,8 @@ fn every_way_to_name_a_database_is_authorized_as_executed() {
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 
-    let all = query(&client, ROOT, "", "SHOW REJECTS").body;
-    assert!(all.contains("own_rejected") && all.contains("hidden_rejected"), "{all}");
+    let all_rejects = query(&client, ROOT, "", "SHOW REJECTS").body;
+    assert!(all_rejects.contains("own_rejected") && all_rejects.contains("hidden_rejected"), "{all_rejects}");
     for topic in ["statements", "queries", "warnings"] {
         assert_eq!(client.request("GET", &format!("/ui/api/{topic}?{USER}"), &[], b"").status, 403);
     }

@@ -104,14 +104,14 @@ fn remote_read_returns_written_samples_by_matcher() {
     let up = |instance, samples: &[_]| {
         series(&[("__name__", "up"), ("instance", instance), ("job", "node")], samples)
     };
-    let all = SeriesList {
+    let request = SeriesList {
         series: vec![
             up("a:1", &[(1000, 1.0), (2000, 0.0), (3000, f64::NAN)]),
             up("b:1", &[(1000, 1.0), (2500, f64::INFINITY)]),
             series(&[("__name__", "load"), ("instance", "a:1")], &[(1000, 0.25)]),
         ],
     };
-    let written = client.request("POST", "/api/v1/prom/write?db=prom", &HEADERS, &compressed(&all));
+    let written = client.request("POST", "/api/v1/prom/write?db=prom", &HEADERS, &compressed(&request));
     assert_eq!(written.status, 204, "{}", written.body);
     assert_eq!(
         client.query("prom", "SELECT * FROM up WHERE instance = 'a:1'"),
@@ -167,15 +167,15 @@ fn invalid_samples_do_not_block_valid_ones() {
         .expect("system time is before 1970");
     let now_ms = now.as_millis() as i64;
     let id = |at: usize| format!("{at:0400}");
-    let good = |at: usize| series(&[("__name__", "good"), ("id", &id(at))], &[(now_ms, 1.0)]);
-    let mut all = vec![
+    let valid_series = |at: usize| series(&[("__name__", "good"), ("id", &id(at))], &[(now_ms, 1.0)]);
+    let mut all_series = vec![
         series(&[("__name__", "x"), ("time", "noon")], &[(now_ms, 1.0)]),
         series(&[("__name__", "disk"), ("volume", "C:\\")], &[(now_ms, 2.0)]),
     ];
-    all.extend((0..5_000).map(good));
-    all.push(series(&[("__name__", "good"), ("id", "old")], &[(now_ms - 3 * 86_400_000, 1.0)]));
+    all_series.extend((0..5_000).map(valid_series));
+    all_series.push(series(&[("__name__", "good"), ("id", "old")], &[(now_ms - 3 * 86_400_000, 1.0)]));
     let path = "/api/v1/prom/write?db=prom&rp=day";
-    let written = client.request("POST", path, &HEADERS, &compressed(&SeriesList { series: all }));
+    let written = client.request("POST", path, &HEADERS, &compressed(&SeriesList { series: all_series }));
     let text = r#"{"error":"partial write: invalid tag key: input tag \"time\" on measurement \"x\" is invalid dropped=2"}"#;
     assert_eq!((written.status, written.body.trim_end()), (400, text));
     assert!(client.query("prom", "SELECT count(value) FROM day.good").contains("[0,5000]"));
@@ -215,8 +215,8 @@ fn invalid_requests_are_rejected() {
     let bomb = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).expect("failed to compress");
     assert!(bomb.len() < 100_000);
     assert_eq!(write("/api/v1/prom/write?db=prom", &bomb).status, 413);
-    let two = ReadRequest { queries: vec![Query::default(), Query::default()] };
-    let reply = client.request("POST", "/api/v1/prom/read?db=prom", &HEADERS, &compressed(&two));
+    let two_queries = ReadRequest { queries: vec![Query::default(), Query::default()] };
+    let reply = client.request("POST", "/api/v1/prom/read?db=prom", &HEADERS, &compressed(&two_queries));
     let text = r#"{"error":"Prometheus read endpoint currently only supports one query at a time"}"#;
     assert_eq!((reply.status, reply.body.trim_end()), (400, text));
 }

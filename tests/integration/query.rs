@@ -315,8 +315,8 @@ fn series_query_scans_one_core_and_sees_new_series() {
     };
     let assert_rows = |condition: &str, expected: &str| {
         let response = client.query("db", &format!("SELECT v FROM m WHERE {condition}"));
-        let found = response.matches("],[").count() + usize::from(response.contains("[["));
-        assert_eq!(found.to_string(), expected, "{condition}: {response}");
+        let row_count = response.matches("],[").count() + usize::from(response.contains("[["));
+        assert_eq!(row_count.to_string(), expected, "{condition}: {response}");
     };
     let scans_for_all_hosts = || {
         let before = cross_core_scans();

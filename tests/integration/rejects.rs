@@ -21,10 +21,10 @@ fn rejects(client: &Client, headers: &[(&str, &str)], database: &str) -> Vec<[St
     let json: serde_json::Value = serde_json::from_str(&reply.body).expect("response is not JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
     let text = |row: &serde_json::Value, at: usize| row[at].as_str().unwrap_or_default().to_owned();
-    let mut found: Vec<_> =
+    let mut rejects: Vec<_> =
         rows.iter().map(|row| [text(row, 1), text(row, 2), text(row, 5), text(row, 6)]).collect();
-    found.sort();
-    found
+    rejects.sort();
+    rejects
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn show_rejects_requires_write_privilege() {
 
 /// Returns whether a file of the node's rejects journal contains `text`.
 fn is_on_disk(node: &Node, text: &str) -> bool {
-    let files = std::fs::read_dir(node.data().join("data/rejects")).into_iter().flatten().flatten();
+    let files = std::fs::read_dir(node.data_root().join("data/rejects")).into_iter().flatten().flatten();
     let mut contents = files.filter_map(|file| std::fs::read(file.path()).ok());
     contents.any(|bytes| bytes.windows(text.len()).any(|window| window == text.as_bytes()))
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::cluster::MISSING_ROWS_WARNING;
 use crate::support::{Node, free_port, wait_until, wait_within};
 
-fn released() -> PathBuf {
+fn archives_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
 }
 
@@ -33,19 +33,19 @@ fn unpack(archive: &Path, into: &Path) -> impl Fn(&mut Command) + Send + Sync + 
 }
 
 fn check(node: &Node, expected_results: &str, when: &str) {
-    check_some(node, expected_results, when, |_| true);
+    check_selected(node, expected_results, when, |_| true);
 }
 
-fn check_some(node: &Node, expected_results: &str, when: &str, should_run: impl Fn(&str) -> bool) {
+fn check_selected(node: &Node, expected_results: &str, when: &str, should_run: impl Fn(&str) -> bool) {
     let mut lines = expected_results.lines();
     while let (Some(query), Some(expected)) = (lines.next(), lines.next()) {
         if !should_run(query) {
             continue;
         }
         let (database, statement) = query.split_once('|').expect("expected `database|statement`");
-        let found = node.client().query(database, statement);
+        let actual = node.client().query(database, statement);
         // Just after a node dies, the others may warn that its latest writes could be missing.
-        assert_eq!(found.replace(MISSING_ROWS_WARNING, ""), expected, "{when}: {statement}");
+        assert_eq!(actual.replace(MISSING_ROWS_WARNING, ""), expected, "{when}: {statement}");
     }
 }
 
@@ -53,7 +53,7 @@ fn check_some(node: &Node, expected_results: &str, when: &str, should_run: impl 
 #[test]
 fn released_data_directories_return_the_same_results() {
     let mut archives = 0;
-    for entry in std::fs::read_dir(released()).expect("failed to list the directory").flatten() {
+    for entry in std::fs::read_dir(archives_dir()).expect("failed to list the directory").flatten() {
         let path = entry.path();
         let Some(name) = path.to_str().and_then(|path| path.strip_suffix(".tar.gz")) else { continue };
         let expected_results =
@@ -83,8 +83,8 @@ fn released_data_directories_return_the_same_results() {
 #[test]
 fn released_server_grows_into_a_cluster_and_fails_over() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    let prepare = unpack(&released().join("a2fd99d-killed.tar.gz"), dir.path());
-    let expected_results = std::fs::read_to_string(released().join("a2fd99d-killed.answers"))
+    let prepare = unpack(&archives_dir().join("a2fd99d-killed.tar.gz"), dir.path());
+    let expected_results = std::fs::read_to_string(archives_dir().join("a2fd99d-killed.answers"))
         .expect("failed to read the expected results");
     let configuration = "[engine]\ncores = 1\n[continuous_queries]\nenabled = false\n";
     let mut first = Node::start_member_at("127.0.0.1", free_port(), "", configuration, prepare);
@@ -106,28 +106,28 @@ fn released_server_grows_into_a_cluster_and_fails_over() {
     }
 
     for (database, policy) in [("one", "autogen"), ("one", "long"), ("two", "main"), ("two", "short")] {
-        let more = format!("ALTER RETENTION POLICY {policy} ON {database} REPLICATION 3");
-        assert!(!others[0].client().query("", &more).contains("error"), "{more}");
+        let alter = format!("ALTER RETENTION POLICY {policy} ON {database} REPLICATION 3");
+        assert!(!others[0].client().query("", &alter).contains("error"), "{alter}");
     }
-    let has_three = |shard: &Value| {
+    let has_three_owners = |shard: &Value| {
         let owners = shard[7].as_str().expect("shard owners are not a string");
         owners.split(',').count() == 3 && !owners.contains("copying")
     };
-    let all_have_three = || {
+    let is_fully_replicated = || {
         let response = first.client().query("", "SHOW SHARDS");
         let response: Value = serde_json::from_str(&response).expect("response is not JSON");
         let databases = response["results"][0]["series"].as_array().expect("expected a JSON array");
         databases
             .iter()
             .flat_map(|one| one["values"].as_array().expect("expected a JSON array"))
-            .all(has_three)
+            .all(has_three_owners)
     };
     // New replicas are assigned every few seconds, and start copying only after writes that predate the
     // assignment have finished.
-    wait_within(Duration::from_secs(60), "all shards have three replicas", all_have_three);
+    wait_within(Duration::from_secs(60), "all shards have three replicas", is_fully_replicated);
     first.kill();
     for node in &others {
-        check_some(node, &expected_results, "after the first node was killed", |query| {
+        check_selected(node, &expected_results, "after the first node was killed", |query| {
             !query.contains("POLICIES")
         });
     }
@@ -136,7 +136,7 @@ fn released_server_grows_into_a_cluster_and_fails_over() {
 #[test]
 fn users_of_released_servers_log_in() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    let node = open(&released().join("a2fd99d-stopped.tar.gz"), dir.path(), "auth-enabled = true\n");
+    let node = open(&archives_dir().join("a2fd99d-stopped.tar.gz"), dir.path(), "auth-enabled = true\n");
     let status = |user: &str, password: &str, statement: &str| {
         let path = format!("/query?db=one&u={user}&p={password}&q={statement}");
         node.client().request("GET", &path, &[], b"").status

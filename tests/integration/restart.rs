@@ -52,14 +52,14 @@ fn unknown_shard_group_survives_until_metadata_catches_up() {
     let mut node = Node::start("[engine]\ncores = 2\n");
     let before = fill(&node);
     node.stop();
-    let (meta, older) = (node.data().join("meta"), node.data().join("older"));
+    let (meta, older) = (node.data_root().join("meta"), node.data_root().join("older"));
     copy_dir(&meta, &older);
     node.restart();
     let lines: String = (0..50).map(|at| format!("late,host=h{at} v={at}i 1700000000000000000\n")).collect();
     assert_eq!(node.client().write("db=db", &lines).status, 204);
-    let late = node.client().query("db", "SELECT sum(v) FROM late");
+    let late_sum = node.client().query("db", "SELECT sum(v) FROM late");
     node.kill();
-    let newer = node.data().join("newer");
+    let newer = node.data_root().join("newer");
     std::fs::rename(&meta, &newer).expect("failed to move the current metadata");
     std::fs::rename(&older, &meta).expect("failed to install the old metadata");
     node.restart();
@@ -69,7 +69,7 @@ fn unknown_shard_group_survives_until_metadata_catches_up() {
     std::fs::rename(&newer, &meta).expect("failed to restore the current metadata");
     node.configuration = "[engine]\ncores = 3\n".to_owned();
     node.restart();
-    assert_eq!(node.client().query("db", "SELECT sum(v) FROM late"), late);
+    assert_eq!(node.client().query("db", "SELECT sum(v) FROM late"), late_sum);
     assert_eq!(node.client().query("db", QUERY), before);
 }
 

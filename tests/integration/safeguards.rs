@@ -24,9 +24,9 @@ fn only_verified_credentials_allow_a_cross_site_change() {
 
     let node = Node::start("auth-enabled = true");
     let client = node.client();
-    let first = "CREATE USER x WITH PASSWORD 'x' WITH ALL PRIVILEGES";
-    assert_eq!(status(&client, "POST", "u=x&p=x", &[CROSS_SITE], first), 403);
-    assert_eq!(status(&client, "POST", "", &[], first), 200);
+    let create_admin = "CREATE USER x WITH PASSWORD 'x' WITH ALL PRIVILEGES";
+    assert_eq!(status(&client, "POST", "u=x&p=x", &[CROSS_SITE], create_admin), 403);
+    assert_eq!(status(&client, "POST", "", &[], create_admin), 200);
     assert_eq!(status(&client, "POST", "u=x&p=x", &[CROSS_SITE], "CREATE DATABASE db"), 200);
     let cached = [CROSS_SITE, ("Authorization", "Basic eDp4")];
     assert_eq!(status(&client, "POST", "", &cached, "CREATE DATABASE db"), 403);
@@ -36,12 +36,12 @@ fn only_verified_credentials_allow_a_cross_site_change() {
 fn cross_site_get_over_plain_http_cannot_modify_data() {
     let node = Node::start("");
     let client = node.client();
-    let own_page = format!("http://{}/ui/", client.address);
+    let same_origin_page = format!("http://{}/ui/", client.address);
     for (headers, expected) in [
         (&[FIREFOX, ("Referer", "http://other.example/")][..], 403),
         (&[FIREFOX], 403),
         (&[("Accept", "image/avif,image/webp,*/*")], 403),
-        (&[FIREFOX, ("Referer", &own_page)], 200),
+        (&[FIREFOX, ("Referer", &same_origin_page)], 200),
         (&[FIREFOX, ("Sec-Fetch-Site", "none")], 200),
         (&[("User-Agent", "curl/8.5.0"), ("Accept", "*/*")], 200),
         (&[("User-Agent", "Mozilla/5.0 (Windows NT 10.0; en-US) WindowsPowerShell/5.1")], 200),

@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use crate::backup::{printed, tidemarkd};
-use crate::foreign_files::{ONE_CORE, node_with_point, text, tree};
+use crate::backup::{stdout_of_success, tidemarkd};
+use crate::foreign_files::{ONE_CORE, node_with_point, path_str, read_tree};
 use crate::shell::shell;
 use crate::support::{Node, wait_until};
 
@@ -19,13 +19,13 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn the_meta_directory_is_private_after_every_startup() {
     let mut node = Node::start(ONE_CORE);
-    let meta = node.data().join("meta");
+    let meta = node.data_root().join("meta");
     for startups in 1..=2 {
         wait_until("startup is complete", || node.log().matches("tidemarkd is ready").count() == startups);
         assert_eq!([mode(&meta), mode(&meta.join("journal"))], [0o700; 2]);
-        assert!(tree(&meta).keys().all(|file| mode(file) == 0o600));
+        assert!(read_tree(&meta).keys().all(|file| mode(file) == 0o600));
         node.stop();
-        for path in tree(&meta).into_keys().chain([meta.clone(), meta.join("journal")]) {
+        for path in read_tree(&meta).into_keys().chain([meta.clone(), meta.join("journal")]) {
             fs::set_permissions(path, Permissions::from_mode(0o755)).expect("failed to set permissions");
         }
         node.restart();
@@ -35,17 +35,20 @@ fn the_meta_directory_is_private_after_every_startup() {
 #[test]
 fn backups_and_exports_are_private() {
     let node = node_with_point();
-    let (path, host) = (|name: &str| node.data().join(name), node.client().address);
-    printed(&tidemarkd(&node, &["backup", "-host", &host, "backup"]));
-    printed(&tidemarkd(&node, &["backup", "-host", &host, "-portable", "portable"]));
-    printed(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"]));
-    printed(&tidemarkd(&node, &["inspect", "export", "-path", "inspected", "backup"]));
-    assert_eq!(shell(&node, &["-export", "-path", text(&path("exported"))]).status, 0);
+    let (path, host) = (|name: &str| node.data_root().join(name), node.client().address);
+    stdout_of_success(&tidemarkd(&node, &["backup", "-host", &host, "backup"]));
+    stdout_of_success(&tidemarkd(&node, &["backup", "-host", &host, "-portable", "portable"]));
+    stdout_of_success(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"]));
+    stdout_of_success(&tidemarkd(&node, &["inspect", "export", "-path", "inspected", "backup"]));
+    assert_eq!(shell(&node, &["-export", "-path", path_str(&path("exported"))]).status, 0);
     for directory in ["backup", "backup/data", "portable", "out", "out/meta", "out/data"] {
         assert_eq!(mode(&path(directory)), 0o700, "{directory}");
     }
     let files = ["backup/catalogue", "out/meta/meta.db", "inspected", "exported"].map(path);
-    for file in tree(&path("portable")).into_keys().chain(tree(&path("backup/data")).into_keys()).chain(files)
+    for file in read_tree(&path("portable"))
+        .into_keys()
+        .chain(read_tree(&path("backup/data")).into_keys())
+        .chain(files)
     {
         assert_eq!(mode(&file), 0o600, "{}", file.display());
     }

@@ -461,7 +461,7 @@ fn import_resumes_after_the_last_acknowledged_line() {
     std::fs::write(&path, &text).expect("failed to write the file");
     let address = node.client().address;
     let (host, port) = address.split_once(':').expect("address has no port");
-    let position = dir.path().join("lines.resume");
+    let resume_file = dir.path().join("lines.resume");
     // Throttle the import so that it can be interrupted partway.
     let mut child = Command::new(env!("CARGO_BIN_EXE_tidemark"))
         .args(["-host", host, "-port", port, "-import", "-resume", "-pps", "5000", "-path"])
@@ -471,7 +471,7 @@ fn import_resumes_after_the_last_acknowledged_line() {
         .stderr(Stdio::piped())
         .spawn()
         .expect("failed to start the shell");
-    wait_until("a position is saved", || position.exists());
+    wait_until("a position is saved", || resume_file.exists());
     // SAFETY: The child has not been reaped, so its PID is still valid.
     unsafe { libc::kill(child.id() as i32, libc::SIGINT) };
     let status = child.wait().expect("failed to wait for the shell");
@@ -479,7 +479,7 @@ fn import_resumes_after_the_last_acknowledged_line() {
     let err = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(status.code(), Some(1), "{err}");
     assert!(err.contains("rerun the command with -resume to continue after line"), "{err}");
-    let saved_position = std::fs::read_to_string(&position).expect("failed to read the resume file");
+    let saved_position = std::fs::read_to_string(&resume_file).expect("failed to read the resume file");
     node.kill();
     node.restart();
     let run = import(&node, &path, &["-resume"]);
@@ -487,7 +487,7 @@ fn import_resumes_after_the_last_acknowledged_line() {
     let lines = strip_timestamps(&run.out);
     assert!(lines[0].starts_with("Resuming after ") && lines[0] != "Resuming after 0 lines", "{lines:?}");
     assert_eq!(lines[2], "Processed 40000 inserts");
-    assert!(!position.exists());
+    assert!(!resume_file.exists());
     assert!(node.client().query("imp", "SELECT count(v) FROM m").contains("[0,40000]"));
 }
 

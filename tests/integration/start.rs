@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::support::receiver::LOCALHOST;
+use crate::support::receiver::LOCALHOST_PEM;
 use crate::support::{Node, free_port, wait_until};
 
 /// A second certificate for 127.0.0.1.
-const RENEWED: &str = include_str!("support/renewed.pem");
+const RENEWED_CERTIFICATE: &str = include_str!("support/renewed.pem");
 
 /// The UID of the unprivileged user `nobody`.
 const NOBODY: u32 = 65_534;
@@ -115,20 +115,20 @@ fn sigterm_aborts_startup_at_any_stage() {
 fn sighup_reopens_access_log_and_reloads_certificate() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (certificate, log) = (dir.path().join("certificate.pem"), dir.path().join("access.log"));
-    fs::write(&certificate, LOCALHOST).expect("failed to write the file");
+    fs::write(&certificate, LOCALHOST_PEM).expect("failed to write the file");
     let port = free_port();
     let mut node = Node::start(&format!(
         "log-enabled = true\naccess-log-path = {log:?}\n[[tcp]]\nenabled = true\n\
          bind-address = \"127.0.0.1:{port}\"\n\
          tls-enabled = true\ncertificate = {certificate:?}\n"
     ));
-    assert!(serves_certificate(port, LOCALHOST) && !serves_certificate(port, RENEWED));
+    assert!(serves_certificate(port, LOCALHOST_PEM) && !serves_certificate(port, RENEWED_CERTIFICATE));
 
     let renamed = dir.path().join("access.log.1");
     fs::rename(&log, &renamed).expect("failed to rename the file");
-    fs::write(&certificate, RENEWED).expect("failed to write the file");
+    fs::write(&certificate, RENEWED_CERTIFICATE).expect("failed to write the file");
     node.signal(libc::SIGHUP);
-    wait_until("the new certificate is served", || serves_certificate(port, RENEWED));
+    wait_until("the new certificate is served", || serves_certificate(port, RENEWED_CERTIFICATE));
     node.client().request("GET", "/ping?after", &[], b"");
     wait_until("requests are in the new file", || {
         fs::read_to_string(&log).is_ok_and(|text| text.contains("/ping?after"))
@@ -139,7 +139,7 @@ fn sighup_reopens_access_log_and_reloads_certificate() {
     fs::write(&certificate, "nothing").expect("failed to write the file");
     node.signal(libc::SIGHUP);
     wait_until("the failed reload is logged", || node.log().contains("failed to reload certificates"));
-    assert!(serves_certificate(port, RENEWED));
+    assert!(serves_certificate(port, RENEWED_CERTIFICATE));
     node.stop();
 }
 

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use crate::support::receiver::LOCALHOST;
+use crate::support::receiver::LOCALHOST_PEM;
 use crate::support::{Node, Receiver, free_port, wait_until};
 
 #[test]
@@ -37,8 +37,8 @@ fn subscribers_receive_writes_in_nanoseconds() {
             ]
         );
     }
-    let login = first.wait_for_lines(3)[0].head.to_lowercase();
-    assert!(login.contains("authorization: basic bwu6cgfzcw=="), "{login}");
+    let request_head = first.wait_for_lines(3)[0].head.to_lowercase();
+    assert!(request_head.contains("authorization: basic bwu6cgfzcw=="), "{request_head}");
 
     let stats = client.query("", "SHOW STATS FOR 'subscriber'");
     assert!(stats.contains(&format!(r#""destination":"http://127.0.0.1:{}""#, first.port)), "{stats}");
@@ -94,7 +94,7 @@ fn udp_subscribers_receive_complete_lines() {
 fn https_subscribers_need_a_trusted_certificate() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let trusted = dir.path().join("trusted.pem");
-    std::fs::write(&trusted, LOCALHOST).expect("failed to write the file");
+    std::fs::write(&trusted, LOCALHOST_PEM).expect("failed to write the file");
     let create = |port: u16| {
         format!(
             "CREATE DATABASE db; CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL \

@@ -26,7 +26,7 @@ pub struct Workload {
     pub series: u64,
     /// Lines per batch, assigned to the series round-robin.
     pub lines: u64,
-    pub line_ns: u64,
+    pub line_interval_ns: u64,
     pub start_ns: u64,
 }
 
@@ -34,8 +34,8 @@ pub struct Workload {
 #[derive(Debug, Clone, Copy)]
 pub struct Change {
     pub writer: u64,
-    pub number: u64,
-    pub content: BatchState,
+    pub batch_number: u64,
+    pub state: BatchState,
 }
 
 /// The fields of a stored point.
@@ -55,7 +55,7 @@ pub struct Oracle {
 }
 
 /// Derives a point's integer field from its series, time and version, so that a misplaced value is detected.
-fn integer(series: u64, time: u64, version: u64) -> i64 {
+fn integer_value(series: u64, time: u64, version: u64) -> i64 {
     let mixed = series.wrapping_mul(0x9e37_79b9_7f4a_7c15)
         ^ time.wrapping_mul(0xc2b2_ae3d_27d4_eb4f)
         ^ version.wrapping_mul(0x1656_67b1_9e37_79f9);
@@ -63,21 +63,21 @@ fn integer(series: u64, time: u64, version: u64) -> i64 {
 }
 
 fn row(series: u64, time: u64, version: u64) -> Row {
-    let v = integer(series, time, version);
+    let v = integer_value(series, time, version);
     (v, v as f64 / 4.0, format!("{v:x}"))
 }
 
 impl Workload {
     /// Returns the series and time of each line of a batch.
-    fn points(self, writer: u64, number: u64) -> impl Iterator<Item = (u64, u64)> {
-        let time = move |line| self.start_ns + (number * self.lines + line) * self.line_ns;
+    fn points(self, writer: u64, batch_number: u64) -> impl Iterator<Item = (u64, u64)> {
+        let time = move |line| self.start_ns + (batch_number * self.lines + line) * self.line_interval_ns;
         (0..self.lines).map(move |line| (writer * self.series + line % self.series, time(line)))
     }
 
     /// Returns the batch as line protocol.
-    pub fn lines(self, writer: u64, number: u64, version: u64) -> String {
+    pub fn lines(self, writer: u64, batch_number: u64, version: u64) -> String {
         let mut text = String::new();
-        for (series, time) in self.points(writer, number) {
+        for (series, time) in self.points(writer, batch_number) {
             let (v, f, s) = row(series, time, version);
             text.push_str(&format!("m,writer={writer},sid={series} v={v}i,f={f},s=\"{s}\" {time}\n"));
         }
@@ -85,9 +85,9 @@ impl Workload {
     }
 
     /// Returns the statement that deletes a batch.
-    pub fn delete(self, writer: u64, number: u64) -> String {
-        let start = self.start_ns + number * self.lines * self.line_ns;
-        let end = start + self.lines * self.line_ns;
+    pub fn delete_statement(self, writer: u64, batch_number: u64) -> String {
+        let start = self.start_ns + batch_number * self.lines * self.line_interval_ns;
+        let end = start + self.lines * self.line_interval_ns;
         format!("DELETE FROM m WHERE writer = '{writer}' AND time >= {start} AND time < {end}")
     }
 }
@@ -101,7 +101,7 @@ impl Oracle {
     /// `with_deletes` is set, a delete.
     pub fn begin(&mut self, writer: u64, with_deletes: bool, random: &mut Random) -> Change {
         let batch_count = self.batches.range((writer, 0)..(writer + 1, 0)).count() as u64;
-        let (number, content) = match random.below(8) {
+        let (batch_number, state) = match random.below(8) {
             0 if batch_count > 0 && with_deletes => (random.below(batch_count), BatchState::Absent),
             1 | 2 if batch_count > 0 => {
                 (random.below(batch_count), BatchState::Version(random.below(1 << 30)))
@@ -109,14 +109,14 @@ impl Oracle {
             _ => (batch_count, BatchState::Version(0)),
         };
         for batches in self.backup.iter_mut().chain([&mut self.batches]) {
-            batches.entry((writer, number)).or_insert_with(|| vec![BatchState::Absent]).push(content);
+            batches.entry((writer, batch_number)).or_insert_with(|| vec![BatchState::Absent]).push(state);
         }
-        Change { writer, number, content }
+        Change { writer, batch_number, state }
     }
 
     /// Records that the change was acknowledged.
     pub fn acknowledge(&mut self, change: Change) {
-        self.batches.insert((change.writer, change.number), vec![change.content]);
+        self.batches.insert((change.writer, change.batch_number), vec![change.state]);
     }
 
     /// Records the start of a backup, which must contain everything acknowledged so far.
@@ -132,7 +132,7 @@ impl Oracle {
     }
 
     /// Returns the number of batches whose latest change was acknowledged.
-    pub fn certain_batches(&self) -> usize {
+    pub fn acknowledged_batches(&self) -> usize {
         self.batches.values().filter(|candidates| candidates.len() == 1).count()
     }
 
@@ -148,19 +148,19 @@ impl Oracle {
         mut stored: StoredPoints,
         allowed: impl Fn(u64, u64, &[BatchState]) -> Vec<BatchState>,
     ) -> Result<(), String> {
-        for (&(writer, number), candidates) in &self.batches {
-            let candidates = allowed(writer, number, candidates);
-            for (series, time) in self.workload.points(writer, number) {
-                let found = stored.remove(&(series, time));
-                let is_possible = candidates.iter().any(|candidate| match (candidate, &found) {
+        for (&(writer, batch_number), candidates) in &self.batches {
+            let candidates = allowed(writer, batch_number, candidates);
+            for (series, time) in self.workload.points(writer, batch_number) {
+                let actual = stored.remove(&(series, time));
+                let is_possible = candidates.iter().any(|candidate| match (candidate, &actual) {
                     (BatchState::Absent, None) => true,
-                    (BatchState::Version(version), Some(found)) => *found == row(series, time, *version),
+                    (BatchState::Version(version), Some(actual)) => *actual == row(series, time, *version),
                     _ => false,
                 });
                 if !is_possible {
                     return Err(format!(
-                        "batch {number} of writer {writer}, series {series}, time {time}: found \
-                         {found:?}, expected one of {candidates:?}"
+                        "batch {batch_number} of writer {writer}, series {series}, time {time}: found \
+                         {actual:?}, expected one of {candidates:?}"
                     ));
                 }
             }

@@ -19,7 +19,7 @@ use crate::oracle::{BatchState, Oracle, Random, Workload};
 const INCARNATIONS_MAX: u64 = 5;
 const CLIENTS: u64 = 3;
 /// Maximum number of writes and deletes per client in one workload run.
-const CHANGES_MAX: u64 = 30;
+const OPERATIONS_MAX: u64 = 30;
 /// Maximum number of disk changes before a power loss. A complete incarnation makes about this many.
 const DISK_CHANGES_MAX: u64 = 400;
 /// Free space given to a full disk to let it recover.
@@ -34,11 +34,11 @@ const ABANDONED_REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
 /// Range of field numbers in the sparse rows, which the oracle does not check.
 const SPARSE_FIELDS: u64 = 600;
 
-const SHAPE: Workload = Workload {
+const WORKLOAD: Workload = Workload {
     series: 6,
     lines: 24,
     // Each batch covers a day, so ten batches span several shard groups.
-    line_ns: 3_600_000_000_000,
+    line_interval_ns: 3_600_000_000_000,
     start_ns: 1_704_067_200_000_000_000,
 };
 
@@ -82,8 +82,9 @@ impl RunStats {
 pub fn run(seed: u64, stats: &mut RunStats) -> Result<SimDisk, String> {
     let mut random = Random::new(seed);
     let polls_max = if random.below(3) == 0 { 6 } else { 0 };
-    let mut disk = SimDisk::with_options(SimOptions { seed, polls_max, capacity_bytes: None });
-    let oracle = Rc::new(RefCell::new(Oracle::new(SHAPE)));
+    let mut disk =
+        SimDisk::with_options(SimOptions { seed, delay_polls_max: polls_max, capacity_bytes: None });
+    let oracle = Rc::new(RefCell::new(Oracle::new(WORKLOAD)));
     for index in 0..2 + random.below(INCARNATIONS_MAX - 1) {
         let end = match random.below(8) {
             0 => Ending::Clean,
@@ -138,7 +139,7 @@ pub fn run(seed: u64, stats: &mut RunStats) -> Result<SimDisk, String> {
     simulation
         .block_on(incarnation.run(random.next()))
         .map_err(|violation| format!("final incarnation: {violation}"))?;
-    stats.acknowledged += oracle.borrow().certain_batches() as u64;
+    stats.acknowledged += oracle.borrow().acknowledged_batches() as u64;
     Ok(disk)
 }
 
@@ -155,12 +156,12 @@ enum Outcome {
 /// Polls a request at most `polls_max` times. If it has not finished by then, drops it, as a disconnecting
 /// client would, and returns `None`.
 async fn poll_at_most<T>(request: impl Future<Output = T>, polls_max: u64) -> Option<T> {
-    let (mut request, mut left) = (pin!(request), polls_max);
+    let (mut request, mut polls_left) = (pin!(request), polls_max);
     poll_fn(|context| {
-        if left == 0 {
+        if polls_left == 0 {
             return Poll::Ready(None);
         }
-        left -= 1;
+        polls_left -= 1;
         request.as_mut().poll(context).map(Some)
     })
     .await
@@ -168,12 +169,13 @@ async fn poll_at_most<T>(request: impl Future<Output = T>, polls_max: u64) -> Op
 
 /// Returns rows of one series with a very wide schema: either many rows with few fields or one row with many.
 fn sparse_rows(writer: u64, number: u64, random: &mut Random) -> String {
-    let (rows, width) = [(0, 1), (60, 1), (6, 10), (1, 200)][random.below(4) as usize];
+    let (rows, fields_per_row) = [(0, 1), (60, 1), (6, 10), (1, 200)][random.below(4) as usize];
     let mut text = String::new();
     for row in 0..rows {
         let first = random.below(SPARSE_FIELDS);
-        let fields: Vec<String> = (first..first + width).map(|field| format!("f{field}={row}i")).collect();
-        let time = SHAPE.start_ns + number * 1_000 + row % (1 + random.below(rows));
+        let fields: Vec<String> =
+            (first..first + fields_per_row).map(|field| format!("f{field}={row}i")).collect();
+        let time = WORKLOAD.start_ns + number * 1_000 + row % (1 + random.below(rows));
         text.push_str(&format!("sparse,writer={writer} {} {time}\n", fields.join(",")));
     }
     text
@@ -214,9 +216,9 @@ impl Incarnation {
             Ending::SyncFails(after) => self.disk.fail_sync(after),
             _ => {}
         }
-        let failing = matches!(self.end, Ending::WriteFails(_) | Ending::SyncFails(_));
+        let expects_disk_error = matches!(self.end, Ending::WriteFails(_) | Ending::SyncFails(_));
         let failures = self.run_workload(&node, &mut random).await;
-        if !failing && let Some(failure) = failures.first() {
+        if !expects_disk_error && let Some(failure) = failures.first() {
             return Err(format!("request failed on a healthy disk: {failure}"));
         }
         self.simulation.runtime().sleep(Duration::from_millis(random.below(5000))).await;
@@ -224,7 +226,7 @@ impl Incarnation {
         node.check_pools().await?;
         let outcome = match self.end {
             Ending::DiskFull => self.check_full_disk_recovery(&node, &mut random).await?,
-            _ if failing && self.disk.has_failed() => self.check_read_only(&node).await?,
+            _ if expects_disk_error && self.disk.has_failed() => self.check_read_only(&node).await?,
             _ => Outcome::Normal,
         };
         if self.end == Ending::Kill {
@@ -242,34 +244,36 @@ impl Incarnation {
 
     /// Runs concurrent writers and a reader, and returns the writers' errors.
     async fn run_workload(&self, node: &Rc<Node>, random: &mut Random) -> Vec<String> {
-        let (done, results) = flume::unbounded();
+        let (result_sender, results) = flume::unbounded();
         let keep_querying = Rc::new(Cell::new(true));
         for writer in 0..CLIENTS {
-            let (node, oracle, done) = (Rc::clone(node), Rc::clone(&self.oracle), done.clone());
+            let (node, oracle, result_sender) =
+                (Rc::clone(node), Rc::clone(&self.oracle), result_sender.clone());
             let (runtime, mut random) = (self.simulation.runtime(), Random::new(random.next()));
             self.simulation.runtime().spawn(Priority::Ingest, async move {
-                for _ in 0..random.below(CHANGES_MAX) {
+                for _ in 0..random.below(OPERATIONS_MAX) {
                     let change = oracle.borrow_mut().begin(writer, true, &mut random);
                     let core = random.below(node.core_count() as u64) as usize;
-                    let shape = oracle.borrow().workload;
+                    let workload = oracle.borrow().workload;
                     // Occasionally the client disconnects before it gets a response.
                     let polls_max = if random.below(6) == 0 { random.below(POLLS_MAX) } else { u64::MAX };
-                    let sparse = sparse_rows(writer, change.number, &mut random);
+                    let sparse = sparse_rows(writer, change.batch_number, &mut random);
                     let request = async {
-                        match change.content {
+                        match change.state {
                             BatchState::Version(version) => {
-                                let lines = shape.lines(writer, change.number, version) + &sparse;
+                                let lines = workload.lines(writer, change.batch_number, version) + &sparse;
                                 node.write(core, &lines).await.map_err(|error| error.to_string())
                             }
-                            BatchState::Absent => {
-                                node.query(core, &shape.delete(writer, change.number)).await.map(|_| ())
-                            }
+                            BatchState::Absent => node
+                                .query(core, &workload.delete_statement(writer, change.batch_number))
+                                .await
+                                .map(|_| ()),
                         }
                     };
                     match poll_at_most(request, polls_max).await {
                         Some(Ok(())) => oracle.borrow_mut().acknowledge(change),
                         Some(Err(error)) => {
-                            let _ = done.send(Some(error));
+                            let _ = result_sender.send(Some(error));
                         }
                         // The abandoned request may still take effect, so wait to keep later changes ordered
                         // after it.
@@ -279,7 +283,7 @@ impl Incarnation {
                         runtime.sleep(Duration::from_millis(random.below(800))).await;
                     }
                 }
-                let _ = done.send(None);
+                let _ = result_sender.send(None);
             });
         }
         let (node, reader_flag, runtime) =

@@ -39,17 +39,17 @@ async fn cells(node: &Node, statement: &str) -> String {
 }
 
 /// Stores a value of `m.v` as if another node had checked its type.
-async fn write_checked(node: &Node, time: i64, value: Value) {
+async fn write_skipping_type_check(node: &Node, time: i64, value: Value) {
     let (key, mut builder, mut values) = (SeriesKey::build(b"m", &[]), BatchBuilder::new(), Vec::new());
     let series = builder.add_series(key.hash(), &key.0);
     let shape = builder.add_shape(b"m", [(value.field_type(), &b"v"[..])].into_iter());
     put_value(&mut values, &value);
     builder.add_row(series, shape, time, &values);
-    let (cores, (clock, writer)) = (node.cores(), node.cores().version());
-    let mut batch = builder.finish(clock, writer);
-    batch.set_checked();
-    let data = cores.view().current();
-    let group = data
+    let (cores, (timestamp, node_id)) = (node.cores(), node.cores().version());
+    let mut batch = builder.finish(timestamp, node_id);
+    batch.mark_types_checked();
+    let meta = cores.view().current();
+    let group = meta
         .retention_policy("db", "")
         .and_then(|policy| policy.group_at(time))
         .expect("no shard group for the timestamp");
@@ -76,9 +76,9 @@ fn mixed_type_field_is_read_by_type_precedence() {
         let mut node = Node::start(&sim, &disk, CORES).await.expect("failed to start the node");
         node.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
         node.write(0, "m v=1i 1\nm v=2i 2\nm v=9i 3\nm v=5i 5").await.expect("write failed");
-        write_checked(&node, 3, Value::String(b"three".to_vec())).await;
-        write_checked(&node, 4, Value::Float(4.5)).await;
-        write_checked(&node, 6, Value::Boolean(true)).await;
+        write_skipping_type_check(&node, 3, Value::String(b"three".to_vec())).await;
+        write_skipping_type_check(&node, 4, Value::Float(4.5)).await;
+        write_skipping_type_check(&node, 6, Value::Boolean(true)).await;
         for source in ["cache", "file"] {
             for (statement, expected) in [
                 ("SHOW FIELD KEYS", "v boolean v float v integer v string"),
@@ -104,19 +104,20 @@ fn mixed_type_field_is_read_by_type_precedence() {
 #[test]
 fn write_racing_a_drop_leaves_no_orphaned_field_type() {
     simulate_cluster(async |world| {
-        for at in 0..NODES {
-            world.start(at, 1).await.expect("failed to start the node");
+        for node_index in 0..NODES {
+            world.start(node_index, 1).await.expect("failed to start the node");
         }
         let (first, last, runtime) = (node(&world, 0), node(&world, NODES - 1), world.simulation.runtime());
         first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create the database");
         for round in 0..30 {
-            let (old, drop) = (format!("m{round} v=1i 1"), format!("DROP MEASUREMENT m{round}"));
-            assert!(accepts(&last, 0, &old).await);
+            let (old_type_line, drop_statement) =
+                (format!("m{round} v=1i 1"), format!("DROP MEASUREMENT m{round}"));
+            assert!(accepts(&last, 0, &old_type_line).await);
             let overlapping = async {
                 runtime.sleep(Duration::from_micros(10 * round * round)).await;
-                accepts(&last, 0, &old).await
+                accepts(&last, 0, &old_type_line).await
             };
-            zip(first.query(0, &drop), overlapping).await.0.expect("DROP failed");
+            zip(first.query(0, &drop_statement), overlapping).await.0.expect("DROP failed");
             let is_accepted = accepts(&first, 0, &format!("m{round} v=3.5 2")).await;
             let stored = cells(&last, &format!("SELECT v FROM m{round}")).await;
             // The new type may be rejected only if a value of the old type still exists.
@@ -140,23 +141,23 @@ const DELETES: [(&str, [bool; 2]); 9] = [
 
 /// Returns float points. If the float type stayed in the schema after the delete, it would take precedence
 /// and hide later strings.
-fn floats() -> String {
+fn float_points() -> String {
     format!("m,host=a v=1 1\nm,host=a v=2 3\nm,host=b v=3 4\nm,host=a v=4 {WEEK}")
 }
 
-async fn check_freed(node: &Node, core: usize, statement: &str, freed: [bool; 2]) {
-    for (time, is_freed) in [5, WEEK + 5].into_iter().zip(freed) {
+async fn check_type_reset(node: &Node, core: usize, statement: &str, is_reset_by_week: [bool; 2]) {
+    for (time, is_reset) in [5, WEEK + 5].into_iter().zip(is_reset_by_week) {
         let line = format!("m,host=a v=\"text\" {time}");
-        assert_eq!(accepts(node, core, &line).await, is_freed, "{statement}, at {time}");
+        assert_eq!(accepts(node, core, &line).await, is_reset, "{statement}, at {time}");
     }
-    if freed == [true, true] {
+    if is_reset_by_week == [true, true] {
         assert_eq!(cells(node, "SELECT v FROM m").await, "text text", "{statement}");
     }
 }
 
 #[test]
-fn field_type_is_freed_with_the_last_series() {
-    for (seed, (statement, freed)) in (0..).zip(DELETES) {
+fn deleting_the_last_series_resets_the_field_type() {
+    for (seed, (statement, is_reset_by_week)) in (0..).zip(DELETES) {
         for restarts in [false, true] {
             let simulation = Simulation::new(seed);
             let sim = simulation.clone();
@@ -171,39 +172,39 @@ fn field_type_is_freed_with_the_last_series() {
                 };
                 let node = Node::start(&sim, &disk, CORES).await.expect("failed to start the node");
                 node.query(0, "CREATE DATABASE db").await.expect("failed to create the database");
-                node.write(0, &floats()).await.expect("write failed");
+                node.write(0, &float_points()).await.expect("write failed");
                 let node = restart(node).await;
                 node.query(1, statement).await.expect("delete failed");
-                check_freed(&restart(node).await, 2, statement, freed).await;
+                check_type_reset(&restart(node).await, 2, statement, is_reset_by_week).await;
             });
         }
     }
 }
 
 #[test]
-fn field_type_is_freed_on_every_node() {
+fn delete_resets_the_field_type_on_every_node() {
     simulate_cluster(async |world| {
-        for at in 0..NODES {
-            world.start(at, 1).await.expect("failed to start the node");
+        for node_index in 0..NODES {
+            world.start(node_index, 1).await.expect("failed to start the node");
         }
-        for (statement, freed) in DELETES {
+        for (statement, is_reset_by_week) in DELETES {
             let create = "DROP DATABASE db; CREATE DATABASE db WITH REPLICATION 1";
             node(&world, 0).query(0, create).await.expect("failed to create the database");
-            for at in 0..NODES {
-                assert!(accepts(&node(&world, at), 0, &floats()).await);
+            for node_index in 0..NODES {
+                assert!(accepts(&node(&world, node_index), 0, &float_points()).await);
             }
             // Wait out clock skew, so that the delete gets a later version than the writes.
             world.simulation.runtime().sleep(Duration::from_millis(100)).await;
             node(&world, 1).query(0, statement).await.expect("delete failed");
-            for at in 0..NODES {
-                check_freed(&node(&world, at), 0, statement, freed).await;
+            for node_index in 0..NODES {
+                check_type_reset(&node(&world, node_index), 0, statement, is_reset_by_week).await;
             }
         }
     });
 }
 
 #[test]
-fn non_owner_frees_field_types_of_a_dropped_measurement() {
+fn non_owner_resets_field_types_of_a_dropped_measurement() {
     simulate_cluster(async |world| {
         world.start(0, 1).await.expect("failed to start the node");
         let owner = node(&world, 0);
@@ -220,10 +221,10 @@ fn non_owner_frees_field_types_of_a_dropped_measurement() {
 
 /// The hints that the node receives after the delete contain deleted rows of the old type.
 #[test]
-fn node_that_missed_a_delete_frees_the_type_on_restart() {
+fn node_that_missed_a_delete_resets_the_type_on_restart() {
     simulate_cluster(async |world| {
-        for at in 0..NODES {
-            world.start(at, 1).await.expect("failed to start the node");
+        for node_index in 0..NODES {
+            world.start(node_index, 1).await.expect("failed to start the node");
         }
         let first = node(&world, 0);
         first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create the database");

@@ -12,8 +12,8 @@ use tidemark::cluster::{Handshaker, Nodes, Peers, RpcAuth};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{Core, CoreSetup, MetadataExchange, ReplayGauges, StoreSetup, startup_barriers};
 use tidemark::cores::{
-    CoreReply, CoreRequest, CoreStats, Cores, GapClocks, KillOutcome, LateMark, LateWatch, MeshEndpoint,
-    NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
+    CoreReply, CoreRequest, CoreStats, Cores, GapTimestamps, KillOutcome, LateRanges, LateWatch,
+    MeshEndpoint, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
 };
 use tidemark::server::bootstrap::identity::Identity;
 use tidemark::server::bootstrap::join::NodeDescriptor;
@@ -44,8 +44,8 @@ const CORE_BYTES: u64 = 64 << 20;
 const SNAPSHOT_BYTES: u64 = 48 << 10;
 /// Small, so that WAL segments are rolled, recycled and released.
 const SEGMENT_BYTES: u64 = 64 << 10;
-const COLD: Duration = Duration::from_millis(300);
-const FULL_COLD: Duration = Duration::from_millis(900);
+const CACHE_COLD_DURATION: Duration = Duration::from_millis(300);
+const FULL_COMPACTION_COLD_DURATION: Duration = Duration::from_millis(900);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -122,7 +122,7 @@ impl NodeServices for CoreServices {
         self.writer.get()?.backend().oldest_hints()
     }
 
-    fn exchange_late(&self, _: Vec<LateWatch>) -> Vec<LateMark> {
+    fn exchange_late(&self, _: Vec<LateWatch>) -> Vec<LateRanges> {
         Vec::new()
     }
 
@@ -130,8 +130,8 @@ impl NodeServices for CoreServices {
         Box::pin(async { Err("continuous queries are not simulated".to_owned()) })
     }
 
-    fn gaps(&self) -> GapClocks {
-        self.writer.get().map_or_else(GapClocks::default, |writer| writer.backend().gaps())
+    fn gaps(&self) -> GapTimestamps {
+        self.writer.get().map_or_else(GapTimestamps::default, |writer| writer.backend().gaps())
     }
 
     fn hint_other_owners(
@@ -185,15 +185,15 @@ pub fn digest(disk: &SimDisk) -> (u64, u64, u64) {
 
 impl Node {
     /// Starts a standalone node with the given number of cores from the contents of `disk`.
-    pub async fn start(simulation: &Simulation, disk: &SimDisk, count: usize) -> Result<Self, String> {
-        Self::start_with_topology(&simulation.runtime(), disk, count, Topology::Standalone).await
+    pub async fn start(simulation: &Simulation, disk: &SimDisk, core_count: usize) -> Result<Self, String> {
+        Self::start_with_topology(&simulation.runtime(), disk, core_count, Topology::Standalone).await
     }
 
     /// Starts a node with the given topology.
     pub async fn start_with_topology(
         runtime: &Runtime,
         disk: &SimDisk,
-        count: usize,
+        core_count: usize,
         topology: Topology,
     ) -> Result<Self, String> {
         if let Topology::Linked(id, _) = &topology
@@ -204,27 +204,27 @@ impl Node {
         }
         let entries = disk.list("wal").await.map_err(|error| error.to_string())?;
         let wals: Vec<u64> = entries.iter().filter_map(|entry| entry.name.parse().ok()).collect();
-        let (gate, checkpoints) = startup_barriers(count);
-        let (senders, receivers): (Vec<_>, Vec<_>) = (0..count).map(|_| flume::unbounded()).unzip();
+        let (barrier_controller, barriers) = startup_barriers(core_count);
+        let (senders, receivers): (Vec<_>, Vec<_>) = (0..core_count).map(|_| flume::unbounded()).unzip();
         let (started, start_results) = flume::unbounded();
         let meta_channel = flume::unbounded();
         let member = if let Topology::Cluster(member) = &topology { Some(member) } else { None };
         let listener = member.map(|member| member.network.listen(member.address));
         let secret = Some(Secret::new(b"the secret of all simulated nodes"));
-        let access = RpcAuth { secret, ..RpcAuth::default() };
-        let parts = MeshEndpoint::create_all(count).into_iter().zip(checkpoints).zip(receivers).enumerate();
+        let auth = RpcAuth { secret, ..RpcAuth::default() };
+        let parts = MeshEndpoint::create_all(core_count).into_iter().zip(barriers).zip(receivers).enumerate();
         for (core, ((endpoint, barrier), receiver)) in parts {
             let setup = CoreSetup {
                 endpoint,
                 write_timeout: WRITE_TIMEOUT,
                 store: StoreSetup {
                     wal_id: core as u64,
-                    wal_ids_replayed: wals_replayed(core, count, &wals),
+                    wal_ids_replayed: wals_replayed(core, core_count, &wals),
                     bytes: CORE_BYTES,
                     cache_bytes_max: CORE_BYTES,
                     cache_snapshot_bytes: SNAPSHOT_BYTES,
-                    cache_cold_ns: COLD.as_nanos() as u64,
-                    full_cold_ns: FULL_COLD.as_nanos() as u64,
+                    cache_cold_ns: CACHE_COLD_DURATION.as_nanos() as u64,
+                    full_cold_ns: FULL_COMPACTION_COLD_DURATION.as_nanos() as u64,
                     wal_segment_bytes: SEGMENT_BYTES,
                     wal_bytes_max: 16 * SEGMENT_BYTES,
                     cold_codec: false,
@@ -234,7 +234,7 @@ impl Node {
                 },
                 metadata: MetadataExchange { senders: senders.clone(), receiver },
                 barrier,
-                replay_progress: ReplayGauges::new(count),
+                replay_progress: ReplayGauges::new(core_count),
             };
             let disks = Disks { data: disk.clone(), meta: disk.clone() };
             let address = || member.map_or_else(|| "sim".to_owned(), |member| member.address.to_string());
@@ -243,12 +243,12 @@ impl Node {
                 tcp_address: address(),
                 is_meta: true,
                 is_data: true,
-                cores: count as u32,
+                cores: core_count as u32,
             };
             let dispatcher = RpcDispatcher::new(&meta_channel);
             let peers = member.map(|member| {
                 let connector = Rc::new(member.network.connector(member.address.ip()));
-                let handshaker = Handshaker::new(runtime.clone(), connector, access.clone());
+                let handshaker = Handshaker::new(runtime.clone(), connector, auth.clone());
                 rpc_listener::start(
                     handshaker,
                     listener.clone(),
@@ -259,11 +259,17 @@ impl Node {
                 .0
             });
             let bootstrap_peers = peers.as_ref().zip(member).filter(|_| core == 0).map(|(peers, member)| {
-                let dropped = Rc::new(|reason| panic!("{reason}"));
-                rpc_listener::bootstrap_peers(runtime, peers, &member.join, meta_channel.1.clone(), dropped)
+                let on_removed = Rc::new(|reason| panic!("{reason}"));
+                rpc_listener::bootstrap_peers(
+                    runtime,
+                    peers,
+                    &member.join,
+                    meta_channel.1.clone(),
+                    on_removed,
+                )
             });
             let (started, services) = (started.clone(), Rc::<CoreServices>::default());
-            let (failed, core_runtime) = (setup.barrier.failure_reporter(), runtime.clone());
+            let (report_failure, core_runtime) = (setup.barrier.failure_reporter(), runtime.clone());
             runtime.spawn(Priority::Control, async move {
                 let result = start(
                     &core_runtime,
@@ -275,18 +281,18 @@ impl Node {
                 )
                 .await;
                 if let Err(error) = &result {
-                    failed(error);
+                    report_failure(error);
                 }
                 let _ = started.send((core, result, services, peers, dispatcher));
             });
         }
         for _ in 0..BARRIER_COUNT {
-            gate.release_all().await?;
+            barrier_controller.release_all().await?;
         }
         let config = config(member.and_then(|member| member.hint_max_age));
-        let mut cores: Vec<Option<NodeCore>> = (0..count).map(|_| None).collect();
-        for _ in 0..count {
-            let (at, result, services, peers, dispatcher) =
+        let mut cores: Vec<Option<NodeCore>> = (0..core_count).map(|_| None).collect();
+        for _ in 0..core_count {
+            let (core_index, result, services, peers, dispatcher) =
                 start_results.recv_async().await.map_err(|error| error.to_string())?;
             let Started { core, meta } = result?;
             let writer = Rc::new(Writer::new(WriteBackend::new(core.cores.clone(), 0)));
@@ -302,14 +308,14 @@ impl Node {
                 let _ = services.peers.set((core.cores.clone(), peers.clone()));
                 services.update_peers();
                 let replica = ReplicaService::new(core.cores.clone(), Rc::new(peers.clone()));
-                let (owners, disk) = (writer.backend(), disk.clone());
+                let (backend, disk) = (writer.backend(), disk.clone());
                 let joined =
-                    attach_to_cluster(&core.cores, &executor, owners, &config, peers, disk, meta.clone());
+                    attach_to_cluster(&core.cores, &executor, backend, &config, peers, disk, meta.clone());
                 let hints = joined.await.map_err(|error| error.to_string())?;
                 let replica = replica.with_gap_recorder(hints.gap_recorder());
                 dispatcher.enable_data_rpcs(core.cores.clone(), replica, executor.clone());
             }
-            cores[at] = Some(NodeCore { core, writer, executor, dispatcher, meta });
+            cores[core_index] = Some(NodeCore { core, writer, executor, dispatcher, meta });
         }
         Ok(Self { cores: cores.into_iter().flatten().collect() })
     }
@@ -378,8 +384,8 @@ impl Node {
         for series in &result.series {
             let tag = String::from_utf8_lossy(&series.tags[0].1).into_owned();
             let sid: u64 = tag.parse().map_err(|_| format!("unexpected series {tag:?}"))?;
-            for at in 0..series.rows() {
-                let cells: Vec<Cell> = series.values.iter().map(|column| column.get(at)).collect();
+            for row in 0..series.rows() {
+                let cells: Vec<Cell> = series.values.iter().map(|column| column.get(row)).collect();
                 let [Cell::Time(time), Cell::Integer(v), Cell::Float(f), Cell::String(s)] = &cells[..] else {
                     return Err(format!("unexpected row {cells:?}"));
                 };

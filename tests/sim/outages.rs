@@ -16,8 +16,8 @@ use crate::repair::{ROWS, simulate_cluster, start_with_data, wait_for_rows};
 const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
 const CATCH_UP_TIME: Duration = Duration::from_secs(10);
 
-pub fn node(world: &World, at: usize) -> Rc<Node> {
-    world.running(at).expect("node is not running").node
+pub fn node(world: &World, node_index: usize) -> Rc<Node> {
+    world.running(node_index).expect("node is not running").node
 }
 
 async fn wait(world: &World, seconds: u64) {
@@ -34,7 +34,9 @@ pub async fn start_stable_cluster(world: &World, replicas: usize) {
 /// each reads its own replica.
 pub async fn assert_replicas_have_rows(world: &World, field: &str, rows: i64) {
     world.simulation.runtime().sleep(CATCH_UP_TIME).await;
-    assert!((0..NODES).all(|at| node(world, at).cores().cluster_progress().behind.is_empty()));
+    assert!(
+        (0..NODES).all(|node_index| node(world, node_index).cores().cluster_progress().behind.is_empty())
+    );
     wait_for_rows(world, field, rows, Duration::ZERO).await;
 }
 
@@ -67,22 +69,22 @@ fn repeatedly_rejected_batch_is_hinted_once() {
 
 #[test]
 fn cluster_tolerates_a_full_disk_and_the_node_catches_up() {
-    const MANY: i64 = 20_000;
-    for full in 0..NODES {
+    const EXTRA_ROWS: i64 = 20_000;
+    for full_node in 0..NODES {
         simulate_cluster(async move |world| {
             start_stable_cluster(&world, 3).await;
-            world.disk(full).set_capacity(Some(0));
+            world.disk(full_node).set_capacity(Some(0));
             // The batch exceeds the free WAL space, so the node can store it neither as rows nor as a hint.
-            let lines: String = (1..=MANY)
-                .map(|at| {
-                    format!("m v={}i {}\n", at.wrapping_mul(0x1e37_79b9_7f4a_7c15), (ROWS + at) * 1_000)
+            let lines: String = (1..=EXTRA_ROWS)
+                .map(|row| {
+                    format!("m v={}i {}\n", row.wrapping_mul(0x1e37_79b9_7f4a_7c15), (ROWS + row) * 1_000)
                 })
                 .collect();
-            node(&world, full)
+            node(&world, full_node)
                 .write_with_consistency(Quorum, 0, &lines)
                 .await
                 .expect("the other replicas did not accept the write");
-            let other = node(&world, (full + 1) % NODES);
+            let other = node(&world, (full_node + 1) % NODES);
             for week in 0..4 {
                 let line = format!("m new=1i {}", week * WEEK);
                 other
@@ -91,13 +93,13 @@ fn cluster_tolerates_a_full_disk_and_the_node_catches_up() {
                     .expect("a write that changes metadata failed while one disk was full");
             }
             wait(&world, 20).await;
-            assert!(node(&world, full).write_errors().await[0].starts_with("disk full"));
-            let result = node(&world, full).query(0, "SELECT new FROM m").await.expect("query failed");
+            assert!(node(&world, full_node).write_errors().await[0].starts_with("disk full"));
+            let result = node(&world, full_node).query(0, "SELECT new FROM m").await.expect("query failed");
             assert_eq!(result.messages.len(), 1, "expected a warning about stale metadata");
-            world.disk(full).set_capacity(None);
-            world.kill(full, true);
-            world.start(full, 1).await.expect("failed to start the node");
-            assert_replicas_have_rows(&world, "v", ROWS + MANY).await;
+            world.disk(full_node).set_capacity(None);
+            world.kill(full_node, true);
+            world.start(full_node, 1).await.expect("failed to start the node");
+            assert_replicas_have_rows(&world, "v", ROWS + EXTRA_ROWS).await;
             assert_replicas_have_rows(&world, "new", 4).await;
         });
     }
@@ -114,7 +116,7 @@ fn writes_after_restart_with_a_slow_clock_are_not_stale() {
             world.set_clock(1, -100_000);
             let restart = async {
                 world.start(1, 1).await.expect("failed to start the node");
-                assert!(node(&world, 1).cores().started() > before.0);
+                assert!(node(&world, 1).cores().start_timestamp() > before.0);
                 node(&world, 1).write_with_consistency(One, 0, "m v=1i 1").await.expect("write failed");
             };
             zip(world.isolate(1, partition_time), restart).await;
@@ -128,9 +130,9 @@ fn corrupt_hints_are_recovered_from_replicas() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
         world.kill(2, false);
-        for at in 1..=4 {
+        for time in 1..=4 {
             node(&world, 0)
-                .write_with_consistency(Quorum, 0, &format!("m v=1i {at}"))
+                .write_with_consistency(Quorum, 0, &format!("m v=1i {time}"))
                 .await
                 .expect("write failed");
             wait(&world, 20).await;
@@ -152,9 +154,10 @@ fn only_the_partitioned_node_warns_of_missing_rows() {
         start_stable_cluster(&world, 3).await;
         let queries = async {
             wait(&world, 5).await;
-            for (at, warnings) in [(0, 0), (1, 1), (2, 0)] {
-                let result = node(&world, at).query(0, "SELECT count(v) FROM m").await.expect("query failed");
-                assert_eq!(result.messages.len(), warnings, "node {}", at + 1);
+            for (node_index, warnings) in [(0, 0), (1, 1), (2, 0)] {
+                let result =
+                    node(&world, node_index).query(0, "SELECT count(v) FROM m").await.expect("query failed");
+                assert_eq!(result.messages.len(), warnings, "node {}", node_index + 1);
             }
         };
         zip(world.isolate(1, CATCH_UP_TIME), queries).await;
@@ -166,10 +169,10 @@ fn down_node_keeps_its_shards_listed_as_under_replicated() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 2).await;
         let first = node(&world, 0);
-        let third_node_shards = || first.cores().view().current().shards_of(NodeId(3)).count();
+        let third_node_shards = || first.cores().view().current().shards_on(NodeId(3)).count();
         let current_replicas = async || {
             let result = first.query(0, "SHOW REPLICATION").await.expect("query failed");
-            (0..result.series[0].rows()).map(|at| result.series[0].values[5].get(at)).collect::<Vec<_>>()
+            (0..result.series[0].rows()).map(|row| result.series[0].values[5].get(row)).collect::<Vec<_>>()
         };
         let before = third_node_shards();
         world.kill(2, true);
@@ -231,9 +234,9 @@ fn node_returns_no_stale_results_after_a_long_outage() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
         world.kill(2, true);
-        for at in 1..=360 {
-            node(&world, at % 2)
-                .write_with_consistency(Quorum, 0, &format!("m v=1i {at}"))
+        for time in 1..=360 {
+            node(&world, time % 2)
+                .write_with_consistency(Quorum, 0, &format!("m v=1i {time}"))
                 .await
                 .expect("write failed");
             wait(&world, 10).await;
@@ -260,12 +263,17 @@ fn restarted_replica_that_missed_writes_is_not_read() {
             node(&world, 2).write_with_consistency(One, 0, &lines).await.expect("write failed");
             world.start(1, 1).await.expect("failed to start the node");
             runtime.sleep(Duration::from_millis(restarted_ms)).await;
-            let check_node = async |at| {
+            let check_node = async |node_index| {
                 for _ in 0..40 {
-                    let result = node(&world, at).query(0, "SELECT v FROM m WHERE time = 1").await;
+                    let result = node(&world, node_index).query(0, "SELECT v FROM m WHERE time = 1").await;
                     let rows: usize =
                         result.expect("query failed").series.iter().map(|series| series.rows()).sum();
-                    assert_eq!(rows as i64, SERIES, "node {}, {joined_ms} and {restarted_ms} ms", at + 1);
+                    assert_eq!(
+                        rows as i64,
+                        SERIES,
+                        "node {}, {joined_ms} and {restarted_ms} ms",
+                        node_index + 1
+                    );
                     runtime.sleep(Duration::from_millis(50)).await;
                 }
             };

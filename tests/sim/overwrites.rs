@@ -13,8 +13,8 @@ const CORES: usize = 3;
 #[test]
 fn later_write_through_a_node_wins_on_any_core() {
     simulate_cluster(async |world| {
-        for at in 0..NODES {
-            world.start(at, CORES).await.expect("failed to start the node");
+        for node_index in 0..NODES {
+            world.start(node_index, CORES).await.expect("failed to start the node");
         }
         let first = node(&world, 0);
         first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create the database");
@@ -25,9 +25,15 @@ fn later_write_through_a_node_wins_on_any_core() {
                 .write_with_consistency(Consistency::All, core, &format!("m v={value}i 1"))
                 .await
                 .expect("write failed");
-            for at in 0..NODES {
-                let result = node(&world, at).query(0, "SELECT v FROM m").await.expect("query failed");
-                assert_eq!(result.series[0].values[1].get(0), Cell::Integer(value), "node {}", at + 1);
+            for node_index in 0..NODES {
+                let result =
+                    node(&world, node_index).query(0, "SELECT v FROM m").await.expect("query failed");
+                assert_eq!(
+                    result.series[0].values[1].get(0),
+                    Cell::Integer(value),
+                    "node {}",
+                    node_index + 1
+                );
             }
         }
     });

@@ -25,7 +25,7 @@ pub fn row(series: &SeriesKey, field: &str, value: i64) -> Batch {
     put_value(&mut values, &Value::Integer(value));
     builder.add_row(series, shape, 2, &values);
     let mut batch = builder.finish(7, 2);
-    batch.set_checked();
+    batch.mark_types_checked();
     batch
 }
 
@@ -40,10 +40,10 @@ fn replica_stores_remote_writes_or_reports_why_not() {
         let cores = node.cores().clone();
         let connector = Network::new(5, Faults::default()).connector(IpAddr::from([10, 0, 0, 1]));
         let handshaker = Handshaker::new(sim.runtime(), Rc::new(connector), RpcAuth::default());
-        let writes = ReplicaService::new(cores.clone(), Rc::new(Peers::start(handshaker, false)));
+        let replica_service = ReplicaService::new(cores.clone(), Rc::new(Peers::start(handshaker, false)));
         let key = SeriesKey::build(b"m", &[]);
-        let data = cores.view().current();
-        let group = data
+        let meta = cores.view().current();
+        let group = meta
             .retention_policy("db", "")
             .expect("no default retention policy")
             .group_at(2)
@@ -53,7 +53,7 @@ fn replica_stores_remote_writes_or_reports_why_not() {
         let send = async |field: &str, epoch: u64| {
             let mut body = Vec::new();
             encode_batch(&mut body, shard.id, group.id, epoch, row(&key, field, 2).as_bytes());
-            let response = writes.write(&body).await.expect("the write request was not decoded");
+            let response = replica_service.write(&body).await.expect("the write request was not decoded");
             decode_write_results(&response, 1).expect("failed to decode the write result").remove(0)
         };
         assert_eq!(send("v", shard.epoch).await, ReplicaWriteResult::Stored);
@@ -76,14 +76,16 @@ fn replica_stores_remote_writes_or_reports_why_not() {
         };
         let request =
             encode_fields_request(group.id, vec![field("w", FieldType::Float), field("x", FieldType::Float)]);
-        let response =
-            writes.register_fields(&request).await.expect("the field registration request was not decoded");
+        let response = replica_service
+            .register_fields(&request)
+            .await
+            .expect("the field registration request was not decoded");
         let registered = vec![field("w", FieldType::Integer), field("x", FieldType::Float)];
         assert_eq!(decode_fields_response(&response), Ok(registered));
 
         node.query(0, &format!("DROP SHARD {}", shard.id)).await.expect("DROP failed");
         assert_eq!(send("v", shard.epoch).await, ReplicaWriteResult::ShardDropped);
-        assert!(writes.write(b"no batch").await.is_none());
+        assert!(replica_service.write(b"no batch").await.is_none());
         node.close().await.expect("failed to close the node");
     });
 }

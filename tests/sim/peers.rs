@@ -36,7 +36,7 @@ struct Network {
 /// One node's connection to the fake network.
 struct Link {
     network: Rc<Network>,
-    this: NodeId,
+    local_id: NodeId,
 }
 
 type RpcResult = Result<Vec<u8>, RpcError>;
@@ -87,7 +87,7 @@ impl ResponseStream for ReceivedChunks {
 
 impl Nodes for Link {
     fn local_id(&self) -> NodeId {
-        self.this
+        self.local_id
     }
 
     fn state(&self, node: NodeId) -> NodeState {
@@ -107,28 +107,28 @@ impl Nodes for Link {
     fn call(
         &self,
         node: NodeId,
-        call: RpcMethod,
+        method: RpcMethod,
         body: Vec<u8>,
         timeout: Duration,
     ) -> LocalFuture<RpcResult> {
-        let chunks = self.stream(node, call, body, timeout);
+        let chunks = self.stream(node, method, body, timeout);
         Box::pin(async move {
-            let (mut chunks, mut all) = (chunks.await?, Vec::new());
+            let (mut chunks, mut response) = (chunks.await?, Vec::new());
             while let Some(mut chunk) = chunks.next().await? {
-                all.append(&mut chunk);
+                response.append(&mut chunk);
             }
-            Ok(all)
+            Ok(response)
         })
     }
 
     fn stream(
         &self,
         node: NodeId,
-        call: RpcMethod,
+        method: RpcMethod,
         body: Vec<u8>,
         timeout: Duration,
     ) -> LocalFuture<Result<Box<dyn ResponseStream>, RpcError>> {
-        let (network, from) = (Rc::clone(&self.network), self.this);
+        let (network, from) = (Rc::clone(&self.network), self.local_id);
         Box::pin(async move {
             if network.down.borrow().contains(&node) {
                 return Err(RpcError::NotSent("connection refused".to_owned()));
@@ -144,8 +144,11 @@ impl Nodes for Link {
                 let canceled = async {
                     let _ = canceled.recv_async().await;
                 };
-                or(target.dispatcher(core).dispatch(from, call, body, &mut ResponseSender(sender)), canceled)
-                    .await;
+                or(
+                    target.dispatcher(core).dispatch(from, method, body, &mut ResponseSender(sender)),
+                    canceled,
+                )
+                .await;
                 shared.in_flight.set(shared.in_flight.get() - 1);
             });
             Ok(Box::new(ReceivedChunks {
@@ -153,7 +156,7 @@ impl Nodes for Link {
                 _cancel: cancel,
                 network,
                 timeout,
-                is_scan: call == RpcMethod::Scan,
+                is_scan: method == RpcMethod::Scan,
             }) as Box<dyn ResponseStream>)
         })
     }
@@ -165,10 +168,10 @@ const HOUR: i64 = 3_600_000_000_000;
 /// Returns rows for 12 series that span multiple shard groups. All sums are exact in any order of addition.
 fn body() -> String {
     let mut body = String::new();
-    for at in 0..600 {
-        let (host, time) = (at % 12, at * 500 * HOUR / 600);
-        let (value, count) = (f64::from(at as u32 % 97) / 4.0, at % 13);
-        body += &format!("m,host=h{host},rack=r{} v={value},n={count}i,s=\"t{at}\" {time}\n", host % 3);
+    for row in 0..600 {
+        let (host, time) = (row % 12, row * 500 * HOUR / 600);
+        let (value, count) = (f64::from(row as u32 % 97) / 4.0, row % 13);
+        body += &format!("m,host=h{host},rack=r{} v={value},n={count}i,s=\"t{row}\" {time}\n", host % 3);
     }
     body + "other,zone=z x=1 7\n"
 }
@@ -191,10 +194,10 @@ impl Cluster {
             in_flight: Cell::new(0),
             request_count: Cell::new(0),
         });
-        for this in (1..=NODES).map(NodeId) {
-            let link = Rc::new(Link { network: Rc::clone(&network), this });
-            let (runtime, disk) = (simulation.runtime(), SimDisk::new(this.0));
-            let node = Node::start_with_topology(&runtime, &disk, 2, Topology::Linked(this, link)).await;
+        for local_id in (1..=NODES).map(NodeId) {
+            let link = Rc::new(Link { network: Rc::clone(&network), local_id });
+            let (runtime, disk) = (simulation.runtime(), SimDisk::new(local_id.0));
+            let node = Node::start_with_topology(&runtime, &disk, 2, Topology::Linked(local_id, link)).await;
             let node = node.expect("failed to start the node");
             for id in (1..=NODES).map(NodeId) {
                 let (http_address, tcp_address) = (format!("n{id}:8086"), format!("n{id}:8088"));
@@ -208,11 +211,11 @@ impl Cluster {
                 };
                 node.cores().propose(command).await.expect("failed to register a node");
             }
-            fill(&node, replicas).await;
-            network.nodes.borrow_mut().insert(this, Rc::new(node));
+            create_and_load_database(&node, replicas).await;
+            network.nodes.borrow_mut().insert(local_id, Rc::new(node));
         }
         let reference = Node::start(simulation, &SimDisk::new(9), 2).await.expect("failed to start the node");
-        fill(&reference, 1).await;
+        create_and_load_database(&reference, 1).await;
         Self { network, reference: Rc::new(reference) }
     }
 
@@ -223,8 +226,8 @@ impl Cluster {
 
     async fn check(&self, queries: &[&str]) {
         for text in queries {
-            let want = format_rows(&self.reference.query(0, text).await.expect(text));
-            assert!(!want.is_empty(), "{text} returned no rows");
+            let expected = format_rows(&self.reference.query(0, text).await.expect(text));
+            assert!(!expected.is_empty(), "{text} returned no rows");
             let is_down = |node: &u64| self.network.down.borrow().contains(&NodeId(*node));
             for node in (1..=NODES).filter(|node| !is_down(node)) {
                 // The second run uses the caches that the first one filled.
@@ -232,7 +235,7 @@ impl Cluster {
                     let result = self.query(node, text).await;
                     assert_eq!(
                         result.map(|result| format_rows(&result)),
-                        Ok(want.clone()),
+                        Ok(expected.clone()),
                         "{text} on node {node}"
                     );
                 }
@@ -241,7 +244,7 @@ impl Cluster {
     }
 }
 
-async fn fill(node: &Node, replicas: u32) {
+async fn create_and_load_database(node: &Node, replicas: u32) {
     node.query(0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}"))
         .await
         .expect("failed to create the database");
@@ -336,13 +339,13 @@ fn unavailable_time_range_is_named_in_the_error() {
 #[test]
 fn truncated_response_fails_the_query() {
     with_cluster(1, |cluster| async move {
-        let want = format_rows(&cluster.query(1, "SELECT * FROM m").await.expect("query failed"));
+        let expected = format_rows(&cluster.query(1, "SELECT * FROM m").await.expect("query failed"));
         // Break the connection later each time, until the query succeeds.
         for chunks in 0.. {
             cluster.network.chunks_left.set(Some(chunks));
             match cluster.query(1, "SELECT * FROM m").await {
                 Ok(result) => {
-                    assert!(chunks > 0 && format_rows(&result) == want);
+                    assert!(chunks > 0 && format_rows(&result) == expected);
                     break;
                 }
                 Err(error) => assert!(error.contains("cannot be read: "), "{error}"),
@@ -389,11 +392,11 @@ fn query_can_be_listed_and_killed_from_any_node() {
     with_cluster(1, |cluster| async move {
         let network = &cluster.network;
         network.scans_blocked.set(true);
-        let (done, outcome) = flume::bounded(1);
+        let (outcome_sender, outcome) = flume::bounded(1);
         let (client, runtime) = (Rc::clone(&cluster), network.runtime.clone());
         network.runtime.spawn(Priority::Query, async move {
             let result = client.query(2, "SELECT v FROM m").await;
-            let _ = done.send((result.map(|_| ()), runtime.monotonic_ms()));
+            let _ = outcome_sender.send((result.map(|_| ()), runtime.monotonic_ms()));
         });
         network.runtime.sleep(Duration::from_millis(100)).await;
         let listed = cluster.query(3, "SHOW QUERIES").await.expect("SHOW QUERIES failed").series.remove(0);
@@ -451,27 +454,27 @@ fn delete_survives_client_disconnect_and_node_outage() {
         cluster.query(1, &delete(3)).await.expect("delete failed");
         cluster.reference.query(0, &delete(3)).await.expect("delete failed");
         cluster.check(&queries).await;
-        let (one, three) = {
+        let (first_node, third_node) = {
             let nodes = cluster.network.nodes.borrow();
             (Rc::clone(&nodes[&NodeId(1)]), Rc::clone(&nodes[&NodeId(3)]))
         };
-        let missed = one.cores().view().current().pending_deletes[0].clone();
+        let missed = first_node.cores().view().current().pending_deletes[0].clone();
         assert_eq!((&missed.remaining[..], missed.is_acknowledged), (&[NodeId(3)][..], true));
 
         // The third node recovers, and its metadata receives the pending delete.
         cluster.network.down.replace(BTreeSet::new());
         let PendingDelete { version, coordinator, target, .. } = missed;
-        let started = three.cores().propose(Command::StartDelete { version, coordinator, target }).await;
+        let started = third_node.cores().propose(Command::StartDelete { version, coordinator, target }).await;
         let (id, done) = (started.expect("failed to start the delete").id, vec![NodeId(1), NodeId(2)]);
-        three
+        third_node
             .cores()
-            .propose(Command::AcknowledgeDelete { id, done })
+            .propose(Command::AcknowledgeDelete { id, applied_by: done })
             .await
             .expect("failed to acknowledge the delete");
         for down_node in [1, 2] {
             cluster.network.down.replace(BTreeSet::from([NodeId(down_node)]));
             cluster.check(&queries).await;
         }
-        assert!(three.cores().view().current().pending_deletes.is_empty());
+        assert!(third_node.cores().view().current().pending_deletes.is_empty());
     });
 }

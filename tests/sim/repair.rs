@@ -15,8 +15,8 @@ pub const ROWS: i64 = 2_000;
 
 /// Starts three nodes and writes one series to a historical shard.
 pub async fn start_with_data(world: &World, replicas: usize) {
-    for at in 0..NODES {
-        world.start(at, 1).await.expect("failed to start the node");
+    for node_index in 0..NODES {
+        world.start(node_index, 1).await.expect("failed to start the node");
     }
     let first = world.running(0).expect("node is not running").node;
     first
@@ -34,8 +34,8 @@ pub async fn wait_for_rows(world: &World, field: &str, rows: i64, timeout: Durat
     let deadline_ns = runtime.monotonic_ns() + timeout.as_nanos() as u64;
     loop {
         let mut counts = Vec::new();
-        for at in 0..NODES {
-            let node = world.running(at).expect("node is not running").node;
+        for node_index in 0..NODES {
+            let node = world.running(node_index).expect("node is not running").node;
             let result = node.query(0, &format!("SELECT {field} FROM m")).await;
             counts.push(
                 result.map(|result| result.series.iter().map(|series| series.rows() as i64).sum::<i64>()),
@@ -69,16 +69,17 @@ fn shards_are_rebalanced_to_new_nodes() {
         let first = world.running(0).expect("node is not running").node;
         first.query(0, "CREATE DATABASE db WITH REPLICATION 1").await.expect("failed to create the database");
         const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
-        let lines: String =
-            (0..ROWS).map(|at| format!("m,h=h{} v={at}i {}\n", at % 20, at * WEEK / 100)).collect();
+        let lines: String = (0..ROWS)
+            .map(|index| format!("m,h=h{} v={index}i {}\n", index % 20, index * WEEK / 100))
+            .collect();
         first.write(0, &lines).await.expect("write failed");
-        for at in 1..NODES {
-            world.start(at, 1).await.expect("failed to start the node");
+        for index in 1..NODES {
+            world.start(index, 1).await.expect("failed to start the node");
         }
         let shards = || {
-            let data = first.cores().view().current();
-            let shard_counts = data.nodes.iter().map(|node| data.shards_of(node.id).count());
-            (shard_counts.collect::<Vec<_>>(), data.live_shards().any(|(_, shard)| shard.is_moving()))
+            let meta = first.cores().view().current();
+            let shard_counts = meta.nodes.iter().map(|node| meta.shards_on(node.id).count());
+            (shard_counts.collect::<Vec<_>>(), meta.live_shards().any(|(_, shard)| shard.is_moving()))
         };
         let runtime = world.simulation.runtime();
         for _ in 0..600 {
@@ -86,7 +87,7 @@ fn shards_are_rebalanced_to_new_nodes() {
             wait_for_rows(&world, "v", ROWS, Duration::ZERO).await;
             let (shard_counts, is_moving) = shards();
             if !is_moving
-                && shard_counts.iter().max() <= shard_counts.iter().min().map(|least| least + 1).as_ref()
+                && shard_counts.iter().max() <= shard_counts.iter().min().map(|min| min + 1).as_ref()
             {
                 return;
             }
@@ -121,13 +122,14 @@ fn anti_entropy_repairs_divergent_replicas() {
     simulate_cluster(async |world| {
         start_with_data(&world, 2).await;
         let key = SeriesKey::build(b"m", &[]);
-        let data = world.running(0).expect("node is not running").node.cores().view().current();
-        let policy = data.retention_policy("db", "").expect("no default retention policy");
+        let meta = world.running(0).expect("node is not running").node.cores().view().current();
+        let policy = meta.retention_policy("db", "").expect("no default retention policy");
         let group = policy.group_at(2).expect("no shard group for the timestamp");
         let shard = group.shard_for(key.hash());
         // Give each replica a row that the other one does not have.
         for (owner, field) in shard.serving().zip(["v", "w"]) {
-            let nodes = (0..NODES).map(|at| world.running(at).expect("node is not running").node);
+            let nodes =
+                (0..NODES).map(|node_index| world.running(node_index).expect("node is not running").node);
             let node =
                 nodes.into_iter().find(|node| node.cores().node() == owner.0).expect("shard owner not found");
             let mut batch = row(&key, field, 2);

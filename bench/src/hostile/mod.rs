@@ -80,25 +80,31 @@ struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     fn new(options: &'a Options) -> Self {
-        let shape = &options.workload;
-        let bodies = workload::generate(shape, options.batch).into_iter().map(ShiftableBody::new).collect();
-        let pass_ns = i64::from(shape.steps) * i64::from(shape.interval) * 1_000_000_000;
+        let workload = &options.workload;
+        let bodies =
+            workload::generate(workload, options.batch).into_iter().map(ShiftableBody::new).collect();
+        let pass_ns = i64::from(workload.steps) * i64::from(workload.interval) * 1_000_000_000;
         Self { options, client: Client::new(&options.target.address), bodies, written: 0, pass_ns }
     }
 
     /// Writes until `duration` has elapsed or the queries have finished. `query` is the index of the
     /// running query.
-    fn write(&mut self, query: &AtomicUsize, time: Duration, written: &mut WriteStats) -> Result<(), String> {
+    fn write(
+        &mut self,
+        query: &AtomicUsize,
+        duration: Duration,
+        written: &mut WriteStats,
+    ) -> Result<(), String> {
         let path = format!("/write?db={}", encode(&self.options.target.database));
         let started = Instant::now();
-        while query.load(Ordering::Relaxed) != QUERIES_DONE && started.elapsed() < time {
+        while query.load(Ordering::Relaxed) != QUERIES_DONE && started.elapsed() < duration {
             let (pass, at) = (self.written / self.bodies.len(), self.written % self.bodies.len());
             self.written += 1;
             let body = &mut self.bodies[at];
             body.shift_timestamps(pass as i64 * self.pass_ns);
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let response = self.client.post(&path, "", &body.bytes)?;
-            let latency_us = begun.elapsed().as_micros() as u64;
+            let latency_us = started_at.elapsed().as_micros() as u64;
             let _ = written.latency_us.record(latency_us);
             written.batches.push((latency_us, query.load(Ordering::Relaxed)));
             if response.status != 204 {
@@ -157,12 +163,14 @@ fn run_queries(
 ) -> Result<(), String> {
     let mut client = Client::new(&options.target.address);
     let path = format!("/query?db={}", encode(&options.target.database));
-    for (at, ((statement, texts), form)) in queries.iter().zip(forms).enumerate() {
+    for (at, ((statement, expected_texts), form)) in queries.iter().zip(forms).enumerate() {
         query.store(at, Ordering::Relaxed);
-        let (header, mut ends) = ("Content-Type: application/x-www-form-urlencoded\r\n", Excerpt::default());
-        let status = client.post_streaming(&path, header, form.as_bytes(), &mut |chunk| ends.push(chunk))?;
-        let text = ends.text();
-        if !texts.iter().any(|wanted| text.contains(wanted)) {
+        let (header, mut excerpt) =
+            ("Content-Type: application/x-www-form-urlencoded\r\n", Excerpt::default());
+        let status =
+            client.post_streaming(&path, header, form.as_bytes(), &mut |chunk| excerpt.push(chunk))?;
+        let text = excerpt.text();
+        if !expected_texts.iter().any(|expected| text.contains(expected)) {
             return Err(format!("{}: {status}: {text}", abbreviate(statement)));
         }
     }
@@ -182,22 +190,22 @@ pub fn run(options: &Options) -> Result<(), String> {
     // Warm up, because the first writes create files, pool buffers and cluster metadata.
     writer.write(&query, Duration::from_secs(2), &mut WriteStats::new())?;
     let (mut alone, mut concurrent) = (WriteStats::new(), WriteStats::new());
-    let (mut time_of_queries, mut stolen) = (Duration::ZERO, 0);
+    let (mut query_time, mut steal_ticks) = (Duration::ZERO, 0);
     for _ in 0..options.rounds {
         query.store(0, Ordering::Relaxed);
         writer.write(&query, Duration::from_secs(options.seconds) / options.rounds, &mut alone)?;
-        let (begun, stolen_before) = (Instant::now(), stolen_ticks());
+        let (started_at, steal_ticks_before) = (Instant::now(), stolen_ticks());
         let (written, query_result) = std::thread::scope(|scope| {
-            let writing = scope.spawn(|| writer.write(&query, Duration::MAX, &mut concurrent));
+            let writer_thread = scope.spawn(|| writer.write(&query, Duration::MAX, &mut concurrent));
             let query_result = run_queries(options, &queries, &forms, &query);
             query.store(QUERIES_DONE, Ordering::Relaxed);
-            (writing.join().expect("the writing thread panicked"), query_result)
+            (writer_thread.join().expect("the writing thread panicked"), query_result)
         });
         query_result.and(written)?;
-        time_of_queries += begun.elapsed();
-        stolen += stolen_ticks() - stolen_before;
+        query_time += started_at.elapsed();
+        steal_ticks += stolen_ticks() - steal_ticks_before;
     }
-    let seconds = time_of_queries.as_secs_f64();
+    let seconds = query_time.as_secs_f64();
 
     let mut report = Report::default();
     report.text("server", &options.target.name);
@@ -207,15 +215,15 @@ pub fn run(options: &Options) -> Result<(), String> {
     );
     report.count("queries", queries.len() as u64 * u64::from(options.rounds));
     report.number("seconds_of_queries", seconds);
-    let ms = |took: &Histogram<u64>, quantile| took.value_at_quantile(quantile) as f64 / 1e3;
-    for (name, took) in [("alone", &alone.latency_us), ("beside", &concurrent.latency_us)] {
-        report.count(&format!("batches_{name}"), took.len());
-        for (part, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)] {
-            report.number(&format!("batch_ms_{part}_{name}"), ms(took, quantile));
+    let ms = |latencies: &Histogram<u64>, quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
+    for (name, latencies) in [("alone", &alone.latency_us), ("beside", &concurrent.latency_us)] {
+        report.count(&format!("batches_{name}"), latencies.len());
+        for (percentile, quantile) in [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("max", 1.0)] {
+            report.number(&format!("batch_ms_{percentile}_{name}"), ms(latencies, quantile));
         }
     }
     report.number("batch_p99_times", ms(&concurrent.latency_us, 0.99) / ms(&alone.latency_us, 0.99));
-    report.number("stolen_percent_of_a_cpu", stolen as f64 / seconds);
+    report.number("stolen_percent_of_a_cpu", steal_ticks as f64 / seconds);
     if let Some(server) = &server {
         report.number("rss_peak_mib", server.memory().1 as f64 / 1_048_576.0);
     }
@@ -234,11 +242,11 @@ mod tests {
 
     #[test]
     fn excerpt_keeps_both_ends_of_a_long_response() {
-        let mut ends = Excerpt::default();
+        let mut excerpt = Excerpt::default();
         for at in 0..1_000 {
-            ends.push(format!("<{at}>").as_bytes());
+            excerpt.push(format!("<{at}>").as_bytes());
         }
-        assert!(ends.text().starts_with("<0><1>") && ends.text().ends_with("<999>"));
-        assert_eq!((ends.begin.len(), ends.end.len()), (EXCERPT_BYTES, EXCERPT_BYTES));
+        assert!(excerpt.text().starts_with("<0><1>") && excerpt.text().ends_with("<999>"));
+        assert_eq!((excerpt.begin.len(), excerpt.end.len()), (EXCERPT_BYTES, EXCERPT_BYTES));
     }
 }

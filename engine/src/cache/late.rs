@@ -67,7 +67,7 @@ mod tests {
 
     /// Reorders rows with these timestamps, using the shape to carry each row's arrival index. Returns `None`
     /// if a row is too late.
-    fn order(times: &[i64]) -> Option<Vec<(i64, ShapePosition)>> {
+    fn reorder(times: &[i64]) -> Option<Vec<(i64, ShapePosition)>> {
         let (mut buffer, mut ordered, mut is_sorted) = (ReorderBuffer::new(), Vec::new(), true);
         for (at, time) in times.iter().enumerate() {
             is_sorted &= buffer.push((*time, at as ShapePosition, &[]), |row| ordered.push((row.0, row.1)));
@@ -86,16 +86,17 @@ mod tests {
                 lateness.iter().enumerate().map(|(at, late)| (at as i64 - late) / 2).collect();
             let mut expected: Vec<_> = (0..).zip(&times).map(|(at, time)| (*time, at)).collect();
             expected.sort();
-            prop_assert_eq!(order(&times), Some(expected));
+            prop_assert_eq!(reorder(&times), Some(expected));
         }
     }
 
     #[test]
     fn row_later_than_the_window_is_reported() {
-        let late = |before: i64| order(&(1..=before).chain([0]).collect::<Vec<_>>());
-        assert_eq!(late(WINDOW_ROWS as i64).map(|rows| rows[0]), None);
+        let reorder_with_late_row =
+            |newer_rows: i64| reorder(&(1..=newer_rows).chain([0]).collect::<Vec<_>>());
+        assert_eq!(reorder_with_late_row(WINDOW_ROWS as i64).map(|rows| rows[0]), None);
         assert_eq!(
-            late(WINDOW_ROWS as i64 - 1).map(|rows| rows[0]),
+            reorder_with_late_row(WINDOW_ROWS as i64 - 1).map(|rows| rows[0]),
             Some((0, WINDOW_ROWS as ShapePosition - 1))
         );
     }

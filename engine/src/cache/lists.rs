@@ -12,7 +12,7 @@ use crate::prefetch::prefetch;
 /// Lists per page (40 KiB). Must be a power of two.
 const PAGE_LISTS: usize = 1024;
 /// Initial capacity of the first page, which grows gradually to keep small shards small.
-const FIRST_LISTS: usize = 16;
+const FIRST_PAGE_CAPACITY: usize = 16;
 
 /// A paged vector of row lists. Every page except the last is full.
 #[derive(Debug, Default)]
@@ -43,15 +43,18 @@ impl RowLists {
             if page_at == self.pages.len() {
                 self.pages.push(Vec::new());
             }
-            let more = (len - self.len).min(PAGE_LISTS - used);
+            let added = (len - self.len).min(PAGE_LISTS - used);
             let page = &mut self.pages[page_at];
-            if used + more > page.capacity() {
-                let capacity =
-                    if page_at == 0 { (used + more).max(2 * used).max(FIRST_LISTS) } else { PAGE_LISTS };
+            if used + added > page.capacity() {
+                let capacity = if page_at == 0 {
+                    (used + added).max(2 * used).max(FIRST_PAGE_CAPACITY)
+                } else {
+                    PAGE_LISTS
+                };
                 page.reserve_exact(capacity.min(PAGE_LISTS) - used);
             }
-            page.resize(used + more, RowList::default());
-            self.len += more;
+            page.resize(used + added, RowList::default());
+            self.len += added;
         }
     }
 
@@ -136,7 +139,7 @@ mod tests {
         };
         assert_eq!(bytes_of(0), 0);
         assert!(bytes_of(1) <= 1024);
-        let (many, page) = (100_000 * size_of::<RowList>(), PAGE_LISTS * size_of::<RowList>());
-        assert!((many..many + page + 8 * 1024).contains(&bytes_of(100_000)));
+        let (list_bytes, page_bytes) = (100_000 * size_of::<RowList>(), PAGE_LISTS * size_of::<RowList>());
+        assert!((list_bytes..list_bytes + page_bytes + 8 * 1024).contains(&bytes_of(100_000)));
     }
 }

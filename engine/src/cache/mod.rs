@@ -133,7 +133,7 @@ impl RowList {
 
 const OUT_OF_ORDER: u32 = 1 << 31;
 /// Flag in a chunk's "bytes used" field that marks a long chunk.
-const LONG: u32 = 1 << 31;
+const LONG_CHUNK_FLAG: u32 = 1 << 31;
 
 /// A row waiting to be appended, with its series and shape resolved to index positions.
 #[derive(Debug, Clone, Copy, Default)]
@@ -158,7 +158,7 @@ pub(crate) struct BatchPositions {
 impl BatchPositions {
     /// Looks up the batch's series and shapes, adding new ones to the index.
     pub(crate) fn resolve(index: &mut ActiveIndex, batch: &Batch) -> Self {
-        let series = index.positions_of(batch);
+        let series = index.resolve_positions(batch);
         let shapes = (0..batch.shape_count() as u32).map(|at| batch.shape(at));
         let shapes = shapes.map(|shape| (index.shape_position(shape), shape.field_count() as u32)).collect();
         Self { series, shapes, index_len: index.len() }
@@ -293,8 +293,9 @@ impl Cache {
     /// Returns whether every series and shape of the batch already has rows in this generation.
     pub(crate) fn has_all_series_and_shapes(&self, positions: &BatchPositions) -> bool {
         let has_rows = |position| position != NO_POSITION && self.row_count(position) > 0;
-        let is_known = |&(shape, _): &(ShapePosition, u32)| self.shape_row_count(shape) > 0;
-        positions.shapes.iter().all(is_known) && positions.series.iter().all(|&position| has_rows(position))
+        let shape_has_rows = |&(shape, _): &(ShapePosition, u32)| self.shape_row_count(shape) > 0;
+        positions.shapes.iter().all(shape_has_rows)
+            && positions.series.iter().all(|&position| has_rows(position))
     }
 
     /// Returns whether the batches fit even if every row needs a new chunk.
@@ -325,8 +326,8 @@ impl Cache {
         if self.batch_versions.last() != Some(&version) {
             self.batch_versions.push(version);
         }
-        let number = self.batch_versions.len() as u64 - 1;
-        self.insert_rows::<true>(batch, positions, filter, number)
+        let batch_number = self.batch_versions.len() as u64 - 1;
+        self.insert_rows::<true>(batch, positions, filter, batch_number)
     }
 
     /// Inserts rows, storing `batch_number` in each if `NUMBERED` is set.
@@ -335,12 +336,12 @@ impl Cache {
         batch: &Batch,
         positions: &BatchPositions,
         filter: impl Fn(i64) -> bool,
-        number: u64,
+        batch_number: u64,
     ) -> InsertCounts {
         let mut inserted = InsertCounts::default();
-        let BatchPositions { series, shapes, index_len: series_known } = positions;
-        if self.lists.len() < *series_known {
-            self.lists.grow_to(*series_known);
+        let BatchPositions { series, shapes, index_len } = positions;
+        if self.lists.len() < *index_len {
+            self.lists.grow_to(*index_len);
         }
         let mut rows = batch.rows();
         let mut group = [PendingRow::default(); PREFETCH_GROUP_ROWS];
@@ -379,7 +380,7 @@ impl Cache {
             }
             for pending in group {
                 let PendingRow { position, shape, timestamp, bytes, .. } = *pending;
-                if self.append::<NUMBERED>(position, shape, timestamp, bytes, number) {
+                if self.append::<NUMBERED>(position, shape, timestamp, bytes, batch_number) {
                     inserted.rows += 1;
                     inserted.values += u64::from(pending.value_count);
                 } else {
@@ -397,9 +398,9 @@ impl Cache {
         shape: ShapePosition,
         timestamp: i64,
         values: &[u8],
-        number: u64,
+        batch_number: u64,
     ) -> bool {
-        let values_length = values.len() + if NUMBERED { varints_length([number]) } else { 0 };
+        let values_length = values.len() + if NUMBERED { varints_length([batch_number]) } else { 0 };
         if self.rows == 0 {
             self.base_time = timestamp;
         }
@@ -430,7 +431,7 @@ impl Cache {
         let mut values_end = if NUMBERED { values_at + values.len() } else { length };
         copy_values(&mut row[values_at..values_end], values);
         if NUMBERED {
-            write_varints(row, &mut values_end, [number]);
+            write_varints(row, &mut values_end, [batch_number]);
         }
         list.last_row = list.tail_used;
         list.tail_used += length as u32;
@@ -440,7 +441,11 @@ impl Cache {
         } else if timestamp <= list.last_time {
             list.rows |= OUT_OF_ORDER;
             if list.has_long_tail() && list.last_row as usize > LONG_HEADER_BYTES {
-                widen_tail(&mut page[list.tail as usize & (PAGE_BYTES - 1)..], list.last_time, timestamp);
+                extend_tail_span(
+                    &mut page[list.tail as usize & (PAGE_BYTES - 1)..],
+                    list.last_time,
+                    timestamp,
+                );
             }
         }
         // The first row's delta is relative to the base time, so it does not predict the next delta.
@@ -473,7 +478,7 @@ impl Cache {
         if is_long {
             let time_max = self.list_time_max(list, span);
             let chunk = self.chunk_mut(address);
-            chunk[4..8].copy_from_slice(&LONG.to_le_bytes());
+            chunk[4..8].copy_from_slice(&LONG_CHUNK_FLAG.to_le_bytes());
             chunk[8..12].copy_from_slice(&list.tail.to_le_bytes());
             chunk[16..24].copy_from_slice(&time_max.to_le_bytes());
             write_span(chunk, (i64::MAX, i64::MIN));
@@ -497,7 +502,7 @@ impl Cache {
         match span {
             None => chunk[4..8].copy_from_slice(&used.to_le_bytes()),
             Some((min, max)) => {
-                chunk[4..8].copy_from_slice(&(used | LONG).to_le_bytes());
+                chunk[4..8].copy_from_slice(&(used | LONG_CHUNK_FLAG).to_le_bytes());
                 write_span(chunk, (min, max));
             }
         }
@@ -603,9 +608,9 @@ impl Cache {
                 continue;
             }
             let position = position as SeriesPosition;
-            let moved = to.position(from.hash(position), from.key(position));
+            let new_position = to.position(from.hash(position), from.key(position));
             debug_assert_eq!(
-                moved,
+                new_position,
                 Some(lists.len() as SeriesPosition),
                 "BUG: the target index was not empty"
             );
@@ -640,7 +645,7 @@ fn write_span(chunk: &mut [u8], (min, max): (i64, i64)) {
 
 /// Records in a long tail chunk that the timestamp decreased from `from` to `to`. Together with the chunk's
 /// first and last rows, this determines its [`tail_span`](Cache::tail_span).
-fn widen_tail(chunk: &mut [u8], from: i64, to: i64) {
+fn extend_tail_span(chunk: &mut [u8], from: i64, to: i64) {
     let (min, max) = read_span(chunk);
     write_span(chunk, (min.min(to), max.max(from)));
 }

@@ -13,7 +13,7 @@ use crate::model::{Rows, TimeRange};
 /// Number of rows that the search returns.
 const NEWEST_ROWS: usize = 4;
 /// The search runs only if the series has more than this many times `NEWEST_ROWS` rows.
-const NEWEST_FACTOR: usize = 4;
+const SEARCH_THRESHOLD_FACTOR: usize = 4;
 /// Maximum number of chunks to decode. Needing more suggests that rows arrived newest first, in which case
 /// the caller reads the whole series.
 const CHUNKS_MAX: usize = 16;
@@ -63,15 +63,15 @@ pub(crate) fn newest(
     index: &ActiveIndex,
     position: SeriesPosition,
     time: TimeRange,
-    wanted: &[Vec<u8>],
+    requested_fields: &[Vec<u8>],
     rows: usize,
 ) -> Option<NewestRows> {
     let count: usize = caches.iter().map(|cache| cache.row_count(position)).sum();
-    if count <= NEWEST_FACTOR * NEWEST_ROWS {
+    if count <= SEARCH_THRESHOLD_FACTOR * NEWEST_ROWS {
         return None;
     }
     if rows == 1
-        && let Some(last) = single_newest(caches, index, position, time, wanted)
+        && let Some(last) = single_newest(caches, index, position, time, requested_fields)
     {
         return Some(last);
     }
@@ -85,7 +85,7 @@ pub(crate) fn newest(
         .filter_map(|(at, search)| Some((at, search.next_chunk?.1)))
         .max_by_key(|(_, time_max)| *time_max)
     {
-        if time_max < time.start || candidates.newest_from().is_some_and(|from| from > time_max) {
+        if time_max < time.start || candidates.oldest_candidate_time().is_some_and(|from| from > time_max) {
             break;
         }
         let cursors: usize = searches.iter().map(|search| search.cursors.len()).sum();
@@ -94,11 +94,11 @@ pub(crate) fn newest(
         }
         searches[at].visit_next_chunk(time, &mut candidates);
     }
-    let newest_from = candidates.newest_from()?;
-    let older = summarize_older(&searches, &candidates, time, newest_from, count - NEWEST_ROWS)?;
-    let mut rows = Transposer::new(index.shapes(), Some(wanted), NEWEST_ROWS);
-    if candidates.span.is_some_and(|(_, max)| max == newest_from) {
-        let within = TimeRange::new(newest_from, time.end);
+    let oldest_candidate_time = candidates.oldest_candidate_time()?;
+    let older = summarize_older(&searches, &candidates, time, oldest_candidate_time, count - NEWEST_ROWS)?;
+    let mut rows = Transposer::new(index.shapes(), Some(requested_fields), NEWEST_ROWS);
+    if candidates.span.is_some_and(|(_, max)| max == oldest_candidate_time) {
+        let within = TimeRange::new(oldest_candidate_time, time.end);
         searches.iter().for_each(|search| search.read(within, &mut rows));
     } else {
         candidates.newest.sort_unstable_by_key(|row| row.arrival);
@@ -120,7 +120,7 @@ fn single_newest(
     index: &ActiveIndex,
     position: SeriesPosition,
     time: TimeRange,
-    wanted: &[Vec<u8>],
+    requested_fields: &[Vec<u8>],
 ) -> Option<NewestRows> {
     let (mut count, mut rows_scanned) = (0, 0);
     let mut newest: Option<Row<'_>> = None;
@@ -143,7 +143,7 @@ fn single_newest(
     if older.time_min > older.time_max {
         return None;
     }
-    let mut rows = Transposer::new(index.shapes(), Some(wanted), 1);
+    let mut rows = Transposer::new(index.shapes(), Some(requested_fields), 1);
     rows.push(newest.shape, newest.time, newest.values);
     Some(NewestRows { rows: rows.finish(), older, rows_scanned })
 }
@@ -160,26 +160,26 @@ fn newest_in_list<'a>(cache: &'a Cache, list: &RowList, rows_scanned: &mut usize
     let (mut newest, mut is_unique) = (None::<Row<'_>>, true);
     let mut address = list.tail;
     for _ in 0..SINGLE_ROW_CHUNKS_MAX {
-        let (cursor, span, before) = match cache.long_chunk(*list, address) {
+        let (cursor, span, previous_chunk) = match cache.long_chunk(*list, address) {
             None => (cache.cursor(*list), None, None),
-            Some((cursor, head)) => (
+            Some((cursor, header)) => (
                 cursor,
-                head.span,
-                (head.previous_chunk != 0).then_some((head.previous_chunk, head.time_max_before)),
+                header.span,
+                (header.previous_chunk != 0).then_some((header.previous_chunk, header.time_max_before)),
             ),
         };
-        if span.is_none_or(|(_, max)| newest.is_none_or(|found| found.time <= max)) {
+        if span.is_none_or(|(_, max)| newest.is_none_or(|candidate| candidate.time <= max)) {
             cache.read_through(cursor, address, TimeRange::ALL, |shape, time, values| {
                 *rows_scanned += 1;
                 match &newest {
-                    Some(found) if found.time > time => {}
-                    Some(found) if found.time == time => is_unique = false,
+                    Some(candidate) if candidate.time > time => {}
+                    Some(candidate) if candidate.time == time => is_unique = false,
                     _ => (newest, is_unique) = (Some(Row { time, shape, values, ..Row::default() }), true),
                 }
             });
         }
-        address = match before {
-            Some((address, time_max)) if newest.is_none_or(|found| found.time <= time_max) => address,
+        address = match previous_chunk {
+            Some((address, time_max)) if newest.is_none_or(|candidate| candidate.time <= time_max) => address,
             _ => return newest.filter(|_| is_unique),
         };
     }
@@ -234,7 +234,7 @@ impl<'a> Candidates<'a> {
     }
 
     /// Returns the timestamp of the oldest candidate, once all slots are filled.
-    fn newest_from(&self) -> Option<i64> {
+    fn oldest_candidate_time(&self) -> Option<i64> {
         (self.count >= NEWEST_ROWS).then_some(self.newest[0].time)
     }
 }
@@ -245,24 +245,24 @@ fn summarize_older(
     searches: &[GenerationSearch<'_>],
     candidates: &Candidates<'_>,
     time: TimeRange,
-    newest_from: i64,
+    oldest_candidate_time: i64,
     rows: usize,
 ) -> Option<OlderRows> {
     let unvisited = searches.iter().filter_map(|search| Some((search.cache.time_min, search.next_chunk?.1)));
     let unvisited = unvisited.filter(|span| span.1 >= time.start);
     let unvisited = unvisited.map(|(min, max)| (min.max(time.start), max.min(time.end - 1)));
-    let candidates = candidates.span.filter(|(min, _)| *min < newest_from);
+    let candidates = candidates.span.filter(|(min, _)| *min < oldest_candidate_time);
     let (time_min, time_max) =
         unvisited.chain(candidates).reduce(|acc, span| (acc.0.min(span.0), acc.1.max(span.1)))?;
-    let time_max = time_max.min(newest_from - 1);
+    let time_max = time_max.min(oldest_candidate_time - 1);
     (time_min <= time_max).then_some(OlderRows { time_min, time_max, rows })
 }
 
 impl<'a> GenerationSearch<'a> {
     fn new(cache: &'a Cache, generation: usize, position: SeriesPosition) -> Self {
         let list = cache.lists.get(position).copied().unwrap_or_default();
-        let before = (list.rows() > 0).then_some((list.tail, cache.time_max));
-        Self { cache, generation, list, cursors: Vec::new(), next_chunk: before }
+        let next_chunk = (list.rows() > 0).then_some((list.tail, cache.time_max));
+        Self { cache, generation, list, cursors: Vec::new(), next_chunk }
     }
 
     fn visit_next_chunk(&mut self, time: TimeRange, candidates: &mut Candidates<'a>) {
@@ -280,10 +280,10 @@ impl<'a> GenerationSearch<'a> {
                 self.next_chunk = None;
                 cache.cursor(list)
             }
-            Some((cursor, head)) => {
+            Some((cursor, header)) => {
                 self.next_chunk =
-                    (head.previous_chunk != 0).then_some((head.previous_chunk, head.time_max_before));
-                if let (Some((min, max)), Some(from)) = (head.span, candidates.newest_from())
+                    (header.previous_chunk != 0).then_some((header.previous_chunk, header.time_max_before));
+                if let (Some((min, max)), Some(from)) = (header.span, candidates.oldest_candidate_time())
                     && max < from
                 {
                     candidates.skipped_chunks += 1;
@@ -296,10 +296,15 @@ impl<'a> GenerationSearch<'a> {
             }
         };
         self.cursors.push((cursor, address));
-        let (generation, back, mut at) = (self.generation, Reverse(self.cursors.len()), 0);
+        let (generation, chunk_order, mut at) = (self.generation, Reverse(self.cursors.len()), 0);
         cache.read_through(cursor, address, time, |shape, timestamp, values| {
             if time.contains(timestamp) {
-                candidates.add(Row { time: timestamp, arrival: (generation, back, at), shape, values });
+                candidates.add(Row {
+                    time: timestamp,
+                    arrival: (generation, chunk_order, at),
+                    shape,
+                    values,
+                });
                 at += 1;
             }
         });
@@ -390,29 +395,37 @@ mod tests {
 
     #[test]
     fn single_newest_row_is_found_near_the_tail() {
-        let alone = OlderRows { time_min: 0, time_max: 998, rows: 999 };
-        assert_eq!(newest_times(0..1_000, 1), Some((vec![999], alone)));
-        let late = OlderRows { rows: 1_000, ..alone };
+        let in_order = OlderRows { time_min: 0, time_max: 998, rows: 999 };
+        assert_eq!(newest_times(0..1_000, 1), Some((vec![999], in_order)));
+        let late = OlderRows { rows: 1_000, ..in_order };
         assert_eq!(newest_times((0..1_000).chain([5]), 1), Some((vec![999], late)));
-        let short = OlderRows { time_max: 18, rows: 20, ..alone };
-        assert_eq!(newest_times((0..20).chain([5]), 1), Some((vec![19], short)), "all chunks are short");
-        let before = OlderRows { rows: 2_600 - 1, ..alone };
+        let short_chunks = OlderRows { time_max: 18, rows: 20, ..in_order };
+        assert_eq!(
+            newest_times((0..20).chain([5]), 1),
+            Some((vec![19], short_chunks)),
+            "all chunks are short"
+        );
+        let before_tail = OlderRows { rows: 2_600 - 1, ..in_order };
         let late = || (0..1_000).chain(100..900).chain(100..900);
         assert_eq!(
             newest_times(late(), 1),
-            Some((vec![999], before)),
+            Some((vec![999], before_tail)),
             "newest row is a few chunks before the tail"
         );
-        let others =
+        let returned_times =
             |times: &mut dyn Iterator<Item = i64>| newest_times(times, 1).expect("search returned no rows").0;
-        let far = (0..10).flat_map(|_| 100..900);
+        let late_rows = (0..10).flat_map(|_| 100..900);
         assert_eq!(
-            others(&mut (0..1_000).chain(far)),
+            returned_times(&mut (0..1_000).chain(late_rows)),
             [996, 997, 998, 999],
             "newest row is far from the tail"
         );
-        assert_eq!(others(&mut (0..1_000).chain([999])), [997, 998, 999], "duplicate timestamp");
-        assert_eq!(others(&mut late().chain([999])), [997, 998, 999], "duplicate timestamp in another chunk");
+        assert_eq!(returned_times(&mut (0..1_000).chain([999])), [997, 998, 999], "duplicate timestamp");
+        assert_eq!(
+            returned_times(&mut late().chain([999])),
+            [997, 998, 999],
+            "duplicate timestamp in another chunk"
+        );
     }
 
     #[test]

@@ -114,11 +114,11 @@ mod tests {
         let (index, cache) = cache();
         let position =
             index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
-        let all = cache
+        let expected = cache
             .read(&index, position, ReadSelection::new(TimeRange::new(0, i64::MAX), None))
             .expect("series has no rows");
-        assert_eq!(all.times, (0..20_000).collect::<Vec<_>>());
-        assert_eq!(all.columns[0].get(107), Some(Value::Integer(215)), "the later write should win");
+        assert_eq!(expected.times, (0..20_000).collect::<Vec<_>>());
+        assert_eq!(expected.columns[0].get(107), Some(Value::Integer(215)), "the later write should win");
         let mut buffer = RowBuffer::default();
         for _ in 0..2 {
             let mut cursor = cache
@@ -130,7 +130,7 @@ mod tests {
                 steps += 1;
             }
             assert!(steps > 20, "read took only {steps} steps");
-            assert_eq!(*buffer, all);
+            assert_eq!(*buffer, expected);
         }
     }
 
@@ -141,8 +141,8 @@ mod tests {
             build_cache((0..40).flat_map(|at| [4 * at, 4 * at + 2, 4 * at + 3, 4 * at + 1]).flat_map(run));
         let position =
             index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
-        let all = cache.read(&index, position, ReadSelection::ALL).expect("series has no rows");
-        assert_eq!(all.times, (0..24_000).collect::<Vec<_>>());
+        let expected = cache.read(&index, position, ReadSelection::ALL).expect("series has no rows");
+        assert_eq!(expected.times, (0..24_000).collect::<Vec<_>>());
         let mut buffer = RowBuffer::default();
         let mut cursor = cache
             .begin_reading(&index, position, ReadSelection::ALL, &mut buffer)
@@ -154,7 +154,7 @@ mod tests {
             steps += 1;
         }
         assert!(steps > 10, "read took only {steps} steps");
-        assert_eq!(*buffer, all);
+        assert_eq!(*buffer, expected);
     }
 
     #[test]
@@ -207,8 +207,8 @@ mod tests {
         let (index, cache) = build_cache(shuffled.chain((0..2_500).map(|_| 77)));
         let position =
             index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
-        let all = cache.read(&index, position, ReadSelection::ALL).expect("series has no rows");
-        assert_eq!(all.len(), 40_009);
+        let expected = cache.read(&index, position, ReadSelection::ALL).expect("series has no rows");
+        assert_eq!(expected.len(), 40_009);
         let mut buffer = RowBuffer::default();
         let mut read = |steps_max: usize| -> (usize, Rows) {
             let mut cursor = cache
@@ -225,10 +225,10 @@ mod tests {
             (steps, Rows::clone(&buffer))
         };
         let (steps, rows) = read(usize::MAX);
-        assert!(rows == all);
+        assert!(rows == expected);
         for steps in [5, steps / 3, steps / 2, steps - 1] {
             read(steps);
-            assert!(read(usize::MAX).1 == all, "after abandoning a read at step {steps}");
+            assert!(read(usize::MAX).1 == expected, "after abandoning a read at step {steps}");
         }
     }
 }

@@ -4,8 +4,8 @@ use super::late::ReorderBuffer;
 use super::out_of_order::{OutOfOrderRows, RowLocation};
 use super::transposed::{InputOrder, RowBuffer, Transposer};
 use super::{
-    CHUNK_HEADER_BYTES, Cache, LONG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, RowList, le_i64, le_u32,
-    read_span,
+    CHUNK_HEADER_BYTES, Cache, LONG_CHUNK_FLAG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, RowList, le_i64,
+    le_u32, read_span,
 };
 use crate::index::active::{ActiveIndex, SeriesPosition, ShapePosition};
 use crate::model::varint::{take_varints, unzigzag};
@@ -18,7 +18,7 @@ const PARTIAL_READ_CAPACITY: usize = 256;
 /// Minimum number of rows covered by `first_rows_cutoff`, because queries often need more than one.
 const FIRST_ROWS_MIN: usize = 16;
 /// A cutoff is worthwhile only if the series has this many times more rows than the cutoff covers.
-const FIRST_FACTOR: usize = 4;
+const CUTOFF_THRESHOLD_FACTOR: usize = 4;
 
 /// Rows decoded between chances to yield. Takes about 50 µs with ten fields.
 const READ_ROWS_PER_STEP: usize = 1_000;
@@ -45,17 +45,17 @@ const BLOCKING_SORT_ROWS_MAX: usize = 2_048;
 #[derive(Debug, Clone, Copy)]
 pub struct ReadSelection<'a> {
     pub time: Option<TimeRange>,
-    pub wanted: Option<&'a [Vec<u8>]>,
+    pub fields: Option<&'a [Vec<u8>]>,
     /// Requests version columns if the cache tracks versions. They may be returned even if this is false.
     pub with_versions: bool,
 }
 
 impl<'a> ReadSelection<'a> {
-    pub const ALL: ReadSelection<'static> = ReadSelection { time: None, wanted: None, with_versions: false };
+    pub const ALL: ReadSelection<'static> = ReadSelection { time: None, fields: None, with_versions: false };
 
     /// Selects the rows within `time`, without requesting versions.
-    pub(crate) fn new(time: TimeRange, wanted: Option<&'a [Vec<u8>]>) -> Self {
-        Self { time: Some(time), wanted, with_versions: false }
+    pub(crate) fn new(time: TimeRange, fields: Option<&'a [Vec<u8>]>) -> Self {
+        Self { time: Some(time), fields, with_versions: false }
     }
 
     fn contains(&self, time: i64) -> bool {
@@ -75,8 +75,8 @@ pub struct RowCursor {
     /// Whether timestamps may repeat. Versions are slow to read and are only needed in that case.
     has_overwrites: bool,
     /// When `sorts_first` is set, the number of rows located and how many of those are not yet decoded.
-    located: u32,
-    unread: u32,
+    located_rows: u32,
+    unread_rows: u32,
     sorting_ns: u64,
     reading_ns: u64,
     reported_ns: u64,
@@ -85,7 +85,7 @@ pub struct RowCursor {
 impl RowCursor {
     /// Returns whether all rows have been read. They are then sorted by timestamp and deduplicated.
     pub fn is_at_end(&self) -> bool {
-        self.address.is_none() && self.unread == 0
+        self.address.is_none() && self.unread_rows == 0
     }
 
     /// Returns the estimated nanoseconds of work done since the previous call.
@@ -96,7 +96,7 @@ impl RowCursor {
 
     /// Returns the estimated extra nanoseconds spent locating, sorting and deduplicating out-of-order rows.
     pub(crate) fn reorder_ns(&self) -> u64 {
-        LOCATE_NS * u64::from(self.located) + self.sorting_ns
+        LOCATE_NS * u64::from(self.located_rows) + self.sorting_ns
     }
 }
 
@@ -146,19 +146,19 @@ impl Cache {
             return None;
         }
         let (list, time) = (self.lists[position], selection.time.unwrap_or(TimeRange::ALL));
-        let rows = Transposer::new(index.shapes(), selection.wanted, self.read_capacity(count, time));
-        let (mut rows, mut found) = (rows.with_versions(self.versions_for_read(selection, false)), 0);
+        let rows = Transposer::new(index.shapes(), selection.fields, self.read_capacity(count, time));
+        let (mut rows, mut matching_rows) = (rows.with_versions(self.versions_for_read(selection, false)), 0);
         // Filter by time first, because decoding the values is most of the cost.
         self.for_each_row(list, Some(time), |shape, timestamp, values| {
             if time.contains(timestamp) {
                 rows.push(shape, timestamp, values);
-                found += 1;
+                matching_rows += 1;
             }
         });
         let mut rows = rows.finish();
         if list.is_out_of_order() {
             rows.sort_and_deduplicate();
-            if rows.len() < found && self.tracks_versions && !selection.with_versions {
+            if rows.len() < matching_rows && self.tracks_versions && !selection.with_versions {
                 return self.read(index, position, ReadSelection { with_versions: true, ..selection });
             }
         }
@@ -180,8 +180,8 @@ impl Cache {
     /// Returns the row capacity to reserve when reading `time` from a list of `count` rows.
     fn read_capacity(&self, count: usize, time: TimeRange) -> usize {
         let span = self.time_range();
-        let is_all = time.start <= span.start && span.end <= time.end;
-        if is_all { count } else { count.min(PARTIAL_READ_CAPACITY) }
+        let covers_all_rows = time.start <= span.start && span.end <= time.end;
+        if covers_all_rows { count } else { count.min(PARTIAL_READ_CAPACITY) }
     }
 
     /// Returns a timestamp such that at least `rows` rows within `time` are at or before it, so that the
@@ -193,19 +193,19 @@ impl Cache {
         rows: usize,
     ) -> Option<i64> {
         let rows = rows.max(FIRST_ROWS_MIN);
-        if self.row_count(position) / FIRST_FACTOR <= rows {
+        if self.row_count(position) / CUTOFF_THRESHOLD_FACTOR <= rows {
             return None;
         }
-        let (mut cursor, mut count, mut until) = (self.cursor(self.lists[position]), 0, i64::MIN);
+        let (mut cursor, mut count, mut cutoff) = (self.cursor(self.lists[position]), 0, i64::MIN);
         while count < rows
             && self.read_chunk(&mut cursor, Some(time), |_, timestamp, _| {
                 if count < rows && time.contains(timestamp) {
                     count += 1;
-                    until = until.max(timestamp);
+                    cutoff = cutoff.max(timestamp);
                 }
             })
         {}
-        (count == rows).then_some(until)
+        (count == rows).then_some(cutoff)
     }
 
     /// Returns whether a series is out of order and too long to sort in a single [`read`](Self::read).
@@ -275,9 +275,9 @@ impl Cache {
         let is_ordered = !cursor.list.is_out_of_order();
         let order = if is_ordered { InputOrder::ByTime } else { InputOrder::Unsorted };
         let batch_versions = self.versions_for_read(selection, cursor.has_overwrites);
-        let mut rows = buffer.resume(index.shapes(), selection.wanted, order).with_versions(batch_versions);
+        let mut rows = buffer.resume(index.shapes(), selection.fields, order).with_versions(batch_versions);
         // Count input rows, because duplicates take time even though they add no output rows.
-        let (before, mut count) = (rows.len(), 0);
+        let (rows_before, mut count) = (rows.len(), 0);
         while count < READ_ROWS_PER_STEP
             && self.read_chunk(cursor, selection.time, |shape, time, values| {
                 if selection.contains(time) {
@@ -293,13 +293,13 @@ impl Cache {
             return;
         }
         cursor.sorting_ns += MOVE_NS * values;
-        let moved = if all_accepted { buffer.rows.sort_appended(before) } else { None };
-        let Some(first) = moved else {
+        let first_moved_row = if all_accepted { buffer.rows.sort_appended(rows_before) } else { None };
+        let Some(first) = first_moved_row else {
             *cursor = RowCursor { sorts_first: true, ..self.restart_cursor(cursor) };
             return buffer.restart_out_of_order(cursor.list.rows());
         };
         buffer.rows.deduplicate_from(first.saturating_sub(1));
-        if buffer.rows.len() < before + count && self.tracks_versions && batch_versions.is_none() {
+        if buffer.rows.len() < rows_before + count && self.tracks_versions && batch_versions.is_none() {
             *cursor = self.restart_cursor(cursor);
             buffer.restart();
         }
@@ -316,7 +316,7 @@ impl Cache {
     ) -> bool {
         let batch_versions = self.versions_for_read(selection, cursor.has_overwrites);
         let mut rows =
-            buffer.resume(index.shapes(), selection.wanted, InputOrder::ByTime).with_versions(batch_versions);
+            buffer.resume(index.shapes(), selection.fields, InputOrder::ByTime).with_versions(batch_versions);
         let (mut reorder, mut is_sorted) = (ReorderBuffer::new(), true);
         while is_sorted
             && self.read_chunk(cursor, selection.time, |shape, time, values| {
@@ -344,14 +344,14 @@ impl Cache {
         buffer: &mut RowBuffer,
     ) {
         if cursor.address.is_some() {
-            let until = cursor.located as usize + LOCATE_ROWS_PER_STEP;
-            while cursor.address.is_some() && (cursor.located as usize) < until {
+            let until = cursor.located_rows as usize + LOCATE_ROWS_PER_STEP;
+            while cursor.address.is_some() && (cursor.located_rows as usize) < until {
                 self.locate_chunk_rows(cursor, selection, &mut buffer.out_of_order);
             }
             if cursor.address.is_some() {
                 return;
             }
-            cursor.unread = cursor.located;
+            cursor.unread_rows = cursor.located_rows;
         }
         if !buffer.out_of_order.is_sorted() {
             cursor.sorting_ns += buffer.out_of_order.sort_step();
@@ -361,14 +361,14 @@ impl Cache {
         }
         let batch_versions = self.versions_for_read(selection, cursor.has_overwrites);
         let mut rows =
-            buffer.resume(index.shapes(), selection.wanted, InputOrder::ByTime).with_versions(batch_versions);
-        let from = (cursor.located - cursor.unread) as usize;
-        let step = (cursor.unread as usize).min(READ_ROWS_PER_STEP);
+            buffer.resume(index.shapes(), selection.fields, InputOrder::ByTime).with_versions(batch_versions);
+        let from = (cursor.located_rows - cursor.unread_rows) as usize;
+        let step = (cursor.unread_rows as usize).min(READ_ROWS_PER_STEP);
         for (time, location) in buffer.out_of_order.sorted_range(from..from + step) {
             let values = &self.chunk(location.chunk)[location.start as usize..][..location.length as usize];
             rows.push(location.shape, time, values);
         }
-        cursor.unread -= step as u32;
+        cursor.unread_rows -= step as u32;
         cursor.reading_ns += READ_NS * (step * (rows.width() + 1)) as u64;
         buffer.take_back(rows);
     }
@@ -384,7 +384,7 @@ impl Cache {
         let chunk = self.chunk_view(&cursor.list, address);
         cursor.address = chunk.next;
         if chunk.is_long {
-            cursor.state = self.first_state();
+            cursor.state = self.initial_delta_state();
         }
         let header_len = if chunk.is_long { LONG_HEADER_BYTES } else { CHUNK_HEADER_BYTES };
         let end = header_len + chunk.rows.len();
@@ -398,7 +398,7 @@ impl Cache {
             let start = (end - rows.len() - values.len()) as u32;
             out_of_order
                 .push(time, RowLocation { shape, chunk: address, start, length: values.len() as u32 });
-            cursor.located += 1;
+            cursor.located_rows += 1;
         }
     }
 
@@ -433,7 +433,7 @@ impl Cache {
     /// Returns a cursor at a long chunk and the chunk's header, or `None` for a short chunk.
     pub(super) fn long_chunk(&self, list: RowList, address: u32) -> Option<(RowCursor, LongHeader)> {
         let bytes = self.chunk(address);
-        if le_u32(bytes, 4) & LONG == 0 {
+        if le_u32(bytes, 4) & LONG_CHUNK_FLAG == 0 {
             return None;
         }
         let cursor = RowCursor { address: Some(address), ..self.cursor(list) };
@@ -447,7 +447,7 @@ impl Cache {
     /// Returns the shape and values of the most recently appended row.
     pub(super) fn last_row(&self, list: &RowList) -> (ShapePosition, &[u8]) {
         let mut row = &self.chunk(list.tail)[list.last_row as usize..list.tail_used as usize];
-        let (shape, _, values) = next_row(&mut row, &mut self.first_state());
+        let (shape, _, values) = next_row(&mut row, &mut self.initial_delta_state());
         (shape, values)
     }
 
@@ -458,7 +458,7 @@ impl Cache {
             return if list.rows() == 0 { i64::MIN } else { list.last_time };
         }
         match (tail, self.long_chunk(*list, list.tail)) {
-            (Some((_, max)), Some((_, head))) => max.max(head.time_max_before),
+            (Some((_, max)), Some((_, header))) => max.max(header.time_max_before),
             _ => {
                 let mut time_max = i64::MIN;
                 self.for_each_row(*list, None, |_, time, _| time_max = time_max.max(time));
@@ -472,18 +472,18 @@ impl Cache {
         RowCursor {
             list,
             address,
-            state: self.first_state(),
+            state: self.initial_delta_state(),
             sorts_first: false,
             has_overwrites: false,
-            located: 0,
-            unread: 0,
+            located_rows: 0,
+            unread_rows: 0,
             sorting_ns: 0,
             reading_ns: 0,
             reported_ns: 0,
         }
     }
 
-    fn first_state(&self) -> DeltaState {
+    fn initial_delta_state(&self) -> DeltaState {
         DeltaState { time: self.base_time, delta: 0, is_first_row: true }
     }
 
@@ -507,7 +507,7 @@ impl Cache {
         }
         cursor.address = chunk.next;
         if chunk.is_long {
-            cursor.state = self.first_state();
+            cursor.state = self.initial_delta_state();
         }
         if time.is_none_or(|time| chunk.may_overlap(time)) {
             decode_rows(chunk.rows, &mut cursor.state, row);
@@ -518,9 +518,9 @@ impl Cache {
     fn chunk_view(&self, list: &RowList, address: u32) -> Chunk<'_> {
         let bytes = self.chunk(address);
         let used = le_u32(bytes, 4);
-        let is_long = used & LONG != 0;
+        let is_long = used & LONG_CHUNK_FLAG != 0;
         let is_tail = address == list.tail;
-        let end = if is_tail { list.tail_used } else { used & !LONG } as usize;
+        let end = if is_tail { list.tail_used } else { used & !LONG_CHUNK_FLAG } as usize;
         let start = if is_long { LONG_HEADER_BYTES } else { CHUNK_HEADER_BYTES };
         Chunk {
             rows: &bytes[start..end],
@@ -537,7 +537,7 @@ impl Cache {
             return None;
         }
         let mut rows = self.chunk_view(list, list.tail).rows;
-        let first = next_row(&mut rows, &mut self.first_state()).1;
+        let first = next_row(&mut rows, &mut self.initial_delta_state()).1;
         let (min, max) = read_span(self.chunk(list.tail));
         Some((min.min(first), max.max(list.last_time)))
     }

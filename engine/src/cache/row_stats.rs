@@ -32,9 +32,9 @@ impl RowStats {
 
 /// Returns the maximum rows per columnar batch that stays within `CELLS_MAX`, given the number of distinct
 /// fields in all rows and the maximum number of fields in one row.
-pub(crate) fn max_rows_per_part(width: usize, widest: usize) -> usize {
+pub(crate) fn max_rows_per_part(distinct_fields: usize, max_fields_per_row: usize) -> usize {
     // In the worst case, no two rows share a field.
-    rows_max(width).max((CELLS_MAX / widest.max(1)).isqrt())
+    rows_max(distinct_fields).max((CELLS_MAX / max_fields_per_row.max(1)).isqrt())
 }
 
 impl Cache {

@@ -59,7 +59,7 @@ fn check_partial_reads(
     cache: &Cache,
     index: &ActiveIndex,
     position: SeriesPosition,
-    want: &BTreeMap<i64, BTreeMap<u8, Value>>,
+    expected_rows: &BTreeMap<i64, BTreeMap<u8, Value>>,
 ) -> Result<(), TestCaseError> {
     let mut buffer = RowBuffer::default();
     if let Some(mut cursor) = cache.begin_reading(index, position, ReadSelection::ALL, &mut buffer) {
@@ -67,20 +67,22 @@ fn check_partial_reads(
             cache.read_step(index, &mut cursor, ReadSelection::ALL, &mut buffer);
         }
     }
-    prop_assert_eq!(&buffer.times, &want.keys().copied().collect::<Vec<_>>());
+    prop_assert_eq!(&buffer.times, &expected_rows.keys().copied().collect::<Vec<_>>());
     for (field, column) in buffer.fields.iter().zip(&buffer.columns) {
-        let expected: Vec<_> = want.values().map(|row| row.get(&(field.name[0] - b'a')).cloned()).collect();
+        let expected: Vec<_> =
+            expected_rows.values().map(|row| row.get(&(field.name[0] - b'a')).cloned()).collect();
         prop_assert_eq!((0..column.len()).map(|row| column.get(row)).collect::<Vec<_>>(), expected);
     }
     let span = TimeRange::new(10, 30);
     let part = cache.read(index, position, ReadSelection::new(span, None)).unwrap_or_default();
-    prop_assert_eq!(part.times, want.range(10..30).map(|row| *row.0).collect::<Vec<_>>());
-    let all: Vec<Vec<u8>> = (b'a'..=b'e').map(|name| vec![name]).collect();
+    prop_assert_eq!(part.times, expected_rows.range(10..30).map(|row| *row.0).collect::<Vec<_>>());
+    let all_fields: Vec<Vec<u8>> = (b'a'..=b'e').map(|name| vec![name]).collect();
     let all_times = TimeRange { start: i64::MIN, end: i64::MAX };
-    for (within, wanted) in [(all_times, usize::MAX), (all_times, 1), (span, usize::MAX), (span, 1)] {
-        let newest = newest(&[cache], index, position, within, &all, wanted);
+    for (within, row_limit) in [(all_times, usize::MAX), (all_times, 1), (span, usize::MAX), (span, 1)] {
+        let newest = newest(&[cache], index, position, within, &all_fields, row_limit);
         let Some(NewestRows { rows, older, .. }) = newest else { continue };
-        let expected_times: Vec<i64> = want.range(within.start..within.end).map(|row| *row.0).collect();
+        let expected_times: Vec<i64> =
+            expected_rows.range(within.start..within.end).map(|row| *row.0).collect();
         let (before, last) = expected_times.split_at(expected_times.len() - rows.len());
         prop_assert_eq!(&rows.times, last);
         prop_assert!(!last.is_empty());
@@ -131,14 +133,14 @@ proptest! {
                 .find(key.hash(), &key.0)
                 .and_then(|at| cache.read(&index, at, ReadSelection::ALL))
                 .unwrap_or_default();
-            let mut want = model.remove(&series).unwrap_or_default();
+            let mut expected_rows = model.remove(&series).unwrap_or_default();
             if let Some(position) = index.find(key.hash(), &key.0) {
-                check_partial_reads(&cache, &index, position, &want)?;
+                check_partial_reads(&cache, &index, position, &expected_rows)?;
             }
             // A half-open range cannot include `i64::MAX`.
-            want.remove(&i64::MAX);
-            prop_assert_eq!(rows.times.clone(), want.keys().copied().collect::<Vec<_>>());
-            for (at, row) in want.values().enumerate() {
+            expected_rows.remove(&i64::MAX);
+            prop_assert_eq!(rows.times.clone(), expected_rows.keys().copied().collect::<Vec<_>>());
+            for (at, row) in expected_rows.values().enumerate() {
                 for (field, column) in rows.fields.iter().zip(&rows.columns) {
                     prop_assert_eq!(column.get(at), row.get(&(field.name[0] - b'a')).cloned());
                 }
@@ -177,9 +179,9 @@ fn unsorted_rows_get_versions_only_on_overwrite() {
             cache.track_versions();
             let time = late + i64::from(!overwrites);
             let newer: Vec<Point> = (0..count).map(|at| (0, 2 * at, vec![(1, 9)])).collect();
-            for (points, clock) in [(newer, 9), (vec![(0, time, vec![(1, 5)])], 5)] {
+            for (points, hlc_timestamp) in [(newer, 9), (vec![(0, time, vec![(1, 5)])], 5)] {
                 let mut batch = batch(&points);
-                batch.set_version((clock, 1));
+                batch.set_version((hlc_timestamp, 1));
                 cache.insert(&mut index, &batch);
             }
             let mut buffer = RowBuffer::default();
@@ -205,7 +207,7 @@ fn unsorted_rows_get_versions_only_on_overwrite() {
 }
 
 #[test]
-fn only_wanted_fields_and_times_are_read() {
+fn only_requested_fields_and_times_are_read() {
     let mut index = ActiveIndex::new();
     let mut cache = Cache::new();
     let points: Vec<Point> = (0..500).map(|n| (0, n, vec![(0, n), (1, n), (2, n)])).collect();

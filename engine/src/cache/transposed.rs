@@ -74,20 +74,21 @@ impl RowBuffer {
     pub(super) fn resume<'a>(
         &mut self,
         shapes: &'a [Rc<Shape>],
-        wanted: Option<&'a [Vec<u8>]>,
+        requested_fields: Option<&'a [Vec<u8>]>,
         order: InputOrder,
     ) -> Transposer<'a> {
         let (rows, layout) = (std::mem::take(&mut self.rows), std::mem::take(&mut self.layout));
-        let (parts, wanted) = (std::mem::take(&mut self.parts), wanted.map(FieldFilter::new));
-        let (capacity, unmerged) = (self.capacity, rows.len().saturating_sub(1));
+        let (parts, requested_fields) =
+            (std::mem::take(&mut self.parts), requested_fields.map(FieldFilter::new));
+        let (capacity, first_unmerged_row) = (self.capacity, rows.len().saturating_sub(1));
         let (batch_versions, overflowed, has_merged) = (None, false, false);
         Transposer {
             shapes,
-            wanted,
+            requested_fields,
             batch_versions,
             parts,
             rows,
-            unmerged,
+            first_unmerged_row,
             capacity,
             layout,
             order,
@@ -104,9 +105,9 @@ impl RowBuffer {
     /// Concatenates all parts.
     pub(crate) fn into_rows(self) -> Rows {
         let mut parts = self.parts.into_iter().chain([self.rows]);
-        let mut all = parts.next().unwrap_or_default();
-        parts.for_each(|part| all.append(&part));
-        all
+        let mut rows = parts.next().unwrap_or_default();
+        parts.for_each(|part| rows.append(&part));
+        rows
     }
 
     /// Moves the transposer's rows back into this buffer. Returns false if it dropped any rows.
@@ -169,9 +170,9 @@ struct Layout {
     /// Whether the columns come from more than one shape.
     is_mixed: bool,
     /// Whether a duplicate row has overwritten a value or filled in a missing one.
-    is_merged: bool,
+    has_merged_rows: bool,
     /// Position of the version column.
-    versions: Option<usize>,
+    version_column: Option<usize>,
 }
 
 /// A hash index from field names to columns. It is updated lazily and stays empty while there are few
@@ -183,18 +184,18 @@ impl ColumnLookup {
     /// Returns the column with this name and type.
     fn position(&mut self, fields: &[Field], field: &Field) -> Option<usize> {
         if fields.len() <= LINEAR_SEARCH_MAX {
-            return fields.iter().position(|known| known == field);
+            return fields.iter().position(|existing| existing == field);
         }
         self.candidates(fields, field).find(|at| fields[*at] == *field)
     }
 
     /// Appends the columns with this name and another type to `columns`.
-    fn other_types(&mut self, fields: &[Field], field: &Field, found: &mut Vec<usize>) {
+    fn other_types(&mut self, fields: &[Field], field: &Field, columns: &mut Vec<usize>) {
         let is_other = |at: &usize| fields[*at].is_retyped(field);
         if fields.len() <= LINEAR_SEARCH_MAX {
-            return found.extend((0..fields.len()).filter(is_other));
+            return columns.extend((0..fields.len()).filter(is_other));
         }
-        found.extend(self.candidates(fields, field).filter(is_other));
+        columns.extend(self.candidates(fields, field).filter(is_other));
     }
 
     /// Returns the columns that may have this field's name.
@@ -226,7 +227,7 @@ impl<'a> FieldFilter<'a> {
 
     fn contains(&self, name: &[u8]) -> bool {
         match self {
-            Self::Few(names) => names.iter().any(|wanted| wanted == name),
+            Self::Few(names) => names.iter().any(|requested| requested == name),
             Self::Many(names) => names.contains(name),
         }
     }
@@ -236,7 +237,7 @@ impl<'a> FieldFilter<'a> {
 pub(super) struct Transposer<'a> {
     shapes: &'a [Rc<Shape>],
     /// `None` selects all fields.
-    wanted: Option<FieldFilter<'a>>,
+    requested_fields: Option<FieldFilter<'a>>,
     /// Batch versions by batch number. If set, rows get a version column, which resolves duplicate
     /// timestamps.
     batch_versions: Option<&'a [Version]>,
@@ -244,7 +245,7 @@ pub(super) struct Transposer<'a> {
     /// Columns that the current shape does not use may be shorter than the others.
     rows: Rows,
     /// When reading versions, the first row from which timestamps may still repeat.
-    unmerged: usize,
+    first_unmerged_row: usize,
     capacity: usize,
     layout: Layout,
     order: InputOrder,
@@ -255,9 +256,13 @@ pub(super) struct Transposer<'a> {
 
 impl<'a> Transposer<'a> {
     /// Creates a transposer for a small number of rows in any order.
-    pub(crate) fn new(shapes: &'a [Rc<Shape>], wanted: Option<&'a [Vec<u8>]>, capacity: usize) -> Self {
+    pub(crate) fn new(
+        shapes: &'a [Rc<Shape>],
+        requested_fields: Option<&'a [Vec<u8>]>,
+        capacity: usize,
+    ) -> Self {
         let mut buffer = RowBuffer { capacity, ..RowBuffer::default() };
-        buffer.resume(shapes, wanted, InputOrder::Unlimited)
+        buffer.resume(shapes, requested_fields, InputOrder::Unlimited)
     }
 
     /// Adds a version column to the output if `batch_versions` is set.
@@ -297,21 +302,23 @@ impl<'a> Transposer<'a> {
             }
         }
         if let Some(batch_versions) = self.batch_versions {
-            let number = take_varint(&mut values);
-            self.push_version(number.and_then(|number| batch_versions.get(number as usize)).copied());
+            let batch_number = take_varint(&mut values);
+            self.push_version(
+                batch_number.and_then(|batch_number| batch_versions.get(batch_number as usize)).copied(),
+            );
         }
     }
 
     /// Sets the version of the last row.
     fn push_version(&mut self, version: Option<Version>) {
-        let at = self.layout.versions.unwrap_or_else(|| {
+        let at = self.layout.version_column.unwrap_or_else(|| {
             let field = versions::row_version_field();
             self.rows.columns.push(Column::empty(field.field_type));
             self.rows.fields.push(field);
             self.rows.columns.len() - 1
         });
         // The next series may have no versions, so these columns must not be reused.
-        (self.layout.versions, self.layout.is_mixed) = (Some(at), true);
+        (self.layout.version_column, self.layout.is_mixed) = (Some(at), true);
         let column = &mut self.rows.columns[at];
         column.append_absent(self.rows.times.len() - 1 - column.len());
         column.push_string(version.map(versions::to_bytes).as_ref().map(|bytes| &bytes[..]));
@@ -320,15 +327,15 @@ impl<'a> Transposer<'a> {
     /// Overwrites the last row with the values of a row that has the same timestamp.
     #[cold]
     fn merge(&mut self, shape: ShapePosition, mut values: &[u8]) {
-        (self.layout.is_merged, self.has_merged) = (true, true);
+        (self.layout.has_merged_rows, self.has_merged) = (true, true);
         let last = self.rows.times.len() - 1;
         let fields = &self.shapes[shape as usize].fields;
         let other_types = self.layout.other_types.get_or_insert_with(|| {
-            let mut found = Vec::new();
+            let mut columns = Vec::new();
             fields
                 .iter()
-                .for_each(|field| self.layout.lookup.other_types(&self.rows.fields, field, &mut found));
-            found
+                .for_each(|field| self.layout.lookup.other_types(&self.rows.fields, field, &mut columns));
+            columns
         });
         for &at in other_types.iter() {
             let replaced = &mut self.rows.columns[at];
@@ -357,28 +364,28 @@ impl<'a> Transposer<'a> {
             self.rows.columns.clear();
             self.layout = Layout { bytes: self.layout.bytes, ..Layout::default() };
         }
-        let is_merged = self.rows.times.last() == Some(&timestamp);
-        let (columns, new) = self.map_columns(shape);
-        let width = self.rows.columns.len() + new.len();
+        let is_duplicate = self.rows.times.last() == Some(&timestamp);
+        let (columns, new_fields) = self.map_columns(shape);
+        let width = self.rows.columns.len() + new_fields.len();
         let rows = self.rows.times.len();
         let (rows_max, bytes_max) = self.limits(width);
         // With versions, rows that share a timestamp are merged later and must stay in the same part.
-        let may_end = !is_merged || self.batch_versions.is_none();
-        let is_full =
-            may_end && (rows + usize::from(!is_merged) > rows_max || self.layout.bytes >= bytes_max);
-        if is_full && rows > usize::from(is_merged) {
+        let may_finish_part = !is_duplicate || self.batch_versions.is_none();
+        let is_full = may_finish_part
+            && (rows + usize::from(!is_duplicate) > rows_max || self.layout.bytes >= bytes_max);
+        if is_full && rows > usize::from(is_duplicate) {
             if self.order == InputOrder::Unsorted {
                 self.overflowed = true;
                 return false;
             }
-            self.finish_part(is_merged);
+            self.finish_part(is_duplicate);
             return self.prepare_for_row(shape, timestamp);
         }
         self.layout.is_mixed |= rows > 0 && self.layout.shape != Some(shape);
         (self.layout.rows_max, self.layout.bytes_max) = (rows_max, bytes_max);
         // The first row's fields are likely to appear in every row.
         let capacity = if rows == 0 { self.capacity.min(rows_max) } else { 0 };
-        for field in new {
+        for field in new_fields {
             let mut column = Column::empty(field.field_type);
             column.reserve(capacity);
             self.rows.fields.push(field.clone());
@@ -406,18 +413,19 @@ impl<'a> Transposer<'a> {
     fn map_columns(&mut self, shape: ShapePosition) -> (Vec<Option<usize>>, Vec<&'a Field>) {
         let mut columns = std::mem::take(&mut self.layout.columns);
         columns.clear();
-        let (mut new, known) = (Vec::new(), &self.rows.fields);
+        let (mut new_fields, existing_fields) = (Vec::new(), &self.rows.fields);
         for field in &self.shapes[shape as usize].fields {
-            let is_wanted = self.wanted.as_ref().is_none_or(|wanted| wanted.contains(&field.name));
+            let is_requested =
+                self.requested_fields.as_ref().is_none_or(|wanted| wanted.contains(&field.name));
             // Fields are unique within a shape, so there is no need to search `new_fields`.
-            columns.push(is_wanted.then(|| {
-                self.layout.lookup.position(known, field).unwrap_or_else(|| {
-                    new.push(field);
-                    known.len() + new.len() - 1
+            columns.push(is_requested.then(|| {
+                self.layout.lookup.position(existing_fields, field).unwrap_or_else(|| {
+                    new_fields.push(field);
+                    existing_fields.len() + new_fields.len() - 1
                 })
             }));
         }
-        (columns, new)
+        (columns, new_fields)
     }
 
     /// Returns the limits on rows and encoded value bytes for `width` columns.
@@ -434,7 +442,7 @@ impl<'a> Transposer<'a> {
     fn finish_part(&mut self, without_last: bool) {
         self.pad_columns();
         self.merge_by_version();
-        self.unmerged = 0;
+        self.first_unmerged_row = 0;
         let mut part = std::mem::take(&mut self.rows);
         if without_last {
             self.rows = part.slice(part.len() - 1, part.len());
@@ -448,7 +456,7 @@ impl<'a> Transposer<'a> {
     /// Resolves duplicate timestamps by version, if the input is sorted and has versions.
     fn merge_by_version(&mut self) {
         if self.batch_versions.is_some() && self.order == InputOrder::ByTime {
-            self.rows.deduplicate_from(self.unmerged);
+            self.rows.deduplicate_from(self.first_unmerged_row);
         }
     }
 
@@ -462,11 +470,11 @@ impl<'a> Transposer<'a> {
         let rows = self.rows.times.len();
         for column in &mut self.rows.columns {
             column.append_absent(rows - column.len());
-            if self.layout.is_merged {
+            if self.layout.has_merged_rows {
                 column.drop_full_bitmap();
             }
         }
-        self.layout.is_merged = false;
+        self.layout.has_merged_rows = false;
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -23,9 +23,9 @@ const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
 /// Adding this to a float below 2^51 leaves the nearest integer in the low mantissa bits. Subtracting it
 /// reverses the conversion.
-const ROUND: f64 = (1u64 << 52) as f64 + (1u64 << 51) as f64;
+const ROUNDING_BIAS: f64 = (1u64 << 52) as f64 + (1u64 << 51) as f64;
 /// Number of values sampled to choose the decimal places.
-const SAMPLE: usize = 64;
+const SAMPLE_SIZE: usize = 64;
 /// Size of an exception in bits: the value and its position.
 const EXCEPTION_BITS: u64 = 64 + 16;
 /// Maximum number of left bits, so that a pattern fits in a `u16`.
@@ -69,12 +69,12 @@ impl DecimalPlaces {
 /// produce digits that do not round-trip.
 #[inline]
 fn to_digits(value: f64, power: f64) -> i64 {
-    (value * power + ROUND).to_bits().wrapping_sub(ROUND.to_bits()) as i64
+    (value * power + ROUNDING_BIAS).to_bits().wrapping_sub(ROUNDING_BIAS.to_bits()) as i64
 }
 
 #[inline]
 fn from_digits(digits: i64, power: f64) -> f64 {
-    divide(f64::from_bits((digits as u64).wrapping_add(ROUND.to_bits())) - ROUND, power)
+    divide(f64::from_bits((digits as u64).wrapping_add(ROUNDING_BIAS.to_bits())) - ROUNDING_BIAS, power)
 }
 
 /// Returns the correctly rounded quotient of an integer below 2^52 and a power of ten. Multiplies by the
@@ -106,7 +106,7 @@ fn divide(value: f64, power: f64) -> f64 {
 /// Applies [`from_digits`] to four values at once.
 #[inline(always)]
 fn lanes_from_digits(digits: Lanes, power: f64) -> Lanes {
-    let value = digits.add(Lanes::all(ROUND.to_bits() as i64)).subtract_float(ROUND);
+    let value = digits.add(Lanes::all(ROUNDING_BIAS.to_bits() as i64)).subtract_float(ROUNDING_BIAS);
     let inverse = 1.0 / power;
     let quotient = value.multiply_float(inverse);
     let remainder = quotient.multiply_add_float(-power, value);
@@ -124,8 +124,8 @@ fn is_exact(digits: i64, value: f64, power: f64) -> bool {
 /// Returns the decimal places with the smallest estimated size on a sample, or `None` if ALP would not save
 /// space.
 pub(crate) fn search(values: &[f64]) -> Option<DecimalPlaces> {
-    let step = (values.len() / SAMPLE).max(1);
-    let sample: Vec<f64> = values.iter().copied().step_by(step).take(SAMPLE).collect();
+    let step = (values.len() / SAMPLE_SIZE).max(1);
+    let sample: Vec<f64> = values.iter().copied().step_by(step).take(SAMPLE_SIZE).collect();
     let mut best = None;
     let mut best_bits = sample.len() as u64 * 60;
     for places in (0..POWERS.len() as u8).map(DecimalPlaces) {
@@ -158,12 +158,12 @@ pub(crate) fn convert_to_digits(
     let power = places.power();
     digits.clear();
     digits.extend(values.iter().map(|&value| to_digits(value, power)));
-    let mut failed = 0u64;
+    let mut exception_count = 0u64;
     for (&digits, &value) in digits.iter().zip(values) {
-        failed += u64::from(!is_exact(digits, value, power));
+        exception_count += u64::from(!is_exact(digits, value, power));
     }
     let mut exceptions = Vec::new();
-    if failed > 0 {
+    if exception_count > 0 {
         let mut fill =
             digits.iter().zip(values).find(|&(&d, &v)| is_exact(d, v, power)).map_or(0, |(&d, _)| d);
         for (at, (slot, &value)) in digits.iter_mut().zip(values).enumerate() {
@@ -222,7 +222,7 @@ pub(crate) fn decode(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Resu
 /// ALP-RD parameters: the number of right bits and the dictionary of left bits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RdParams {
-    right: u32,
+    right_bits: u32,
     patterns: Vec<u16>,
 }
 
@@ -230,7 +230,7 @@ pub(crate) struct RdParams {
 pub(crate) fn search_rd(values: &[f64]) -> (RdParams, u64) {
     let step = (values.len() / 256).max(1);
     let sample: Vec<u64> = values.iter().step_by(step).map(|value| value.to_bits()).collect();
-    let mut best = (RdParams { right: 64 - LEFT_BITS_MAX, patterns: vec![0] }, u64::MAX);
+    let mut best = (RdParams { right_bits: 64 - LEFT_BITS_MAX, patterns: vec![0] }, u64::MAX);
     for left in 1..=LEFT_BITS_MAX {
         let right = 64 - left;
         let mut lefts: Vec<u16> = sample.iter().map(|bits| (bits >> right) as u16).collect();
@@ -246,7 +246,7 @@ pub(crate) fn search_rd(values: &[f64]) -> (RdParams, u64) {
             / (sample.len() as u64).max(1);
         if bits < best.1 {
             let patterns = counts.into_iter().map(|(_, pattern)| pattern).collect();
-            best = (RdParams { right, patterns }, bits);
+            best = (RdParams { right_bits: right, patterns }, bits);
         }
     }
     best
@@ -255,18 +255,18 @@ pub(crate) fn search_rd(values: &[f64]) -> (RdParams, u64) {
 /// Appends an ALP-RD column: `u8 right bits · u8 pattern count · patterns (u16) · varint exception count ·
 /// positions (u16) · left bits (u16) · packed ids · packed right bits`.
 pub(crate) fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
-    let mask = (1u64 << params.right) - 1;
+    let mask = (1u64 << params.right_bits) - 1;
     let mut ids = Vec::with_capacity(values.len());
     let mut exceptions: Vec<(u16, u16)> = Vec::new();
     for (at, value) in values.iter().enumerate() {
-        let left = (value.to_bits() >> params.right) as u16;
+        let left = (value.to_bits() >> params.right_bits) as u16;
         let id = params.patterns.iter().position(|&pattern| pattern == left);
         if id.is_none() {
             exceptions.push((at as u16, left));
         }
         ids.push(id.unwrap_or(0) as u64);
     }
-    out.push(params.right as u8);
+    out.push(params.right_bits as u8);
     out.push(params.patterns.len() as u8);
     for pattern in &params.patterns {
         out.extend_from_slice(&pattern.to_le_bytes());
@@ -280,7 +280,7 @@ pub(crate) fn encode_rd(values: &[f64], params: &RdParams, out: &mut Vec<u8>) {
     }
     pack(&ids, width_of(params.patterns.len() as u64 - 1), out);
     let rights: Vec<u64> = values.iter().map(|value| value.to_bits() & mask).collect();
-    pack(&rights, params.right, out);
+    pack(&rights, params.right_bits, out);
 }
 
 pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> Result<(), DecodeError> {
@@ -311,11 +311,11 @@ pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> R
     let start = out.len();
     with_bits(out, |out| {
         unpack_with(bytes, right, count, out, move |rights| {
-            let Some(eight) = ids.get(at as usize..at as usize + 4) else { return rights };
+            let Some(packed_ids) = ids.get(at as usize..at as usize + 4) else { return rights };
             at += id_width;
             Lanes::with_upper(
                 rights,
-                u32::from_le_bytes(eight.try_into().expect("BUG: slice is not 4 bytes long")),
+                u32::from_le_bytes(packed_ids.try_into().expect("BUG: slice is not 4 bytes long")),
                 &shifts,
                 &lefts,
             )
@@ -360,8 +360,8 @@ mod tests {
     #[test]
     fn extreme_digits_are_divided_exactly() {
         for power in POWERS {
-            for near in 0..2_000 {
-                for digits in [near, (1 << 51) - 1 - near, (1 << 50) + near, power as i64 + near] {
+            for offset in 0..2_000 {
+                for digits in [offset, (1 << 51) - 1 - offset, (1 << 50) + offset, power as i64 + offset] {
                     check(digits, power).expect("result differs from division");
                     check(-digits, power).expect("result differs from division");
                 }

@@ -135,7 +135,7 @@ enum Load {
     /// All four fit in one eight-byte word, which is broadcast to every lane.
     Word,
     /// Each fits in eight bytes that start at a multiple of four.
-    Halves,
+    HalfWords,
     /// Each fits in eight bytes that start at any offset.
     Bytes,
 }
@@ -153,14 +153,14 @@ const fn load_strategy(width: usize, first: usize) -> Load {
         }
         at += 1;
     }
-    Load::Halves
+    Load::HalfWords
 }
 
 /// Returns how many bytes are loaded, from the start of a group, to unpack its eight values.
 const fn load_span(width: usize) -> usize {
     match load_strategy(width, 4) {
         Load::Word => width / 2 + 8,
-        Load::Halves => width / 2 + 32,
+        Load::HalfWords => width / 2 + 32,
         Load::Bytes => width * 6 / 8 + 16,
     }
 }
@@ -175,7 +175,7 @@ fn unpack_four<const W: usize, const FIRST: usize>(group: &[u8]) -> Lanes {
             let word = group[start..start + 8].try_into().expect("BUG: slice is not 8 bytes long");
             (Lanes::all(i64::from_le_bytes(word)), bits)
         }
-        Load::Halves => {
+        Load::HalfWords => {
             let halves = group[start..start + 32].try_into().expect("BUG: slice is not 32 bytes long");
             (Lanes::from_halves(halves, bits.map(|bit| bit / 32)), bits.map(|bit| bit % 32))
         }

@@ -15,7 +15,7 @@ use crate::model::{ColumnData, FieldType};
 /// The first byte of a cold column. Hot encodings are numbered from 0.
 pub(crate) const PCO: u8 = 128;
 
-const LEVEL: usize = 8;
+const COMPRESSION_LEVEL: usize = 8;
 /// With fewer values, pco's metadata outweighs the savings.
 const VALUES_MIN: usize = 64;
 
@@ -40,15 +40,15 @@ fn encode<T: Number>(values: &[T]) -> Option<Vec<u8>> {
     if values.len() < VALUES_MIN {
         return None;
     }
-    let config = ChunkConfig::default().with_compression_level(LEVEL);
+    let config = ChunkConfig::default().with_compression_level(COMPRESSION_LEVEL);
     let compressor = FileCompressor::default();
     let mut chunk = compressor.chunk_compressor(values, &config).ok()?;
     let mut out = compressor.write_header(vec![PCO]).ok()?;
     out = chunk.write_meta(out).ok()?;
     out = chunk.write_page(0, out).ok()?;
-    let read = decode_values::<T>(&out, values.len()).ok()?;
-    let is_same = read.iter().zip(values).all(|(a, b)| a.to_latent_ordered() == b.to_latent_ordered());
-    is_same.then_some(out)
+    let decoded = decode_values::<T>(&out, values.len()).ok()?;
+    let round_trips = decoded.iter().zip(values).all(|(a, b)| a.to_latent_ordered() == b.to_latent_ordered());
+    round_trips.then_some(out)
 }
 
 pub(crate) fn decode(field_type: FieldType, bytes: &[u8], count: usize) -> Result<ColumnData, DecodeError> {
@@ -63,14 +63,14 @@ pub(crate) fn decode(field_type: FieldType, bytes: &[u8], count: usize) -> Resul
 }
 
 fn decode_values<T: Number>(bytes: &[u8], count: usize) -> Result<Vec<T>, DecodeError> {
-    const BAD: DecodeError = DecodeError("invalid cold column");
-    let bytes = bytes.get(1..).ok_or(BAD)?;
-    let (file, bytes) = FileDecompressor::new(bytes).map_err(|_| BAD)?;
-    let (mut chunk, bytes) = file.chunk_decompressor::<T, _>(bytes).map_err(|_| BAD)?;
-    let mut page = chunk.page_decompressor(bytes, count).map_err(|_| BAD)?;
+    const MALFORMED: DecodeError = DecodeError("invalid cold column");
+    let bytes = bytes.get(1..).ok_or(MALFORMED)?;
+    let (file, bytes) = FileDecompressor::new(bytes).map_err(|_| MALFORMED)?;
+    let (mut chunk, bytes) = file.chunk_decompressor::<T, _>(bytes).map_err(|_| MALFORMED)?;
+    let mut page = chunk.page_decompressor(bytes, count).map_err(|_| MALFORMED)?;
     let mut values = vec![T::default(); count];
-    let progress = page.read(&mut values).map_err(|_| BAD)?;
-    if progress.n_processed != count { Err(BAD) } else { Ok(values) }
+    let progress = page.read(&mut values).map_err(|_| MALFORMED)?;
+    if progress.n_processed != count { Err(MALFORMED) } else { Ok(values) }
 }
 
 #[cfg(test)]

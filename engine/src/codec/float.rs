@@ -89,19 +89,19 @@ fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bo
     }
     let exceptions_max = values.len() / 20;
     let mut digits = SmallBuf::new();
-    let mut found = None;
+    let mut candidate = None;
     if let Some(places) = hint.places {
         let exceptions = alp::convert_to_digits(values, places, &mut digits);
         if exceptions.len() <= exceptions_max {
-            found = Some((places, exceptions));
+            candidate = Some((places, exceptions));
         }
     }
-    if found.is_none()
+    if candidate.is_none()
         && let Some(places) = alp::search(values)
     {
-        found = Some((places, alp::convert_to_digits(values, places, &mut digits)));
+        candidate = Some((places, alp::convert_to_digits(values, places, &mut digits)));
     }
-    if let Some((places, exceptions)) = found {
+    if let Some((places, exceptions)) = candidate {
         let start = out.len();
         out.push(ALP);
         alp::encode(values, places, &digits, &exceptions, out);
@@ -160,9 +160,9 @@ mod tests {
         // Decoding must append to existing values.
         let mut read = vec![1.5, f64::NAN, -0.0];
         let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
-        let all = bits(&[&read, values].concat());
+        let expected = bits(&[&read, values].concat());
         decode(&out, values.len(), &mut read).expect("failed to decode");
-        assert_eq!(bits(&read), all);
+        assert_eq!(bits(&read), expected);
         out
     }
 

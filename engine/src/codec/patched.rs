@@ -32,15 +32,15 @@ pub(crate) fn histogram(values: &[u64]) -> Histogram {
 
 /// Returns the width that minimizes the encoded size, and that size in bytes.
 pub(crate) fn best_width(widths: &Histogram, count: usize) -> (u32, usize) {
-    let greatest = widths.iter().rposition(|&numbers| numbers > 0).unwrap_or(0) as u32;
+    let max_width = widths.iter().rposition(|&numbers| numbers > 0).unwrap_or(0) as u32;
     let position_width = width_of(count as u64);
-    let (mut best, mut best_len) = (greatest, packed_len(count, greatest) + 3);
+    let (mut best, mut best_len) = (max_width, packed_len(count, max_width) + 3);
     let mut patches = 0;
-    for width in (0..greatest).rev() {
+    for width in (0..max_width).rev() {
         patches += widths[width as usize + 1] as usize;
         let length = packed_len(count, width)
             + packed_len(patches, position_width)
-            + packed_len(patches, greatest - width)
+            + packed_len(patches, max_width - width)
             + 4;
         if length < best_len {
             (best, best_len) = (width, length);
@@ -54,14 +54,14 @@ pub(crate) fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
     out.push(width as u8);
     let mut positions = Vec::new();
     let mut highs = Vec::new();
-    let mut all = 0;
+    let mut high_bits_union = 0;
     if width < 64 {
         for (at, value) in values.iter_mut().enumerate() {
             let high = *value >> width;
             if high != 0 {
                 positions.push(at as u64);
                 highs.push(high);
-                all |= high;
+                high_bits_union |= high;
                 *value &= (1 << width) - 1;
             }
         }
@@ -69,7 +69,7 @@ pub(crate) fn encode(values: &mut [u64], width: u32, out: &mut Vec<u8>) {
     pack(values, width, out);
     put_varint(out, positions.len() as u64);
     if !positions.is_empty() {
-        let high_width = width_of(all);
+        let high_width = width_of(high_bits_union);
         out.push(high_width as u8);
         pack(&positions, width_of(values.len() as u64), out);
         pack(&highs, high_width, out);

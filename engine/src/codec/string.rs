@@ -145,9 +145,9 @@ mod tests {
         // Decoding must append to existing values.
         let mut read = column(&["there", ""]);
         decode(&out, values.len(), &mut read).expect("failed to decode");
-        let mut all = column(&["there", ""]);
-        (0..values.len()).for_each(|at| all.push(values.get(at)));
-        assert_eq!(read, all);
+        let mut expected = column(&["there", ""]);
+        (0..values.len()).for_each(|at| expected.push(values.get(at)));
+        assert_eq!(read, expected);
         out
     }
 

@@ -24,7 +24,7 @@ const LINEAR: u8 = 3;
 
 /// With at most this many deltas, run-length encoding is chosen without trying the others if runs average
 /// three or more deltas.
-const FEW_DIFFERENCES: usize = 32;
+const FAST_PATH_DELTAS_MAX: usize = 32;
 /// Maximum number of runs. Beyond this, run-length encoding has no meaningful advantage.
 const RUNS_MAX: usize = 64;
 
@@ -41,7 +41,7 @@ pub fn encode(times: &[i64], out: &mut Vec<u8>) {
 
     // Fast path for a few evenly spaced rows with a gap. Small series are common, and runs are by far the
     // best encoding for them.
-    if scaled.len() <= FEW_DIFFERENCES && 3 * scaled.chunk_by(|a, b| a == b).count() <= scaled.len() {
+    if scaled.len() <= FAST_PATH_DELTAS_MAX && 3 * scaled.chunk_by(|a, b| a == b).count() <= scaled.len() {
         return encode_runs(unit, &scaled, out);
     }
     let start = out.len();
@@ -105,13 +105,13 @@ fn encode_linear(unit: u64, scaled: &[i64], out: &mut Vec<u8>) {
 /// Only the usual clock units are tried, because division by a constant compiles to a multiplication.
 /// Run-length encoding captures most of what a general GCD would save.
 fn scale(deltas: &[u64]) -> (u64, SmallBuf<i64>) {
-    fn divided<const UNIT: u64>(deltas: &[u64]) -> Option<(u64, SmallBuf<i64>)> {
+    fn divide_all<const UNIT: u64>(deltas: &[u64]) -> Option<(u64, SmallBuf<i64>)> {
         let fits = deltas.iter().all(|delta| delta.is_multiple_of(UNIT));
         fits.then(|| (UNIT, deltas.iter().map(|delta| (delta / UNIT) as i64).collect()))
     }
-    divided::<1_000_000_000>(deltas)
-        .or_else(|| divided::<1_000_000>(deltas))
-        .or_else(|| divided::<1_000>(deltas))
+    divide_all::<1_000_000_000>(deltas)
+        .or_else(|| divide_all::<1_000_000>(deltas))
+        .or_else(|| divide_all::<1_000>(deltas))
         .unwrap_or_else(|| (1, deltas.iter().map(|&delta| delta as i64).collect()))
 }
 

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_minute_takes_two_bytes() {
+    fn one_minute_encodes_to_two_bytes() {
         let mut out = Vec::new();
         put_scaled(&mut out, 60_000_000_000);
         assert_eq!(out.len(), 2);

@@ -16,12 +16,12 @@ const ALL_WITH_VERSIONS: ReadSelection<'static> = ReadSelection { with_versions:
 pub(super) struct CacheInput {
     index: Rc<RefCell<ActiveIndex>>,
     sealed: Rc<RefCell<Cache>>,
-    sorted: Rc<Vec<SeriesPosition>>,
+    sorted_series: Rc<Vec<SeriesPosition>>,
     /// Index in `sorted_series` of the series after the current one.
     at: usize,
     /// The current series' key and read position. `cursor` is `None` if there is no current series.
     key: Vec<u8>,
-    walk: Option<RowCursor>,
+    cursor: Option<RowCursor>,
     /// Rows that have been read but not yet returned.
     rows: RowBuffer,
     /// True once the last rows of the current series have been returned.
@@ -33,66 +33,77 @@ impl CacheInput {
     pub(crate) async fn open(
         index: Rc<RefCell<ActiveIndex>>,
         sealed: Rc<RefCell<Cache>>,
-        pace: &YieldBudget,
+        yield_budget: &YieldBudget,
     ) -> Self {
-        let sorted = sorted_positions(&index, pace).await;
+        let sorted = sorted_positions(&index, yield_budget).await;
         let (key, rows) = Default::default();
-        let mut input = Self { index, sealed, sorted, at: 0, key, walk: None, rows, is_exhausted: false };
-        input.advance(pace).await;
+        let mut input = Self {
+            index,
+            sealed,
+            sorted_series: sorted,
+            at: 0,
+            key,
+            cursor: None,
+            rows,
+            is_exhausted: false,
+        };
+        input.advance(yield_budget).await;
         input
     }
 
     /// Advances to the next series that has rows.
-    pub(crate) async fn advance(&mut self, pace: &YieldBudget) {
-        (self.walk, self.is_exhausted) = (None, false);
-        while let Some(&position) = self.sorted.get(self.at) {
-            prefetch_series(&self.index.borrow(), &self.sealed.borrow(), &self.sorted[self.at..]);
+    pub(crate) async fn advance(&mut self, yield_budget: &YieldBudget) {
+        (self.cursor, self.is_exhausted) = (None, false);
+        while let Some(&position) = self.sorted_series.get(self.at) {
+            prefetch_series(&self.index.borrow(), &self.sealed.borrow(), &self.sorted_series[self.at..]);
             self.at += 1;
-            self.walk = self.begin(position);
-            if self.walk.is_some() {
-                return self.read_next_chunk(pace).await;
+            self.cursor = self.begin(position);
+            if self.cursor.is_some() {
+                return self.read_next_chunk(yield_budget).await;
             }
-            pace.consume(8).await;
+            yield_budget.consume(8).await;
         }
     }
 
     /// Starts reading a series. Returns `None` if it has no rows.
     fn begin(&mut self, position: SeriesPosition) -> Option<RowCursor> {
         let index = self.index.borrow();
-        let walk = self.sealed.borrow().begin_reading(&index, position, ALL_WITH_VERSIONS, &mut self.rows)?;
+        let cursor =
+            self.sealed.borrow().begin_reading(&index, position, ALL_WITH_VERSIONS, &mut self.rows)?;
         self.key.clear();
         self.key.extend_from_slice(index.key(position));
-        Some(walk)
+        Some(cursor)
     }
 
-    async fn read_next_chunk(&mut self, pace: &YieldBudget) {
-        if let Some(walk) = &mut self.walk {
-            read_chunk(&self.index, &self.sealed, walk, ALL_WITH_VERSIONS, &mut self.rows, pace).await;
+    async fn read_next_chunk(&mut self, yield_budget: &YieldBudget) {
+        if let Some(cursor) = &mut self.cursor {
+            read_chunk(&self.index, &self.sealed, cursor, ALL_WITH_VERSIONS, &mut self.rows, yield_budget)
+                .await;
         }
     }
 
     /// Returns the key of the current series.
     pub(crate) fn key(&self) -> Option<&Vec<u8>> {
-        self.walk.is_some().then_some(&self.key)
+        self.cursor.is_some().then_some(&self.key)
     }
 
     /// Returns all rows of the current series if they fit in a single chunk.
     pub(crate) fn all_rows(&self) -> Option<&Rows> {
-        let is_read = self.walk.as_ref().is_some_and(RowCursor::is_at_end);
-        (is_read && !self.is_exhausted && !self.rows.has_part()).then_some(&*self.rows)
+        let is_fully_read = self.cursor.as_ref().is_some_and(RowCursor::is_at_end);
+        (is_fully_read && !self.is_exhausted && !self.rows.has_part()).then_some(&*self.rows)
     }
 
     /// Returns the timestamp of the current series' next row.
     pub(crate) fn next_time(&self) -> Option<i64> {
-        self.rows.first_time().filter(|_| self.walk.is_some() && !self.is_exhausted)
+        self.rows.first_time().filter(|_| self.cursor.is_some() && !self.is_exhausted)
     }
 
     /// Returns the next chunk of the current series, sorted by time and deduplicated.
-    pub(crate) async fn take_rows(&mut self, pace: &YieldBudget) -> Rows {
+    pub(crate) async fn take_rows(&mut self, yield_budget: &YieldBudget) -> Rows {
         match self.rows.take_part() {
             Some(chunk) => {
                 if !self.rows.has_part() {
-                    self.read_next_chunk(pace).await;
+                    self.read_next_chunk(yield_budget).await;
                 }
                 chunk
             }

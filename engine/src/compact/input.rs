@@ -26,7 +26,7 @@ pub(super) struct CompactionInput<D: Disk> {
     pub schema: Rc<Schema>,
     cursor: SeriesCursor<D>,
     pub buffered: VecDeque<Series>,
-    spare: Vec<Series>,
+    spare_series: Vec<Series>,
     entry: SeriesEntry,
     /// Size of the most recent read-ahead, including the series that have already been consumed.
     pub buffered_bytes: u64,
@@ -55,7 +55,7 @@ impl<D: Disk> CompactionInput<D> {
             cursor: reader.uncached_cursor(),
             reader,
             buffered: VecDeque::new(),
-            spare: Vec::new(),
+            spare_series: Vec::new(),
             entry: SeriesEntry::default(),
             buffered_bytes: 0,
             is_at_end: false,
@@ -88,7 +88,7 @@ impl<D: Disk> CompactionInput<D> {
             bytes += SERIES_OVERHEAD_BYTES + length;
             counts.bytes_read += (entry.key.len() + entry.blocks.len()) as u64;
             self.buffered_bytes += entry.key.len() as u64 + BLOCK_ENTRY_BYTES * entry.blocks.len() as u64;
-            let mut series = self.spare.pop().unwrap_or_default();
+            let mut series = self.spare_series.pop().unwrap_or_default();
             series.key.clear();
             series.key.extend_from_slice(&entry.key);
             series.position = entry.position;
@@ -103,22 +103,22 @@ impl<D: Disk> CompactionInput<D> {
     /// than that limit, so its remaining blocks are read on demand.
     async fn read_data(&mut self, read_ahead_bytes: u64, counts: &mut CompactionCounts) -> Result<()> {
         let mut total_bytes = 0;
-        let mut wanted: Vec<BlockEntry> = Vec::new();
+        let mut to_read: Vec<BlockEntry> = Vec::new();
         for (block, _) in self.buffered.iter().flat_map(|series| &series.blocks) {
             if block.is_inline {
                 continue;
             }
-            if total_bytes + block.data_length > read_ahead_bytes && !wanted.is_empty() {
+            if total_bytes + block.data_length > read_ahead_bytes && !to_read.is_empty() {
                 break;
             }
             total_bytes += block.data_length;
-            wanted.push(block.clone());
+            to_read.push(block.clone());
         }
         counts.bytes_read += total_bytes;
         self.buffered_bytes += total_bytes;
         let blocks = self.buffered.iter_mut().flat_map(|series| &mut series.blocks);
         let mut slots = blocks.filter(|(block, _)| !block.is_inline);
-        let mut rest = wanted.as_slice();
+        let mut rest = to_read.as_slice();
         while !rest.is_empty() {
             let run = self.reader.read_run_bytes(rest).await?;
             rest = rest.get(run.len()..).unwrap_or_default();
@@ -132,7 +132,7 @@ impl<D: Disk> CompactionInput<D> {
     /// Stores a finished series so that its buffers can be reused.
     pub(crate) fn recycle(&mut self, mut series: Series) {
         series.blocks.clear();
-        self.spare.push(series);
+        self.spare_series.push(series);
     }
 
     /// Removes the first of `blocks` and returns it with its data. If the data was not read ahead, reads it
@@ -145,7 +145,7 @@ impl<D: Disk> CompactionInput<D> {
     ) -> Result<Option<(BlockEntry, Vec<u8>)>> {
         if blocks.front().is_some_and(|(_, bytes)| bytes.is_none()) {
             let mut length = 0;
-            let wanted: Vec<BlockEntry> = blocks
+            let to_read: Vec<BlockEntry> = blocks
                 .iter()
                 .take_while(|(block, bytes)| {
                     let is_included = bytes.is_none() && (length == 0 || length < read_ahead_bytes);
@@ -154,7 +154,7 @@ impl<D: Disk> CompactionInput<D> {
                 })
                 .map(|(block, _)| block.clone())
                 .collect();
-            let run = self.reader.read_run_bytes(&wanted).await?;
+            let run = self.reader.read_run_bytes(&to_read).await?;
             for (bytes, slot) in run.into_iter().zip(blocks.iter_mut()) {
                 counts.bytes_read += bytes.len() as u64;
                 slot.1 = Some(bytes);

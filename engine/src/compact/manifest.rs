@@ -123,9 +123,9 @@ impl Manifest {
         for file in self.files.iter().filter(|_| has_versions) {
             body.push(u8::from(file.versions.is_some()));
             let versions = file.versions.into_iter().flat_map(|(min, max)| [min, max]).chain([file.floor]);
-            for (clock, node) in versions {
-                put_varint(&mut body, clock);
-                put_varint(&mut body, node);
+            for (hlc, node_id) in versions {
+                put_varint(&mut body, hlc);
+                put_varint(&mut body, node_id);
             }
         }
         if has_versions {
@@ -283,11 +283,11 @@ mod tests {
 
     #[test]
     fn manifest_round_trips_and_detects_corruption() {
-        let mut versions = manifest();
-        versions.files[1].versions = Some(((5, 0), (u64::MAX, 2)));
-        versions.files[0].floor = (4, 1);
-        versions.tombstones[0].0.before = Some((7, 1));
-        assert_eq!(Manifest::from_bytes(&versions.to_bytes()), Ok(versions));
+        let mut with_versions = manifest();
+        with_versions.files[1].versions = Some(((5, 0), (u64::MAX, 2)));
+        with_versions.files[0].floor = (4, 1);
+        with_versions.tombstones[0].0.before = Some((7, 1));
+        assert_eq!(Manifest::from_bytes(&with_versions.to_bytes()), Ok(with_versions));
         let with_watermark = Manifest { watermark: (9, 1), ..manifest() };
         assert_eq!(Manifest::from_bytes(&with_watermark.to_bytes()), Ok(with_watermark));
         let bytes = manifest().to_bytes();

@@ -108,7 +108,7 @@ pub(crate) struct Merge<D: Disk> {
     key: Vec<u8>,
     current_inputs: SmallVec<[usize; 16]>,
     /// Reusable row buffer for the small-series fast path.
-    small: SmallRows,
+    small_rows: SmallRows,
     pub counts: CompactionCounts,
 }
 
@@ -156,7 +156,7 @@ impl<D: Disk> Merge<D> {
             charge: Charge::new(pool),
             key: Vec::new(),
             current_inputs: SmallVec::new(),
-            small: SmallRows::default(),
+            small_rows: SmallRows::default(),
             counts: CompactionCounts::default(),
         })
     }
@@ -166,17 +166,17 @@ impl<D: Disk> Merge<D> {
         &mut self,
         index: Rc<RefCell<ActiveIndex>>,
         sealed: Rc<RefCell<Cache>>,
-        pace: &YieldBudget,
+        yield_budget: &YieldBudget,
     ) {
-        let cache = CacheInput::open(index, sealed, pace).await;
+        let cache = CacheInput::open(index, sealed, yield_budget).await;
         self.has_versions |= cache.tracks_versions();
         self.cache = Some(cache);
     }
 
     /// Merges about `budget_bytes` of input and returns whether more remains. Fails with [`Error::Full`] if
     /// the pool is too small for this many files.
-    pub(crate) async fn step(&mut self, budget: u64, pace: &YieldBudget) -> Result<bool> {
-        let until = self.counts.bytes_read + budget;
+    pub(crate) async fn step(&mut self, budget_bytes: u64, yield_budget: &YieldBudget) -> Result<bool> {
+        let until = self.counts.bytes_read + budget_bytes;
         loop {
             let mut is_filled = false;
             for input in &mut self.inputs {
@@ -192,11 +192,11 @@ impl<D: Disk> Merge<D> {
             let tag_source = self.tag_source.filter(|at| self.current_inputs.contains(at));
             let position = tag_source.and_then(|at| Some(self.inputs[at].peek()?.position));
             self.writer.begin_series_at(&self.key, position)?;
-            if !self.merge_small(is_cached, pace).await? {
-                self.merge_series(is_cached, pace).await?;
+            if !self.merge_small(is_cached, yield_budget).await? {
+                self.merge_series(is_cached, yield_budget).await?;
             }
             if let Some(cache) = self.cache.as_mut().filter(|_| is_cached) {
-                cache.advance(pace).await;
+                cache.advance(yield_budget).await;
             }
         }
     }
@@ -234,26 +234,26 @@ impl<D: Disk> Merge<D> {
 
     /// Merges the current series on the fast path if it is small and there are no tombstones. Returns false
     /// if the fast path does not apply.
-    async fn merge_small(&mut self, is_cached: bool, pace: &YieldBudget) -> Result<bool> {
+    async fn merge_small(&mut self, is_cached: bool, yield_budget: &YieldBudget) -> Result<bool> {
         if self.is_cold || self.has_versions || !self.tombstones.is_empty() {
             return Ok(false);
         }
         let inputs: SmallVec<[&CompactionInput<D>; 16]> =
             self.current_inputs.iter().map(|&at| &self.inputs[at]).collect();
         let cached = self.cache.as_ref().filter(|_| is_cached).map(CacheInput::all_rows);
-        if cached == Some(None) || !self.small.gather(&inputs, cached.flatten(), &mut self.writer)? {
+        if cached == Some(None) || !self.small_rows.gather(&inputs, cached.flatten(), &mut self.writer)? {
             return Ok(false);
         }
         self.counts.blocks_merged += inputs.len() as u64;
         drop(inputs);
-        self.small.write(&mut self.writer).await?;
+        self.small_rows.write(&mut self.writer).await?;
         for &at in &self.current_inputs {
             let input = &mut self.inputs[at];
             if let Some(series) = input.buffered.pop_front() {
                 input.recycle(series);
             }
         }
-        pace.consume(SMALL_SERIES_WORK + 10 * self.small.len() as u64).await;
+        yield_budget.consume(SMALL_SERIES_WORK + 10 * self.small_rows.len() as u64).await;
         Ok(true)
     }
 
@@ -291,7 +291,7 @@ impl<D: Disk> Merge<D> {
         }
     }
 
-    async fn merge_series(&mut self, is_cached: bool, pace: &YieldBudget) -> Result<()> {
+    async fn merge_series(&mut self, is_cached: bool, yield_budget: &YieldBudget) -> Result<()> {
         let mut parts: Vec<InputSeries> = Vec::new();
         for &at in &self.current_inputs {
             let input = &mut self.inputs[at];
@@ -302,14 +302,14 @@ impl<D: Disk> Merge<D> {
         }
         let mut buffered = RowBuffer::default();
         loop {
-            let cached = self.cache.as_ref().filter(|_| is_cached).and_then(CacheInput::next_time);
+            let next_cached_time = self.cache.as_ref().filter(|_| is_cached).and_then(CacheInput::next_time);
             let first = earliest_part(&parts);
             let is_cache_next =
-                cached.is_some_and(|time| first.is_none_or(|at| time < parts[at].next_time()));
+                next_cached_time.is_some_and(|time| first.is_none_or(|at| time < parts[at].next_time()));
             if let Some(cache) = self.cache.as_mut().filter(|_| is_cache_next) {
-                buffered.add(self.inputs.len(), cache.take_rows(pace).await);
+                buffered.add(self.inputs.len(), cache.take_rows(yield_budget).await);
             } else if let Some(at) = first {
-                self.merge_block(&mut parts, at, cached, &mut buffered, pace).await?;
+                self.merge_block(&mut parts, at, next_cached_time, &mut buffered, yield_budget).await?;
             } else {
                 break;
             }
@@ -317,13 +317,13 @@ impl<D: Disk> Merge<D> {
             let should_flush =
                 buffered.rows >= BUFFERED_ROWS_MAX || buffered.bytes >= self.buffered_bytes_max;
             if should_flush && let Some(next) = self.next_time(&parts, is_cached) {
-                self.flush_buffered(&mut buffered, next, false, pace).await?;
+                self.flush_buffered(&mut buffered, next, false, yield_budget).await?;
             }
         }
         for part in parts {
             self.inputs[part.input].recycle(part.series);
         }
-        self.flush_buffered(&mut buffered, i64::MAX, true, pace).await
+        self.flush_buffered(&mut buffered, i64::MAX, true, yield_budget).await
     }
 
     /// Returns the earliest timestamp of the current series that has not been buffered yet.
@@ -338,9 +338,9 @@ impl<D: Disk> Merge<D> {
         &mut self,
         parts: &mut [InputSeries],
         at: usize,
-        cached: Option<i64>,
+        next_cached_time: Option<i64>,
         buffered: &mut RowBuffer,
-        pace: &YieldBudget,
+        yield_budget: &YieldBudget,
     ) -> Result<()> {
         let input = &self.inputs[parts[at].input];
         let popped =
@@ -348,24 +348,26 @@ impl<D: Disk> Merge<D> {
         let Some((block, bytes)) = popped else { return Ok(()) };
         let span = TimeRange::new(block.min_time, block.max_time.saturating_add(1));
         let next_block = earliest_part(parts).map(|at| &parts[at].series.blocks[0].0);
-        let next = next_block.map(|next| next.min_time).into_iter().chain(cached).min();
+        let next = next_block.map(|next| next.min_time).into_iter().chain(next_cached_time).min();
         let is_large = |rows| rows >= COPY_ROWS_MIN;
         let is_masked = parts[at].masks.iter().any(|mask| mask.time.overlaps(&span));
         let is_disjoint =
             buffered.time_max() < block.min_time && next.is_none_or(|next| next > block.max_time);
         // Re-encoding a small block gains nothing unless it has a small neighbor to be merged with.
         let should_copy = is_large(block.rows)
-            || (buffered.is_empty() && cached.is_none() && next_block.is_none_or(|next| is_large(next.rows)));
+            || (buffered.is_empty()
+                && next_cached_time.is_none()
+                && next_block.is_none_or(|next| is_large(next.rows)));
         let can_copy = (self.is_cold == input.reader.meta().is_cold || !self.is_cold)
             && !input.has_versions(&block)
             && matches!(self.version_filter, VersionFilter::All(_));
         if is_disjoint && should_copy && can_copy && !is_masked {
-            self.flush_buffered(buffered, i64::MAX, true, pace).await?;
+            self.flush_buffered(buffered, i64::MAX, true, yield_budget).await?;
             let length = bytes.len() as u64;
             let input = &self.inputs[parts[at].input];
             self.writer.copy_block_bytes(&input.reader, &block, bytes).await?;
             self.counts.blocks_copied += 1;
-            pace.consume(1024 + length).await;
+            yield_budget.consume(1024 + length).await;
             return Ok(());
         }
         let mut rows = input.decode(&block, &bytes)?;
@@ -374,7 +376,7 @@ impl<D: Disk> Merge<D> {
         if self.has_versions {
             rows.set_version_floor(input.floor);
         }
-        pace.consume(estimate_work(&rows)).await;
+        yield_budget.consume(estimate_work(&rows)).await;
         buffered.add(parts[at].input, rows);
         Ok(())
     }
@@ -386,12 +388,12 @@ impl<D: Disk> Merge<D> {
         buffered: &mut RowBuffer,
         cutoff: i64,
         flush_partial: bool,
-        pace: &YieldBudget,
+        yield_budget: &YieldBudget,
     ) -> Result<()> {
         let parts = buffered.take_before(cutoff);
         let last = parts.len().saturating_sub(1);
         for (at, part) in parts.into_iter().enumerate() {
-            let mut rows = merge_rows(part, pace).await;
+            let mut rows = merge_rows(part, yield_budget).await;
             let rest = rows.len() % BLOCK_ROWS_MAX;
             if at == last && !flush_partial && rest > 0 {
                 // No later rows overlap these, so they can be attributed to the oldest input.
@@ -405,7 +407,7 @@ impl<D: Disk> Merge<D> {
                 continue;
             }
             write_rows(&mut self.writer, &rows).await?;
-            pace.consume(estimate_work(&rows)).await;
+            yield_budget.consume(estimate_work(&rows)).await;
         }
         Ok(())
     }
@@ -467,7 +469,7 @@ impl RowBuffer {
     fn take_before(&mut self, cutoff: i64) -> Vec<Vec<Rows>> {
         // The sort is stable, so runs from the same input keep their order.
         self.parts.sort_by_key(|(input, _)| *input);
-        let mut taken = Vec::with_capacity(self.parts.len());
+        let mut ready_runs = Vec::with_capacity(self.parts.len());
         (self.rows, self.bytes) = (0, 0);
         for (input, mut rows) in std::mem::take(&mut self.parts) {
             if cutoff < i64::MAX && rows.times.last().is_some_and(|&last| last >= cutoff) {
@@ -477,9 +479,9 @@ impl RowBuffer {
                 self.add(input, later);
             }
             if !rows.is_empty() {
-                taken.push(rows);
+                ready_runs.push(rows);
             }
         }
-        split_for_merge(taken)
+        split_for_merge(ready_runs)
     }
 }

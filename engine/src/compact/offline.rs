@@ -26,29 +26,29 @@ const MERGE_BYTES_MAX: u64 = 128 << 20;
 pub async fn compact_to_single_file<D: Disk>(disk: &D, dir: &str, path: &str) -> Result<Option<String>> {
     let manifest = Manifest::read(disk, dir, &disk.list(dir).await?).await?;
     let block_cache = BlockCache::new(0);
-    let set = FileSet::new(manifest, &[], disk, dir, &block_cache)?;
-    if let ([file], []) = (set.files.as_slice(), set.tombstones.as_slice())
+    let file_set = FileSet::new(manifest, &[], disk, dir, &block_cache)?;
+    if let ([file], []) = (file_set.files.as_slice(), file_set.tombstones.as_slice())
         && file.entry.versions.is_none()
     {
         return Ok(Some(file.path().to_owned()));
     }
-    let (pool, pace) = (Pool::new("merge", MERGE_BYTES_MAX), YieldBudget::new());
+    let (pool, yield_budget) = (Pool::new("merge", MERGE_BYTES_MAX), YieldBudget::new());
     // Versions are not needed in a standalone file.
     let obsolete_versions = (0, 0)..(u64::MAX, u64::MAX);
-    let tombstones = Rc::clone(&set.tombstones);
+    let tombstones = Rc::clone(&file_set.tombstones);
     let mut merge = Merge::start(
         disk,
         &pool,
         &block_cache,
         path,
-        &set.files,
+        &file_set.files,
         tombstones,
         obsolete_versions,
         Temperature::Hot,
     )
     .await?;
     loop {
-        match merge.step(STEP_BYTES, &pace).await {
+        match merge.step(STEP_BYTES, &yield_budget).await {
             Ok(true) => {}
             Ok(false) => break,
             Err(error) => {

@@ -11,23 +11,23 @@ const SYNC_SORT_VALUES_MAX: usize = 50_000;
 const VALUES_PER_STEP: usize = 10_000;
 
 /// Merges the rows of several sources, given oldest first, into one sorted run.
-pub(crate) async fn merge_rows(sources: Vec<Rows>, pace: &YieldBudget) -> Rows {
+pub(crate) async fn merge_rows(sources: Vec<Rows>, yield_budget: &YieldBudget) -> Rows {
     let mut sources = sources.into_iter();
-    let mut all = sources.next().unwrap_or_default();
-    sources.for_each(|rows| all.append(&rows));
-    sort_rows(all, pace).await
+    let mut merged = sources.next().unwrap_or_default();
+    sources.for_each(|rows| merged.append(&rows));
+    sort_rows(merged, yield_budget).await
 }
 
 /// Sorts and deduplicates rows so that timestamps strictly increase, yielding periodically.
-pub(crate) async fn sort_rows(mut rows: Rows, pace: &YieldBudget) -> Rows {
-    let width = rows.columns.len() + 1;
-    if rows.len() * width <= SYNC_SORT_VALUES_MAX || rows.is_in_order() {
+pub(crate) async fn sort_rows(mut rows: Rows, yield_budget: &YieldBudget) -> Rows {
+    let values_per_row = rows.columns.len() + 1;
+    if rows.len() * values_per_row <= SYNC_SORT_VALUES_MAX || rows.is_in_order() {
         rows.sort_and_deduplicate();
         return rows;
     }
     let mut order = IncrementalSort::default();
     while !order.is_complete(rows.len()) {
-        pace.consume(order.step(&rows.times)).await;
+        yield_budget.consume(order.step(&rows.times)).await;
     }
     let column_for = |field: &Field| {
         // Reserve up front, because growing later would reallocate all columns in a single step.
@@ -37,12 +37,12 @@ pub(crate) async fn sort_rows(mut rows: Rows, pace: &YieldBudget) -> Rows {
     };
     let columns = rows.fields.iter().map(column_for).collect();
     let mut ordered = Rows { times: Vec::with_capacity(rows.len()), fields: rows.fields.clone(), columns };
-    for picked in order.positions().chunks((VALUES_PER_STEP / width).max(1)) {
+    for positions in order.positions().chunks((VALUES_PER_STEP / values_per_row).max(1)) {
         let before = ordered.len();
-        ordered.append_gathered(&rows, picked);
+        ordered.append_gathered(&rows, positions);
         // The last row of the previous step may have the same timestamp as the first row of this one.
         ordered.deduplicate_from(before.saturating_sub(1));
-        pace.consume(10 * (picked.len() * width) as u64).await;
+        yield_budget.consume(10 * (positions.len() * values_per_row) as u64).await;
     }
     ordered
 }
@@ -81,8 +81,8 @@ mod tests {
         for rows in [rows_at(duplicates.chain(same_timestamp)), rows_at((0..40_000).chain(20_000..60_000))] {
             let mut expected = rows.clone();
             expected.sort_and_deduplicate();
-            let pace = YieldBudget::new();
-            let mut ordering = Box::pin(sort_rows(rows, &pace));
+            let yield_budget = YieldBudget::new();
+            let mut ordering = Box::pin(sort_rows(rows, &yield_budget));
             let (mut polls, mut ordered) = (0, None);
             while ordered.is_none() {
                 ordered = block_on(poll_once(&mut ordering));

@@ -28,7 +28,7 @@ impl SmallRows {
         cached: Option<&Rows>,
         writer: &mut TsmWriter<D>,
     ) -> Result<bool> {
-        let mut end = None;
+        let mut previous_max_time = None;
         for input in inputs {
             let Some(blocks) = input.peek().map(|series| &series.blocks) else { return Ok(false) };
             let (1, Some((block, _))) = (blocks.len(), blocks.front()) else { return Ok(false) };
@@ -37,18 +37,21 @@ impl SmallRows {
                 let field = input.schema.field(column.field)?;
                 (field.field_type == column.field_type).then_some((field.name.as_slice(), field.field_type))
             });
-            let is_later = end.is_none_or(|end| block.min_time > end);
-            if !is_later || !self.match_fields(fields, writer, end.is_none()) {
+            let is_later =
+                previous_max_time.is_none_or(|previous_max_time| block.min_time > previous_max_time);
+            if !is_later || !self.match_fields(fields, writer, previous_max_time.is_none()) {
                 return Ok(false);
             }
-            end = Some(block.max_time);
+            previous_max_time = Some(block.max_time);
         }
         if let Some(rows) = cached {
             let fields = rows.fields.iter().zip(&rows.columns).map(|(field, column)| {
                 column.present.is_none().then_some((field.name.as_slice(), field.field_type))
             });
-            let is_later = end.is_none_or(|end| rows.times.first().is_some_and(|first| *first > end));
-            if !is_later || !self.match_fields(fields, writer, end.is_none()) {
+            let is_later = previous_max_time.is_none_or(|previous_max_time| {
+                rows.times.first().is_some_and(|first| *first > previous_max_time)
+            });
+            if !is_later || !self.match_fields(fields, writer, previous_max_time.is_none()) {
                 return Ok(false);
             }
         }
@@ -86,11 +89,11 @@ impl SmallRows {
         }
         for (at, field) in fields.enumerate() {
             let Some((name, field_type)) = field else { return false };
-            let wanted = writer.field(name, field_type);
+            let field_id = writer.field(name, field_type);
             match self.columns.get_mut(at) {
-                Some((field, _)) if *field == wanted => {}
-                Some(column) if reset => *column = (wanted, Column::empty(field_type)),
-                None if reset => self.columns.push((wanted, Column::empty(field_type))),
+                Some((field, _)) if *field == field_id => {}
+                Some(column) if reset => *column = (field_id, Column::empty(field_type)),
+                None if reset => self.columns.push((field_id, Column::empty(field_type))),
                 _ => return false,
             }
         }

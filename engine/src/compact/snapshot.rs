@@ -32,14 +32,14 @@ pub(crate) async fn write_snapshot<D: Disk>(
     block_cache: &Rc<BlockCache>,
     pool: &Pool,
     obsolete_versions: &Range<Version>,
-    pace: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) -> Result<Option<FileMeta>> {
-    let sorted = sorted_positions(index, pace).await;
+    let sorted = sorted_positions(index, yield_budget).await;
     let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await?.with_cache(block_cache);
     let versions = sealed.borrow().tracked_versions();
     let is_obsolete =
         |(min, max): (Version, Version)| obsolete_versions.contains(&min) && obsolete_versions.contains(&max);
-    let part = ReadSelection {
+    let selection = ReadSelection {
         with_versions: versions.is_some_and(|versions| !is_obsolete(versions)),
         ..ReadSelection::ALL
     };
@@ -50,15 +50,15 @@ pub(crate) async fn write_snapshot<D: Disk>(
             charge.set(writer.memory_bytes() as u64);
         }
         prefetch_series(&index.borrow(), &sealed.borrow(), &sorted[at..]);
-        let walk = sealed.borrow().begin_reading(&index.borrow(), position, part, &mut rows);
-        let Some(mut walk) = walk else {
-            pace.consume(8).await;
+        let cursor = sealed.borrow().begin_reading(&index.borrow(), position, selection, &mut rows);
+        let Some(mut cursor) = cursor else {
+            yield_budget.consume(8).await;
             continue;
         };
         writer.begin_series(index.borrow().key(position))?;
         loop {
-            read_chunk(index, sealed, &mut walk, part, &mut rows, pace).await;
-            let is_last = walk.is_at_end();
+            read_chunk(index, sealed, &mut cursor, selection, &mut rows, yield_budget).await;
+            let is_last = cursor.is_at_end();
             if !is_last || rows.has_part() {
                 charge.set(writer.memory_bytes() as u64 + rows.bytes());
             }
@@ -118,17 +118,17 @@ pub(super) fn prefetch_series(index: &ActiveIndex, sealed: &Cache, sorted: &[Ser
 pub(crate) async fn read_chunk(
     index: &RefCell<ActiveIndex>,
     cache: &RefCell<Cache>,
-    walk: &mut RowCursor,
-    part: ReadSelection<'_>,
+    cursor: &mut RowCursor,
+    selection: ReadSelection<'_>,
     rows: &mut RowBuffer,
-    pace: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) {
     loop {
-        pace.consume(100 + walk.take_spent_ns()).await;
-        if walk.is_at_end() || rows.has_part() {
+        yield_budget.consume(100 + cursor.take_spent_ns()).await;
+        if cursor.is_at_end() || rows.has_part() {
             return;
         }
-        cache.borrow().read_step(&index.borrow(), walk, part, rows);
+        cache.borrow().read_step(&index.borrow(), cursor, selection, rows);
     }
 }
 

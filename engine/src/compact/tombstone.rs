@@ -70,7 +70,7 @@ pub struct Tombstone {
     pub files: Vec<u64>,
     matcher: TagMatcher,
     /// The measurement name, escaped as it appears in series keys.
-    escaped: Option<Vec<u8>>,
+    escaped_measurement: Option<Vec<u8>>,
 }
 
 impl Predicate {
@@ -80,9 +80,9 @@ impl Predicate {
             put_varint(out, name.len() as u64);
             out.extend_from_slice(name);
         }
-        if let Some((clock, node)) = self.before {
-            out.extend_from_slice(&clock.to_le_bytes());
-            out.extend_from_slice(&node.to_le_bytes());
+        if let Some((hlc, node_id)) = self.before {
+            out.extend_from_slice(&hlc.to_le_bytes());
+            out.extend_from_slice(&node_id.to_le_bytes());
         }
         match &self.series {
             None => out.push(0),
@@ -139,7 +139,7 @@ impl Tombstone {
             series_key::escape_measurement_into(&mut escaped, name);
             escaped
         });
-        Ok(Self { predicate, files, matcher, escaped })
+        Ok(Self { predicate, files, matcher, escaped_measurement: escaped })
     }
 
     pub(crate) fn masks_file(&self, file: u64) -> bool {
@@ -148,7 +148,9 @@ impl Tombstone {
 
     /// Returns whether the predicate matches the series with this canonical key. Ignores the time range.
     pub(crate) fn masks_key(&self, key: &[u8]) -> bool {
-        self.escaped.as_ref().is_none_or(|name| series_key::measurement_escaped(key) == name.as_slice())
+        self.escaped_measurement
+            .as_ref()
+            .is_none_or(|name| series_key::measurement_escaped(key) == name.as_slice())
             && self.matcher.matches_key(key)
     }
 }
@@ -212,12 +214,15 @@ mod tests {
     #[test]
     fn tombstone_masks_only_matching_series_and_files() {
         let tombstones = [Rc::new(Tombstone::new(predicate(), vec![3, 7]).expect("invalid predicate"))];
-        let hit = SeriesKey::build(b"c pu", &[(b"host", b"zz")]).0;
-        let other = SeriesKey::build(b"c", &[(b"host", b"zz")]).0;
+        let matching_key = SeriesKey::build(b"c pu", &[(b"host", b"zz")]).0;
+        let other_key = SeriesKey::build(b"c", &[(b"host", b"zz")]).0;
         assert_eq!(
-            masks(&tombstones, 7, &hit).collect::<Vec<_>>(),
+            masks(&tombstones, 7, &matching_key).collect::<Vec<_>>(),
             [Mask { time: TimeRange::new(-5, i64::MAX), before: Some((u64::MAX, 7)) }]
         );
-        assert_eq!(masks(&tombstones, 6, &hit).count() + masks(&tombstones, 7, &other).count(), 0);
+        assert_eq!(
+            masks(&tombstones, 6, &matching_key).count() + masks(&tombstones, 7, &other_key).count(),
+            0
+        );
     }
 }

@@ -118,24 +118,24 @@ mod tests {
     #[test]
     fn contents_survive_growth_and_truncation() {
         let mut buffer = AlignedBuffer::new();
-        let mut want = Vec::new();
+        let mut expected = Vec::new();
         assert!(buffer.is_empty() && buffer.as_slice().is_empty() && buffer.as_mut_slice().is_empty());
         for round in 0..40usize {
             let bytes: Vec<u8> = (0..round * 331).map(|at| (at + round) as u8).collect();
             buffer.extend_from_slice(&bytes);
-            want.extend_from_slice(&bytes);
+            expected.extend_from_slice(&bytes);
             match round % 4 {
                 1 => {
-                    buffer.resize(want.len() / 2);
-                    want.truncate(want.len() / 2);
+                    buffer.resize(expected.len() / 2);
+                    expected.truncate(expected.len() / 2);
                 }
                 2 => {
                     buffer.pad();
-                    want.resize(want.len().next_multiple_of(BLOCK_BYTES), 0);
+                    expected.resize(expected.len().next_multiple_of(BLOCK_BYTES), 0);
                 }
                 _ => {}
             }
-            assert!(buffer.as_slice() == want, "round {round}");
+            assert!(buffer.as_slice() == expected, "round {round}");
             assert!(buffer.is_empty() || buffer.as_slice().as_ptr().align_offset(BLOCK_BYTES) == 0);
         }
         buffer.clear();

@@ -20,7 +20,7 @@ use crate::error::Result;
 
 pub use buffer::AlignedBuffer;
 pub(crate) use removal::ignore_failed_removal;
-pub use removal::{RemovalOutcome, remove_own_files};
+pub use removal::{RemovalOutcome, remove_engine_files};
 
 /// Alignment of buffers, offsets and lengths of writes.
 pub const BLOCK_BYTES: usize = 4096;

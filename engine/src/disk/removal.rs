@@ -16,14 +16,14 @@ pub enum RemovalOutcome {
 ///
 /// The call can be retried after an error. It fails with `ENOTEMPTY` while the file system retains a removed
 /// file that is still open.
-pub async fn remove_own_files<D: Disk>(
+pub async fn remove_engine_files<D: Disk>(
     disk: &D,
     directory: &str,
-    is_own: fn(&str) -> bool,
+    is_engine_file: fn(&str) -> bool,
 ) -> Result<RemovalOutcome> {
     let mut has_foreign = false;
     for entry in disk.list(directory).await? {
-        if !entry.is_dir && is_own(&entry.name) {
+        if !entry.is_dir && is_engine_file(&entry.name) {
             disk.remove_file(&format!("{directory}/{}", entry.name)).await?;
         } else {
             has_foreign |= !is_removed_but_open(&entry.name);

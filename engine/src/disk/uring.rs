@@ -201,11 +201,11 @@ impl UringDisk {
         &self,
         operation: &'static str,
         path: &Path,
-        calls: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+        operation_fn: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
         park_if_stopping().await;
         let owned = path.to_path_buf();
-        let result = glommio::executor().spawn_blocking(move || calls(&owned)).await;
+        let result = glommio::executor().spawn_blocking(move || operation_fn(&owned)).await;
         match result {
             Ok(value) => Ok(value),
             Err(error) => {
@@ -243,13 +243,13 @@ impl Disk for UringDisk {
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
-        let calls = |path: &Path| ignore_not_found(std::fs::remove_file(path));
-        self.run_blocking("remove", &self.path(path), calls).await
+        let remove = |path: &Path| ignore_not_found(std::fs::remove_file(path));
+        self.run_blocking("remove", &self.path(path), remove).await
     }
 
     async fn remove_dir(&self, path: &str) -> Result<()> {
-        let calls = |path: &Path| ignore_not_found(std::fs::remove_dir(path));
-        self.run_blocking("remove directory", &self.path(path), calls).await
+        let remove = |path: &Path| ignore_not_found(std::fs::remove_dir(path));
+        self.run_blocking("remove directory", &self.path(path), remove).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
@@ -308,12 +308,12 @@ impl DiskFile for UringFile {
             let from = offset + bytes.len() as u64;
             let aligned = from & !(BLOCK_BYTES as u64 - 1);
             let skipped = (from - aligned) as usize;
-            let wanted = (length - bytes.len()).min(READ_BYTES_MAX - BLOCK_BYTES);
-            let read = self.read_blocks(aligned, (skipped + wanted).next_multiple_of(BLOCK_BYTES)).await?;
+            let chunk_len = (length - bytes.len()).min(READ_BYTES_MAX - BLOCK_BYTES);
+            let read = self.read_blocks(aligned, (skipped + chunk_len).next_multiple_of(BLOCK_BYTES)).await?;
             if read.len() <= skipped {
                 break;
             }
-            bytes.extend_from_slice(&read[skipped..read.len().min(skipped + wanted)]);
+            bytes.extend_from_slice(&read[skipped..read.len().min(skipped + chunk_len)]);
         }
         Ok(bytes)
     }
@@ -557,21 +557,24 @@ pub(crate) mod tests {
         let file = disk.open("f", mode).await.unwrap();
         let buffer = file.write_at(0, pattern(600)).await.unwrap();
         file.sync().await.unwrap();
-        let want = buffer.as_slice();
+        let expected = buffer.as_slice();
         for (offset, length) in [(0, 4096), (1, 1), (4095, 2), (5000, 100_000), (3, 600 * 4096 - 3), (7, 0)] {
-            let got = file.read_at(offset as u64, length).await.unwrap();
-            assert!(got == want[offset..offset + length], "wrong data in {length} bytes at offset {offset}");
+            let actual = file.read_at(offset as u64, length).await.unwrap();
+            assert!(
+                actual == expected[offset..offset + length],
+                "wrong data in {length} bytes at offset {offset}"
+            );
         }
-        let past = file.read_at(600 * 4096 - 10, 100).await.unwrap();
-        assert_eq!(past, want[600 * 4096 - 10..]);
+        let tail = file.read_at(600 * 4096 - 10, 100).await.unwrap();
+        assert_eq!(tail, expected[600 * 4096 - 10..]);
         assert!(file.read_at(601 * 4096, 5).await.unwrap().is_empty());
         assert_eq!(file.length().await.unwrap(), 600 * 4096);
         file.truncate(5000).await.unwrap();
         assert_eq!(file.length().await.unwrap(), 5000);
-        assert_eq!(file.read_at(4090, 10_000).await.unwrap(), want[4090..5000]);
+        assert_eq!(file.read_at(4090, 10_000).await.unwrap(), expected[4090..5000]);
         file.close().await.unwrap();
         let file = disk.open("f", OpenMode::Read).await.unwrap();
-        assert_eq!(file.read_at(4999, 10).await.unwrap(), want[4999..5000]);
+        assert_eq!(file.read_at(4999, 10).await.unwrap(), expected[4999..5000]);
         file.close().await.unwrap();
     }
 
@@ -614,9 +617,9 @@ pub(crate) mod tests {
 
     #[test]
     fn file_system_without_direct_io_is_supported() {
-        let memory = Path::new("/dev/shm");
-        if memory.is_dir() {
-            on_disk_in(memory, |disk| writes_and_reads(disk, OpenMode::WriteDurable));
+        let tmpfs_dir = Path::new("/dev/shm");
+        if tmpfs_dir.is_dir() {
+            on_disk_in(tmpfs_dir, |disk| writes_and_reads(disk, OpenMode::WriteDurable));
         }
     }
 

@@ -205,19 +205,20 @@ impl ActiveIndex {
     /// Clients tend to send series in the same order every time, so the fast path compares each key with the
     /// one at the next position, without a hash lookup. Other series are looked up in groups, so that their
     /// cache misses overlap.
-    pub(crate) fn positions_of(&mut self, batch: &Batch) -> Vec<SeriesPosition> {
-        let mut found = Vec::with_capacity(batch.series_count());
+    pub(crate) fn resolve_positions(&mut self, batch: &Batch) -> Vec<SeriesPosition> {
+        let mut positions = Vec::with_capacity(batch.series_count());
         let mut table = batch.series();
         // Holds the previous key, followed by the keys of the current group.
         let mut keys: Vec<u8> = Vec::new();
         loop {
-            let last = self.resolve_consecutive(&mut table, &mut found).map(|position| self.key(position));
+            let last =
+                self.resolve_consecutive(&mut table, &mut positions).map(|position| self.key(position));
             if let Some(last) = last {
                 keys.clear();
                 keys.extend_from_slice(last);
             }
-            if !self.resolve_group(&mut table, &mut keys, &mut found) {
-                return found;
+            if !self.resolve_group(&mut table, &mut keys, &mut positions) {
+                return positions;
             }
         }
     }
@@ -228,9 +229,9 @@ impl ActiveIndex {
     fn resolve_consecutive(
         &self,
         table: &mut SeriesTable<'_>,
-        found: &mut Vec<SeriesPosition>,
+        positions: &mut Vec<SeriesPosition>,
     ) -> Option<SeriesPosition> {
-        let mut previous = found.last().copied().filter(|position| *position != NO_POSITION)?;
+        let mut previous = positions.last().copied().filter(|position| *position != NO_POSITION)?;
         let mut previous_key = self.key(previous);
         let mut last = None;
         while let Some(entry) = self.entries.get(previous as usize + 1) {
@@ -242,7 +243,7 @@ impl ActiveIndex {
             }
             *table = rest;
             (previous, previous_key) = (previous + 1, key);
-            found.push(previous);
+            positions.push(previous);
             last = Some(previous);
         }
         last
@@ -256,7 +257,7 @@ impl ActiveIndex {
         &mut self,
         table: &mut SeriesTable<'_>,
         keys: &mut Vec<u8>,
-        found: &mut Vec<SeriesPosition>,
+        positions: &mut Vec<SeriesPosition>,
     ) -> bool {
         let mut group = [PendingLookup::default(); LOOKUP_GROUP_SIZE];
         let (mut count, mut previous_start) = (0, 0);
@@ -284,7 +285,7 @@ impl ActiveIndex {
                 Some(candidate) if self.entry_matches(candidate, lookup.hash, key) => Some(candidate),
                 _ => self.position(lookup.hash, key),
             };
-            found.push(position.unwrap_or(NO_POSITION));
+            positions.push(position.unwrap_or(NO_POSITION));
         }
         keys.drain(..previous_start);
         !group.is_empty()
@@ -401,16 +402,16 @@ impl ActiveIndex {
             common = common_prefix(&first_key[..common], key);
         }
         depth = depth.max(common);
-        let mut cached: Vec<(u64, SeriesPosition)> =
-            positions.iter().map(|&at| (eight_bytes(self.key(at), depth), at)).collect();
-        cached.sort_unstable();
-        for (slot, &(_, at)) in positions.iter_mut().zip(&cached) {
+        let mut prefixes: Vec<(u64, SeriesPosition)> =
+            positions.iter().map(|&at| (sort_prefix(self.key(at), depth), at)).collect();
+        prefixes.sort_unstable();
+        for (slot, &(_, at)) in positions.iter_mut().zip(&prefixes) {
             *slot = at;
         }
         let mut start = 0;
-        while start < cached.len() {
+        while start < prefixes.len() {
             let mut end = start + 1;
-            while end < cached.len() && cached[end].0 == cached[start].0 {
+            while end < prefixes.len() && prefixes[end].0 == prefixes[start].0 {
                 end += 1;
             }
             if end - start > 1 {
@@ -429,7 +430,10 @@ impl ActiveIndex {
 
 /// Returns all positions that exist at the time of the call, ordered by key. Series added since the last call
 /// are sorted in runs and merged in, yielding between steps.
-pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &YieldBudget) -> Rc<Vec<SeriesPosition>> {
+pub async fn sorted_positions(
+    index: &RefCell<ActiveIndex>,
+    yield_budget: &YieldBudget,
+) -> Rc<Vec<SeriesPosition>> {
     let (sorted, count) = {
         let index = index.borrow();
         (index.sorted.clone(), index.len())
@@ -442,7 +446,7 @@ pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &YieldBudget) 
     for run in added.chunks(SORT_RUN_MAX) {
         let mut run = run.to_vec();
         index.borrow().sort_by_key(&mut run, 0);
-        pace.consume(64 * run.len() as u64).await;
+        yield_budget.consume(64 * run.len() as u64).await;
         runs.push(run);
     }
     // Merge pairwise, so that each position is moved O(log runs) times.
@@ -451,27 +455,28 @@ pub async fn sorted_positions(index: &RefCell<ActiveIndex>, pace: &YieldBudget) 
         let mut pairs = runs.into_iter();
         while let Some(left) = pairs.next() {
             merged.push(match pairs.next() {
-                Some(right) => merge_positions(index, &left, &right, pace).await,
+                Some(right) => merge_positions(index, &left, &right, yield_budget).await,
                 None => left,
             });
         }
         runs = merged;
     }
     let added = runs.pop().unwrap_or_default();
-    let all = if sorted.is_empty() { added } else { merge_positions(index, &sorted, &added, pace).await };
-    let all = Rc::new(all);
+    let merged_positions =
+        if sorted.is_empty() { added } else { merge_positions(index, &sorted, &added, yield_budget).await };
+    let merged_positions = Rc::new(merged_positions);
     let mut index = index.borrow_mut();
-    if index.sorted.len() < all.len() {
-        index.sorted = all.clone();
+    if index.sorted.len() < merged_positions.len() {
+        index.sorted = merged_positions.clone();
     }
-    all
+    merged_positions
 }
 
 async fn merge_positions(
     index: &RefCell<ActiveIndex>,
     left: &[SeriesPosition],
     right: &[SeriesPosition],
-    pace: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) -> Vec<SeriesPosition> {
     let mut out = Vec::with_capacity(left.len() + right.len());
     let (mut l, mut r) = (0, 0);
@@ -489,7 +494,7 @@ async fn merge_positions(
                 }
             }
         }
-        pace.consume(64 * SORT_RUN_MAX as u64).await;
+        yield_budget.consume(64 * SORT_RUN_MAX as u64).await;
     }
     out.extend_from_slice(&left[l..]);
     out.extend_from_slice(&right[r..]);
@@ -503,7 +508,7 @@ fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 /// Returns the eight bytes at offset `at` as a big-endian integer, which preserves their sort order. Pads
 /// with zeros past the end of the key.
 #[inline]
-fn eight_bytes(key: &[u8], at: usize) -> u64 {
+fn sort_prefix(key: &[u8], at: usize) -> u64 {
     let rest = key.get(at..).unwrap_or_default();
     let mut bytes = [0; 8];
     let length = rest.len().min(8);
@@ -579,7 +584,7 @@ mod tests {
                     let position = one_by_one.position(hash, key.as_bytes());
                     expected.push(position.expect("failed to insert a series key"));
                 }
-                prop_assert_eq!(batched.positions_of(&builder.finish(1, 1)), expected);
+                prop_assert_eq!(batched.resolve_positions(&builder.finish(1, 1)), expected);
             }
         }
 
@@ -590,12 +595,12 @@ mod tests {
             parts in 1usize..5,
         ) {
             let index = RefCell::new(ActiveIndex::new());
-            let pace = YieldBudget::new();
+            let yield_budget = YieldBudget::new();
             for part in keys.chunks(keys.len().div_ceil(parts)) {
                 for key in part {
                     index.borrow_mut().position(series_key::hash(key.as_bytes()), key.as_bytes());
                 }
-                let sorted = futures_lite::future::block_on(sorted_positions(&index, &pace));
+                let sorted = futures_lite::future::block_on(sorted_positions(&index, &yield_budget));
                 let index = index.borrow();
                 prop_assert_eq!(sorted.len(), index.len());
                 prop_assert!(sorted.windows(2).all(|pair| index.key(pair[0]) < index.key(pair[1])));

@@ -59,7 +59,7 @@ pub struct FieldTypeConflict {
     pub measurement: Vec<u8>,
     pub field: Vec<u8>,
     /// The type in the rejected point.
-    pub given: FieldType,
+    pub input_type: FieldType,
     /// The field's existing type.
     pub existing: FieldType,
 }
@@ -80,12 +80,12 @@ pub struct FieldTypes {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TypeCheck {
     /// Whether each shape's rows are rejected, indexed by shape position. Empty if there is no conflict.
-    pub rejected: Vec<bool>,
+    pub rejected_shapes: Vec<bool>,
     /// The conflict in the first rejected row.
     pub conflict: Option<FieldTypeConflict>,
     /// The index of the first rejected row, and the number of rejected rows.
-    pub first_row: u32,
-    pub rows: u32,
+    pub first_rejected_row: u32,
+    pub rejected_rows: u32,
 }
 
 impl FieldTypes {
@@ -114,15 +114,15 @@ impl FieldTypes {
 
     /// Returns the fields of a batch that are not cached, in batch order. The caller must request their types
     /// from the field type authority.
-    pub fn unknown<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
+    pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
         let group = self.groups.get(&group);
         let mut unknown = Vec::new();
         let mut seen: HashSet<(&[u8], &[u8])> = HashSet::new();
         for at in 0..batch.shape_count() as u32 {
             let shape = batch.shape(at);
-            let known = group.and_then(|group| group.get(shape.measurement()));
+            let cached_fields = group.and_then(|group| group.get(shape.measurement()));
             for (field_type, name) in shape.fields() {
-                if known.is_some_and(|known| known.contains_key(name)) {
+                if cached_fields.is_some_and(|cached_fields| cached_fields.contains_key(name)) {
                     continue;
                 }
                 if seen.insert((shape.measurement(), name)) {
@@ -186,25 +186,25 @@ impl FieldTypes {
     /// if the batch is already marked as checked.
     pub(crate) fn check(&self, group: ShardGroupId, batch: &Batch) -> TypeCheck {
         let mut check = TypeCheck::default();
-        if batch.is_checked() {
+        if batch.are_types_checked() {
             return check;
         }
         let group = self.groups.get(&group);
         let mut conflicts: Vec<Option<FieldTypeConflict>> = Vec::new();
         for at in 0..batch.shape_count() as u32 {
             let shape = batch.shape(at);
-            let known = group.and_then(|group| group.get(shape.measurement()));
-            let Some(known) = known else { continue };
-            for (given, name) in shape.fields() {
-                let Some(&existing) = known.get(name) else { continue };
-                if existing == given {
+            let cached_fields = group.and_then(|group| group.get(shape.measurement()));
+            let Some(cached_fields) = cached_fields else { continue };
+            for (input_type, name) in shape.fields() {
+                let Some(&existing) = cached_fields.get(name) else { continue };
+                if existing == input_type {
                     continue;
                 }
                 conflicts.resize(batch.shape_count(), None);
                 conflicts[at as usize] = Some(FieldTypeConflict {
                     measurement: shape.measurement().to_vec(),
                     field: name.to_vec(),
-                    given,
+                    input_type,
                     existing,
                 });
                 break;
@@ -213,26 +213,26 @@ impl FieldTypes {
         if conflicts.is_empty() {
             return check;
         }
-        check.rejected = conflicts.iter().map(Option::is_some).collect();
+        check.rejected_shapes = conflicts.iter().map(Option::is_some).collect();
         for (row_at, row) in batch.rows().enumerate() {
             if let Some(conflict) = &conflicts[row.shape as usize] {
-                if check.rows == 0 {
-                    check.first_row = row_at as u32;
+                if check.rejected_rows == 0 {
+                    check.first_rejected_row = row_at as u32;
                     check.conflict = Some(conflict.clone());
                 }
-                check.rows += 1;
+                check.rejected_rows += 1;
             }
         }
         check
     }
 
     /// Removes the rows with a type conflict from a batch, and marks the batch as checked.
-    pub fn admit(&self, group: ShardGroupId, batch: &mut Batch) -> TypeCheck {
+    pub fn remove_conflicts(&self, group: ShardGroupId, batch: &mut Batch) -> TypeCheck {
         let check = self.check(group, batch);
-        if check.rows > 0 {
-            *batch = batch.without_shapes(&check.rejected);
+        if check.rejected_rows > 0 {
+            *batch = batch.without_shapes(&check.rejected_shapes);
         }
-        batch.set_checked();
+        batch.mark_types_checked();
         check
     }
 
@@ -248,7 +248,7 @@ impl FieldTypes {
 ///
 /// Retries once if a measurement was removed during the call. The first response may then contain a type that
 /// no longer applies, which this core would keep enforcing.
-pub async fn look_up<T, E, F: Future<Output = Result<T, E>>>(
+pub async fn fetch_types<T, E, F: Future<Output = Result<T, E>>>(
     types: &RefCell<FieldTypes>,
     fetch: impl Fn() -> F,
 ) -> Result<T, E> {
@@ -293,22 +293,22 @@ mod tests {
         let mut authority = FieldTypes::new();
         let mut cache = FieldTypes::new();
         let batch = batch(&[("v", Value::Float(1.0)), ("w", Value::Boolean(true)), ("v", Value::Integer(1))]);
-        let unknown: Vec<_> = cache.unknown(GROUP, &batch).flatten().collect();
+        let unknown: Vec<_> = cache.unknown_fields(GROUP, &batch).flatten().collect();
         assert_eq!(unknown.len(), 2, "each field is requested once, with its first type");
         let (resolved, new) = authority.resolve(GROUP, &unknown);
         assert_eq!((resolved.len(), new.len()), (2, 2));
         authority.insert(GROUP, &new);
         cache.insert(GROUP, &resolved);
-        assert!(cache.unknown(GROUP, &batch).is_empty());
+        assert!(cache.unknown_fields(GROUP, &batch).is_empty());
         let check = cache.check(GROUP, &batch);
-        assert_eq!(check.rejected, [false, false, true]);
-        assert_eq!((check.first_row, check.rows), (2, 1));
+        assert_eq!(check.rejected_shapes, [false, false, true]);
+        assert_eq!((check.first_rejected_row, check.rejected_rows), (2, 1));
         assert_eq!(
             check.conflict,
             Some(FieldTypeConflict {
                 measurement: b"m".to_vec(),
                 field: b"v".to_vec(),
-                given: FieldType::Integer,
+                input_type: FieldType::Integer,
                 existing: FieldType::Float,
             })
         );
@@ -327,24 +327,24 @@ mod tests {
         let mut types = FieldTypes::new();
         let (float, text) = (Value::Float(1.0), Value::String(b"x".to_vec()));
         let mixed = batch(&[("v", float.clone()), ("v", text), ("w", float)]);
-        types.insert(GROUP, &types.unknown(GROUP, &mixed).next().unwrap());
+        types.insert(GROUP, &types.unknown_fields(GROUP, &mixed).next().unwrap());
         let check = types.check(GROUP, &mixed);
-        assert_eq!((check.first_row, check.rows), (1, 1));
-        let filtered = mixed.without_shapes(&check.rejected);
+        assert_eq!((check.first_rejected_row, check.rejected_rows), (1, 1));
+        let filtered = mixed.without_shapes(&check.rejected_shapes);
         assert_eq!(
             (filtered.row_count(), filtered.shape_count(), filtered.version()),
             (2, 2, mixed.version())
         );
         assert_eq!(filtered.rows().map(|row| row.timestamp).collect::<Vec<_>>(), [0, 2]);
         assert_eq!(types.check(GROUP, &filtered), TypeCheck::default());
-        let none = mixed.without_shapes(&[true, true, true]);
-        assert_eq!((none.row_count(), none.series_count()), (0, 0));
+        let empty_batch = mixed.without_shapes(&[true, true, true]);
+        assert_eq!((empty_batch.row_count(), empty_batch.series_count()), (0, 0));
 
         let mut checked = mixed;
-        checked.set_checked();
+        checked.mark_types_checked();
         assert_eq!(types.check(GROUP, &checked), TypeCheck::default());
-        let read = Batch::from_bytes(checked.as_bytes().to_vec()).expect("failed to decode the batch");
-        assert!(read.is_checked() && !filtered.is_checked());
+        let decoded = Batch::from_bytes(checked.as_bytes().to_vec()).expect("failed to decode the batch");
+        assert!(decoded.are_types_checked() && !filtered.are_types_checked());
     }
 
     #[test]
@@ -378,7 +378,7 @@ mod tests {
                 calls.set(calls.get() + 1);
                 Ok::<_, ()>(calls.get())
             };
-            assert_eq!(futures_lite::future::block_on(look_up(&types, fetch)), Ok(expected));
+            assert_eq!(futures_lite::future::block_on(fetch_types(&types, fetch)), Ok(expected));
         }
     }
 
@@ -386,13 +386,13 @@ mod tests {
     fn dropped_measurement_can_be_recreated_with_new_types() {
         let mut types = FieldTypes::new();
         let float = batch(&[("v", Value::Float(1.0))]);
-        types.insert(GROUP, &types.unknown(GROUP, &float).next().unwrap());
+        types.insert(GROUP, &types.unknown_fields(GROUP, &float).next().unwrap());
         let integer = batch(&[("v", Value::Integer(1))]);
-        assert_eq!(types.check(GROUP, &integer).rows, 1);
+        assert_eq!(types.check(GROUP, &integer).rejected_rows, 1);
         types.remove_measurement(GROUP, b"m");
         assert_eq!(types.bytes(), 0);
-        assert_eq!(types.check(GROUP, &integer).rows, 0);
-        types.insert(GROUP, &types.unknown(GROUP, &integer).next().unwrap());
+        assert_eq!(types.check(GROUP, &integer).rejected_rows, 0);
+        types.insert(GROUP, &types.unknown_fields(GROUP, &integer).next().unwrap());
         assert_eq!(types.field_type(GROUP, b"m", b"v"), Some(FieldType::Integer));
     }
 }

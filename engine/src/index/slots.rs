@@ -32,13 +32,13 @@ pub(crate) struct Slots {
     /// length is a power of two.
     slots: Vec<u64>,
     used: usize,
-    expected: usize,
+    expected_len: usize,
 }
 
 impl Slots {
     /// Creates an empty table that is expected to grow to `expected` entries.
-    pub(crate) fn with_expected_len(expected: usize) -> Self {
-        Self { expected, ..Self::default() }
+    pub(crate) fn with_expected_len(expected_len: usize) -> Self {
+        Self { expected_len, ..Self::default() }
     }
 
     /// Returns the memory usage in bytes.
@@ -49,7 +49,11 @@ impl Slots {
     /// Returns how many more entries are expected, or 0 until enough have arrived to make the estimate
     /// credible.
     pub(crate) fn expected_remaining(&self) -> usize {
-        if self.used < self.expected / EXPECTED_DIVISOR { 0 } else { self.expected.saturating_sub(self.used) }
+        if self.used < self.expected_len / EXPECTED_DIVISOR {
+            0
+        } else {
+            self.expected_len.saturating_sub(self.used)
+        }
     }
 
     /// Returns the slot at which a probe starts.
@@ -69,14 +73,14 @@ impl Slots {
         if self.slots.is_empty() {
             return None;
         }
-        let mark = fingerprint(hash);
-        let mut at = self.start(mark);
+        let target_fingerprint = fingerprint(hash);
+        let mut at = self.start(target_fingerprint);
         loop {
             let slot = self.slots[at];
             if slot == FREE {
                 return None;
             }
-            if slot as u32 == mark {
+            if slot as u32 == target_fingerprint {
                 let position = (slot >> 32) as u32;
                 if is_match(position) {
                     return Some(position);
@@ -122,13 +126,13 @@ mod tests {
 
     #[test]
     fn table_grows_to_expected_size_after_a_fraction_arrives() {
-        let (mut slots, mut grown) = (Slots::with_expected_len(1_000), Vec::new());
+        let (mut slots, mut table_sizes) = (Slots::with_expected_len(1_000), Vec::new());
         for position in 0..1_000 {
             slots.insert(u64::from(position) << 20, position);
-            grown.push(slots.slots.len());
+            table_sizes.push(slots.slots.len());
         }
-        grown.dedup();
-        assert_eq!(grown, [16, 32, 64, 128, 2048]);
+        table_sizes.dedup();
+        assert_eq!(table_sizes, [16, 32, 64, 128, 2048]);
     }
 
     proptest! {

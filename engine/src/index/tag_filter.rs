@@ -102,18 +102,22 @@ impl TagMatcher {
     /// Compiles the operands of an `OR` or, if `negated`, an `AND`. Equality tests on the same tag
     /// (inequality tests if `negated`) are combined into one set lookup.
     fn compile_operands(parts: &[TagFilter], negated: bool) -> Result<Vec<Self>> {
-        let mut lists: BTreeMap<&[u8], HashSet<Vec<u8>>> = BTreeMap::new();
+        let mut value_sets: BTreeMap<&[u8], HashSet<Vec<u8>>> = BTreeMap::new();
         let mut matchers = Vec::new();
         for part in parts {
             match (part, negated) {
                 (TagFilter::Equal { name, value }, false) | (TagFilter::NotEqual { name, value }, true) => {
-                    lists.entry(name).or_default().insert(value.clone());
+                    value_sets.entry(name).or_default().insert(value.clone());
                 }
                 (part, _) => matchers.push(Self::new(part)?),
             }
         }
-        let lists = lists.into_iter();
-        matchers.extend(lists.map(|(name, values)| Self::OneOf { name: name.to_vec(), values, negated }));
+        let value_sets = value_sets.into_iter();
+        matchers.extend(value_sets.map(|(name, values)| Self::OneOf {
+            name: name.to_vec(),
+            values,
+            negated,
+        }));
         Ok(matchers)
     }
 
@@ -151,7 +155,7 @@ impl TagMatcher {
     /// Returns whether a series matches. `tag` returns the unescaped value of one of its tags.
     pub(crate) fn matches<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>) -> bool {
         match self {
-            Self::Constant(holds) => *holds,
+            Self::Constant(constant) => *constant,
             Self::Equal { name, value, negated } => {
                 (tag(name).unwrap_or_default().as_ref() == value.as_slice()) != *negated
             }
@@ -197,7 +201,7 @@ pub(crate) fn put_filter(out: &mut Vec<u8>, filter: &TagFilter) {
         }
     };
     match filter {
-        TagFilter::Constant(holds) => out.extend_from_slice(&[0, u8::from(*holds)]),
+        TagFilter::Constant(constant) => out.extend_from_slice(&[0, u8::from(*constant)]),
         TagFilter::Equal { name, value } => put_pair(out, 1, name, value),
         TagFilter::NotEqual { name, value } => put_pair(out, 2, name, value),
         TagFilter::Matches { name, pattern } => put_pair(out, 3, name, pattern.as_bytes()),
@@ -229,9 +233,9 @@ fn take_filter_with_depth(bytes: &mut &[u8], depth: usize) -> Option<TagFilter> 
     };
     Some(match kind {
         0 => {
-            let (&holds, rest) = bytes.split_first()?;
+            let (&constant, rest) = bytes.split_first()?;
             *bytes = rest;
-            TagFilter::Constant(holds != 0)
+            TagFilter::Constant(constant != 0)
         }
         1 => TagFilter::Equal { name: take_name(bytes)?, value: take_name(bytes)? },
         2 => TagFilter::NotEqual { name: take_name(bytes)?, value: take_name(bytes)? },
@@ -295,10 +299,10 @@ mod tests {
             (equal("_name", "cpu"), true),
             (unlike("_name", "^c"), false),
         ];
-        for (filter, want) in cases {
+        for (filter, expected) in cases {
             assert_eq!(
                 TagMatcher::new(&filter).expect("failed to compile the filter").matches_key(&key),
-                want,
+                expected,
                 "{filter:?}"
             );
         }

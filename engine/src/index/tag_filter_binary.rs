@@ -11,16 +11,16 @@ const FILTER_DEPTH_MAX: u32 = 256;
 
 impl BinaryCodec for TagFilter {
     fn put(&self, out: &mut Vec<u8>) {
-        let mut leaf = |number: u8, name: &Vec<u8>, value: &[u8]| {
-            out.push(number);
+        let mut put_leaf = |kind: u8, name: &Vec<u8>, value: &[u8]| {
+            out.push(kind);
             name.put(out);
             value.to_vec().put(out);
         };
         match self {
-            Self::Equal { name, value } => leaf(0, name, value),
-            Self::NotEqual { name, value } => leaf(1, name, value),
-            Self::Matches { name, pattern } => leaf(2, name, pattern.as_bytes()),
-            Self::NotMatches { name, pattern } => leaf(3, name, pattern.as_bytes()),
+            Self::Equal { name, value } => put_leaf(0, name, value),
+            Self::NotEqual { name, value } => put_leaf(1, name, value),
+            Self::Matches { name, pattern } => put_leaf(2, name, pattern.as_bytes()),
+            Self::NotMatches { name, pattern } => put_leaf(3, name, pattern.as_bytes()),
             Self::And(parts) | Self::Or(parts) => {
                 out.push(if matches!(self, Self::And(_)) { 4 } else { 5 });
                 parts.put(out);
@@ -41,8 +41,8 @@ fn take_filter(bytes: &mut &[u8], depth: u32) -> Result<TagFilter, Malformed> {
     if depth > FILTER_DEPTH_MAX {
         return Err(Malformed("tag filter is nested too deeply"));
     }
-    let number = take_byte(bytes)?;
-    Ok(match number {
+    let kind = take_byte(bytes)?;
+    Ok(match kind {
         0 => TagFilter::Equal { name: BinaryCodec::take(bytes)?, value: BinaryCodec::take(bytes)? },
         1 => TagFilter::NotEqual { name: BinaryCodec::take(bytes)?, value: BinaryCodec::take(bytes)? },
         2 => TagFilter::Matches { name: BinaryCodec::take(bytes)?, pattern: BinaryCodec::take(bytes)? },
@@ -51,7 +51,7 @@ fn take_filter(bytes: &mut &[u8], depth: u32) -> Result<TagFilter, Malformed> {
             let count = u64::take(bytes)?;
             let parts: Vec<TagFilter> =
                 (0..count).map(|_| take_filter(bytes, depth + 1)).collect::<Result<_, _>>()?;
-            if number == 4 { TagFilter::And(parts) } else { TagFilter::Or(parts) }
+            if kind == 4 { TagFilter::And(parts) } else { TagFilter::Or(parts) }
         }
         6 => TagFilter::Constant(BinaryCodec::take(bytes)?),
         _ => return Err(Malformed("unknown tag filter kind")),

@@ -96,9 +96,9 @@ impl<D: Disk> FieldTypeAuthority<D> {
         }
         let types = self.types.borrow();
         requested.retain_mut(|field| {
-            let known = types.field_type(group, &field.measurement, &field.field);
-            field.field_type = known.unwrap_or(field.field_type);
-            known.is_some()
+            let existing_type = types.field_type(group, &field.measurement, &field.field);
+            field.field_type = existing_type.unwrap_or(field.field_type);
+            existing_type.is_some()
         });
         Ok(requested)
     }
@@ -175,10 +175,10 @@ pub(crate) async fn read_types<D: Disk>(
 /// Records the corruption found by a journal replay, skipping duplicates. Fields whose types were lost may be
 /// assigned different types from now on; stored values are unaffected.
 fn record_corruptions(corruptions: &CorruptionLog, report: &ReplayReport) {
-    let mut known = corruptions.borrow_mut();
+    let mut recorded = corruptions.borrow_mut();
     for corruption in &report.corruptions {
-        if known.len() < CORRUPTIONS_MAX && !known.contains(corruption) {
-            known.push(corruption.clone());
+        if recorded.len() < CORRUPTIONS_MAX && !recorded.contains(corruption) {
+            recorded.push(corruption.clone());
         }
     }
 }
@@ -265,7 +265,7 @@ mod tests {
     fn concurrent_lookup_does_not_lose_assignments() {
         for seed in 0..200 {
             let disk = SimDisk::new(seed);
-            disk.slow(20);
+            disk.set_max_delay_polls(20);
             let authority = FieldTypeAuthority::new(disk.clone(), Rc::default(), Rc::default(), 1);
             // Look up either the same group, or another group whose journal evicts this one's.
             let (group, lookup_group) = (ShardGroupId(1), ShardGroupId(1 + seed % 2));
@@ -275,8 +275,9 @@ mod tests {
                     assert_eq!(authority.register(group, field).await, Ok(field.to_vec()), "seed {seed}");
                 }
             };
-            let (known, ()) = block_on(zip(authority.existing_types(lookup_group, Vec::new()), assignments));
-            assert_eq!(known, Ok(Vec::new()), "seed {seed}");
+            let (existing, ()) =
+                block_on(zip(authority.existing_types(lookup_group, Vec::new()), assignments));
+            assert_eq!(existing, Ok(Vec::new()), "seed {seed}");
 
             let authority = FieldTypeAuthority::new(disk.crash(), Rc::default(), Rc::default(), 1);
             assert_eq!(

@@ -199,9 +199,9 @@ impl Header {
             raw_len: u32_at(header, 16),
             flags: u32_at(header, 20),
         };
-        let lengths_are_sane = header.raw_len as usize <= RECORD_BYTES_MAX
+        let lengths_are_valid = header.raw_len as usize <= RECORD_BYTES_MAX
             && (header.flags & FLAG_LZ4 != 0 || header.stored_len == header.raw_len);
-        (lengths_are_sane && header.sequence > 0).then_some(header)
+        (lengths_are_valid && header.sequence > 0).then_some(header)
     }
 
     pub(super) fn is_marker(&self) -> bool {

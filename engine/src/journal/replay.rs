@@ -320,7 +320,7 @@ impl<D: Disk> Replay<D> {
             }
             self.disk.sync_dir(&self.dir).await?;
         }
-        let opened = RecoveredState {
+        let recovered = RecoveredState {
             segments: self.segments,
             superseded: self.superseded,
             spares: self.spares,
@@ -328,7 +328,7 @@ impl<D: Disk> Replay<D> {
             next_sequence: self.expected_sequence,
             resume_offset: self.resume_offset,
         };
-        let journal = Journal::new(self.disk, self.dir, self.options, opened).await?;
+        let journal = Journal::new(self.disk, self.dir, self.options, recovered).await?;
         Ok((journal, self.report))
     }
 
@@ -365,12 +365,12 @@ impl<D: Disk> Replay<D> {
                     Err(error) => reason = error,
                 }
             }
-            let Some((found, header)) =
+            let Some((record_offset, header)) =
                 loaded.find_record_after_hole(epoch, self.expected_sequence, sequence_end)
             else {
                 return Step::End;
             };
-            let hole_at = std::mem::replace(&mut loaded.at, found);
+            let hole_at = std::mem::replace(&mut loaded.at, record_offset);
             let lost = self.expected_sequence..header.sequence;
             self.expected_sequence = header.sequence;
             self.record_corruption(hole_at, lost, reason);
@@ -466,13 +466,13 @@ async fn read_in_chunks<F: DiskFile>(
     let mut bytes = Vec::with_capacity(length);
     while bytes.len() < length {
         let at = bytes.len();
-        let wanted = FALLBACK_READ_BYTES.min(length - at);
-        match file.read_at(at as u64, wanted).await {
+        let chunk_len = FALLBACK_READ_BYTES.min(length - at);
+        match file.read_at(at as u64, chunk_len).await {
             Ok(read) if read.is_empty() => break,
             Ok(read) => bytes.extend_from_slice(&read),
             Err(Error::Io { .. }) => {
-                unreadable.push(at..at + wanted);
-                bytes.resize(at + wanted, 0);
+                unreadable.push(at..at + chunk_len);
+                bytes.resize(at + chunk_len, 0);
             }
             Err(error) => return Err(error),
         }

@@ -10,7 +10,7 @@
 //! Any other file, and any directory, is foreign and is left alone.
 
 use super::QUARANTINE;
-use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode, RemovalOutcome, remove_own_files};
+use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode, RemovalOutcome, remove_engine_files};
 use crate::error::Result;
 
 /// Identifies a segment by its epoch and the sequence of its first record.
@@ -86,8 +86,8 @@ fn is_journal_file(name: &str) -> bool {
 
 /// Removes a closed journal and its quarantined segments. Foreign files are left in place.
 pub async fn remove_journal<D: Disk>(disk: &D, dir: &str) -> Result<RemovalOutcome> {
-    remove_own_files(disk, &format!("{dir}/{QUARANTINE}"), is_journal_file).await?;
-    remove_own_files(disk, dir, is_journal_file).await
+    remove_engine_files(disk, &format!("{dir}/{QUARANTINE}"), is_journal_file).await?;
+    remove_engine_files(disk, dir, is_journal_file).await
 }
 
 /// Parses exactly 16 lowercase hex digits, so that each name has only one valid spelling.

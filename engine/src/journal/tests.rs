@@ -170,7 +170,7 @@ struct Acknowledged {
 }
 
 /// Simulates a power failure at every change of two sessions, and checks several crash images of each.
-fn crash_at_every_change(options: JournalOptions, stopped: StopMode) {
+fn crash_at_every_change(options: JournalOptions, stop_mode: StopMode) {
     let changes = {
         let disk = SimDisk::new(4);
         let acknowledged = Default::default();
@@ -182,9 +182,9 @@ fn crash_at_every_change(options: JournalOptions, stopped: StopMode) {
     };
     assert!(changes > 40, "the sessions made only {changes} disk changes");
     for change in 0..changes {
-        let sim = SimOptions { seed: change, polls_max: 2, capacity_bytes: None };
+        let sim = SimOptions { seed: change, delay_polls_max: 2, capacity_bytes: None };
         let disk = SimDisk::with_options(sim);
-        disk.stop_at_change(change, stopped);
+        disk.stop_at_change(change, stop_mode);
         let acknowledged = std::cell::RefCell::new(Acknowledged::default());
         let sessions = async {
             if run_session(&disk, options, &acknowledged).await.is_ok() {
@@ -197,29 +197,29 @@ fn crash_at_every_change(options: JournalOptions, stopped: StopMode) {
         for seed in 0..4 {
             let after = disk.crash_with_seed(seed);
             let context = format!("stopped at change {change}, image {seed}");
-            let found = verified_sequences(&replay(&after, options));
+            let replayed = verified_sequences(&replay(&after, options));
             for sequence in acknowledged.iter().filter(|sequence| **sequence >= released_below) {
                 assert!(
-                    found.contains(sequence),
-                    "{context}: lost {sequence}; acknowledged {acknowledged:?}, found {found:?}"
+                    replayed.contains(sequence),
+                    "{context}: lost {sequence}; acknowledged {acknowledged:?}, found {replayed:?}"
                 );
             }
             // The close marker also uses a sequence.
             assert!(
-                found.windows(2).all(|pair| (1..3).contains(&(pair[1] - pair[0]))),
-                "{context}: {found:?}"
+                replayed.windows(2).all(|pair| (1..3).contains(&(pair[1] - pair[0]))),
+                "{context}: {replayed:?}"
             );
             assert!(
-                found.last().is_none_or(|found| *found <= last + 2),
-                "{context}: {found:?} includes a record that was never written"
+                replayed.last().is_none_or(|replayed| *replayed <= last + 2),
+                "{context}: {replayed:?} includes a record that was never written"
             );
             // The recovered journal accepts appends, which survive an immediate second crash.
             block_on(async {
                 let (journal, _, _) = open(&after, options).await.unwrap();
                 let next = journal.next_sequence();
                 append(&journal, next..next + 3).await.unwrap();
-                let found = verified_sequences(&replay(&after.crash(), options));
-                assert!(found.ends_with(&[next, next + 1, next + 2]), "{context}: {found:?}");
+                let replayed = verified_sequences(&replay(&after.crash(), options));
+                assert!(replayed.ends_with(&[next, next + 1, next + 2]), "{context}: {replayed:?}");
             });
         }
     }
@@ -286,8 +286,9 @@ fn check_corrupt(
 ) -> (Records, ReplayReport) {
     let (journal, records, report) = block_on(open(disk, options)).unwrap();
     verified_sequences(&records);
-    let missing = (1..=count).filter(|number| !records.iter().any(|(sequence, _)| sequence == number));
-    for number in missing {
+    let missing_sequences =
+        (1..=count).filter(|number| !records.iter().any(|(sequence, _)| sequence == number));
+    for number in missing_sequences {
         let is_listed = report.corruptions.iter().any(|corruption| corruption.sequences.contains(&number));
         assert!(
             is_listed,
@@ -375,8 +376,11 @@ fn truncation_at_any_length_reports_missing_records() {
                 if is_last {
                     // Truncating the last segment looks like a torn tail, so a prefix of the records remains.
                     let (_, records, _) = block_on(open(&disk, options)).unwrap();
-                    let found = verified_sequences(&records);
-                    assert!(found.iter().copied().eq(1..found.len() as u64 + 1), "{context}: {found:?}");
+                    let replayed = verified_sequences(&records);
+                    assert!(
+                        replayed.iter().copied().eq(1..replayed.len() as u64 + 1),
+                        "{context}: {replayed:?}"
+                    );
                 } else {
                     check_corrupt(&disk, options, COUNT, &context);
                 }
@@ -471,10 +475,10 @@ fn failed_write_or_sync_stops_writes_and_loses_nothing() {
                     assert_eq!(block_on(journal.append(b"x")), Err(failure));
                     assert_eq!(disk.writes(), writes, "nothing is written after a failure");
                 }
-                let found = replay(&disk.crash(), options).len() as u64;
+                let replayed = replay(&disk.crash(), options).len() as u64;
                 assert!(
-                    found == acknowledged || found == acknowledged + 1,
-                    "replayed {found} records, but {acknowledged} were acknowledged"
+                    replayed == acknowledged || replayed == acknowledged + 1,
+                    "replayed {replayed} records, but {acknowledged} were acknowledged"
                 );
             }
         }
@@ -488,7 +492,7 @@ fn appends_resume_after_disk_full_without_restart() {
             let capacity = Some(capacity_blocks * BLOCK_BYTES as u64);
             let disk = SimDisk::with_options(SimOptions {
                 seed: capacity_blocks,
-                polls_max: 0,
+                delay_polls_max: 0,
                 capacity_bytes: capacity,
             });
             let (journal, _, _) = block_on(open(&disk, options)).unwrap();
@@ -510,9 +514,9 @@ fn appends_resume_after_disk_full_without_restart() {
                 }
             }
             assert!(is_full && acknowledged.len() > 10);
-            let found: Vec<Vec<u8>> =
+            let replayed: Vec<Vec<u8>> =
                 replay(&disk.crash(), options).into_iter().map(|(_, bytes)| bytes).collect();
-            let lost = acknowledged.iter().filter(|bytes| !found.contains(bytes)).count();
+            let lost = acknowledged.iter().filter(|bytes| !replayed.contains(bytes)).count();
             assert_eq!(lost, 0);
         }
     }
@@ -522,7 +526,8 @@ fn appends_resume_after_disk_full_without_restart() {
 fn canceled_append_does_not_affect_later_appends() {
     for options in [preallocated(), growing()] {
         for polls in 0..12 {
-            let disk = SimDisk::with_options(SimOptions { seed: polls, polls_max: 3, capacity_bytes: None });
+            let disk =
+                SimDisk::with_options(SimOptions { seed: polls, delay_polls_max: 3, capacity_bytes: None });
             let (journal, _, _) = block_on(open(&disk, options)).unwrap();
             let mut acknowledged = Vec::new();
             block_on(async {
@@ -543,10 +548,10 @@ fn canceled_append_does_not_affect_later_appends() {
                     }
                 }
             });
-            let found: Vec<Vec<u8>> =
+            let replayed: Vec<Vec<u8>> =
                 replay(&disk.crash(), options).into_iter().map(|(_, bytes)| bytes).collect();
             assert!(
-                acknowledged.iter().all(|bytes| found.contains(bytes)),
+                acknowledged.iter().all(|bytes| replayed.contains(bytes)),
                 "lost a record after canceling an append at poll {polls}"
             );
         }
@@ -555,7 +560,7 @@ fn canceled_append_does_not_affect_later_appends() {
 
 #[test]
 fn concurrent_appends_are_replayed_in_sequence_order() {
-    let disk = SimDisk::with_options(SimOptions { seed: 9, polls_max: 4, capacity_bytes: None });
+    let disk = SimDisk::with_options(SimOptions { seed: 9, delay_polls_max: 4, capacity_bytes: None });
     let (journal, _, _) = block_on(open(&disk, preallocated())).unwrap();
     let appends = async {
         let (one, two) = (append(&journal, 1..40), append(&journal, 40..80));
@@ -585,11 +590,11 @@ proptest! {
             }
             journal.append(&vec![repeated; 50_000]).await.unwrap();
         });
-        let found: Vec<Vec<u8>> =
+        let replayed: Vec<Vec<u8>> =
             replay(&disk.crash(), options).into_iter().map(|(_, bytes)| bytes).collect();
-        let mut want = bodies;
-        want.push(vec![repeated; 50_000]);
-        prop_assert_eq!(found, want);
+        let mut expected = bodies;
+        expected.push(vec![repeated; 50_000]);
+        prop_assert_eq!(replayed, expected);
     }
 
     #[test]

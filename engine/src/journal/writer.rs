@@ -238,8 +238,8 @@ impl<D: Disk> Journal<D> {
 
     /// Sets whether a preallocated journal zeroes new segments. If not, it uses up its spares and then lets
     /// segments grow, which makes appends slower but writes each block only once.
-    pub(crate) fn set_preallocating(&self, is_wanted: bool) {
-        self.state.borrow_mut().is_preallocating = is_wanted && self.options.is_preallocated;
+    pub(crate) fn set_preallocating(&self, is_enabled: bool) {
+        self.state.borrow_mut().is_preallocating = is_enabled && self.options.is_preallocated;
     }
 
     /// Returns whether a spare should be created now, before the active segment fills up.

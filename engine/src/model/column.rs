@@ -238,7 +238,7 @@ impl Column {
     /// Appends one row. A value of the wrong type is stored as absent.
     pub fn push(&mut self, value: Option<&Value>) {
         let rows = self.len();
-        let pushed = match (&mut self.data, value) {
+        let is_present = match (&mut self.data, value) {
             (ColumnData::Float(values), Some(Value::Float(value))) => {
                 values.push(*value);
                 true
@@ -270,11 +270,11 @@ impl Column {
                 false
             }
         };
-        if !pushed && self.present.is_none() {
+        if !is_present && self.present.is_none() {
             self.present = Some(Bitmap::filled(rows, true));
         }
         if let Some(present) = &mut self.present {
-            present.push(pushed);
+            present.push(is_present);
         }
     }
 }

@@ -50,14 +50,14 @@ pub(crate) fn take_numbers<const BYTES: usize, T: Number<BYTES>>(
     count: usize,
 ) -> Result<Vec<T>, Malformed> {
     let length = count.checked_mul(BYTES).ok_or(Malformed("value count is too large"))?;
-    let taken = take_bytes(bytes, length)?;
-    Ok(taken.as_chunks().0.iter().map(|number| T::from_bytes(*number)).collect())
+    let encoded = take_bytes(bytes, length)?;
+    Ok(encoded.as_chunks().0.iter().map(|number| T::from_bytes(*number)).collect())
 }
 
 fn take_bytes<'a>(bytes: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
-    let (taken, rest) = bytes.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
+    let (head, rest) = bytes.split_at_checked(length).ok_or(Malformed("unexpected end of data"))?;
     *bytes = rest;
-    Ok(taken)
+    Ok(head)
 }
 
 impl BinaryCodec for FieldType {

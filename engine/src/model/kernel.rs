@@ -53,13 +53,13 @@ pub(crate) fn last_present(present: Option<&Bitmap>, rows: Range<usize>) -> Opti
 
 /// Calls `visit` with every present row within `rows`, in ascending order.
 #[inline]
-pub(crate) fn for_each_present(present: Option<&Bitmap>, rows: Range<usize>, mut each: impl FnMut(usize)) {
+pub(crate) fn for_each_present(present: Option<&Bitmap>, rows: Range<usize>, mut visit: impl FnMut(usize)) {
     match present {
-        None => rows.for_each(each),
+        None => rows.for_each(visit),
         Some(bits) => {
             for (base, mut word) in masked_words(bits, rows) {
                 while word != 0 {
-                    each(base + word.trailing_zeros() as usize);
+                    visit(base + word.trailing_zeros() as usize);
                     word &= word - 1;
                 }
             }
@@ -85,7 +85,7 @@ fn masked_words(bits: &Bitmap, rows: Range<usize>) -> impl DoubleEndedIterator<I
 }
 
 /// Minimum number of floats for which the sum is vectorized.
-const LONG_SUM: usize = 512;
+const VECTORIZED_SUM_MIN: usize = 512;
 
 /// Sums the present values within `rows`, in the order given in the module docs. Returns `None` if there are
 /// none.
@@ -93,7 +93,7 @@ pub fn sum_floats(values: &[f64], present: Option<&Bitmap>, rows: Range<usize>) 
     let count = count_present(present, rows.clone());
     match present {
         _ if count == 0 => None,
-        None if count < LONG_SUM => Some(values[rows].iter().fold(-0.0, |sum, value| sum + value)),
+        None if count < VECTORIZED_SUM_MIN => Some(values[rows].iter().fold(-0.0, |sum, value| sum + value)),
         None => {
             let mut sums = [-0.0; LANES];
             let (chunks, rest) = values[rows].as_chunks::<LANES>();
@@ -105,7 +105,7 @@ pub fn sum_floats(values: &[f64], present: Option<&Bitmap>, rows: Range<usize>) 
             sums.iter_mut().zip(rest).for_each(|(sum, value)| *sum += value);
             Some(sum_of_lanes(sums))
         }
-        Some(_) if count < LONG_SUM => {
+        Some(_) if count < VECTORIZED_SUM_MIN => {
             let mut sum = -0.0;
             for_each_present(present, rows, |at| sum += values[at]);
             Some(sum)
@@ -141,7 +141,7 @@ pub fn sum_float_ranges(
     values: &[f64],
     rows: &[Range<usize>; INTERLEAVED_RANGES],
 ) -> [f64; INTERLEAVED_RANGES] {
-    if rows.iter().any(|rows| rows.len() >= LONG_SUM) {
+    if rows.iter().any(|rows| rows.len() >= VECTORIZED_SUM_MIN) {
         return rows.clone().map(|rows| sum_floats(values, None, rows).unwrap_or(-0.0));
     }
     sum_interleaved(values, rows)
@@ -229,41 +229,41 @@ pub(crate) fn sum_unsigned(values: &[u64], present: Option<&Bitmap>, rows: Range
 pub trait Scalar: Copy + PartialOrd {
     /// Whether the type is totally ordered. The compiler vectorizes a plain loop over such types, whereas
     /// floats need explicit lanes.
-    const IS_TOTAL: bool;
+    const IS_TOTALLY_ORDERED: bool;
 }
 
 impl Scalar for f64 {
-    const IS_TOTAL: bool = false;
+    const IS_TOTALLY_ORDERED: bool = false;
 }
 
 impl Scalar for i64 {
-    const IS_TOTAL: bool = true;
+    const IS_TOTALLY_ORDERED: bool = true;
 }
 
 impl Scalar for u64 {
-    const IS_TOTAL: bool = true;
+    const IS_TOTALLY_ORDERED: bool = true;
 }
 
 impl Scalar for bool {
-    const IS_TOTAL: bool = true;
+    const IS_TOTALLY_ORDERED: bool = true;
 }
 
 /// Returns the first row with the minimum present value within `rows`.
 #[inline]
 pub fn argmin<T: Scalar>(values: &[T], present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
-    extreme(values, present, rows, |a, b| a < b)
+    best_row(values, present, rows, |a, b| a < b)
 }
 
 /// Returns the first row with the maximum present value within `rows`.
 #[inline]
 pub fn argmax<T: Scalar>(values: &[T], present: Option<&Bitmap>, rows: Range<usize>) -> Option<usize> {
-    extreme(values, present, rows, |a, b| a > b)
+    best_row(values, present, rows, |a, b| a > b)
 }
 
 /// Returns the first row with the best value according to `better`. Dense input takes two vectorized passes:
 /// one finds the value and the other its position.
 #[inline]
-fn extreme<T: Scalar>(
+fn best_row<T: Scalar>(
     values: &[T],
     present: Option<&Bitmap>,
     rows: Range<usize>,
@@ -296,7 +296,7 @@ fn extreme<T: Scalar>(
 #[inline]
 fn best_value<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<T> {
     let mut best = *slice.first()?;
-    if T::IS_TOTAL {
+    if T::IS_TOTALLY_ORDERED {
         return Some(slice.iter().fold(best, |best, value| if better(*value, best) { *value } else { best }));
     }
     let (chunks, tail) = slice.as_chunks::<LANES>();
@@ -316,8 +316,9 @@ fn best_value<T: Scalar>(slice: &[T], better: &impl Fn(T, T) -> bool) -> Option<
 #[inline]
 fn position_of<T: Copy + PartialEq>(slice: &[T], target: T) -> Option<usize> {
     let (chunks, tail) = slice.as_chunks::<LANES>();
-    let has = |chunk: &[T; LANES]| chunk.iter().fold(false, |found, value| found | (*value == target));
-    let before = chunks.iter().position(has).unwrap_or(chunks.len()) * LANES;
+    let contains_target =
+        |chunk: &[T; LANES]| chunk.iter().fold(false, |found, value| found | (*value == target));
+    let before = chunks.iter().position(contains_target).unwrap_or(chunks.len()) * LANES;
     let candidates = if before < slice.len() - tail.len() { &slice[before..before + LANES] } else { tail };
     Some(before + candidates.iter().position(|value| *value == target)?)
 }
@@ -346,11 +347,11 @@ mod tests {
     #[test]
     fn float_sum_is_left_to_right_and_keeps_negative_zero() {
         let values = [0.1, 0.2, 0.3, 1e16, -1e16];
-        let mut want = 0.1;
+        let mut expected = 0.1;
         for value in &values[1..] {
-            want += value;
+            expected += value;
         }
-        assert_eq!(sum_floats(&values, None, 0..5), Some(want));
+        assert_eq!(sum_floats(&values, None, 0..5), Some(expected));
         assert!(sum_floats(&[-0.0], None, 0..1).expect("sum of one value is missing").is_sign_negative());
         assert_eq!(sum_floats(&values, None, 2..2), None);
         assert_eq!(sum_floats(&values, Some(&Bitmap::filled(5, false)), 0..5), None);
@@ -358,13 +359,13 @@ mod tests {
 
     /// Reference implementation of the summation order in the module docs.
     fn reference_sum(values: &[f64]) -> Option<f64> {
-        let plain = |values: &[f64]| values.iter().fold(-0.0, |sum, value| sum + value);
+        let sequential_sum = |values: &[f64]| values.iter().fold(-0.0, |sum, value| sum + value);
         let lane = |lane: usize| values.iter().skip(lane).step_by(16).fold(-0.0, |sum, value| sum + value);
-        let four = |from: usize| (lane(from) + lane(from + 8)) + (lane(from + 4) + lane(from + 12));
+        let sum_four_lanes = |from: usize| (lane(from) + lane(from + 8)) + (lane(from + 4) + lane(from + 12));
         match values.len() {
             0 => None,
-            1..LONG_SUM => Some(plain(values)),
-            _ => Some((four(0) + four(2)) + (four(1) + four(3))),
+            1..VECTORIZED_SUM_MIN => Some(sequential_sum(values)),
+            _ => Some((sum_four_lanes(0) + sum_four_lanes(2)) + (sum_four_lanes(1) + sum_four_lanes(3))),
         }
     }
 

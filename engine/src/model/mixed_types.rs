@@ -66,11 +66,11 @@ impl Rows {
         mixed.retain(|columns| columns.len() > 1);
         let mut start = 0;
         let runs = std::iter::from_fn(move || {
-            let differs = |row: &usize| {
+            let types_differ = |row: &usize| {
                 let types = |columns| [start, *row].map(|row| self.column_with_value(columns, row));
                 mixed.iter().map(|columns| types(columns)).any(|[first, this]| first != this)
             };
-            let end = (start + 1..self.len()).find(differs).unwrap_or(self.len());
+            let end = (start + 1..self.len()).find(types_differ).unwrap_or(self.len());
             let mut run = (start < end).then(|| self.slice(start, end))?;
             run.drop_absent();
             start = end;

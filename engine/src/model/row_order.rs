@@ -17,9 +17,9 @@ pub(super) fn time_order(times: &[i64]) -> Vec<u32> {
 }
 
 /// Appends the indices in `range` to `order`, stably sorted by timestamp.
-pub(super) fn sort_range(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) {
+pub(super) fn sort_range(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, scratch: &mut Vec<u32>) {
     let start = order.len();
-    if !merge_runs(times, range.clone(), order, later) {
+    if !merge_runs(times, range.clone(), order, scratch) {
         order.truncate(start);
         order.extend(range);
         order[start..].sort_by_key(|&at| times[at as usize]);
@@ -30,7 +30,7 @@ pub(super) fn sort_range(times: &[i64], range: Range<u32>, order: &mut Vec<u32>,
 /// interleaved requests. Merges each run with the earlier rows that it overlaps.
 ///
 /// Returns false, leaving `order` incomplete, if that takes too many moves.
-fn merge_runs(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, later: &mut Vec<u32>) -> bool {
+fn merge_runs(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, scratch: &mut Vec<u32>) -> bool {
     let time = |at: u32| times[at as usize];
     let Range { start: mut at, end: rows } = range;
     let start = order.len();
@@ -43,17 +43,17 @@ fn merge_runs(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, later: &mu
         }
         // Find the earlier rows that sort after the first row of this run.
         let split = start + partition_point_from_end(&order[start..], |other| time(other) <= first);
-        later.clear();
-        later.extend_from_slice(&order[split..]);
+        scratch.clear();
+        scratch.extend_from_slice(&order[split..]);
         order.truncate(split);
-        let mut waiting = later.as_slice();
-        while let [other, rest @ ..] = waiting
+        let mut displaced = scratch.as_slice();
+        while let [other, rest @ ..] = displaced
             && at < end
         {
             // Earlier arrivals win ties, which keeps the sort stable.
             if time(*other) <= time(at) {
                 order.push(*other);
-                waiting = rest;
+                displaced = rest;
             } else {
                 order.push(at);
                 at += 1;
@@ -61,9 +61,9 @@ fn merge_runs(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, later: &mu
             let Some(left) = moves_left.checked_sub(1) else { return false };
             moves_left = left;
         }
-        order.extend_from_slice(waiting);
+        order.extend_from_slice(displaced);
         order.extend(at..end);
-        let Some(left) = moves_left.checked_sub(waiting.len() / COPIED_PER_MOVE) else { return false };
+        let Some(left) = moves_left.checked_sub(displaced.len() / COPIED_PER_MOVE) else { return false };
         moves_left = left;
         at = end;
     }

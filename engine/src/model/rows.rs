@@ -71,7 +71,7 @@ impl Rows {
 
     /// Returns the position of the column with this name and type.
     pub(crate) fn position(&self, field: &Field) -> Option<usize> {
-        self.fields.iter().position(|known| known == field)
+        self.fields.iter().position(|existing| existing == field)
     }
 
     /// Returns an index for repeated lookups by name.
@@ -81,19 +81,19 @@ impl Rows {
 
     /// Appends rows that came later. A new field, or a new type of a field, gets a column of its own.
     pub fn append(&mut self, later: &Rows) {
-        let before = self.len();
+        let rows_before = self.len();
         for (field, column) in later.fields.iter().zip(&later.columns) {
             let at = self.position(field).unwrap_or_else(|| {
                 self.fields.push(field.clone());
-                self.columns.push(Column::absent_rows(field.field_type, before));
+                self.columns.push(Column::absent_rows(field.field_type, rows_before));
                 self.fields.len() - 1
             });
             self.columns[at].append(column);
         }
         self.times.extend_from_slice(&later.times);
-        let after = self.len();
+        let rows_after = self.len();
         for column in &mut self.columns {
-            column.append_absent(after - column.len());
+            column.append_absent(rows_after - column.len());
         }
     }
 
@@ -259,14 +259,14 @@ impl Rows {
         if self.columns.iter().any(|column| column.present.is_none()) {
             return;
         }
-        let keep: Vec<u32> = (0..self.len() as u32)
+        let retained: Vec<u32> = (0..self.len() as u32)
             .filter(|&at| self.columns.iter().any(|column| column.is_present(at as usize)))
             .collect();
-        if keep.len() < self.len() {
+        if retained.len() < self.len() {
             for column in &mut self.columns {
-                *column = column.gather(&keep);
+                *column = column.gather(&retained);
             }
-            self.times = keep.iter().map(|&at| self.times[at as usize]).collect();
+            self.times = retained.iter().map(|&at| self.times[at as usize]).collect();
         }
     }
 }
@@ -513,12 +513,12 @@ mod tests {
             rows.fields.push(Field { name: name.to_vec(), field_type });
             rows.columns.push(column);
         }
-        let mut gaps = Column::empty(FieldType::Float);
+        let mut sparse_column = Column::empty(FieldType::Float);
         for &time in times {
-            gaps.push((time % 5 > 0).then_some(&value(FieldType::Float, time as u8)));
+            sparse_column.push((time % 5 > 0).then_some(&value(FieldType::Float, time as u8)));
         }
         rows.fields.push(Field { name: b"f".to_vec(), field_type: FieldType::Float });
-        rows.columns.push(gaps);
+        rows.columns.push(sparse_column);
         rows
     }
 
@@ -563,7 +563,7 @@ mod tests {
             let mut model = Model::new();
             let mut rows = Rows::default();
             for source in &sources {
-                let mut one = Rows::default();
+                let mut source_rows = Rows::default();
                 for (time, fields) in source {
                     let mut row = Rows { times: vec![*time], ..Rows::default() };
                     for (kind, seed) in fields {
@@ -578,9 +578,9 @@ mod tests {
                             row.columns.push(column);
                         }
                     }
-                    one.append(&row);
+                    source_rows.append(&row);
                 }
-                rows.append(&one);
+                rows.append(&source_rows);
             }
             rows.sort_and_deduplicate();
             prop_assert!(rows.is_in_order());

@@ -34,8 +34,8 @@ pub fn tags(key: &[u8]) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> 
 /// Like [`tags`], for a key whose measurement is known to end at offset `at`.
 pub(crate) fn tags_after(key: &[u8], at: usize) -> impl Iterator<Item = (Cow<'_, [u8]>, Cow<'_, [u8]>)> {
     let tags = TagsEscaped::new(key, at);
-    let is_plain = tags.is_plain;
-    let unescaped = move |bytes| if is_plain { Cow::Borrowed(bytes) } else { unescape_tag(bytes) };
+    let has_no_escapes = tags.has_no_escapes;
+    let unescaped = move |bytes| if has_no_escapes { Cow::Borrowed(bytes) } else { unescape_tag(bytes) };
     tags.map(move |(name, value)| (unescaped(name), unescaped(value)))
 }
 
@@ -48,18 +48,18 @@ pub fn tag_value<'a>(key: &'a [u8], name: &[u8]) -> Option<Cow<'a, [u8]>> {
 pub(crate) struct TagsEscaped<'a> {
     rest: &'a [u8],
     /// Whether the tags contain no backslash.
-    is_plain: bool,
+    has_no_escapes: bool,
 }
 
 impl<'a> TagsEscaped<'a> {
     fn new(key: &'a [u8], measurement_end: usize) -> Self {
         let rest = key.get(measurement_end + 1..).unwrap_or_default();
-        Self { rest, is_plain: !rest.contains(&b'\\') }
+        Self { rest, has_no_escapes: !rest.contains(&b'\\') }
     }
 
     #[inline]
     fn find_separator(&self, bytes: &[u8], byte: u8) -> Option<usize> {
-        match self.is_plain {
+        match self.has_no_escapes {
             true => bytes.iter().position(|&this| this == byte),
             false => unescaped_position(bytes, byte),
         }

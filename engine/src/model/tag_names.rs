@@ -25,18 +25,20 @@ impl TagNames {
     }
 
     /// Calls `visit` with the output position and value of each requested tag that the series has.
-    pub(crate) fn for_each<'k>(&self, key: &'k [u8], mut found: impl FnMut(usize, &Cow<'k, [u8]>)) {
+    pub(crate) fn for_each<'k>(&self, key: &'k [u8], mut visit: impl FnMut(usize, &Cow<'k, [u8]>)) {
         if self.names.is_empty() {
             return;
         }
         // The names and the key's tags have the same order, except for names that contain escapes.
         let (mut cursor, mut remaining) = (0, self.names.len());
         for (name, value) in tags(key) {
-            if self.names.get(cursor).is_none_or(|(wanted, _)| *wanted != name.as_ref()) {
-                cursor = self.names.partition_point(|(wanted, _)| wanted.as_slice() < name.as_ref());
+            if self.names.get(cursor).is_none_or(|(requested, _)| *requested != name.as_ref()) {
+                cursor = self.names.partition_point(|(requested, _)| requested.as_slice() < name.as_ref());
             }
-            while let Some((_, at)) = self.names.get(cursor).filter(|(wanted, _)| *wanted == name.as_ref()) {
-                found(*at, &value);
+            while let Some((_, at)) =
+                self.names.get(cursor).filter(|(requested, _)| *requested == name.as_ref())
+            {
+                visit(*at, &value);
                 (cursor, remaining) = (cursor + 1, remaining - 1);
             }
             if remaining == 0 {

@@ -22,13 +22,13 @@ const MERGE_NS: usize = 12;
 pub(crate) struct IncrementalSort {
     /// Row positions, sorted by timestamp within each run of `run_len` rows. The last run may be shorter.
     positions: Vec<u32>,
-    width: usize,
+    run_len: usize,
     /// Start of the next pair of runs to merge.
-    at: usize,
+    next_pair_start: usize,
     merging: Option<MergeState>,
     /// A copy of the overlapping part of the earlier run being merged. Also used as scratch space by the
     /// initial sort.
-    earlier: Vec<u32>,
+    earlier_run: Vec<u32>,
 }
 
 /// A merge in progress of two adjacent runs, trimmed to their overlap: `start..middle` and `middle..end`.
@@ -38,25 +38,25 @@ struct MergeState {
     middle: usize,
     end: usize,
     /// Rows consumed from each run.
-    taken_earlier: usize,
-    taken_later: usize,
+    consumed_earlier: usize,
+    consumed_later: usize,
 }
 
 impl IncrementalSort {
     pub(crate) fn clear(&mut self) {
         self.positions.clear();
-        self.earlier.clear();
-        (self.width, self.at, self.merging) = (0, 0, None);
+        self.earlier_run.clear();
+        (self.run_len, self.next_pair_start, self.merging) = (0, 0, None);
     }
 
     /// Returns the memory in use, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<u32>() * (self.positions.capacity() + self.earlier.capacity())
+        size_of::<u32>() * (self.positions.capacity() + self.earlier_run.capacity())
     }
 
     /// Returns whether the sort of `rows` rows is complete.
     pub(crate) fn is_complete(&self, rows: usize) -> bool {
-        self.positions.len() == rows && self.width >= rows
+        self.positions.len() == rows && self.run_len >= rows
     }
 
     /// Returns the row positions in timestamp order. Valid once [`is_complete`](Self::is_complete) returns
@@ -67,7 +67,7 @@ impl IncrementalSort {
 
     /// Performs one bounded step and returns its estimated cost in nanoseconds.
     pub(crate) fn step(&mut self, times: &[i64]) -> u64 {
-        let work = if self.positions.len() < times.len() {
+        let cost_ns = if self.positions.len() < times.len() {
             self.sort_next_run(times)
         } else if let Some(merging) = self.merging.take() {
             self.merge(times, merging)
@@ -75,7 +75,7 @@ impl IncrementalSort {
             self.begin_merging(times);
             0
         };
-        work as u64
+        cost_ns as u64
     }
 
     fn sort_next_run(&mut self, times: &[i64]) -> usize {
@@ -83,27 +83,27 @@ impl IncrementalSort {
         // Reserve everything now, because a later reallocation would copy all positions in one step.
         self.positions.reserve(times.len() - start);
         let end = times.len().min(start + INITIAL_RUN_ROWS);
-        sort_range(times, start as u32..end as u32, &mut self.positions, &mut self.earlier);
-        self.width = INITIAL_RUN_ROWS;
+        sort_range(times, start as u32..end as u32, &mut self.positions, &mut self.earlier_run);
+        self.run_len = INITIAL_RUN_ROWS;
         SORT_NS * (end - start)
     }
 
     fn begin_merging(&mut self, times: &[i64]) {
-        let (start, middle) = (self.at, self.at + self.width);
+        let (start, middle) = (self.next_pair_start, self.next_pair_start + self.run_len);
         if middle >= self.positions.len() {
-            (self.at, self.width) = (0, 2 * self.width);
+            (self.next_pair_start, self.run_len) = (0, 2 * self.run_len);
             return;
         }
-        let end = self.positions.len().min(middle + self.width);
-        self.at = end;
+        let end = self.positions.len().min(middle + self.run_len);
+        self.next_pair_start = end;
         let time = |at: &u32| times[*at as usize];
         let (earlier, later) = (&self.positions[start..middle], &self.positions[middle..end]);
         let (last, first) = (time(&earlier[earlier.len() - 1]), time(&later[0]));
         if last > first {
             let start = start + earlier.partition_point(|at| time(at) <= first);
             let end = middle + later.partition_point(|at| time(at) < last);
-            self.earlier.clear();
-            self.merging = Some(MergeState { start, middle, end, taken_earlier: 0, taken_later: 0 });
+            self.earlier_run.clear();
+            self.merging = Some(MergeState { start, middle, end, consumed_earlier: 0, consumed_later: 0 });
         }
     }
 
@@ -111,22 +111,22 @@ impl IncrementalSort {
     /// its space.
     fn merge(&mut self, times: &[i64], mut merging: MergeState) -> usize {
         let MergeState { start, middle, end, .. } = merging;
-        let copied = start + self.earlier.len();
+        let copied = start + self.earlier_run.len();
         if copied < middle {
-            self.earlier.reserve(middle - copied);
+            self.earlier_run.reserve(middle - copied);
             let upto = middle.min(copied + MERGE_ROWS_PER_STEP);
-            self.earlier.extend_from_slice(&self.positions[copied..upto]);
+            self.earlier_run.extend_from_slice(&self.positions[copied..upto]);
             self.merging = Some(merging);
             return upto - copied;
         }
         let time = |at: u32| times[at as usize];
-        let (mut left, mut right) = (merging.taken_earlier, middle + merging.taken_later);
-        let (from, left_end) = (left + merging.taken_later, self.earlier.len());
+        let (mut left, mut right) = (merging.consumed_earlier, middle + merging.consumed_later);
+        let (from, left_end) = (left + merging.consumed_later, self.earlier_run.len());
         let until = (from + MERGE_ROWS_PER_STEP).min(end - start);
         let mut rows = from;
         // Once the earlier run is exhausted, the rest of the later run is already in place.
         while rows < until && left < left_end {
-            let mut next = self.earlier[left];
+            let mut next = self.earlier_run[left];
             if right < end && time(self.positions[right]) < time(next) {
                 next = self.positions[right];
                 right += 1;
@@ -136,7 +136,7 @@ impl IncrementalSort {
             self.positions[start + rows] = next;
             rows += 1;
         }
-        (merging.taken_earlier, merging.taken_later) = (left, right - middle);
+        (merging.consumed_earlier, merging.consumed_later) = (left, right - middle);
         self.merging = (left < left_end).then_some(merging);
         MERGE_NS * (rows - from)
     }

@@ -37,11 +37,11 @@ pub(crate) fn varints_length<const N: usize>(values: [u64; N]) -> usize {
 /// Returns whether every value fits in one byte. This is the common case and takes a single comparison.
 #[inline(always)]
 fn are_small<const N: usize>(values: &[u64; N]) -> bool {
-    let mut all = 0;
+    let mut combined_bits = 0;
     for value in values {
-        all |= value;
+        combined_bits |= value;
     }
-    all < 0x80
+    combined_bits < 0x80
 }
 
 /// Writes a varint at offset `length` and advances `length`. `out` must be large enough.
@@ -113,9 +113,9 @@ fn take_varint_slow(bytes: &mut &[u8]) -> Option<u64> {
         let ends = !word & 0x8080_8080_8080_8080;
         if ends != 0 {
             let last_bit = ends.trailing_zeros();
-            let sevens = word & (u64::MAX >> (63 - last_bit)) & 0x7f7f_7f7f_7f7f_7f7f;
+            let payload_bits = word & (u64::MAX >> (63 - last_bit)) & 0x7f7f_7f7f_7f7f_7f7f;
             // Compact the 7-bit groups pairwise into 14, 28 and finally 56 bits.
-            let pairs = sevens & 0x007f_007f_007f_007f | (sevens & 0x7f00_7f00_7f00_7f00) >> 1;
+            let pairs = payload_bits & 0x007f_007f_007f_007f | (payload_bits & 0x7f00_7f00_7f00_7f00) >> 1;
             let fours = pairs & 0x0000_3fff_0000_3fff | (pairs & 0x3fff_0000_3fff_0000) >> 2;
             *bytes = &bytes[last_bit as usize / 8 + 1..];
             return Some(fours & 0x0fff_ffff | (fours >> 32) << 28);
@@ -183,12 +183,12 @@ mod tests {
             prop_assert_eq!(&out, &written[..length]);
             prop_assert_eq!(varints_length(values), length);
             for bytes in [&out, &bytes] {
-                let (mut together, mut one_by_one) = (bytes.as_slice(), bytes.as_slice());
-                let all: Option<Vec<u64>> = (0..3).map(|_| take_varint(&mut one_by_one)).collect();
-                let taken: Option<[u64; 3]> = take_varints(&mut together);
-                prop_assert_eq!(taken.map(Vec::from), all);
-                if taken.is_some() {
-                    prop_assert_eq!(together, one_by_one);
+                let (mut batched, mut individual) = (bytes.as_slice(), bytes.as_slice());
+                let expected: Option<Vec<u64>> = (0..3).map(|_| take_varint(&mut individual)).collect();
+                let decoded: Option<[u64; 3]> = take_varints(&mut batched);
+                prop_assert_eq!(decoded.map(Vec::from), expected);
+                if decoded.is_some() {
+                    prop_assert_eq!(batched, individual);
                 }
             }
         }
@@ -196,9 +196,9 @@ mod tests {
         /// Both paths must return the same result and consume the same bytes, even for invalid input.
         #[test]
         fn fast_and_slow_decoders_agree(bytes in prop::collection::vec(any::<u8>(), 0..12)) {
-            let (mut one, mut other) = (bytes.as_slice(), bytes.as_slice());
-            prop_assert_eq!(take_varint(&mut one), take_varint_slow(&mut other));
-            prop_assert_eq!(one, other);
+            let (mut fast, mut slow) = (bytes.as_slice(), bytes.as_slice());
+            prop_assert_eq!(take_varint(&mut fast), take_varint_slow(&mut slow));
+            prop_assert_eq!(fast, slow);
         }
     }
 }

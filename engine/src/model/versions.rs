@@ -25,40 +25,42 @@ use super::time::TimeRange;
 pub type Version = (u64, u64);
 
 /// Returns the highest version below this one, saturating at zero.
-pub(crate) fn predecessor((clock, node): Version) -> Version {
-    match (clock, node) {
+pub(crate) fn predecessor((hlc_timestamp, node): Version) -> Version {
+    match (hlc_timestamp, node) {
         (0, 0) => (0, 0),
-        (_, 0) => (clock - 1, u64::MAX),
-        _ => (clock, node - 1),
+        (_, 0) => (hlc_timestamp - 1, u64::MAX),
+        _ => (hlc_timestamp, node - 1),
     }
 }
 
 /// The name of the row version column, and the name prefix of per-field version columns.
-const NAME: &[u8] = b"\n";
+const VERSION_COLUMN_NAME: &[u8] = b"\n";
 
 /// Returns whether `name` is the name of a version column.
 pub fn is_version(name: &[u8]) -> bool {
-    name.starts_with(NAME)
+    name.starts_with(VERSION_COLUMN_NAME)
 }
 
 /// Returns the names of all version columns that can apply to these fields.
-pub(crate) fn names_for(fields: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    std::iter::once(NAME.to_vec()).chain(fields.iter().map(|field| name_for(field))).collect()
+pub(crate) fn column_names_for(fields: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    std::iter::once(VERSION_COLUMN_NAME.to_vec())
+        .chain(fields.iter().map(|field| column_name_for(field)))
+        .collect()
 }
 
-fn name_for(field: &[u8]) -> Vec<u8> {
-    [NAME, field].concat()
+fn column_name_for(field: &[u8]) -> Vec<u8> {
+    [VERSION_COLUMN_NAME, field].concat()
 }
 
 /// Returns the field of the row version column.
 pub(crate) fn row_version_field() -> Field {
-    Field { name: NAME.to_vec(), field_type: FieldType::String }
+    Field { name: VERSION_COLUMN_NAME.to_vec(), field_type: FieldType::String }
 }
 
 /// Encodes a version for storage in a column.
 #[inline]
-pub(crate) fn to_bytes((clock, node): Version) -> [u8; 16] {
-    (u128::from(clock) << 64 | u128::from(node)).to_be_bytes()
+pub(crate) fn to_bytes((hlc_timestamp, node): Version) -> [u8; 16] {
+    (u128::from(hlc_timestamp) << 64 | u128::from(node)).to_be_bytes()
 }
 
 /// A view of the version columns of a set of rows.
@@ -72,8 +74,8 @@ impl<'r> VersionColumns<'r> {
     fn new(rows: &'r Rows) -> Self {
         let finder = rows.finder();
         let find = |name: &[u8]| finder.position(name).map(|at| &rows.columns[at]);
-        let value_versions = rows.fields.iter().map(|field| find(&name_for(&field.name))).collect();
-        Self { row_versions: find(NAME), value_versions }
+        let value_versions = rows.fields.iter().map(|field| find(&column_name_for(&field.name))).collect();
+        Self { row_versions: find(VERSION_COLUMN_NAME), value_versions }
     }
 
     fn row_version(&self, row: usize) -> &'r [u8] {
@@ -123,24 +125,24 @@ impl Rows {
         let newest: Vec<&[u8]> =
             ends.iter().map(|&end| versions.row_version(rows[end as usize - 1] as usize)).collect();
         let (mut fields, mut columns, mut value_versions) = (Vec::new(), Vec::new(), Vec::new());
-        for same_name in self.columns_by_name() {
-            let (first, name) = (same_name[0], &self.fields[same_name[0]].name);
+        for field_columns in self.columns_by_name() {
+            let (first, name) = (field_columns[0], &self.fields[field_columns[0]].name);
             if is_version(name) {
                 continue;
             }
             let order = sort_groups_by_version(order, ends, |row| versions.value_version(first, row));
-            let winners = self.last_with_value(&same_name, &order, ends);
-            for &at in &same_name {
+            let winners = self.last_with_value(&field_columns, &order, ends);
+            for &at in &field_columns {
                 fields.push(self.fields[at].clone());
                 columns.push(self.columns[at].gather(&winners));
             }
             let mut overrides = Column::empty(FieldType::String);
             for (&row, newest) in winners.iter().zip(&newest) {
-                let winner = self.column_with_value(&same_name, row as usize);
+                let winner = self.column_with_value(&field_columns, row as usize);
                 let version = winner.map(|at| versions.value_version(at, row as usize));
                 overrides.push_string(version.filter(|version| version != newest));
             }
-            value_versions.push((name_for(name), overrides));
+            value_versions.push((column_name_for(name), overrides));
         }
         let mut row_versions = Column::empty(FieldType::String);
         newest.iter().for_each(|version| row_versions.push_string((!version.is_empty()).then_some(version)));
@@ -151,8 +153,9 @@ impl Rows {
 
     /// Appends the version columns that have at least one value.
     fn put_versions(&mut self, row_versions: Column, value_versions: Vec<(Vec<u8>, Column)>) {
-        let all = std::iter::once((NAME.to_vec(), row_versions)).chain(value_versions);
-        for (name, column) in all.filter(|(_, column)| column.has_values()) {
+        let version_columns =
+            std::iter::once((VERSION_COLUMN_NAME.to_vec(), row_versions)).chain(value_versions);
+        for (name, column) in version_columns.filter(|(_, column)| column.has_values()) {
             self.fields.push(Field { name, field_type: FieldType::String });
             self.columns.push(column);
         }
@@ -184,7 +187,7 @@ impl Rows {
                     version.filter(|version| !version.is_empty() || row_versions.is_present(row)),
                 );
             }
-            value_versions.push((name_for(&self.fields[at].name), retained));
+            value_versions.push((column_name_for(&self.fields[at].name), retained));
         }
         let mut at = 0;
         while at < self.fields.len() {
@@ -207,13 +210,13 @@ impl Rows {
         let last_replicated = to_bytes(predecessor(replicated));
         let mut newest: Vec<&[u8]> = vec![&[]; self.len()];
         let (mut fields, mut columns, mut value_versions) = (Vec::new(), Vec::new(), Vec::new());
-        for same_name in self.columns_by_name() {
-            let name = &self.fields[same_name[0]].name;
+        for field_columns in self.columns_by_name() {
+            let name = &self.fields[field_columns[0]].name;
             if is_version(name) {
                 continue;
             }
             let mut field_versions: Vec<&[u8]> = vec![&[]; self.len()];
-            for at in same_name {
+            for at in field_columns {
                 let mut retained = Column::empty(self.columns[at].field_type());
                 for (row, (field_versions, newest)) in field_versions.iter_mut().zip(&mut newest).enumerate()
                 {
@@ -230,7 +233,7 @@ impl Rows {
                 fields.push(self.fields[at].clone());
                 columns.push(retained);
             }
-            value_versions.push((name_for(name), field_versions));
+            value_versions.push((column_name_for(name), field_versions));
         }
         let retained: Vec<u32> =
             (0..self.len() as u32).filter(|&row| !newest[row as usize].is_empty()).collect();
@@ -264,7 +267,8 @@ impl Rows {
             if is_version(&field.name) {
                 let mut filled = Column::empty(FieldType::String);
                 for row in 0..column.len() {
-                    let version = string_at(column, row).or((field.name == NAME).then_some(&[][..]));
+                    let version =
+                        string_at(column, row).or((field.name == VERSION_COLUMN_NAME).then_some(&[][..]));
                     filled.push_string(
                         version.map(|version| if version.is_empty() { &bytes[..] } else { version }),
                     );
@@ -272,7 +276,7 @@ impl Rows {
                 *column = filled;
             }
         }
-        if self.fields.iter().all(|field| field.name != NAME) {
+        if self.fields.iter().all(|field| field.name != VERSION_COLUMN_NAME) {
             let mut row_versions = Column::empty(FieldType::String);
             self.times.iter().for_each(|_| row_versions.push_string(Some(&bytes)));
             self.put_versions(row_versions, Vec::new());
@@ -354,9 +358,9 @@ mod tests {
 
     fn put(model: &mut Model, (time, version, fields): &TestWrite) {
         for (field, value) in fields {
-            let known = model.entry((*time, vec![b'a' + field])).or_insert((*version, *value));
-            if known.0 <= *version {
-                *known = (*version, *value);
+            let current = model.entry((*time, vec![b'a' + field])).or_insert((*version, *value));
+            if current.0 <= *version {
+                *current = (*version, *value);
             }
         }
     }
@@ -370,7 +374,7 @@ mod tests {
                 let version = versions
                     .value_version(at, row)
                     .first_chunk()
-                    .map_or(0, |clock| u64::from_be_bytes(*clock));
+                    .map_or(0, |hlc_timestamp| u64::from_be_bytes(*hlc_timestamp));
                 model.insert((*time, field.name.clone()), (version, value));
             }
         }
@@ -424,11 +428,11 @@ mod tests {
             let (mut part, since, end, replicated) = (rows.clone(), deleted.2, stripped.1, stripped.0);
             part.set_version_floor((3, 1));
             part.retain_versions(&((since, 0)..(end, 0)), (replicated, 0));
-            let known = |version: u64| if version == 0 { replicated.saturating_sub(1) } else { version };
-            let is_within = |version: u64| known(version) >= since && (version == 0 || version < end);
+            let effective_version = |version: u64| if version == 0 { replicated.saturating_sub(1) } else { version };
+            let is_within = |version: u64| effective_version(version) >= since && (version == 0 || version < end);
             let expected = model.iter().filter(|(_, (version, _))| is_within(*version));
             let expected: Model =
-                expected.map(|(key, (version, value))| (key.clone(), (known(*version), *value))).collect();
+                expected.map(|(key, (version, value))| (key.clone(), (effective_version(*version), *value))).collect();
             prop_assert!(part.is_in_order());
             prop_assert_eq!(read(&part), expected);
 

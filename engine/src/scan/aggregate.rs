@@ -14,7 +14,7 @@ use super::cursor::{Cursor, CursorItem, UnreadBlock};
 use super::partial::PartialTable;
 use super::projection::{Output, Projection, SeriesProjection, convert_column};
 use super::request::{PartialCall, PartialKind};
-use super::source::{ColumnStats, FoundSeries, Sources};
+use super::source::{ColumnStats, MatchedSeries, Sources};
 use super::window::common_window_start;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -34,7 +34,7 @@ pub(crate) struct PartialAggregator<'a, D: Disk> {
 /// The partial aggregates of one tag set, and the bytes reserved for them.
 pub(crate) struct AggregationState {
     pub table: PartialTable,
-    reserved: u64,
+    reserved_bytes: u64,
 }
 
 /// An unread block that may contain a window's minimum or maximum.
@@ -49,7 +49,7 @@ enum StatsOutcome {
     /// The block contributes nothing to the call.
     Skip,
     /// The statistics were sufficient, and the call now has a value from this series.
-    Found,
+    Applied,
     /// The block may contain the minimum or maximum.
     Extreme(Value),
     /// The column must be read.
@@ -66,24 +66,28 @@ const STATS_NS: u64 = 60;
 impl<D: Disk> PartialAggregator<'_, D> {
     pub(crate) fn new_state(&self) -> AggregationState {
         let table = PartialTable::new(self.window, self.time.start, self.calls, &self.projection.types());
-        AggregationState { table, reserved: 0 }
+        AggregationState { table, reserved_bytes: 0 }
     }
 
     /// Adds one series to the aggregates.
-    pub(crate) async fn add_series(&self, state: &mut AggregationState, found: &FoundSeries) -> Result<()> {
-        let Some(series) = self.projection.for_series(&found.key) else { return Ok(()) };
+    pub(crate) async fn add_series(
+        &self,
+        state: &mut AggregationState,
+        matched_series: &MatchedSeries,
+    ) -> Result<()> {
+        let Some(series) = self.projection.for_series(&matched_series.key) else { return Ok(()) };
         let is_first_or_last = |kind: PartialKind| matches!(kind, PartialKind::First | PartialKind::Last);
         if self.window.is_none() && self.calls.iter().all(|call| is_first_or_last(call.kind)) {
             for kind in [PartialKind::First, PartialKind::Last] {
                 if self.calls.iter().any(|call| call.kind == kind) {
-                    self.add_first_or_last(state, found, &series, kind).await?;
+                    self.add_first_or_last(state, matched_series, &series, kind).await?;
                 }
             }
         } else {
-            self.add_all_blocks(state, found, &series).await?;
+            self.add_all_blocks(state, matched_series, &series).await?;
         }
         let bytes = state.table.bytes() as u64;
-        self.budget.resize(&mut state.reserved, bytes)
+        self.budget.resize(&mut state.reserved_bytes, bytes)
     }
 
     /// Returns the tag set's window starts and partial aggregates, and releases its memory reservation.
@@ -92,7 +96,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         state: AggregationState,
         descending: bool,
     ) -> (Vec<i64>, Vec<super::request::PartialColumn>) {
-        self.budget.release(state.reserved);
+        self.budget.release(state.reserved_bytes);
         state.table.finish(descending)
     }
 
@@ -100,24 +104,26 @@ impl<D: Disk> PartialAggregator<'_, D> {
     async fn add_all_blocks(
         &self,
         state: &mut AggregationState,
-        found: &FoundSeries,
+        matched_series: &MatchedSeries,
         series: &SeriesProjection,
     ) -> Result<()> {
         let mut cursor =
-            Cursor::new(self.sources, found.occurrences.iter().cloned(), self.time, false, usize::MAX);
+            Cursor::new(self.sources, matched_series.locations.iter().cloned(), self.time, false, usize::MAX);
         let mut candidates: Vec<Option<Candidate>> = self.calls.iter().map(|_| None).collect();
-        let all: Vec<usize> = (0..self.calls.len()).collect();
-        while let Some(item) = cursor.next(self.sources, &found.key, &self.projection.fields).await? {
+        let all_calls: Vec<usize> = (0..self.calls.len()).collect();
+        while let Some(item) = cursor.next(self.sources, &matched_series.key, &self.projection.fields).await?
+        {
             match item {
                 CursorItem::Rows(rows) => {
                     self.add_rows(state, series, rows).await;
                 }
                 CursorItem::Unread(unread) => {
-                    self.add_block(state, series, &cursor, unread, &all, &mut candidates, &mut []).await?;
+                    self.add_block(state, series, &cursor, unread, &all_calls, &mut candidates, &mut [])
+                        .await?;
                 }
             }
             let bytes = state.table.bytes() as u64;
-            self.budget.resize(&mut state.reserved, bytes)?;
+            self.budget.resize(&mut state.reserved_bytes, bytes)?;
         }
         for (call, candidate) in candidates.into_iter().enumerate() {
             if let Some(candidate) = candidate {
@@ -132,40 +138,51 @@ impl<D: Disk> PartialAggregator<'_, D> {
     async fn add_first_or_last(
         &self,
         state: &mut AggregationState,
-        found: &FoundSeries,
+        matched_series: &MatchedSeries,
         series: &SeriesProjection,
         kind: PartialKind,
     ) -> Result<()> {
         let mut cursor = Cursor::new(
             self.sources,
-            found.occurrences.iter().cloned(),
+            matched_series.locations.iter().cloned(),
             self.time,
             kind == PartialKind::Last,
             1,
         );
-        let mut is_found: Vec<bool> = self.calls.iter().map(|call| call.kind != kind).collect();
+        let mut is_resolved: Vec<bool> = self.calls.iter().map(|call| call.kind != kind).collect();
         let mut candidates: Vec<Option<Candidate>> = self.calls.iter().map(|_| None).collect();
         let slot = state.table.slot(self.time.start);
         loop {
-            let Some(bound) = cursor.bound(self.sources, &found.key, &self.projection.fields).await? else {
+            let Some(bound) =
+                cursor.bound(self.sources, &matched_series.key, &self.projection.fields).await?
+            else {
                 break;
             };
-            for (call, is_found) in is_found.iter_mut().enumerate() {
-                *is_found |= !state.table.could_win_at(slot, call, bound, bound);
+            for (call, is_resolved) in is_resolved.iter_mut().enumerate() {
+                *is_resolved |= !state.table.could_win_at(slot, call, bound, bound);
             }
-            let missing: Vec<usize> = (0..self.calls.len()).filter(|call| !is_found[*call]).collect();
-            if missing.is_empty() {
+            let unresolved_calls: Vec<usize> =
+                (0..self.calls.len()).filter(|call| !is_resolved[*call]).collect();
+            if unresolved_calls.is_empty() {
                 break;
             }
-            match cursor.next(self.sources, &found.key, &self.projection.fields).await? {
+            match cursor.next(self.sources, &matched_series.key, &self.projection.fields).await? {
                 None => break,
                 Some(CursorItem::Rows(rows)) => {
                     let has_value = self.add_rows(state, series, rows).await;
-                    is_found.iter_mut().zip(has_value).for_each(|(flag, has_value)| *flag |= has_value);
+                    is_resolved.iter_mut().zip(has_value).for_each(|(flag, has_value)| *flag |= has_value);
                 }
                 Some(CursorItem::Unread(unread)) => {
-                    self.add_block(state, series, &cursor, unread, &missing, &mut candidates, &mut is_found)
-                        .await?;
+                    self.add_block(
+                        state,
+                        series,
+                        &cursor,
+                        unread,
+                        &unresolved_calls,
+                        &mut candidates,
+                        &mut is_resolved,
+                    )
+                    .await?;
                 }
             }
         }
@@ -187,8 +204,11 @@ impl<D: Disk> PartialAggregator<'_, D> {
         let mut has_value = vec![false; self.calls.len()];
         for start in (0..rows.len()).step_by(rows_max) {
             let part = rows.slice(start, rows.len().min(start + rows_max));
-            let in_part = self.add_row_batch(state, series, part).await;
-            has_value.iter_mut().zip(in_part).for_each(|(has_value, in_part)| *has_value |= in_part);
+            let part_has_value = self.add_row_batch(state, series, part).await;
+            has_value
+                .iter_mut()
+                .zip(part_has_value)
+                .for_each(|(has_value, part_has_value)| *has_value |= part_has_value);
         }
         has_value
     }
@@ -202,7 +222,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         let rows = self.projection.project(series, rows);
         state.table.add_rows(&rows.times, &rows.columns);
         self.sources
-            .pace
+            .yield_budget
             .consume(300 + (CALL_NS + VALUE_NS * rows.len() as u64) * self.calls.len() as u64)
             .await;
         self.calls
@@ -224,7 +244,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         unread: UnreadBlock,
         calls: &[usize],
         candidates: &mut [Option<Candidate>],
-        is_found: &mut [bool],
+        is_resolved: &mut [bool],
     ) -> Result<()> {
         if let Some(filter) = series.filter() {
             let bounds = |at: usize| {
@@ -239,19 +259,19 @@ impl<D: Disk> PartialAggregator<'_, D> {
         let Some(start) = start.filter(|_| series.filter().is_none() && unread.is_fully_in_range) else {
             let rows = cursor.read(self.sources, &unread, &self.projection.fields).await?;
             let has_value = self.add_rows(state, series, rows).await;
-            is_found.iter_mut().zip(has_value).for_each(|(found, has_value)| *found |= has_value);
+            is_resolved.iter_mut().zip(has_value).for_each(|(resolved, has_value)| *resolved |= has_value);
             return Ok(());
         };
         let slot = state.table.slot(start);
         let mut to_read = Vec::new();
         let mut extremes = Vec::new();
         for call in calls.iter().copied() {
-            self.sources.pace.consume(STATS_NS).await;
+            self.sources.yield_budget.consume(STATS_NS).await;
             match self.apply_stats(state, slot, call, &unread) {
                 StatsOutcome::Skip => {}
-                StatsOutcome::Found => {
-                    if let Some(found) = is_found.get_mut(call) {
-                        *found = true;
+                StatsOutcome::Applied => {
+                    if let Some(resolved) = is_resolved.get_mut(call) {
+                        *resolved = true;
                     }
                 }
                 StatsOutcome::Extreme(value) => extremes.push((call, value)),
@@ -270,8 +290,8 @@ impl<D: Disk> PartialAggregator<'_, D> {
             });
             let has_value = self.read_calls(state, cursor, slot, &to_read, &unread).await?;
             for (call, has_value) in to_read.iter().zip(has_value) {
-                if let Some(found) = is_found.get_mut(*call) {
-                    *found |= has_value;
+                if let Some(resolved) = is_resolved.get_mut(*call) {
+                    *resolved |= has_value;
                 }
             }
         }
@@ -334,8 +354,11 @@ impl<D: Disk> PartialAggregator<'_, D> {
         }
         let mut has_value = vec![false; calls.len()];
         for run in rows.runs_of_one_type() {
-            let in_run = self.aggregate_calls(state, slot, calls, &run).await;
-            has_value.iter_mut().zip(in_run).for_each(|(has_value, in_run)| *has_value |= in_run);
+            let run_has_value = self.aggregate_calls(state, slot, calls, &run).await;
+            has_value
+                .iter_mut()
+                .zip(run_has_value)
+                .for_each(|(has_value, run_has_value)| *has_value |= run_has_value);
         }
         Ok(has_value)
     }
@@ -352,7 +375,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         let finder = rows.finder();
         let mut has_value = Vec::with_capacity(calls.len());
         for call in calls {
-            self.sources.pace.consume(CALL_NS + VALUE_NS * rows.len() as u64).await;
+            self.sources.yield_budget.consume(CALL_NS + VALUE_NS * rows.len() as u64).await;
             let Output::Field { field_index, as_type, cast } =
                 &self.projection.outputs[self.calls[*call].column]
             else {
@@ -403,23 +426,23 @@ impl<D: Disk> PartialAggregator<'_, D> {
                 None => StatsOutcome::Skip,
                 Some(_) if kind == PartialKind::Count => {
                     state.table.add_count(slot, call, stats.count as u64);
-                    StatsOutcome::Found
+                    StatsOutcome::Applied
                 }
                 Some(_) => StatsOutcome::Read,
             };
         }
         let ColumnStats { count, min, max, sum, first, last, .. } = stats;
         let (earliest, latest) = (block.time_min, block.time_max);
-        let is_full = count == block.rows;
+        let has_no_nulls = count == block.rows;
         match kind {
             PartialKind::Count => {
                 state.table.add_count(slot, call, count as u64);
-                StatsOutcome::Found
+                StatsOutcome::Applied
             }
             PartialKind::Sum => match sum {
                 Some(sum) => {
                     state.table.add_sum(slot, call, &sum);
-                    StatsOutcome::Found
+                    StatsOutcome::Applied
                 }
                 None => StatsOutcome::Read,
             },
@@ -440,9 +463,9 @@ impl<D: Disk> PartialAggregator<'_, D> {
                     return StatsOutcome::Skip;
                 }
                 match value {
-                    Some(value) if is_full => {
+                    Some(value) if has_no_nulls => {
                         state.table.offer(slot, call, time, &value);
-                        StatsOutcome::Found
+                        StatsOutcome::Applied
                     }
                     _ => StatsOutcome::Read,
                 }

@@ -21,19 +21,18 @@ impl Budget {
 
     /// Reserves `bytes`. Returns `Error::Budget` if that would exceed the scan's limit or the core's pool.
     pub(crate) fn reserve(&self, bytes: u64) -> Result<()> {
-        let wanted = self.used.get() + bytes;
-        if wanted > self.max {
-            return Err(Error::Budget { requested: wanted, max: self.max });
+        let requested = self.used.get() + bytes;
+        if requested > self.max {
+            return Err(Error::Budget { requested, max: self.max });
         }
         if let Some(reservation) = &self.reservation {
             let mut reservation = reservation.borrow_mut();
-            reservation.grow(bytes).map_err(|_| Error::Budget {
-                requested: wanted,
-                max: self.used.get() + reservation.free(),
-            })?;
+            reservation
+                .grow(bytes)
+                .map_err(|_| Error::Budget { requested, max: self.used.get() + reservation.free() })?;
         }
-        self.used.set(wanted);
-        self.peak.set(self.peak.get().max(wanted));
+        self.used.set(requested);
+        self.peak.set(self.peak.get().max(requested));
         Ok(())
     }
 

@@ -48,7 +48,7 @@ pub(crate) struct Cursor {
     rows_hint: usize,
     /// A stack of batches to merge and return before anything else, with the next batch on top. Each batch
     /// holds the rows of several inputs, in input order.
-    overlapping: Vec<Vec<Rows>>,
+    pending_merges: Vec<Vec<Rows>>,
 }
 
 struct CursorInput {
@@ -111,7 +111,7 @@ impl Cursor {
                 masks: Vec::new(),
             })
             .collect();
-        Self { inputs, time, descending, rows_hint, overlapping: Vec::new() }
+        Self { inputs, time, descending, rows_hint, pending_merges: Vec::new() }
     }
 
     /// Returns a lower bound (an upper bound if descending) on the timestamps of the remaining rows, or
@@ -122,17 +122,17 @@ impl Cursor {
         key: &[u8],
         fields: &[Vec<u8>],
     ) -> Result<Option<i64>> {
-        if let Some(rows) = self.overlapping.last() {
-            let near = match self.descending {
+        if let Some(rows) = self.pending_merges.last() {
+            let next_start = match self.descending {
                 false => rows.iter().filter_map(|rows| rows.times.first()).min(),
                 true => rows.iter().filter_map(|rows| rows.times.last()).max(),
             };
-            return Ok(near.copied());
+            return Ok(next_start.copied());
         }
         loop {
-            let Some((input, near, _)) = self.nearest() else { return Ok(None) };
+            let Some((input, next_start, _)) = self.next_input() else { return Ok(None) };
             if self.inputs[input].blocks.is_some() {
-                return Ok(Some(directed_time(near, self.descending)));
+                return Ok(Some(directed_time(next_start, self.descending)));
             }
             self.list_blocks(input, sources, key, fields).await?;
         }
@@ -146,45 +146,48 @@ impl Cursor {
         fields: &[Vec<u8>],
     ) -> Result<Option<CursorItem>> {
         loop {
-            if let Some(rows) = self.overlapping.pop() {
-                return Ok(Some(CursorItem::Rows(merge_rows(rows, &sources.pace).await)));
+            if let Some(rows) = self.pending_merges.pop() {
+                return Ok(Some(CursorItem::Rows(merge_rows(rows, &sources.yield_budget).await)));
             }
-            let Some((input, _, far)) = self.nearest() else { return Ok(None) };
-            let others: Vec<usize> = (0..self.inputs.len())
+            let Some((input, _, block_end)) = self.next_input() else { return Ok(None) };
+            let overlapping_inputs: Vec<usize> = (0..self.inputs.len())
                 .filter(|other| {
                     let extent = self.inputs[*other].extent(self.time, self.descending);
-                    *other != input && extent.is_some_and(|(start, _)| start <= far)
+                    *other != input && extent.is_some_and(|(start, _)| start <= block_end)
                 })
                 .collect();
-            if let Some(unlisted) =
-                others.iter().chain([&input]).copied().find(|at| self.inputs[*at].blocks.is_none())
+            if let Some(unlisted_input) = overlapping_inputs
+                .iter()
+                .chain([&input])
+                .copied()
+                .find(|at| self.inputs[*at].blocks.is_none())
             {
-                self.list_blocks(unlisted, sources, key, fields).await?;
+                self.list_blocks(unlisted_input, sources, key, fields).await?;
                 continue;
             }
-            if others.is_empty() {
+            if overlapping_inputs.is_empty() {
                 if let Some(item) = self.take_non_overlapping(input, sources, fields).await? {
                     return Ok(Some(item));
                 }
                 continue;
             }
             if self.rows_hint == 1
-                && let Some(row) = self.take_first_row(input, &others, sources, fields)
+                && let Some(row) = self.take_first_row(input, &overlapping_inputs, sources, fields)
             {
                 return Ok(Some(CursorItem::Rows(row)));
             }
-            let mut merging = others;
-            merging.push(input);
-            merging.sort_unstable();
+            let mut merge_inputs = overlapping_inputs;
+            merge_inputs.push(input);
+            merge_inputs.sort_unstable();
             let mut is_all_read = true;
-            for at in &merging {
+            for at in &merge_inputs {
                 is_all_read &= self.inputs[*at].head.is_some();
                 self.read_head(*at, sources, fields).await?;
             }
             // Reading can shrink a block because of tombstones or the time range, so recheck the overlap
             // before merging.
             if is_all_read {
-                self.overlapping = self.take_up_to_horizon(&merging);
+                self.pending_merges = self.take_up_to_horizon(&merge_inputs);
             }
         }
     }
@@ -214,7 +217,7 @@ impl Cursor {
     }
 
     /// Returns the input whose next row may come first, and its directed extent.
-    fn nearest(&mut self) -> Option<(usize, i64, i64)> {
+    fn next_input(&mut self) -> Option<(usize, i64, i64)> {
         let (time, descending) = (self.time, self.descending);
         for input in &mut self.inputs {
             // Drop leading blocks that are out of range because `put_back` narrowed the range.
@@ -236,8 +239,8 @@ impl Cursor {
         self.inputs
             .iter()
             .enumerate()
-            .filter_map(|(at, input)| input.extent(time, descending).map(|(near, far)| (at, near, far)))
-            .min_by_key(|(_, near, _)| *near)
+            .filter_map(|(at, input)| input.extent(time, descending).map(|(start, end)| (at, start, end)))
+            .min_by_key(|(_, start, _)| *start)
     }
 
     async fn list_blocks<D: Disk>(
@@ -253,7 +256,7 @@ impl Cursor {
         let hint = LimitHint { rows: self.rows_hint, descending: self.descending };
         let hint = (!was_listed).then_some(hint);
         let time = TimeRange::new(self.time.start.max(span.start), self.time.end.min(span.end));
-        let listed = sources.list(location, key, fields, time, hint).await?;
+        let listed = sources.list_blocks(location, key, fields, time, hint).await?;
         let mut blocks = VecDeque::from(listed.blocks);
         if self.descending {
             blocks.make_contiguous().reverse();
@@ -279,7 +282,7 @@ impl Cursor {
             && let Some(block) = input.blocks.as_mut().and_then(VecDeque::pop_front)
         {
             let span = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
-            if !input.masks.iter().any(|removed| removed.time.overlaps(&span)) {
+            if !input.masks.iter().any(|mask| mask.time.overlaps(&span)) {
                 let is_fully_in_range = time.start <= span.start && span.end <= time.end;
                 let block = match block.rows {
                     1 if is_fully_in_range => match block.into_rows() {
@@ -311,15 +314,16 @@ impl Cursor {
         sources: &Sources<D>,
         fields: &[Vec<u8>],
     ) -> Option<Rows> {
-        let near = |at: usize| self.inputs[at].extent(self.time, self.descending).map(|extent| extent.0);
-        let first = near(at)?;
-        if others.iter().any(|other| near(*other).is_none_or(|near| near <= first)) {
+        let start_time =
+            |at: usize| self.inputs[at].extent(self.time, self.descending).map(|extent| extent.0);
+        let first = start_time(at)?;
+        if others.iter().any(|other| start_time(*other).is_none_or(|start_time| start_time <= first)) {
             return None;
         }
         let (input, time) = (&self.inputs[at], directed_time(first, self.descending));
         let block = input.blocks.as_ref().filter(|_| input.head.is_none())?.front()?;
         let is_edge = time == if self.descending { block.time_max } else { block.time_min };
-        if !is_edge || input.masks.iter().any(|removed| removed.time.contains(time)) {
+        if !is_edge || input.masks.iter().any(|mask| mask.time.contains(time)) {
             return None;
         }
         let row = sources.edge_row(block, fields, self.descending)?;
@@ -352,7 +356,7 @@ impl Cursor {
         let mut rows = sources.read_to_merge(&block, fields).await?;
         rows.retain_range(self.time);
         let input = &mut self.inputs[at];
-        input.masks.iter().for_each(|removed| removed.apply(&mut rows));
+        input.masks.iter().for_each(|mask| mask.apply(&mut rows));
         input.head = (!rows.is_empty()).then_some(rows);
         Ok(())
     }
@@ -363,20 +367,20 @@ impl Cursor {
         let descending = self.descending;
         let horizon = inputs
             .iter()
-            .filter_map(|at| self.inputs[*at].extent(self.time, descending).map(|(_, far)| far))
+            .filter_map(|at| self.inputs[*at].extent(self.time, descending).map(|(_, end)| end))
             .min()
             .expect("BUG: inputs to merge must have rows");
-        let mut taken = Vec::with_capacity(inputs.len());
+        let mut rows_to_merge = Vec::with_capacity(inputs.len());
         for at in inputs {
             let input = &mut self.inputs[*at];
             let Some(rows) = input.head.take() else { continue };
-            let (done, left) = split(rows, directed_time(horizon, descending), descending);
-            input.head = (!left.is_empty()).then_some(left);
-            if !done.is_empty() {
-                taken.push(done);
+            let (prefix, remainder) = split(rows, directed_time(horizon, descending), descending);
+            input.head = (!remainder.is_empty()).then_some(remainder);
+            if !prefix.is_empty() {
+                rows_to_merge.push(prefix);
             }
         }
-        let mut parts = split_for_merge(taken);
+        let mut parts = split_for_merge(rows_to_merge);
         parts.retain(|part| !part.is_empty());
         if !descending {
             parts.reverse();

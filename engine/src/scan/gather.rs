@@ -70,11 +70,12 @@ fn gather_strings(chunks: &[&Column], order: &[RowRef]) -> StringColumn {
             _ => None,
         })
         .collect();
-    let text_of = |at: &RowRef| strings[at.0 as usize].map_or(&[][..], |strings| strings.get(at.1 as usize));
-    let bytes = order.iter().map(|at| text_of(at).len()).sum();
+    let string_at =
+        |at: &RowRef| strings[at.0 as usize].map_or(&[][..], |strings| strings.get(at.1 as usize));
+    let bytes = order.iter().map(|at| string_at(at).len()).sum();
     let mut gathered =
         StringColumn { ends: Vec::with_capacity(order.len()), bytes: Vec::with_capacity(bytes) };
-    order.iter().for_each(|at| gathered.push(text_of(at)));
+    order.iter().for_each(|at| gathered.push(string_at(at)));
     gathered
 }
 
@@ -92,21 +93,21 @@ mod tests {
     #[test]
     fn gather_preserves_order_and_absent_values() {
         let text = |text: &str| Some(Value::String(text.as_bytes().to_vec()));
-        let one = [
+        let first_chunk = [
             column(FieldType::Integer, &[Some(Value::Integer(1)), None]),
             column(FieldType::String, &[text("a"), text("bb")]),
         ];
-        let other =
+        let second_chunk =
             [column(FieldType::Integer, &[Some(Value::Integer(3))]), column(FieldType::String, &[text("")])];
-        let gathered = gather(&[&one, &other], &[(1, 0), (0, 1), (0, 0), (0, 1)]);
-        let want = [
+        let gathered = gather(&[&first_chunk, &second_chunk], &[(1, 0), (0, 1), (0, 0), (0, 1)]);
+        let expected = [
             column(FieldType::Integer, &[Some(Value::Integer(3)), None, Some(Value::Integer(1)), None]),
             column(FieldType::String, &[text(""), text("bb"), text("a"), text("bb")]),
         ];
-        assert_eq!(gathered, want);
+        assert_eq!(gathered, expected);
         // The presence bitmap is omitted if every row has a value.
-        assert_eq!(gather(&[&one, &other], &[(0, 0), (1, 0)])[0].present, None);
-        assert_eq!(gather(&[&one], &[(0, 0), (0, 1)]), one);
-        assert!(gather(&[&one], &[]).is_empty());
+        assert_eq!(gather(&[&first_chunk, &second_chunk], &[(0, 0), (1, 0)])[0].present, None);
+        assert_eq!(gather(&[&first_chunk], &[(0, 0), (0, 1)]), first_chunk);
+        assert!(gather(&[&first_chunk], &[]).is_empty());
     }
 }

@@ -48,8 +48,8 @@ use ordered::OrderedReader;
 use projection::Projection;
 use request::{PartialColumn, ScanChunk, ScanGroup, ScanOutput, ScanRequest};
 use rows::{CHUNK_ROWS, ReadContext, SeriesMerger, TOP_ROWS_MAX, TopRows};
-use source::{FoundSeries, ShardSources, Sources};
-use tag_sets::{BlockIndexRetention, Members, TagSets};
+use source::{MatchedSeries, ShardSources, Sources};
+use tag_sets::{BlockIndexRetention, TagSetSeries, TagSets};
 
 pub use partial::merge_partials;
 pub use schema_query::query_schema;
@@ -63,13 +63,13 @@ pub struct Scan<D: Disk> {
     request: ScanRequest,
     projection: Projection,
     budget: Budget,
-    groups: TagSets<D>,
+    tag_sets: TagSets<D>,
     /// Bytes reserved for the series of the current tag set.
-    group_bytes: u64,
+    tag_set_bytes: u64,
     /// The reader for the tag set whose rows are being returned.
     reader: Option<OrderedReader>,
-    ready: VecDeque<ScanChunk>,
-    series_found: u64,
+    ready_chunks: VecDeque<ScanChunk>,
+    series_count: u64,
 }
 
 impl<D: Disk> Scan<D> {
@@ -109,24 +109,24 @@ impl<D: Disk> Scan<D> {
             }
         }
         let sources = Sources::open(shards, &request.measurement, request.time).await?;
-        sources.pace.consume(COLUMN_NS * request.columns.len() as u64).await;
+        sources.yield_budget.consume(COLUMN_NS * request.columns.len() as u64).await;
         Ok(Self {
             sources,
             projection: Projection::new(&request)?,
             budget: Budget::new(request.budget_bytes, reservation),
             request,
-            groups: TagSets::Unresolved,
-            group_bytes: 0,
+            tag_sets: TagSets::Unresolved,
+            tag_set_bytes: 0,
             reader: None,
-            ready: VecDeque::new(),
-            series_found: 0,
+            ready_chunks: VecDeque::new(),
+            series_count: 0,
         })
     }
 
     /// Returns the next chunk, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<ScanChunk>> {
         loop {
-            if let Some(chunk) = self.ready.pop_front() {
+            if let Some(chunk) = self.ready_chunks.pop_front() {
                 return Ok(Some(chunk));
             }
             if let Some(mut reader) = self.reader.take() {
@@ -137,26 +137,26 @@ impl<D: Disk> Scan<D> {
                     }
                     Ok(None) => reader.finish(&self.read_context()),
                     Err(Error::Budget { .. }) if reader.can_fall_back() => {
-                        let passes = reader.into_multi_pass(&self.read_context());
-                        self.release_group();
-                        self.reader = Some(passes);
+                        let multi_pass_reader = reader.into_multi_pass(&self.read_context());
+                        self.release_tag_set();
+                        self.reader = Some(multi_pass_reader);
                         continue;
                     }
                     Err(error) => return Err(error),
                 }
             }
-            let Some((group, members)) = self.next_group().await? else { return Ok(None) };
+            let Some((group, tag_set_series)) = self.next_tag_set().await? else { return Ok(None) };
             match &self.request.output {
-                ScanOutput::Partials { .. } => self.aggregate(group, members).await?,
+                ScanOutput::Partials { .. } => self.aggregate(group, tag_set_series).await?,
                 ScanOutput::Rows { limit, lookahead: false } if (1..=TOP_ROWS_MAX).contains(limit) => {
-                    self.read_top_rows(group, members, *limit).await?;
+                    self.read_top_rows(group, tag_set_series, *limit).await?;
                 }
                 ScanOutput::Rows { limit, lookahead } => {
                     let (limit, lookahead) = (*limit, *lookahead);
-                    let merge = match self.merge(members, limit, lookahead).await {
+                    let merge = match self.merge(tag_set_series, limit, lookahead).await {
                         Ok(merge) => Some(merge),
                         Err(Error::Budget { .. }) if !lookahead => {
-                            self.release_group();
+                            self.release_tag_set();
                             None
                         }
                         Err(error) => return Err(error),
@@ -177,69 +177,80 @@ impl<D: Disk> Scan<D> {
         }
     }
 
-    async fn next_group(&mut self) -> Result<Option<(ScanGroup, Members<D>)>> {
-        self.release_group();
-        let next = self.groups.next(&self.sources, &self.request, &self.budget).await?;
-        Ok(next.map(|(group, members, bytes)| {
-            self.group_bytes = bytes;
-            (group, members)
+    async fn next_tag_set(&mut self) -> Result<Option<(ScanGroup, TagSetSeries<D>)>> {
+        self.release_tag_set();
+        let next = self.tag_sets.next(&self.sources, &self.request, &self.budget).await?;
+        Ok(next.map(|(group, tag_set_series, bytes)| {
+            self.tag_set_bytes = bytes;
+            (group, tag_set_series)
         }))
     }
 
     /// Releases the memory reserved for the series of the current tag set.
-    fn release_group(&mut self) {
-        self.budget.release(std::mem::take(&mut self.group_bytes));
+    fn release_tag_set(&mut self) {
+        self.budget.release(std::mem::take(&mut self.tag_set_bytes));
     }
 
-    async fn next_member(&mut self, members: &mut Members<D>) -> Result<Option<FoundSeries>> {
-        match members {
-            Members::List(list) => Ok(list.pop_front()),
-            Members::Stream { stream, counts_toward_limit } => {
-                let found = stream.next(&self.sources).await?;
-                if found.is_some() && *counts_toward_limit {
-                    self.series_found += 1;
-                    tag_sets::check_series_limit(self.series_found, self.request.series_max)?;
+    async fn next_series(&mut self, tag_set_series: &mut TagSetSeries<D>) -> Result<Option<MatchedSeries>> {
+        match tag_set_series {
+            TagSetSeries::List(list) => Ok(list.pop_front()),
+            TagSetSeries::Stream { stream, counts_toward_limit } => {
+                let series = stream.next(&self.sources).await?;
+                if series.is_some() && *counts_toward_limit {
+                    self.series_count += 1;
+                    tag_sets::check_series_limit(self.series_count, self.request.series_max)?;
                 }
-                Ok(found)
+                Ok(series)
             }
         }
     }
 
     /// Starts a merge of all series of a tag set.
-    async fn merge(&mut self, mut members: Members<D>, limit: u64, lookahead: bool) -> Result<SeriesMerger> {
-        let found = match members {
-            Members::List(list) => list.into(),
-            Members::Stream { .. } => {
-                let (mut found, mut retention) = (Vec::new(), BlockIndexRetention::new(&self.budget));
-                while let Some(mut series) = self.next_member(&mut members).await? {
+    async fn merge(
+        &mut self,
+        mut tag_set_series: TagSetSeries<D>,
+        limit: u64,
+        lookahead: bool,
+    ) -> Result<SeriesMerger> {
+        let matched_series = match tag_set_series {
+            TagSetSeries::List(list) => list.into(),
+            TagSetSeries::Stream { .. } => {
+                let (mut matched_series, mut retention) =
+                    (Vec::new(), BlockIndexRetention::new(&self.budget));
+                while let Some(mut series) = self.next_series(&mut tag_set_series).await? {
                     retention.retain_or_drop(&mut series);
                     let bytes = series.bytes() as u64;
                     self.budget.reserve(bytes)?;
-                    self.group_bytes += bytes;
-                    found.push(series);
+                    self.tag_set_bytes += bytes;
+                    matched_series.push(series);
                 }
-                found
+                matched_series
             }
         };
-        SeriesMerger::new(&self.read_context(), found, limit, lookahead).await
+        SeriesMerger::new(&self.read_context(), matched_series, limit, lookahead).await
     }
 
-    async fn read_top_rows(&mut self, group: ScanGroup, mut members: Members<D>, limit: u64) -> Result<()> {
+    async fn read_top_rows(
+        &mut self,
+        group: ScanGroup,
+        mut tag_set_series: TagSetSeries<D>,
+        limit: u64,
+    ) -> Result<()> {
         let mut top = TopRows::new(limit);
-        while let Some(found) = self.next_member(&mut members).await? {
-            match top.add_series(&self.read_context(), found).await {
+        while let Some(series) = self.next_series(&mut tag_set_series).await? {
+            match top.add_series(&self.read_context(), series).await {
                 Ok(()) => {}
                 // The rows do not fit in memory, so fall back to multiple passes.
                 Err(Error::Budget { .. }) => {
                     top.abandon(&self.budget);
-                    self.release_group();
+                    self.release_tag_set();
                     self.reader = Some(self.ordered_reader(group, None, limit));
                     return Ok(());
                 }
                 Err(error) => return Err(error),
             }
         }
-        self.ready.extend(top.finish(&self.budget, &group));
+        self.ready_chunks.extend(top.finish(&self.budget, &group));
         Ok(())
     }
 
@@ -248,22 +259,22 @@ impl<D: Disk> Scan<D> {
         OrderedReader::new(group, merge, filter, self.request.series_max, limit)
     }
 
-    async fn aggregate(&mut self, group: ScanGroup, mut members: Members<D>) -> Result<()> {
+    async fn aggregate(&mut self, group: ScanGroup, mut tag_set_series: TagSetSeries<D>) -> Result<()> {
         let ScanOutput::Partials { window, calls } = self.request.output.clone() else { return Ok(()) };
         let descending = self.request.descending;
         let mut state = None;
-        while let Some(found) = self.next_member(&mut members).await? {
+        while let Some(series) = self.next_series(&mut tag_set_series).await? {
             let aggregator = self.aggregator(&calls, window);
             let state = state.get_or_insert_with(|| aggregator.new_state());
-            self.sources.pace.consume(COLUMN_NS * calls.len() as u64).await;
-            aggregator.add_series(state, &found).await?;
+            self.sources.yield_budget.consume(COLUMN_NS * calls.len() as u64).await;
+            aggregator.add_series(state, &series).await?;
         }
         let Some(state) = state else { return Ok(()) };
-        self.sources.pace.consume(COLUMN_NS * calls.len() as u64).await;
+        self.sources.yield_budget.consume(COLUMN_NS * calls.len() as u64).await;
         let (windows, partials) = self.aggregator(&calls, window).finish(state, descending);
         for start in (0..windows.len()).step_by(CHUNK_ROWS) {
             let end = (start + CHUNK_ROWS).min(windows.len());
-            self.ready.push_back(ScanChunk::Partials {
+            self.ready_chunks.push_back(ScanChunk::Partials {
                 group: group.clone(),
                 windows: windows[start..end].to_vec(),
                 partials: partials.iter().map(|partial| slice_partial(partial, start, end)).collect(),

@@ -15,7 +15,7 @@ pub(crate) struct OrderedReader {
     filter: Option<TagFilter>,
     series_max: u64,
     rows_left: u64,
-    last: Option<Position>,
+    last_position: Option<Position>,
     strategy: Strategy,
 }
 
@@ -35,8 +35,8 @@ impl OrderedReader {
         limit: u64,
     ) -> Self {
         let strategy = merge.map_or_else(|| Strategy::MultiPass(MultiPassReader::new(None)), Strategy::Merge);
-        let left = if limit == 0 { u64::MAX } else { limit };
-        Self { group, filter, series_max, rows_left: left, last: None, strategy }
+        let rows_left = if limit == 0 { u64::MAX } else { limit };
+        Self { group, filter, series_max, rows_left, last_position: None, strategy }
     }
 
     /// Returns whether the reader can switch to multiple passes when memory runs out. Multi-pass reading does
@@ -47,8 +47,8 @@ impl OrderedReader {
 
     /// Switches to multi-pass reading, continuing after the last row returned.
     pub(crate) fn into_multi_pass<D: Disk>(mut self, context: &ReadContext<'_, D>) -> Self {
-        let passes = Strategy::MultiPass(MultiPassReader::new(self.last.clone()));
-        if let Strategy::Merge(merge) = std::mem::replace(&mut self.strategy, passes) {
+        let multi_pass = Strategy::MultiPass(MultiPassReader::new(self.last_position.clone()));
+        if let Strategy::Merge(merge) = std::mem::replace(&mut self.strategy, multi_pass) {
             merge.finish(context.budget);
         }
         self
@@ -58,8 +58,8 @@ impl OrderedReader {
         let (filter, series_max) = (self.filter.as_ref(), self.series_max);
         let chunk = match &mut self.strategy {
             Strategy::Merge(merge) => merge.next(context, &self.group).await?,
-            Strategy::MultiPass(passes) => {
-                passes.next(context, filter, series_max, &self.group, self.rows_left).await?
+            Strategy::MultiPass(multi_pass) => {
+                multi_pass.next(context, filter, series_max, &self.group, self.rows_left).await?
             }
         };
         if let Some(ScanChunk::Rows { times, series, series_keys, .. }) = &chunk
@@ -67,7 +67,7 @@ impl OrderedReader {
         {
             self.rows_left = self.rows_left.saturating_sub(times.len() as u64);
             let key = series_keys.get(*series as usize).cloned().unwrap_or_default();
-            self.last = Some(Position { time: directed_time(*time, context.descending), key });
+            self.last_position = Some(Position { time: directed_time(*time, context.descending), key });
         }
         Ok(chunk)
     }
@@ -76,7 +76,7 @@ impl OrderedReader {
     pub(crate) fn finish<D: Disk>(self, context: &ReadContext<'_, D>) {
         match self.strategy {
             Strategy::Merge(merge) => merge.finish(context.budget),
-            Strategy::MultiPass(passes) => passes.finish(context),
+            Strategy::MultiPass(multi_pass) => multi_pass.finish(context),
         }
     }
 }

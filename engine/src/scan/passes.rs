@@ -12,7 +12,7 @@ use super::gather::RowRef;
 use super::projection::OutputRows;
 use super::request::{ScanChunk, ScanGroup};
 use super::rows::{ChunkKeys, ReadContext, SeriesReader, chunk_rows, directed_time, gather_rows};
-use super::source::{AccessPattern, FoundSeries, Sources};
+use super::source::{AccessPattern, MatchedSeries, Sources};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{TagFilter, TimeRange};
@@ -58,7 +58,7 @@ pub(crate) struct MultiPassReader {
     has_more: bool,
     pass: Pass,
     /// The rows of the current pass that have not been returned, in reverse output order.
-    ordered: Vec<RowEntry>,
+    sorted_rows: Vec<RowEntry>,
 }
 
 /// The rows collected so far by one pass.
@@ -71,7 +71,7 @@ struct Pass {
     /// The index, key and retained row count of each series, sorted by index.
     series: Vec<(u32, Rc<Vec<u8>>, u32)>,
     /// Bytes reserved from the budget.
-    reserved: u64,
+    reserved_bytes: u64,
     /// True if rows after the last retained row were skipped.
     is_truncated: bool,
 }
@@ -79,7 +79,7 @@ struct Pass {
 impl MultiPassReader {
     /// Creates a reader for all rows after `after`.
     pub(crate) fn new(after: Option<Position>) -> Self {
-        Self { after, has_more: true, pass: Pass::default(), ordered: Vec::new() }
+        Self { after, has_more: true, pass: Pass::default(), sorted_rows: Vec::new() }
     }
 
     /// Returns the next chunk of at most `rows_max` rows, or `None` at the end. `series_max` is the request's
@@ -92,7 +92,7 @@ impl MultiPassReader {
         group: &ScanGroup,
         rows_max: u64,
     ) -> Result<Option<ScanChunk>> {
-        if self.ordered.is_empty() {
+        if self.sorted_rows.is_empty() {
             self.pass.clear(context);
             if !self.has_more || rows_max == 0 {
                 return Ok(None);
@@ -100,7 +100,7 @@ impl MultiPassReader {
             self.run_pass(context, filter, series_max).await?;
         }
         let count = (chunk_rows(context.projection.outputs.len()) as u64).min(rows_max) as usize;
-        let rows: Vec<RowEntry> = (0..count).map_while(|_| self.ordered.pop()).collect();
+        let rows: Vec<RowEntry> = (0..count).map_while(|_| self.sorted_rows.pop()).collect();
         let Some(last) = rows.last() else { return Ok(None) };
         self.after = Some(Position { time: last.time, key: self.pass.key(last.series).to_vec() });
         let mut keys = ChunkKeys::default();
@@ -124,26 +124,22 @@ impl MultiPassReader {
         series_max: u64,
     ) -> Result<()> {
         let bytes_max = context.budget.free() / BUDGET_DIVISOR;
-        let mut stream = context.sources.series(filter, AccessPattern::Everything).await?;
-        let mut number = 0u32;
-        while let Some(found) = stream.next(context.sources).await? {
-            if series_max > 0 && u64::from(number) >= series_max {
-                let wanted = u64::from(number) + 1;
-                return Err(Error::Limit {
-                    name: "max-select-series".into(),
-                    requested: wanted,
-                    max: series_max,
-                });
+        let mut stream = context.sources.series(filter, AccessPattern::All).await?;
+        let mut series_index = 0u32;
+        while let Some(series) = stream.next(context.sources).await? {
+            if series_max > 0 && u64::from(series_index) >= series_max {
+                let requested = u64::from(series_index) + 1;
+                return Err(Error::Limit { name: "max-select-series".into(), requested, max: series_max });
             }
-            self.add_series(context, found, number, bytes_max).await?;
-            number += 1;
+            self.add_series(context, series, series_index, bytes_max).await?;
+            series_index += 1;
         }
         self.has_more = self.pass.is_truncated;
-        self.ordered = Vec::with_capacity(self.pass.entries.len());
+        self.sorted_rows = Vec::with_capacity(self.pass.entries.len());
         while let Some(row) = self.pass.entries.pop() {
-            self.ordered.push(row);
-            if self.ordered.len().is_multiple_of(STEP_ROWS) {
-                context.sources.pace.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
+            self.sorted_rows.push(row);
+            if self.sorted_rows.len().is_multiple_of(STEP_ROWS) {
+                context.sources.yield_budget.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
             }
         }
         Ok(())
@@ -153,29 +149,32 @@ impl MultiPassReader {
     async fn add_series<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
-        found: FoundSeries,
-        number: u32,
+        matched_series: MatchedSeries,
+        series_index: u32,
         bytes_max: u64,
     ) -> Result<()> {
-        context.sources.pace.consume(VISIT_SERIES_NS).await;
-        let context = ReadContext { time: self.remaining_time_range(context, &found.key), ..*context };
+        context.sources.yield_budget.consume(VISIT_SERIES_NS).await;
+        let context =
+            ReadContext { time: self.remaining_time_range(context, &matched_series.key), ..*context };
         if context.time.is_empty() {
             return Ok(());
         }
-        let Some(mut series) = SeriesReader::open(&context, found, usize::MAX) else { return Ok(()) };
+        let Some(mut series) = SeriesReader::open(&context, matched_series, usize::MAX) else {
+            return Ok(());
+        };
         while let Some(bound) = series.bound(&context).await? {
-            if self.pass.is_past_cutoff(bound, number) {
+            if self.pass.is_past_cutoff(bound, series_index) {
                 break;
             }
             let Some(mut rows) = series.next(&context, usize::MAX).await? else { break };
-            let all = rows.len();
-            let useful = rows.times.partition_point(|time| {
-                !self.pass.is_past_cutoff(directed_time(*time, context.descending), number)
+            let row_count = rows.len();
+            let rows_before_cutoff = rows.times.partition_point(|time| {
+                !self.pass.is_past_cutoff(directed_time(*time, context.descending), series_index)
             });
-            rows.retain_range(0, useful);
-            self.pass.add(&context, number, &series.key, rows);
+            rows.retain_range(0, rows_before_cutoff);
+            self.pass.add(&context, series_index, &series.key, rows);
             self.pass.reserve_or_shrink(context.sources, context.budget, bytes_max).await?;
-            if useful < all {
+            if rows_before_cutoff < row_count {
                 break;
             }
         }
@@ -187,9 +186,9 @@ impl MultiPassReader {
         let Some(after) = &self.after else { return context.time };
         let time = directed_time(after.time, context.descending);
         // At the last returned timestamp, only series with greater keys remain.
-        let is_done = key <= after.key.as_slice();
+        let is_time_consumed = key <= after.key.as_slice();
         let TimeRange { start, end } = context.time;
-        match (context.descending, is_done) {
+        match (context.descending, is_time_consumed) {
             (false, false) => TimeRange::new(start.max(time), end),
             (false, true) => TimeRange::new(start.max(time.saturating_add(1)), end),
             (true, false) => TimeRange::new(start, end.min(time.saturating_add(1))),
@@ -274,7 +273,7 @@ impl Pass {
         loop {
             let required = self.required_bytes();
             let fits = required <= bytes_max || self.entries.len() <= 1;
-            match if fits { budget.resize(&mut self.reserved, required) } else { Ok(()) } {
+            match if fits { budget.resize(&mut self.reserved_bytes, required) } else { Ok(()) } {
                 Ok(()) if fits => return Ok(()),
                 Err(error) if self.entries.len() <= 1 => return Err(error),
                 _ => self.halve(sources).await,
@@ -283,14 +282,14 @@ impl Pass {
     }
 
     async fn halve<D: Disk>(&mut self, sources: &Sources<D>) {
-        let keep = self.entries.len().div_ceil(2).min(self.entries.len() - 1).max(1);
-        while self.entries.len() > keep {
+        let retained_count = self.entries.len().div_ceil(2).min(self.entries.len() - 1).max(1);
+        while self.entries.len() > retained_count {
             let Some(row) = self.entries.pop() else { break };
             if let Ok(at) = self.series.binary_search_by_key(&row.series, |(number, _, _)| *number) {
                 self.series[at].2 -= 1;
             }
             if self.entries.len().is_multiple_of(STEP_ROWS) {
-                sources.pace.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
+                sources.yield_budget.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
             }
         }
         self.is_truncated = true;
@@ -298,12 +297,12 @@ impl Pass {
         // Rebuild the chunks without the dropped rows.
         let mut entries = std::mem::take(&mut self.entries).into_vec();
         let mut chunks = Vec::with_capacity(entries.len().div_ceil(STEP_ROWS));
-        let width = self.chunks.iter().map(|chunk| chunk.columns.len()).max().unwrap_or(0);
-        for (number, part) in entries.chunks_mut(chunk_rows(width)).enumerate() {
+        let column_count = self.chunks.iter().map(|chunk| chunk.columns.len()).max().unwrap_or(0);
+        for (number, part) in entries.chunks_mut(chunk_rows(column_count)).enumerate() {
             let row_refs: Vec<RowRef> = part.iter().map(|row| (row.chunk, row.row)).collect();
             chunks.push(Rc::new(gather_rows(&self.chunks, &row_refs)));
             part.iter_mut().zip(0..).for_each(|(row, at)| (row.chunk, row.row) = (number as u32, at));
-            sources.pace.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
+            sources.yield_budget.consume(STEP_ROWS as u64 * SORT_ROW_NS).await;
         }
         self.entries = entries.into();
         self.chunks = chunks;
@@ -313,7 +312,7 @@ impl Pass {
     }
 
     fn clear<D: Disk>(&mut self, context: &ReadContext<'_, D>) {
-        context.budget.release(self.reserved);
+        context.budget.release(self.reserved_bytes);
         *self = Self::default();
     }
 }

@@ -3,7 +3,7 @@
 
 use hashbrown::HashMap;
 
-use super::filter::{Division, Program, SeriesMatch, SeriesProgram, keep_selected};
+use super::filter::{Division, Program, SeriesMatch, SeriesProgram, filter_column};
 use super::request::{ScanColumn, ScanRequest};
 use crate::error::Result;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, Value, series_key};
@@ -109,21 +109,25 @@ impl Projection {
     /// dropped.
     pub(crate) fn project(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
         if !rows.has_mixed_types() {
-            return self.project_one_type(series, rows);
+            return self.project_uniform_types(series, rows);
         }
         // The filter sees each value in its stored type, and each type has its own conversion.
         let columns = self.types().into_iter().map(Column::empty).collect();
-        let mut all = OutputRows { times: Vec::new(), columns };
+        let mut output = OutputRows { times: Vec::new(), columns };
         for run in rows.runs_of_one_type() {
-            let run = self.project_one_type(series, run);
-            all.times.extend(run.times);
-            all.columns.iter_mut().zip(&run.columns).for_each(|(column, more)| column.append(more));
+            let run = self.project_uniform_types(series, run);
+            output.times.extend(run.times);
+            output
+                .columns
+                .iter_mut()
+                .zip(&run.columns)
+                .for_each(|(column, run_column)| column.append(run_column));
         }
-        all
+        output
     }
 
     /// Implements [`project`](Self::project) for rows in which every field has a single type.
-    fn project_one_type(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
+    fn project_uniform_types(&self, series: &SeriesProjection, rows: Rows) -> OutputRows {
         let mut times = rows.times;
         let mut stored: Vec<Option<Column>> = vec![None; self.fields.len()];
         for (field, column) in rows.fields.into_iter().zip(rows.columns) {
@@ -139,7 +143,7 @@ impl Projection {
             if count < times.len() {
                 times = super::filter::selected_rows(&selected).iter().map(|row| times[*row]).collect();
                 for column in stored.iter_mut().flatten() {
-                    *column = keep_selected(column, &selected);
+                    *column = filter_column(column, &selected);
                 }
             }
         }
@@ -169,7 +173,7 @@ impl Projection {
     /// `value` returns a stored field's value at that time: `None` if it is unknown, and `Some(None)` if the
     /// field has no value. Returns `None` if any value is unknown or the row has none of the requested
     /// fields.
-    pub(crate) fn project_one(
+    pub(crate) fn project_single_row(
         &self,
         series: &SeriesProjection,
         time: i64,
@@ -205,22 +209,22 @@ impl Projection {
     }
 
     fn drop_rows_without_field(&self, rows: &mut OutputRows) {
-        let mut any = Bitmap::filled(rows.times.len(), false);
+        let mut has_field = Bitmap::filled(rows.times.len(), false);
         for (output, column) in self.outputs.iter().zip(&rows.columns) {
             if matches!(output, Output::Tag { .. }) {
                 continue;
             }
             let Some(present) = &column.present else { return };
-            for (word, more) in any.words.iter_mut().zip(&present.words) {
-                *word |= more;
+            for (word, present_word) in has_field.words.iter_mut().zip(&present.words) {
+                *word |= present_word;
             }
         }
-        if any.count() == rows.times.len() {
+        if has_field.count() == rows.times.len() {
             return;
         }
-        rows.times = super::filter::selected_rows(&any).iter().map(|row| rows.times[*row]).collect();
+        rows.times = super::filter::selected_rows(&has_field).iter().map(|row| rows.times[*row]).collect();
         for column in &mut rows.columns {
-            *column = keep_selected(column, &any);
+            *column = filter_column(column, &has_field);
         }
     }
 }
@@ -331,9 +335,9 @@ mod tests {
         let integers = convert_column(floats.clone(), FieldType::Integer, true)
             .expect("failed to cast floats to integers");
         assert_eq!((integers.get(0), integers.get(1)), (Some(Value::Integer(-2)), None));
-        let back =
+        let promoted =
             convert_column(integers, FieldType::Float, false).expect("failed to promote integers to floats");
-        assert_eq!(back.get(0), Some(Value::Float(-2.0)));
+        assert_eq!(promoted.get(0), Some(Value::Float(-2.0)));
         assert_eq!(convert_column(floats, FieldType::String, true), None);
     }
 }

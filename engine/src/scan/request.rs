@@ -152,30 +152,30 @@ pub struct PartialColumn {
 impl TagFilter {
     /// Returns the conjunction of `parts`, flattening any that are themselves `And`.
     pub fn all(parts: impl IntoIterator<Item = Self>) -> Self {
-        let mut all = Vec::new();
+        let mut operands = Vec::new();
         for part in parts {
             match part {
                 // A long chain is built one operand at a time, so reuse the accumulated vector instead of
                 // copying it.
-                Self::And(inner) if all.is_empty() => all = inner,
-                Self::And(inner) => all.extend(inner),
-                part => all.push(part),
+                Self::And(inner) if operands.is_empty() => operands = inner,
+                Self::And(inner) => operands.extend(inner),
+                part => operands.push(part),
             }
         }
-        Self::And(all)
+        Self::And(operands)
     }
 
     /// Returns the disjunction of `parts`, flattening any that are themselves `Or`.
     pub fn any(parts: impl IntoIterator<Item = Self>) -> Self {
-        let mut any = Vec::new();
+        let mut operands = Vec::new();
         for part in parts {
             match part {
-                Self::Or(inner) if any.is_empty() => any = inner,
-                Self::Or(inner) => any.extend(inner),
-                part => any.push(part),
+                Self::Or(inner) if operands.is_empty() => operands = inner,
+                Self::Or(inner) => operands.extend(inner),
+                part => operands.push(part),
             }
         }
-        Self::Or(any)
+        Self::Or(operands)
     }
 }
 

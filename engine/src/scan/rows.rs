@@ -21,7 +21,7 @@ use super::filter::take_rows;
 use super::gather::{RowRef, gather};
 use super::projection::{OutputRows, Projection, SeriesProjection};
 use super::request::{ScanChunk, ScanGroup};
-use super::source::{FoundSeries, Sources};
+use super::source::{MatchedSeries, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::limits::rows_max as rows_max_of;
@@ -81,7 +81,7 @@ pub(super) struct SeriesReader {
     cursor: Cursor,
     projection: SeriesProjection,
     /// Rows that have been decoded but not yet projected and returned.
-    rest: Option<Rows>,
+    buffered_rows: Option<Rows>,
 }
 
 impl SeriesReader {
@@ -89,17 +89,17 @@ impl SeriesReader {
     /// of rows after which the caller may stop.
     pub(super) fn open<D: Disk>(
         context: &ReadContext<'_, D>,
-        found: FoundSeries,
+        series: MatchedSeries,
         rows_hint: usize,
     ) -> Option<Self> {
-        let projection = context.projection.for_series(&found.key)?;
+        let projection = context.projection.for_series(&series.key)?;
         let ReadContext { sources, time, descending, .. } = *context;
-        let cursor = Cursor::new(sources, found.occurrences, time, descending, rows_hint);
-        Some(Self { key: Rc::new(found.key), cursor, projection, rest: None })
+        let cursor = Cursor::new(sources, series.locations, time, descending, rows_hint);
+        Some(Self { key: Rc::new(series.key), cursor, projection, buffered_rows: None })
     }
 
     pub(super) async fn bound<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> Result<Option<i64>> {
-        let rest = self.rest.as_ref().and_then(|rest| match context.descending {
+        let rest = self.buffered_rows.as_ref().and_then(|rest| match context.descending {
             true => rest.times.last(),
             false => rest.times.first(),
         });
@@ -119,9 +119,9 @@ impl SeriesReader {
     ) -> Result<Option<OutputRows>> {
         let fields = &context.projection.fields;
         // Every output column uses memory in every row, so wide rows need a lower limit.
-        let wide_max = rows_max_of(context.projection.outputs.len());
+        let batch_rows_max = rows_max_of(context.projection.outputs.len());
         loop {
-            let rest = self.rest.take().map(CursorItem::Rows);
+            let rest = self.buffered_rows.take().map(CursorItem::Rows);
             let next = match rest {
                 Some(rest) => Some(rest),
                 None => self.cursor.next(context.sources, &self.key, fields).await?,
@@ -129,8 +129,8 @@ impl SeriesReader {
             let Some(item) = next else { return Ok(None) };
             let (mut stored, mut unread, mut is_truncated) = match item {
                 CursorItem::Rows(rows) if rows.len() > rows_max && self.projection.filter().is_none() => {
-                    let (first, rest) = context.split_first_rows(rows, rows_max.min(wide_max));
-                    self.rest = Some(rest);
+                    let (first, rest) = context.split_first_rows(rows, rows_max.min(batch_rows_max));
+                    self.buffered_rows = Some(rest);
                     (first, None, false)
                 }
                 CursorItem::Rows(rows) => (rows, None, false),
@@ -147,7 +147,7 @@ impl SeriesReader {
                     if rows_max == 1
                         && let Some(row) = self.first_row_without_read(context, &unread)
                     {
-                        context.sources.pace.consume(VALUE_NS * row.columns.len() as u64).await;
+                        context.sources.yield_budget.consume(VALUE_NS * row.columns.len() as u64).await;
                         if unread.block.rows > 1 {
                             self.cursor.put_back(unread, row.times[0]);
                         }
@@ -157,22 +157,22 @@ impl SeriesReader {
                     (rows, Some(unread), is_truncated)
                 }
             };
-            if stored.len() > wide_max {
-                let (first, rest) = context.split_first_rows(stored, wide_max);
+            if stored.len() > batch_rows_max {
+                let (first, rest) = context.split_first_rows(stored, batch_rows_max);
                 stored = first;
-                if unread.is_some() && rows_max < wide_max {
+                if unread.is_some() && rows_max < batch_rows_max {
                     // Too many series are open to buffer the rest, so read the block again later.
                     is_truncated = true;
                 } else {
                     if let (Some(unread), true) = (unread.take(), is_truncated) {
                         self.cursor.put_back(unread, context.last_time(&rest.times));
                     }
-                    self.rest = Some(rest);
+                    self.buffered_rows = Some(rest);
                 }
             }
             let columns = context.projection.outputs.len() as u64 + 1;
             let cost_ns = ITEM_NS + (COLUMN_NS + VALUE_NS * stored.len() as u64) * columns;
-            context.sources.pace.consume(cost_ns).await;
+            context.sources.yield_budget.consume(cost_ns).await;
             let mut resume = context.last_time(&stored.times);
             let mut rows = context.projection.project(&self.projection, stored);
             if let Some(unread) = unread {
@@ -211,7 +211,8 @@ impl SeriesReader {
             return projection.keeps_every_row(&row).then(|| projection.project(&self.projection, row));
         }
         let time = if descending { block.time_max } else { block.time_min };
-        projection.project_one(&self.projection, time, |field| sources.edge_value(block, field, descending))
+        projection
+            .project_single_row(&self.projection, time, |field| sources.edge_value(block, field, descending))
     }
 
     /// Reads a block, and truncates it to the first `rows_max` rows in scan order if projection cannot drop
@@ -278,7 +279,7 @@ pub(crate) struct TopRows {
     /// The keys of the series that have retained rows, sorted by series index.
     keys: Vec<(u32, Rc<Vec<u8>>)>,
     next_series: u32,
-    reserved: u64,
+    reserved_bytes: u64,
 }
 
 /// Maximum number of candidate chunks before the retained rows are compacted into one.
@@ -287,7 +288,14 @@ const TOP_CHUNKS_MAX: usize = 64;
 impl TopRows {
     pub(crate) fn new(limit: u64) -> Self {
         let limit = limit as usize;
-        Self { limit, entries: Vec::new(), chunks: Vec::new(), keys: Vec::new(), next_series: 0, reserved: 0 }
+        Self {
+            limit,
+            entries: Vec::new(),
+            chunks: Vec::new(),
+            keys: Vec::new(),
+            next_series: 0,
+            reserved_bytes: 0,
+        }
     }
 
     /// Returns the directed time at or after which rows of later series cannot be in the result.
@@ -299,35 +307,35 @@ impl TopRows {
     pub(crate) async fn add_series<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
-        found: FoundSeries,
+        matched_series: MatchedSeries,
     ) -> Result<()> {
-        let number = self.next_series;
+        let series_index = self.next_series;
         self.next_series += 1;
-        let Some(mut series) = SeriesReader::open(context, found, self.limit) else { return Ok(()) };
-        let mut taken = 0;
+        let Some(mut series) = SeriesReader::open(context, matched_series, self.limit) else { return Ok(()) };
+        let mut rows_added = 0;
         let mut is_key_stored = false;
-        while taken < self.limit {
+        while rows_added < self.limit {
             let Some(bound) = series.bound(context).await? else { break };
             // For equal timestamps, the earlier series wins.
             if self.cutoff().is_some_and(|cutoff| bound >= cutoff) {
                 break;
             }
-            let Some(mut rows) = series.next(context, self.limit - taken).await? else { break };
-            let useful = match self.cutoff() {
+            let Some(mut rows) = series.next(context, self.limit - rows_added).await? else { break };
+            let rows_before_cutoff = match self.cutoff() {
                 None => rows.len(),
                 Some(cutoff) => {
                     rows.times.partition_point(|time| directed_time(*time, context.descending) < cutoff)
                 }
             };
-            let is_last = useful < rows.len();
-            rows.retain_range(0, useful.min(self.limit - taken));
-            taken += rows.len();
+            let is_last = rows_before_cutoff < rows.len();
+            rows.retain_range(0, rows_before_cutoff.min(self.limit - rows_added));
+            rows_added += rows.len();
             if !rows.is_empty() {
                 if !is_key_stored {
-                    self.keys.push((number, series.key.clone()));
+                    self.keys.push((series_index, series.key.clone()));
                     is_key_stored = true;
                 }
-                self.add(context, number, rows)?;
+                self.add(context, series_index, rows)?;
             }
             if is_last {
                 break;
@@ -350,7 +358,7 @@ impl TopRows {
             self.compact();
         }
         let rows: u64 = self.chunks.iter().map(|chunk| chunk.bytes()).sum();
-        context.budget.resize(&mut self.reserved, rows + 32 * self.entries.len() as u64)
+        context.budget.resize(&mut self.reserved_bytes, rows + 32 * self.entries.len() as u64)
     }
 
     fn compact(&mut self) {
@@ -359,19 +367,19 @@ impl TopRows {
         for (at, row) in self.entries.iter_mut().enumerate() {
             (row.2, row.3) = (0, at as u32);
         }
-        let mut numbers: Vec<u32> = self.entries.iter().map(|row| row.1).collect();
-        numbers.sort_unstable();
-        self.keys.retain(|(number, _)| numbers.binary_search(number).is_ok());
+        let mut series_indexes: Vec<u32> = self.entries.iter().map(|row| row.1).collect();
+        series_indexes.sort_unstable();
+        self.keys.retain(|(series_index, _)| series_indexes.binary_search(series_index).is_ok());
     }
 
     /// Discards the rows and releases their memory reservation.
     pub(crate) fn abandon(self, budget: &Budget) {
-        budget.release(self.reserved);
+        budget.release(self.reserved_bytes);
     }
 
     /// Returns the result chunks and releases the memory reservation.
     pub(crate) fn finish(mut self, budget: &Budget, group: &ScanGroup) -> Vec<ScanChunk> {
-        budget.release(self.reserved);
+        budget.release(self.reserved_bytes);
         // Usually all rows come from one series and need no compaction.
         let is_compact = |chunk: &Rc<OutputRows>| {
             chunk.len() == self.entries.len() && self.entries.iter().zip(0..).all(|(row, at)| row.3 == at)
@@ -396,7 +404,7 @@ impl TopRows {
             let series = self.entries[start..end]
                 .iter()
                 .map(|row| {
-                    let at = self.keys.binary_search_by_key(&row.1, |(number, _)| *number);
+                    let at = self.keys.binary_search_by_key(&row.1, |(series_index, _)| *series_index);
                     keys.position(row.1, at.map_or(&[], |at| self.keys[at].1.as_slice()))
                 })
                 .collect();
@@ -428,11 +436,11 @@ pub(crate) struct SeriesMerger {
 }
 
 struct MergeInput {
-    rows: SeriesReader,
+    reader: SeriesReader,
     /// Buffered rows. Those from index `at` onward have not been returned yet.
     chunk: Option<Rc<OutputRows>>,
     at: usize,
-    reserved: u64,
+    reserved_bytes: u64,
 }
 
 /// Memory used by each series in a merge before any rows are read.
@@ -443,13 +451,13 @@ impl SeriesMerger {
     /// rows.
     pub(crate) async fn new<D: Disk>(
         context: &ReadContext<'_, D>,
-        found: Vec<FoundSeries>,
+        series: Vec<MatchedSeries>,
         limit: u64,
         lookahead: bool,
     ) -> Result<Self> {
         let mut merge = Self {
-            series: Vec::with_capacity(found.len()),
-            heap: BinaryHeap::with_capacity(found.len()),
+            series: Vec::with_capacity(series.len()),
+            heap: BinaryHeap::with_capacity(series.len()),
             lookahead,
             rows_left: if limit == 0 { u64::MAX } else { limit },
             cutoff: None,
@@ -462,8 +470,8 @@ impl SeriesMerger {
             (None, 0) => usize::MAX,
             (None, limit) => usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_add(1)),
         };
-        for found in found {
-            let Some(mut rows) = SeriesReader::open(context, found, rows_hint) else { continue };
+        for series in series {
+            let Some(mut rows) = SeriesReader::open(context, series, rows_hint) else { continue };
             if let Err(error) = context.budget.reserve(SERIES_BYTES) {
                 merge.finish(context.budget);
                 return Err(error);
@@ -473,7 +481,7 @@ impl SeriesMerger {
                 Some(bound) => {
                     let sort_time = if lookahead { i64::MIN } else { bound };
                     merge.heap.push(Reverse((sort_time, merge.series.len() as u32)));
-                    merge.series.push(MergeInput { rows, chunk: None, at: 0, reserved: 0 });
+                    merge.series.push(MergeInput { reader: rows, chunk: None, at: 0, reserved_bytes: 0 });
                 }
             }
         }
@@ -501,17 +509,17 @@ impl SeriesMerger {
         let mut keys = ChunkKeys::default();
         let mut series = Vec::with_capacity(max_rows);
         while order.len() < max_rows {
-            let Some(Reverse((bound, number))) = self.heap.pop() else { break };
+            let Some(Reverse((bound, series_index))) = self.heap.pop() else { break };
             if self.cutoff.is_some_and(|last| bound > last) {
                 self.heap.clear();
                 break;
             }
-            let input = &mut self.series[number as usize];
+            let input = &mut self.series[series_index as usize];
             let Some(chunk) = input.chunk.clone() else {
-                chunk_indexes.remove(&number);
-                if let Some(time) = self.load(context, number).await? {
+                chunk_indexes.remove(&series_index);
+                if let Some(time) = self.load(context, series_index).await? {
                     // The bound may have been too low, so requeue the series with the row's actual time.
-                    self.heap.push(Reverse((if self.lookahead { bound } else { time }, number)));
+                    self.heap.push(Reverse((if self.lookahead { bound } else { time }, series_index)));
                 }
                 continue;
             };
@@ -521,24 +529,31 @@ impl SeriesMerger {
             let next = self.heap.peek().map(|next| next.0);
             let start = input.at;
             let max_rows = max_rows - order.len();
-            let end =
-                end_of_run(&chunk.times, start, max_rows, next, number, context.descending, self.lookahead);
-            let chunk_index = *chunk_indexes.entry(number).or_insert_with(|| {
+            let end = end_of_run(
+                &chunk.times,
+                start,
+                max_rows,
+                next,
+                series_index,
+                context.descending,
+                self.lookahead,
+            );
+            let chunk_index = *chunk_indexes.entry(series_index).or_insert_with(|| {
                 chunks.push(chunk.clone());
                 chunks.len() as u32 - 1
             });
-            let key = keys.position(number, &input.rows.key);
+            let key = keys.position(series_index, &input.reader.key);
             order.extend((start..end).map(|row| (chunk_index, row as u32)));
             series.resize(order.len(), key);
             input.at = end;
-            let row_before = directed_time(chunk.times[end - 1], context.descending);
+            let last_row_time = directed_time(chunk.times[end - 1], context.descending);
             if self.lookahead {
                 // The first row of a series does not count toward the limit.
                 let counted = (end - start) as u64 - u64::from(bound == i64::MIN);
                 self.rows_left = self.rows_left.saturating_sub(counted);
                 if self.rows_left == 0 && self.cutoff.is_none() {
-                    let run = end - start > 1;
-                    self.cutoff = Some(if run {
+                    let has_multiple_rows = end - start > 1;
+                    self.cutoff = Some(if has_multiple_rows {
                         directed_time(chunk.times[end - 2], context.descending)
                     } else {
                         bound
@@ -547,15 +562,15 @@ impl SeriesMerger {
                 if end == chunk.len() {
                     input.chunk = None;
                 }
-                self.heap.push(Reverse((row_before, number)));
+                self.heap.push(Reverse((last_row_time, series_index)));
             } else if end < chunk.len() {
-                self.heap.push(Reverse((directed_time(chunk.times[end], context.descending), number)));
+                self.heap.push(Reverse((directed_time(chunk.times[end], context.descending), series_index)));
             } else {
                 input.chunk = None;
                 // The next bound is known without reading a block.
-                match input.rows.bound(context).await? {
-                    Some(bound) => self.heap.push(Reverse((bound, number))),
-                    None => self.finish_series(context, number),
+                match input.reader.bound(context).await? {
+                    Some(bound) => self.heap.push(Reverse((bound, series_index))),
+                    None => self.finish_series(context, series_index),
                 }
             }
         }
@@ -566,7 +581,7 @@ impl SeriesMerger {
             return Ok(None);
         }
         let rows = gather_rows(&chunks, &order);
-        context.sources.pace.consume(VALUE_NS * (rows.len() * (rows.columns.len() + 1)) as u64).await;
+        context.sources.yield_budget.consume(VALUE_NS * (rows.len() * (rows.columns.len() + 1)) as u64).await;
         Ok(Some(ScanChunk::Rows {
             group: group.clone(),
             times: rows.times,
@@ -578,15 +593,19 @@ impl SeriesMerger {
 
     /// Buffers the next rows of a series. Returns the directed time of the first row, or `None` if the series
     /// is exhausted.
-    async fn load<D: Disk>(&mut self, context: &ReadContext<'_, D>, number: u32) -> Result<Option<i64>> {
+    async fn load<D: Disk>(
+        &mut self,
+        context: &ReadContext<'_, D>,
+        series_index: u32,
+    ) -> Result<Option<i64>> {
         let rows_max = self.rows_max(context);
-        let input = &mut self.series[number as usize];
-        let Some(rows) = input.rows.next(context, rows_max).await? else {
-            self.finish_series(context, number);
+        let input = &mut self.series[series_index as usize];
+        let Some(rows) = input.reader.next(context, rows_max).await? else {
+            self.finish_series(context, series_index);
             return Ok(None);
         };
-        let rest = input.rows.rest.as_ref().map_or(0, Rows::bytes) as u64;
-        context.budget.resize(&mut input.reserved, rows.bytes() + rest)?;
+        let rest = input.reader.buffered_rows.as_ref().map_or(0, Rows::bytes) as u64;
+        context.budget.resize(&mut input.reserved_bytes, rows.bytes() + rest)?;
         let time = directed_time(rows.times[0], context.descending);
         input.chunk = Some(Rc::new(rows));
         input.at = 0;
@@ -604,16 +623,16 @@ impl SeriesMerger {
         })
     }
 
-    fn finish_series<D: Disk>(&mut self, context: &ReadContext<'_, D>, number: u32) {
-        let input = &mut self.series[number as usize];
-        context.budget.release(input.reserved);
-        input.reserved = 0;
+    fn finish_series<D: Disk>(&mut self, context: &ReadContext<'_, D>, series_index: u32) {
+        let input = &mut self.series[series_index as usize];
+        context.budget.release(input.reserved_bytes);
+        input.reserved_bytes = 0;
         input.chunk = None;
     }
 
     /// Releases the merge's remaining memory reservation.
     pub(crate) fn finish(self, budget: &Budget) {
-        let reserved: u64 = self.series.iter().map(|input| input.reserved + SERIES_BYTES).sum();
+        let reserved: u64 = self.series.iter().map(|input| input.reserved_bytes + SERIES_BYTES).sum();
         budget.release(reserved);
     }
 }
@@ -625,7 +644,7 @@ fn end_of_run(
     start: usize,
     rows_max: usize,
     next: Option<(i64, u32)>,
-    number: u32,
+    series_index: u32,
     descending: bool,
     lookahead: bool,
 ) -> usize {
@@ -634,7 +653,8 @@ fn end_of_run(
     // In lookahead mode, a row sorts by the timestamp of the previous row.
     let sort_time = |row: usize| times[if lookahead && row > start { row - 1 } else { row }];
     let comes_first = |row: usize| {
-        (lookahead && row == start) || (directed_time(sort_time(row), descending), number) < (time, other)
+        (lookahead && row == start)
+            || (directed_time(sort_time(row), descending), series_index) < (time, other)
     };
     if comes_first(limit - 1) {
         return limit;

@@ -11,7 +11,7 @@ use super::budget::Budget;
 use super::request::{
     Expr, MeasurementSchema, ScanCost, SchemaQuery, SchemaQueryKind, SchemaQueryReply, SeriesOrder,
 };
-use super::source::{AccessPattern, FoundSeries, ShardSources, Sources};
+use super::source::{AccessPattern, MatchedSeries, ShardSources, Sources};
 use super::top_series::TopSeries;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -43,10 +43,10 @@ pub(crate) async fn query_schema_from_sources<D: Disk>(
     request: &SchemaQuery,
     reservation: Option<Reservation>,
 ) -> Result<SchemaQueryReply> {
-    let (budget, pace) = (Budget::new(request.budget_bytes, reservation), YieldBudget::new());
+    let (budget, yield_budget) = (Budget::new(request.budget_bytes, reservation), YieldBudget::new());
     let mut measurements: BTreeSet<Vec<u8>> = match &request.measurements {
         Some(names) => names.iter().cloned().collect(),
-        None => measurement_names(&shards, request.time, &pace).await?,
+        None => measurement_names(&shards, request.time, &yield_budget).await?,
     };
     // Apply a filter on the measurement name alone here. This avoids opening other measurements and visiting
     // every series.
@@ -60,7 +60,7 @@ pub(crate) async fn query_schema_from_sources<D: Disk>(
         unfiltered = SchemaQuery { series: None, ..request.clone() };
         request = &unfiltered;
     }
-    let executor = SchemaQueryExecutor { shards, request, budget, pace };
+    let executor = SchemaQueryExecutor { shards, request, budget, yield_budget };
     Ok(match &request.kind {
         SchemaQueryKind::Measurements => {
             SchemaQueryReply::Measurements(executor.measurements(&measurements).await?)
@@ -81,7 +81,7 @@ pub(crate) async fn query_schema_from_sources<D: Disk>(
 async fn measurement_names<D: Disk>(
     shards: &[ShardSources<D>],
     time: TimeRange,
-    pace: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) -> Result<BTreeSet<Vec<u8>>> {
     let mut names = BTreeSet::new();
     for shard in shards {
@@ -90,14 +90,14 @@ async fn measurement_names<D: Disk>(
                 let schema = file.reader.schema().await?;
                 for name in schema.measurement_names() {
                     names.insert(name.to_vec());
-                    pace.consume(NAME_NS).await;
+                    yield_budget.consume(NAME_NS).await;
                 }
             }
         }
         if !shard.cache.is_empty() && shard.cache.time_range().overlaps(&time) {
             for name in shard.cache.measurements() {
                 names.insert(name);
-                pace.consume(NAME_NS).await;
+                yield_budget.consume(NAME_NS).await;
             }
         }
     }
@@ -109,7 +109,7 @@ struct SchemaQueryExecutor<'a, D: Disk> {
     request: &'a SchemaQuery,
     budget: Budget,
     /// The yield budget across measurements. Each measurement's sources have their own.
-    pace: YieldBudget,
+    yield_budget: YieldBudget,
 }
 
 impl<D: Disk> SchemaQueryExecutor<'_, D> {
@@ -123,20 +123,20 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
 
     async fn open(&self, measurement: &[u8]) -> Result<Sources<D>> {
         // The time spent on the previous measurement is unknown here, so always check whether to yield.
-        self.pace.consume_at_least(OPEN_NS).await;
+        self.yield_budget.consume_at_least(OPEN_NS).await;
         Sources::open(self.shards.clone(), measurement, self.request.time).await
     }
 
     /// Calls `visit` for every series of the measurement that is not deleted, in key order, until it returns
     /// false.
-    async fn each_series(
+    async fn for_each_series(
         &self,
         sources: &Sources<D>,
-        mut each: impl FnMut(FoundSeries) -> Result<bool>,
+        mut visit: impl FnMut(MatchedSeries) -> Result<bool>,
     ) -> Result<()> {
         let mut stream = sources.series(self.filter(), AccessPattern::Oldest).await?;
-        while let Some(found) = stream.next(sources).await? {
-            if sources.is_alive(&found).await? && !each(found)? {
+        while let Some(series) = stream.next(sources).await? {
+            if sources.has_live_rows(&series).await? && !visit(series)? {
                 break;
             }
         }
@@ -146,7 +146,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
     /// Returns whether the measurement has a matching series that is not deleted.
     async fn exists(&self, sources: &Sources<D>) -> Result<bool> {
         let mut exists = false;
-        self.each_series(sources, |_| {
+        self.for_each_series(sources, |_| {
             exists = true;
             Ok(false)
         })
@@ -155,17 +155,17 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
     }
 
     async fn measurements(&self, names: &BTreeSet<Vec<u8>>) -> Result<Vec<Vec<u8>>> {
-        let mut found = Vec::new();
+        let mut measurements = Vec::new();
         for name in names {
-            if found.len() >= self.limit() {
+            if measurements.len() >= self.limit() {
                 break;
             }
             if self.exists(&self.open(name).await?).await? {
                 self.budget.reserve(ITEM_BYTES + name.len() as u64)?;
-                found.push(name.clone());
+                measurements.push(name.clone());
             }
         }
-        Ok(found)
+        Ok(measurements)
     }
 
     async fn schemas(&self, names: &BTreeSet<Vec<u8>>) -> Result<Vec<MeasurementSchema>> {
@@ -180,16 +180,16 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
             }
             let mut fields: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
             // Fields of files with tombstones, which may have no values left.
-            let mut masked: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
+            let mut masked_fields: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
             let mut tag_keys: BTreeSet<Vec<u8>> = BTreeSet::new();
             for shard in &self.shards {
                 for file in &shard.files {
                     if file.span().overlaps(&self.request.time) {
                         let schema = file.reader.schema().await?;
-                        let known = if file.masks.is_some() { &mut masked } else { &mut fields };
+                        let target_set = if file.masks.is_some() { &mut masked_fields } else { &mut fields };
                         for (_, field, field_type) in schema.fields_of(name) {
-                            known.insert((field.to_vec(), field_type));
-                            self.pace.consume(NAME_NS).await;
+                            target_set.insert((field.to_vec(), field_type));
+                            self.yield_budget.consume(NAME_NS).await;
                         }
                         if !self.needs_series_scan(&sources) {
                             tag_keys.extend(schema.tag_keys_of(name).into_iter().map(<[u8]>::to_vec));
@@ -200,11 +200,11 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                     fields.extend(shard.cache.fields_of(name));
                 }
             }
-            if !masked.is_subset(&fields) {
-                let mut stream = sources.series(None, AccessPattern::Everything).await?;
-                while let Some(found) = stream.next(&sources).await? {
-                    sources.add_remaining_fields(&found, &mut fields).await?;
-                    if masked.is_subset(&fields) {
+            if !masked_fields.is_subset(&fields) {
+                let mut stream = sources.series(None, AccessPattern::All).await?;
+                while let Some(series) = stream.next(&sources).await? {
+                    sources.add_remaining_fields(&series, &mut fields).await?;
+                    if masked_fields.is_subset(&fields) {
                         break;
                     }
                 }
@@ -217,13 +217,13 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                 }
             };
             if self.needs_series_scan(&sources) {
-                self.each_series(&sources, |found| {
-                    add_keys(&found.key, &mut tag_keys);
+                self.for_each_series(&sources, |series| {
+                    add_keys(&series.key, &mut tag_keys);
                     Ok(true)
                 })
                 .await?;
             } else {
-                sources.each_cached_key(|key| add_keys(key, &mut tag_keys)).await;
+                sources.for_each_cached_key(|key| add_keys(key, &mut tag_keys)).await;
             }
             let name_bytes: usize = fields.iter().map(|field| field.0.len()).sum::<usize>()
                 + tag_keys.iter().map(Vec::len).sum::<usize>();
@@ -247,17 +247,17 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
         for name in names {
             let sources = self.open(name).await?;
             let before = keys.len();
-            self.each_series(&sources, |found| {
-                self.budget.reserve(ITEM_BYTES + found.key.len() as u64)?;
-                keys.push(found.key);
+            self.for_each_series(&sources, |series| {
+                self.budget.reserve(ITEM_BYTES + series.key.len() as u64)?;
+                keys.push(series.key);
                 Ok(keys.len() - before < self.limit())
             })
             .await?;
         }
         // Keys of two measurements may interleave: `m`, `m!,a=1`, `m,a=1`.
-        let mut keys = sorted(keys, &self.pace).await;
+        let mut keys = sorted(keys, &self.yield_budget).await;
         if keys.len() > self.limit() {
-            drop_gradually(keys.split_off(self.limit()), &self.pace).await;
+            drop_gradually(keys.split_off(self.limit()), &self.yield_budget).await;
         }
         Ok(keys)
     }
@@ -275,7 +275,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                 break;
             }
             let sources = self.open(name).await?;
-            self.each_series(&sources, |found| top.offer(found.key).map(|()| true)).await?;
+            self.for_each_series(&sources, |series| top.offer(series.key).map(|()| true)).await?;
         }
         Ok(top.into_keys())
     }
@@ -285,7 +285,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
         names: &BTreeSet<Vec<u8>>,
         keys: &[Vec<u8>],
     ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
-        let mut found = Vec::new();
+        let mut tag_values = Vec::new();
         let keys: BTreeSet<&Vec<u8>> = keys.iter().collect();
         for name in names {
             let sources = self.open(name).await?;
@@ -293,14 +293,14 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                 TopTagValues { pairs: BTreeSet::new(), count_max: self.limit(), budget: &self.budget };
             let add = |key: &[u8], values: &mut TopTagValues<'_>| -> Result<()> {
                 for (tag, value) in series_key::tags(key) {
-                    if keys.iter().any(|wanted| wanted.as_slice() == tag.as_ref()) {
+                    if keys.iter().any(|requested_key| requested_key.as_slice() == tag.as_ref()) {
                         values.offer(tag, value)?;
                     }
                 }
                 Ok(())
             };
             if self.needs_series_scan(&sources) {
-                self.each_series(&sources, |series| {
+                self.for_each_series(&sources, |series| {
                     add(&series.key, &mut values)?;
                     Ok(true)
                 })
@@ -308,7 +308,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
             } else {
                 let mut result = Ok(());
                 sources
-                    .each_cached_key(|key| {
+                    .for_each_cached_key(|key| {
                         if result.is_ok() {
                             result = add(key, &mut values);
                         }
@@ -321,13 +321,13 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                     }
                 }
             }
-            found.reserve(values.pairs.len());
+            tag_values.reserve(values.pairs.len());
             for (key, value) in values.pairs {
-                found.push((name.clone(), key, value));
-                self.pace.consume(NAME_NS).await;
+                tag_values.push((name.clone(), key, value));
+                self.yield_budget.consume(NAME_NS).await;
             }
         }
-        Ok(found)
+        Ok(tag_values)
     }
 
     async fn cost(&self, names: &BTreeSet<Vec<u8>>) -> Result<ScanCost> {
@@ -335,11 +335,11 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
         for name in names {
             let sources = self.open(name).await?;
             cost.files = cost.files.max(sources.file_count());
-            let mut stream = sources.series(self.filter(), AccessPattern::Everything).await?;
-            while let Some(found) = stream.next(&sources).await? {
+            let mut stream = sources.series(self.filter(), AccessPattern::All).await?;
+            while let Some(series) = stream.next(&sources).await? {
                 cost.series += 1;
-                cost.cached_values += sources.cached_rows(&found);
-                for (blocks, bytes) in sources.file_blocks(&found, self.request.time).await? {
+                cost.cached_values += sources.cached_rows(&series);
+                for (blocks, bytes) in sources.file_blocks(&series, self.request.time).await? {
                     cost.blocks += blocks;
                     cost.block_bytes += bytes;
                 }

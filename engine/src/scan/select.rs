@@ -25,12 +25,13 @@ pub(crate) async fn matching_positions<D: Disk>(
     reader: &TsmReader<D>,
     measurement: &[u8],
     filter: Option<&TagFilter>,
-    pace: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) -> Result<Option<Positions>> {
     let Some(filter) = filter else { return Ok(None) };
-    let evaluator = PostingsEvaluator { reader, measurement, all: OnceCell::new(), pace };
+    let evaluator = PostingsEvaluator { reader, measurement, all_positions: OnceCell::new(), yield_budget };
     let matching = evaluator.evaluate(filter).await?;
-    let is_sparse = matching.len() < 64 || matching.len() <= evaluator.all().await?.len() / DENSE_DIVISOR;
+    let is_sparse =
+        matching.len() < 64 || matching.len() <= evaluator.all_positions().await?.len() / DENSE_DIVISOR;
     Ok(is_sparse.then_some(matching))
 }
 
@@ -44,18 +45,18 @@ struct PostingsEvaluator<'a, D: Disk> {
     reader: &'a TsmReader<D>,
     measurement: &'a [u8],
     /// All series of the measurement. Loaded lazily, because a lookup by tag value does not need them.
-    all: OnceCell<Positions>,
-    pace: &'a YieldBudget,
+    all_positions: OnceCell<Positions>,
+    yield_budget: &'a YieldBudget,
 }
 
 impl<D: Disk> PostingsEvaluator<'_, D> {
-    async fn all(&self) -> Result<&[u32]> {
-        if self.all.get().is_none() {
+    async fn all_positions(&self) -> Result<&[u32]> {
+        if self.all_positions.get().is_none() {
             // Evaluation is sequential, so the cell cannot be set during this await.
             let all = self.reader.measurement_positions(self.measurement).await?;
-            let _ = self.all.set(all);
+            let _ = self.all_positions.set(all);
         }
-        Ok(self.all.get().map_or(&[], Vec::as_slice))
+        Ok(self.all_positions.get().map_or(&[], Vec::as_slice))
     }
 
     /// Returns the positions that match `filter`. The future is boxed because the function is recursive.
@@ -65,19 +66,19 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
     ) -> Pin<Box<dyn Future<Output = Result<Positions>> + 'f>> {
         Box::pin(async move {
             if let Some(is_match) = match_measurement_name(filter, self.measurement)? {
-                return Ok(if is_match { self.all().await?.to_vec() } else { Vec::new() });
+                return Ok(if is_match { self.all_positions().await?.to_vec() } else { Vec::new() });
             }
             Ok(match filter {
-                TagFilter::Constant(true) => self.all().await?.to_vec(),
+                TagFilter::Constant(true) => self.all_positions().await?.to_vec(),
                 TagFilter::Constant(false) => Vec::new(),
-                TagFilter::Equal { name, value } => self.equal(name, value).await?,
+                TagFilter::Equal { name, value } => self.positions_equal_to(name, value).await?,
                 TagFilter::NotEqual { name, value } => {
-                    subtract(self.all().await?, &self.equal(name, value).await?)
+                    subtract(self.all_positions().await?, &self.positions_equal_to(name, value).await?)
                 }
-                TagFilter::Matches { name, .. } => self.matching(name, filter).await?,
+                TagFilter::Matches { name, .. } => self.positions_matching(name, filter).await?,
                 TagFilter::NotMatches { name, pattern } => {
                     let positive = TagFilter::Matches { name: name.clone(), pattern: pattern.clone() };
-                    subtract(self.all().await?, &self.matching(name, &positive).await?)
+                    subtract(self.all_positions().await?, &self.positions_matching(name, &positive).await?)
                 }
                 TagFilter::And(parts) => {
                     // Evaluate equalities first. Each needs only one lookup, and an empty result ends the
@@ -97,7 +98,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
                     }
                     match result {
                         Some(result) => result,
-                        None => self.all().await?.to_vec(),
+                        None => self.all_positions().await?.to_vec(),
                     }
                 }
                 TagFilter::Or(parts) => {
@@ -107,7 +108,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
                     let mut sort_at = UNSORTED_MAX;
                     for part in parts {
                         let positions = self.evaluate(part).await?;
-                        self.pace.consume(1_000 + 10 * positions.len() as u64).await;
+                        self.yield_budget.consume(1_000 + 10 * positions.len() as u64).await;
                         result.extend(positions);
                         if result.len() >= sort_at {
                             result.sort_unstable();
@@ -123,7 +124,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
         })
     }
 
-    async fn equal(&self, name: &[u8], value: &[u8]) -> Result<Positions> {
+    async fn positions_equal_to(&self, name: &[u8], value: &[u8]) -> Result<Positions> {
         if value.is_empty() {
             return self.without_tag(name).await;
         }
@@ -132,16 +133,16 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
 
     /// Returns the series that do not have the tag.
     async fn without_tag(&self, name: &[u8]) -> Result<Positions> {
-        let with = self.values_where(name, MatchCost::default(), |_| true).await?;
-        Ok(subtract(self.all().await?, &with))
+        let with_tag = self.positions_where(name, MatchCost::default(), |_| true).await?;
+        Ok(subtract(self.all_positions().await?, &with_tag))
     }
 
-    async fn matching(&self, name: &[u8], filter: &TagFilter) -> Result<Positions> {
+    async fn positions_matching(&self, name: &[u8], filter: &TagFilter) -> Result<Positions> {
         let matcher = TagMatcher::new(filter)?;
         // Charge for compiling the pattern here, because the tag may have no values to charge for.
-        matcher.cost().charge(self.pace, COMPILE_NS).await;
+        matcher.cost().charge(self.yield_budget, COMPILE_NS).await;
         let is_match = |value: &[u8]| matcher.matches_value(name, value).unwrap_or(false);
-        let matching = self.values_where(name, matcher.cost(), is_match).await?;
+        let matching = self.positions_where(name, matcher.cost(), is_match).await?;
         if !is_match(b"") {
             return Ok(matching);
         }
@@ -149,7 +150,7 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
     }
 
     /// Returns the series whose value of the tag satisfies `predicate`. `cost` is the cost of one call to it.
-    async fn values_where(
+    async fn positions_where(
         &self,
         name: &[u8],
         cost: MatchCost,
@@ -162,11 +163,11 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
             if predicate(value) {
                 values.positions(&mut positions)?;
             }
-            cost.charge(self.pace, 100 + 10 * (positions.len() - before) as u64).await;
+            cost.charge(self.yield_budget, 100 + 10 * (positions.len() - before) as u64).await;
         }
         // A series has one value per tag, so there are no duplicates to remove.
         positions.sort_unstable();
-        if positions.len() > self.all().await?.len() {
+        if positions.len() > self.all_positions().await?.len() {
             return Err(Error::Invalid(format!(
                 "BUG: tag postings list more series than the measurement has in {}",
                 self.reader.path()

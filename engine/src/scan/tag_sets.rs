@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::budget::Budget;
 use super::request::{PartialKind, ScanGroup, ScanOutput, ScanRequest};
 use super::rows::TOP_ROWS_MAX;
-use super::source::{AccessPattern, FoundSeries, SeriesStream, Sources};
+use super::source::{AccessPattern, MatchedSeries, SeriesStream, Sources};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::{TagFilter, TagNames};
@@ -28,9 +28,9 @@ pub(crate) enum TagSets<D: Disk> {
     /// A single tag set, whose series are streamed.
     One(Option<SeriesStream<D>>),
     Many {
-        listed: BTreeMap<Vec<Vec<u8>>, SeriesList>,
+        tag_sets: BTreeMap<Vec<Vec<u8>>, SeriesList>,
         /// The last tag set in `tag_sets`, if more tag sets follow it.
-        more_after: Option<Vec<Vec<u8>>>,
+        resume_after: Option<Vec<Vec<u8>>>,
     },
 }
 
@@ -38,23 +38,23 @@ pub(crate) enum TagSets<D: Disk> {
 #[derive(Default)]
 pub(crate) struct SeriesList {
     /// `None` if there are too many series to hold in memory.
-    series: Option<Vec<FoundSeries>>,
+    series: Option<Vec<MatchedSeries>>,
     /// Bytes reserved from the budget.
     bytes: u64,
 }
 
 /// The series of the current tag set.
-pub(crate) enum Members<D: Disk> {
+pub(crate) enum TagSetSeries<D: Disk> {
     /// `counts_toward_limit` is true if the series have not yet been counted against the series limit.
     Stream {
         stream: SeriesStream<D>,
         counts_toward_limit: bool,
     },
-    List(VecDeque<FoundSeries>),
+    List(VecDeque<MatchedSeries>),
 }
 
 /// A tag set, its series, and the bytes reserved for them.
-pub(crate) type TagSet<D> = (ScanGroup, Members<D>, u64);
+pub(crate) type TagSet<D> = (ScanGroup, TagSetSeries<D>, u64);
 
 impl<D: Disk> TagSets<D> {
     pub(crate) async fn next(
@@ -68,26 +68,27 @@ impl<D: Disk> TagSets<D> {
                 Self::Unresolved => *self = Self::resolve(sources, request, budget, None).await?,
                 Self::One(stream) => {
                     let group = ScanGroup { values: Vec::new() };
-                    let stream =
-                        stream.take().map(|stream| Members::Stream { stream, counts_toward_limit: true });
-                    return Ok(stream.map(|members| (group, members, 0)));
+                    let stream = stream
+                        .take()
+                        .map(|stream| TagSetSeries::Stream { stream, counts_toward_limit: true });
+                    return Ok(stream.map(|tag_set_series| (group, tag_set_series, 0)));
                 }
-                Self::Many { listed, more_after } => match (
+                Self::Many { tag_sets: listed, resume_after: more_after } => match (
                     if request.descending { listed.pop_last() } else { listed.pop_first() },
                     more_after.take(),
                 ) {
                     (Some((values, SeriesList { series, bytes })), more) => {
                         *more_after = more;
                         let group = ScanGroup { values };
-                        let members = match series {
-                            Some(list) => Members::List(list.into()),
+                        let tag_set_series = match series {
+                            Some(list) => TagSetSeries::List(list.into()),
                             None => {
                                 let filter = tag_set_filter(request, &group);
                                 let stream = sources.series(filter.as_ref(), access_pattern(request)).await?;
-                                Members::Stream { stream, counts_toward_limit: false }
+                                TagSetSeries::Stream { stream, counts_toward_limit: false }
                             }
                         };
-                        return Ok(Some((group, members, bytes)));
+                        return Ok(Some((group, tag_set_series, bytes)));
                     }
                     (None, Some(after)) => {
                         *self = Self::resolve(sources, request, budget, Some(after)).await?;
@@ -116,19 +117,19 @@ impl<D: Disk> TagSets<D> {
         let mut collector = TagSetCollector { descending: request.descending, ..TagSetCollector::default() };
         let mut retention = BlockIndexRetention::new(budget);
         let dimensions = TagNames::new(request.dimensions.iter().map(Vec::as_slice));
-        let mut series_found = 0;
-        while let Some(mut found) = stream.next(sources).await? {
-            series_found += 1;
-            check_series_limit(series_found, request.series_max)?;
-            retention.retain_or_drop(&mut found);
-            sources.pace.consume(500).await;
-            let values = dimensions.values(&found.key);
+        let mut series_count = 0;
+        while let Some(mut series) = stream.next(sources).await? {
+            series_count += 1;
+            check_series_limit(series_count, request.series_max)?;
+            retention.retain_or_drop(&mut series);
+            sources.yield_budget.consume(500).await;
+            let values = dimensions.values(&series.key);
             if after.as_ref().is_none_or(|after| collector.comes_after(&values, after)) {
-                collector.add(values, found, bytes_max, budget)?;
+                collector.add(values, series, bytes_max, budget)?;
             }
         }
-        let more_after = if collector.is_truncated { collector.last().cloned() } else { None };
-        Ok(Self::Many { listed: collector.sets, more_after })
+        let resume_after = if collector.is_truncated { collector.last().cloned() } else { None };
+        Ok(Self::Many { tag_sets: collector.sets, resume_after })
     }
 }
 
@@ -144,37 +145,37 @@ impl BlockIndexRetention {
     }
 
     /// Accounts for the block indexes of a series, or drops them if they do not fit.
-    pub(crate) fn retain_or_drop(&mut self, found: &mut FoundSeries) {
-        match self.bytes_left.checked_sub(found.blocks_bytes() as u64) {
+    pub(crate) fn retain_or_drop(&mut self, series: &mut MatchedSeries) {
+        match self.bytes_left.checked_sub(series.blocks_bytes() as u64) {
             Some(left) => self.bytes_left = left,
-            None => found.drop_blocks(),
+            None => series.drop_blocks(),
         }
     }
 }
 
 /// Predicts which blocks of each series the scan will read.
 fn access_pattern(request: &ScanRequest) -> AccessPattern {
-    let towards = |newest| if newest { AccessPattern::Newest } else { AccessPattern::Oldest };
+    let from_end = |newest| if newest { AccessPattern::Newest } else { AccessPattern::Oldest };
     match &request.output {
         // A row filter can skip any number of blocks, so the limit helps only without one.
         ScanOutput::Rows { limit: 1..=TOP_ROWS_MAX, .. } if request.rows.is_none() => {
-            towards(request.descending)
+            from_end(request.descending)
         }
         ScanOutput::Partials { window: None, calls } => {
-            let all = |kind| calls.iter().all(|call| call.kind == kind);
-            match (all(PartialKind::First), all(PartialKind::Last)) {
-                (false, false) => AccessPattern::Everything,
-                (_, newest) => towards(newest),
+            let all_calls_are = |kind| calls.iter().all(|call| call.kind == kind);
+            match (all_calls_are(PartialKind::First), all_calls_are(PartialKind::Last)) {
+                (false, false) => AccessPattern::All,
+                (_, newest) => from_end(newest),
             }
         }
-        _ => AccessPattern::Everything,
+        _ => AccessPattern::All,
     }
 }
 
 /// Returns `Error::Limit` if a scan has found more than `max` series. A `max` of 0 means no limit.
-pub(crate) fn check_series_limit(found: u64, max: u64) -> Result<()> {
-    if max > 0 && found > max {
-        return Err(Error::Limit { name: "max-select-series".into(), requested: found, max });
+pub(crate) fn check_series_limit(series_count: u64, max: u64) -> Result<()> {
+    if max > 0 && series_count > max {
+        return Err(Error::Limit { name: "max-select-series".into(), requested: series_count, max });
     }
     Ok(())
 }
@@ -213,7 +214,7 @@ impl TagSetCollector {
     fn add(
         &mut self,
         values: Vec<Vec<u8>>,
-        found: FoundSeries,
+        series: MatchedSeries,
         bytes_max: u64,
         budget: &Budget,
     ) -> Result<()> {
@@ -222,7 +223,7 @@ impl TagSetCollector {
         }
         let key_bytes: u64 = values.iter().map(|value| value.len() as u64 + 24).sum();
         let is_new = !self.sets.contains_key(&values);
-        let required = if is_new { key_bytes } else { 0 } + found.bytes() as u64;
+        let required = if is_new { key_bytes } else { 0 } + series.bytes() as u64;
         if is_new {
             self.sets.insert(values.clone(), SeriesList { series: Some(Vec::new()), bytes: 0 });
         }
@@ -231,7 +232,7 @@ impl TagSetCollector {
         let Some(set) = self.sets.get_mut(&values) else { return Ok(()) };
         if let Some(list) = &mut set.series {
             budget.reserve(required)?;
-            list.push(found);
+            list.push(series);
             set.bytes += required;
             self.bytes += required;
         }

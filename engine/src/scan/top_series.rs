@@ -20,9 +20,9 @@ pub(crate) struct TopSeries<'a> {
     order: &'a SeriesOrder,
     names: TagNames,
     /// The row filter. A series is skipped if none of its rows can pass.
-    rows: Option<Program>,
+    row_filter: Option<Program>,
     count_max: usize,
-    found: BTreeMap<SortKey, Vec<u8>>,
+    selected: BTreeMap<SortKey, Vec<u8>>,
     budget: &'a Budget,
 }
 
@@ -38,31 +38,31 @@ impl<'a> TopSeries<'a> {
             SeriesOrder::TagSets(names) => TagNames::new(names.iter().map(Vec::as_slice)),
         };
         let rows = rows.map(|rows| Program::compile(rows, Division::Integer)).transpose()?;
-        Ok(Self { order, names, rows, count_max, found: BTreeMap::new(), budget })
+        Ok(Self { order, names, row_filter: rows, count_max, selected: BTreeMap::new(), budget })
     }
 
     /// Returns whether `count_max` series have been collected.
     pub(crate) fn is_full(&self) -> bool {
-        self.found.len() >= self.count_max
+        self.selected.len() >= self.count_max
     }
 
     /// Considers a series. Series must be offered in key order.
     pub(crate) fn offer(&mut self, key: Vec<u8>) -> Result<()> {
-        if let Some(rows) = &self.rows
+        if let Some(rows) = &self.row_filter
             && matches!(rows.match_series(&|name| series_key::tag_value(&key, name)), SeriesMatch::None)
         {
             return Ok(());
         }
         let sort_key = self.sort_key(&key);
         let is_past_limit =
-            self.is_full() && self.found.last_key_value().is_none_or(|(last, _)| *last <= sort_key);
-        if is_past_limit || self.found.contains_key(&sort_key) {
+            self.is_full() && self.selected.last_key_value().is_none_or(|(last, _)| *last <= sort_key);
+        if is_past_limit || self.selected.contains_key(&sort_key) {
             return Ok(());
         }
         self.budget.reserve(entry_bytes(&sort_key, &key))?;
-        self.found.insert(sort_key, key);
-        if self.found.len() > self.count_max
-            && let Some((sort_key, key)) = self.found.pop_last()
+        self.selected.insert(sort_key, key);
+        if self.selected.len() > self.count_max
+            && let Some((sort_key, key)) = self.selected.pop_last()
         {
             self.budget.release(entry_bytes(&sort_key, &key));
         }
@@ -82,7 +82,7 @@ impl<'a> TopSeries<'a> {
 
     /// Returns the keys of the selected series, sorted by series key.
     pub(crate) fn into_keys(self) -> Vec<Vec<u8>> {
-        let mut keys: Vec<Vec<u8>> = self.found.into_values().collect();
+        let mut keys: Vec<Vec<u8>> = self.selected.into_values().collect();
         keys.sort_unstable();
         keys
     }
@@ -107,17 +107,16 @@ mod tests {
     use crate::model::Value;
     use crate::scan::request::BinaryOp;
 
-    fn first(order: &SeriesOrder, rows: Option<&Expr>, count_max: usize, keys: &[&str]) -> Vec<String> {
+    fn top_keys(order: &SeriesOrder, rows: Option<&Expr>, count_max: usize, keys: &[&str]) -> Vec<String> {
         let budget = Budget::new(1_000, None);
-        let mut first =
+        let mut top =
             TopSeries::new(order, rows, count_max, &budget).expect("failed to compile the row filter");
         let mut keys: Vec<Vec<u8>> = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
         keys.sort();
         for key in keys {
-            first.offer(key).expect("selected series exceeded the budget");
+            top.offer(key).expect("selected series exceeded the budget");
         }
-        first
-            .into_keys()
+        top.into_keys()
             .into_iter()
             .map(|key| String::from_utf8(key).expect("series key is not valid UTF-8"))
             .collect()
@@ -127,23 +126,23 @@ mod tests {
     fn memory_depends_on_the_limit_not_the_series_count() {
         let hosts: Vec<String> = (0..10_000).map(|at| format!("m,h={at:05}")).collect();
         let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
-        assert_eq!(first(&SeriesOrder::Tags, None, 2, &hosts), ["m,h=00000", "m,h=00001"]);
+        assert_eq!(top_keys(&SeriesOrder::Tags, None, 2, &hosts), ["m,h=00000", "m,h=00001"]);
         // The raw keys sort in the opposite order.
         let keys = ["m,h=a!", "m,h=a,r=1"];
-        assert_eq!(first(&SeriesOrder::Tags, None, 1, &keys), ["m,h=a,r=1"]);
+        assert_eq!(top_keys(&SeriesOrder::Tags, None, 1, &keys), ["m,h=a,r=1"]);
     }
 
     #[test]
     fn selects_one_matching_series_per_tag_set() {
         let by_rack = SeriesOrder::TagSets(vec![b"r".to_vec()]);
         let keys = ["m,h=a,r=2", "m,h=b,r=1", "m,h=c,r=1", "m,h=d,r=3", "m,h=e"];
-        assert_eq!(first(&by_rack, None, 2, &keys), ["m,h=b,r=1", "m,h=e"]);
+        assert_eq!(top_keys(&by_rack, None, 2, &keys), ["m,h=b,r=1", "m,h=e"]);
         let is_not_b = Expr::Binary {
             op: BinaryOp::NotEqual,
             left: Box::new(Expr::Tag(b"h".to_vec())),
             right: Box::new(Expr::Literal(Value::String(b"b".to_vec()))),
         };
-        assert_eq!(first(&by_rack, Some(&is_not_b), 2, &keys), ["m,h=c,r=1", "m,h=e"]);
+        assert_eq!(top_keys(&by_rack, Some(&is_not_b), 2, &keys), ["m,h=c,r=1", "m,h=e"]);
     }
 
     #[test]

@@ -106,17 +106,17 @@ mod tests {
 
     #[test]
     fn without_windows_all_rows_are_one_run() {
-        let all: Vec<Run> = runs(None, 7, &[1, 2, 3]).collect();
-        assert_eq!(all, vec![Run { start: 7, rows: 0..3 }]);
+        let all_runs: Vec<Run> = runs(None, 7, &[1, 2, 3]).collect();
+        assert_eq!(all_runs, vec![Run { start: 7, rows: 0..3 }]);
         assert_eq!(runs(None, 7, &[]).count(), 0);
     }
 
     #[test]
     fn windows_at_the_limits_of_time_do_not_overflow() {
         let window = Window { every: i64::MAX, offset: 5 };
-        let all: Vec<Run> = runs(Some(window), 0, &[TIME_MIN, 0, 5, TIME_MAX]).collect();
-        assert_eq!(all.iter().map(|run| run.rows.len()).collect::<Vec<_>>(), vec![1, 1, 2]);
-        assert_eq!(all[0].start, window.start_of(TIME_MIN));
+        let all_runs: Vec<Run> = runs(Some(window), 0, &[TIME_MIN, 0, 5, TIME_MAX]).collect();
+        assert_eq!(all_runs.iter().map(|run| run.rows.len()).collect::<Vec<_>>(), vec![1, 1, 2]);
+        assert_eq!(all_runs[0].start, window.start_of(TIME_MIN));
         assert_eq!(common_window_start(Some(window), 0, 5, TIME_MAX), Some(5));
         assert_eq!(common_window_start(Some(window), 0, 4, 5), None);
     }
@@ -131,15 +131,15 @@ mod tests {
             times.sort();
             times.dedup();
             let window = Window { every, offset };
-            let mut want: Vec<Run> = Vec::new();
+            let mut expected: Vec<Run> = Vec::new();
             for (at, time) in times.iter().enumerate() {
                 let start = window.start_of(*time);
-                match want.last_mut() {
+                match expected.last_mut() {
                     Some(run) if run.start == start => run.rows.end = at + 1,
-                    _ => want.push(Run { start, rows: at..at + 1 }),
+                    _ => expected.push(Run { start, rows: at..at + 1 }),
                 }
             }
-            prop_assert_eq!(runs(Some(window), 0, &times).collect::<Vec<_>>(), want);
+            prop_assert_eq!(runs(Some(window), 0, &times).collect::<Vec<_>>(), expected);
         }
     }
 }

@@ -65,8 +65,8 @@ impl CacheView {
 
     /// Returns the currently active series in key order. Some may have no rows. The positions stay valid for
     /// the lifetime of the view.
-    pub async fn sorted(&self, pace: &YieldBudget) -> Rc<Vec<SeriesPosition>> {
-        sorted_positions(&self.index, pace).await
+    pub async fn sorted(&self, yield_budget: &YieldBudget) -> Rc<Vec<SeriesPosition>> {
+        sorted_positions(&self.index, yield_budget).await
     }
 
     /// Returns the series of one measurement in key order, given the result of [`sorted`](Self::sorted).
@@ -80,16 +80,16 @@ impl CacheView {
         let index = self.index.borrow();
         // Other measurements such as `m!` can sort between `m` and `m,…`, so look up the key without tags
         // separately.
-        let bare = sorted.partition_point(|&at| index.key(at) < escaped.as_slice());
-        let mut found = Vec::new();
-        if sorted.get(bare).is_some_and(|&at| index.key(at) == escaped) {
-            found.push(sorted[bare]);
+        let untagged_at = sorted.partition_point(|&at| index.key(at) < escaped.as_slice());
+        let mut positions = Vec::new();
+        if sorted.get(untagged_at).is_some_and(|&at| index.key(at) == escaped) {
+            positions.push(sorted[untagged_at]);
         }
         escaped.push(b',');
         let start = sorted.partition_point(|&at| index.key(at) < escaped.as_slice());
         let length = sorted[start..].partition_point(|&at| index.key(at).starts_with(&escaped));
-        found.extend_from_slice(&sorted[start..start + length]);
-        found
+        positions.extend_from_slice(&sorted[start..start + length]);
+        positions
     }
 
     /// Calls `read` with the canonical key of a series.
@@ -108,31 +108,34 @@ impl CacheView {
     pub async fn read(
         &self,
         position: SeriesPosition,
-        part: ReadSelection<'_>,
-        pace: &YieldBudget,
+        selection: ReadSelection<'_>,
+        yield_budget: &YieldBudget,
     ) -> Option<Rows> {
-        let part = ReadSelection { with_versions: part.with_versions || self.has_version_overlap(), ..part };
+        let selection = ReadSelection {
+            with_versions: selection.with_versions || self.has_version_overlap(),
+            ..selection
+        };
         let caches = || self.caches();
-        let width = part.wanted.map_or(ASSUMED_FIELD_COUNT, <[Vec<u8>]>::len);
-        if self.row_count(position) <= rows_max(width)
+        let field_count = selection.fields.map_or(ASSUMED_FIELD_COUNT, <[Vec<u8>]>::len);
+        if self.row_count(position) <= rows_max(field_count)
             && !caches().any(|cache| cache.borrow().needs_incremental_sort(position))
         {
-            return self.read_sync(position, part);
+            return self.read_sync(position, selection);
         }
         // Start reading every generation before the first yield, so that a concurrent delete affects none of
         // them.
         let begin = |cache: &Rc<RefCell<Cache>>| {
             let mut rows = RowBuffer::default();
-            let walk = cache.borrow().begin_reading(&self.index.borrow(), position, part, &mut rows);
-            walk.map(|walk| (cache.clone(), walk, rows))
+            let cursor = cache.borrow().begin_reading(&self.index.borrow(), position, selection, &mut rows);
+            cursor.map(|cursor| (cache.clone(), cursor, rows))
         };
         let readers: Vec<_> = caches().filter_map(begin).collect();
-        let mut all = Rows::default();
-        for (cache, mut walk, mut rows) in readers {
+        let mut merged = Rows::default();
+        for (cache, mut cursor, mut rows) in readers {
             let mut generation_rows = Rows::default();
             loop {
-                read_chunk(&self.index, &cache, &mut walk, part, &mut rows, pace).await;
-                if walk.is_at_end() {
+                read_chunk(&self.index, &cache, &mut cursor, selection, &mut rows, yield_budget).await;
+                if cursor.is_at_end() {
                     break;
                 }
                 while let Some(chunk) = rows.take_part() {
@@ -140,14 +143,14 @@ impl CacheView {
                 }
             }
             append_rows(&mut generation_rows, rows.into_rows());
-            if all.is_empty() {
-                all = generation_rows;
+            if merged.is_empty() {
+                merged = generation_rows;
             } else {
-                append_newer(&mut all, generation_rows, part);
+                append_newer(&mut merged, generation_rows, selection);
             }
         }
-        let all = sort_rows(all, pace).await;
-        (!all.is_empty()).then_some(all)
+        let merged = sort_rows(merged, yield_budget).await;
+        (!merged.is_empty()).then_some(merged)
     }
 
     pub(super) fn caches(&self) -> impl Iterator<Item = &Rc<RefCell<Cache>>> {
@@ -160,33 +163,34 @@ impl CacheView {
         &self,
         position: SeriesPosition,
         time: TimeRange,
-        wanted: &[Vec<u8>],
-        pace: &YieldBudget,
+        requested_fields: &[Vec<u8>],
+        yield_budget: &YieldBudget,
     ) -> Vec<(i64, i64, usize)> {
         let mut stats = RowStats::default();
         for cache in self.caches() {
-            let Some(mut walk) = cache.borrow().begin_row_stats(position) else { continue };
+            let Some(mut cursor) = cache.borrow().begin_row_stats(position) else { continue };
             let mut before = stats.times.len();
-            while cache.borrow().row_stats_step(&mut walk, time, &mut stats) {
-                pace.consume(100 + ROW_COST_NS * (stats.times.len() - before) as u64).await;
+            while cache.borrow().row_stats_step(&mut cursor, time, &mut stats) {
+                yield_budget.consume(100 + ROW_COST_NS * (stats.times.len() - before) as u64).await;
                 before = stats.times.len();
             }
         }
-        let (wanted, mut fields, mut widest) = (wanted.iter().collect::<HashSet<_>>(), HashSet::new(), 0);
+        let (requested_fields, mut fields, mut max_fields_per_row) =
+            (requested_fields.iter().collect::<HashSet<_>>(), HashSet::new(), 0);
         for &shape in &stats.shapes {
             let shape = self.index.borrow().shapes()[shape as usize].clone();
-            let mut width = 0;
-            for field in shape.fields.iter().filter(|field| wanted.contains(&field.name)) {
+            let mut fields_in_shape = 0;
+            for field in shape.fields.iter().filter(|field| requested_fields.contains(&field.name)) {
                 if !fields.contains(field) {
                     fields.insert(field.clone());
                 }
-                width += 1;
+                fields_in_shape += 1;
             }
-            widest = widest.max(width);
-            pace.consume(FIELD_COST_NS * shape.fields.len() as u64).await;
+            max_fields_per_row = max_fields_per_row.max(fields_in_shape);
+            yield_budget.consume(FIELD_COST_NS * shape.fields.len() as u64).await;
         }
-        let times = sorted(stats.times, pace).await;
-        let chunks = times.chunks(max_rows_per_part(fields.len(), widest));
+        let times = sorted(stats.times, yield_budget).await;
+        let chunks = times.chunks(max_rows_per_part(fields.len(), max_fields_per_row));
         chunks.map(|times| (times[0], times[times.len() - 1], times.len())).collect()
     }
 
@@ -197,13 +201,13 @@ impl CacheView {
         sealed.zip(versions(&self.hot)).is_some_and(|(sealed, hot)| sealed.1 > hot.0)
     }
 
-    pub(super) fn read_sync(&self, position: SeriesPosition, part: ReadSelection<'_>) -> Option<Rows> {
+    pub(super) fn read_sync(&self, position: SeriesPosition, selection: ReadSelection<'_>) -> Option<Rows> {
         let index = self.index.borrow();
-        let hot = self.hot.borrow().read(&index, position, part);
+        let hot = self.hot.borrow().read(&index, position, selection);
         let Some(sealed) = &self.sealed else { return hot };
-        match (sealed.borrow().read(&index, position, part), hot) {
+        match (sealed.borrow().read(&index, position, selection), hot) {
             (Some(mut rows), Some(hot)) => {
-                append_newer(&mut rows, hot, part);
+                append_newer(&mut rows, hot, selection);
                 rows.sort_and_deduplicate();
                 Some(rows)
             }
@@ -212,7 +216,7 @@ impl CacheView {
     }
 
     /// Applies [`Cache::first_rows_cutoff`] to both generations and returns the earlier result.
-    pub(crate) fn time_of_first(
+    pub(crate) fn first_rows_cutoff(
         &self,
         position: SeriesPosition,
         time: TimeRange,
@@ -227,13 +231,13 @@ impl CacheView {
         &self,
         position: SeriesPosition,
         time: TimeRange,
-        wanted: &[Vec<u8>],
+        requested_fields: &[Vec<u8>],
         rows: usize,
     ) -> Option<NewestRows> {
         let (index, hot) = (self.index.borrow(), self.hot.borrow());
         match &self.sealed {
-            None => newest(&[&hot], &index, position, time, wanted, rows),
-            Some(sealed) => newest(&[&sealed.borrow(), &hot], &index, position, time, wanted, rows),
+            None => newest(&[&hot], &index, position, time, requested_fields, rows),
+            Some(sealed) => newest(&[&sealed.borrow(), &hot], &index, position, time, requested_fields, rows),
         }
     }
 
@@ -299,11 +303,11 @@ impl CacheView {
 }
 
 /// Appends `later` to `all`, without copying if `all` is empty.
-fn append_rows(all: &mut Rows, later: Rows) {
-    if all.is_empty() {
-        *all = later;
+fn append_rows(merged: &mut Rows, later: Rows) {
+    if merged.is_empty() {
+        *merged = later;
     } else {
-        all.append(&later);
+        merged.append(&later);
     }
 }
 
@@ -311,8 +315,8 @@ fn append_rows(all: &mut Rows, later: Rows) {
 ///
 /// If versions were not requested, all hot rows are newer. Versions are then stripped from both sides,
 /// because only a generation with out-of-order rows would have returned any.
-fn append_newer(rows: &mut Rows, mut newer: Rows, part: ReadSelection<'_>) {
-    if !part.with_versions {
+fn append_newer(rows: &mut Rows, mut newer: Rows, selection: ReadSelection<'_>) {
+    if !selection.with_versions {
         [&mut *rows, &mut newer]
             .into_iter()
             .for_each(|rows| rows.strip_versions(&((0, 0)..(u64::MAX, u64::MAX))));

@@ -10,7 +10,7 @@
 
 use crate::compact::file::{SUFFIX, file_name};
 use crate::compact::manifest::Manifest;
-use crate::disk::{DirEntry, Disk, RemovalOutcome, ignore_failed_removal, remove_own_files};
+use crate::disk::{DirEntry, Disk, RemovalOutcome, ignore_failed_removal, remove_engine_files};
 use crate::error::Result;
 use crate::tsm::TEMPORARY_SUFFIX;
 
@@ -80,5 +80,5 @@ pub(super) async fn remove_leftovers<D: Disk>(
 pub(crate) async fn remove_directory<D: Disk>(disk: &D, dir: &str) -> Result<RemovalOutcome> {
     // Listing syncs the directory, so the manifest is durably removed before any file that it lists.
     disk.remove_file(&format!("{dir}/{MANIFEST}")).await?;
-    remove_own_files(disk, dir, |name| classify(name).is_some()).await
+    remove_engine_files(disk, dir, |name| classify(name).is_some()).await
 }

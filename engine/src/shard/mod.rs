@@ -69,16 +69,16 @@ pub(crate) struct Shard<D: Disk> {
     /// Bytes of rows that were snapshotted to free memory or WAL space since the shard last went cold.
     pub(crate) spilled_bytes: Cell<u64>,
     /// True if anti-entropy is waiting for the shard to be compacted into one file.
-    pub(crate) is_digest_wanted: Cell<bool>,
+    pub(crate) is_digest_requested: Cell<bool>,
     /// True if the files may need compaction.
-    pub(crate) wants_plan: Cell<bool>,
+    pub(crate) needs_planning: Cell<bool>,
     /// The current estimate of how many files fit in a compaction's memory.
     pub(crate) merge_files_max: Cell<usize>,
     pub(crate) is_dropped: Cell<bool>,
     /// True if the shard is replicated, so that batches from other nodes may arrive late.
     pub(crate) has_peers: Cell<bool>,
     /// The cache size currently charged to the memory pools.
-    pub(crate) charged: Cell<CacheSize>,
+    pub(crate) charged_size: Cell<CacheSize>,
     pub(crate) writes: Cell<ShardWrites>,
 }
 
@@ -225,12 +225,12 @@ impl<D: Disk> Shard<D> {
             late_window: Cell::new(None),
             written_at_ns: Cell::new(0),
             spilled_bytes: Cell::new(0),
-            is_digest_wanted: Cell::new(false),
-            wants_plan: Cell::new(true),
+            is_digest_requested: Cell::new(false),
+            needs_planning: Cell::new(true),
             merge_files_max: Cell::new(COMPACTION_FILES_MAX),
             is_dropped: Cell::new(false),
             has_peers: Cell::new(false),
-            charged: Cell::default(),
+            charged_size: Cell::default(),
             writes: Cell::default(),
         }
     }
@@ -241,8 +241,8 @@ impl<D: Disk> Shard<D> {
     }
 
     /// Returns the temporary path for a file that is being received. Leftover files are removed at startup.
-    pub(crate) fn incoming_path(&self, name: u64) -> String {
-        format!("{}.{name:016x}", self.path(0))
+    pub(crate) fn incoming_path(&self, upload_id: u64) -> String {
+        format!("{}.{upload_id:016x}", self.path(0))
     }
 
     pub(crate) fn reference(&self) -> ShardRef {
@@ -252,13 +252,13 @@ impl<D: Disk> Shard<D> {
     /// Returns a consistent view for a scan. See the module documentation for its guarantees.
     pub(crate) async fn view(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<ShardView<D>> {
         self.has_been_read.set(true);
-        let set = self.file_set(disk, cache).await?;
+        let file_set = self.file_set(disk, cache).await?;
         // Do not await between reading the files and the cache. A snapshot moves rows from one to the other
         // atomically.
         Ok(ShardView {
             shard: self.reference(),
-            files: set.files,
-            tombstones: set.tombstones,
+            files: file_set.files,
+            tombstones: file_set.tombstones,
             cache: self.cache(),
         })
     }
@@ -274,19 +274,19 @@ impl<D: Disk> Shard<D> {
     /// Returns the shard's files. The first call reads the manifest and cleans up the files that it does not
     /// list.
     pub(crate) async fn file_set(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<FileSet<D>> {
-        if let Some(set) = self.files.borrow().as_ref() {
-            return Ok(set.clone());
+        if let Some(file_set) = self.files.borrow().as_ref() {
+            return Ok(file_set.clone());
         }
         let _guard = self.load_lock.lock().await;
-        if let Some(set) = self.files.borrow().as_ref() {
-            return Ok(set.clone());
+        if let Some(file_set) = self.files.borrow().as_ref() {
+            return Ok(file_set.clone());
         }
         let entries = disk.list(&self.dir).await?;
         let manifest = Manifest::read(disk, &self.dir, &entries).await?;
         *self.orphans.borrow_mut() = remove_leftovers(disk, &self.dir, &entries, &manifest).await?;
-        let set = FileSet::new(manifest, &[], disk, &self.dir, cache)?;
-        *self.files.borrow_mut() = Some(set.clone());
-        Ok(set)
+        let file_set = FileSet::new(manifest, &[], disk, &self.dir, cache)?;
+        *self.files.borrow_mut() = Some(file_set.clone());
+        Ok(file_set)
     }
 
     /// Returns the files if the manifest has already been loaded.
@@ -296,8 +296,9 @@ impl<D: Disk> Shard<D> {
 
     /// Returns whether a view or a shard transfer refers to any of the files.
     pub(crate) fn has_shared_files(&self) -> bool {
-        let is_shared =
-            |set: &FileSet<D>| Rc::strong_count(&set.files) > 1 || set.files.iter().any(ShardFile::is_shared);
+        let is_shared = |file_set: &FileSet<D>| {
+            Rc::strong_count(&file_set.files) > 1 || file_set.files.iter().any(ShardFile::is_shared)
+        };
         self.files.borrow().as_ref().is_some_and(is_shared)
     }
 
@@ -421,7 +422,7 @@ impl<D: Disk> Shard<D> {
     /// Returns the deletes that are newer than `version`, and so apply to late rows with that version.
     pub(crate) fn deletes_newer_than(&self, version: Version) -> Vec<Rc<Tombstone>> {
         let files = self.files.borrow();
-        let all = files.iter().flat_map(|set| set.tombstones.iter());
+        let all = files.iter().flat_map(|file_set| file_set.tombstones.iter());
         all.filter(|delete| delete.predicate.before.is_some_and(|before| before > version)).cloned().collect()
     }
 
@@ -467,9 +468,9 @@ impl<D: Disk> Shard<D> {
     }
 
     /// Returns whether any cached rows are durable only in another core's WAL.
-    pub(crate) fn has_rows_of_other_wals(&self, own_wal_id: u64) -> bool {
+    pub(crate) fn has_rows_of_other_wals(&self, local_wal_id: u64) -> bool {
         let is_other = |sequences: &RefCell<Vec<(u64, u64)>>| {
-            sequences.borrow().iter().any(|(wal_id, _)| *wal_id != own_wal_id)
+            sequences.borrow().iter().any(|(wal_id, _)| *wal_id != local_wal_id)
         };
         is_other(&self.hot_sequences) || is_other(&self.sealed_sequences)
     }
@@ -535,19 +536,19 @@ impl<D: Disk> Shard<D> {
 
     /// Replaces the in-memory file set without writing the manifest, for example to apply or roll back
     /// tombstones.
-    pub(crate) fn set_files(&self, set: FileSet<D>, is_dirty: bool) {
+    pub(crate) fn set_files(&self, file_set: FileSet<D>, is_dirty: bool) {
         if is_dirty {
             self.reset_seen();
         }
-        *self.files.borrow_mut() = Some(set);
+        *self.files.borrow_mut() = Some(file_set);
         self.is_manifest_dirty.set(is_dirty);
     }
 
     /// Installs the file set of a newly committed manifest. If `is_snapshotted` is set, the files contain the
     /// sealed generation, which is then dropped.
-    pub(crate) fn install_committed(&self, set: FileSet<D>, is_snapshotted: bool) {
+    pub(crate) fn install_committed(&self, file_set: FileSet<D>, is_snapshotted: bool) {
         self.flush_reorder_buffer();
-        self.set_files(set, false);
+        self.set_files(file_set, false);
         if is_snapshotted {
             self.sealed_sequences.borrow_mut().clear();
             let mut cache = self.cache.borrow_mut();
@@ -568,17 +569,18 @@ pub(crate) fn advance_sequence(sequences: &mut Vec<(u64, u64)>, wal_id: u64, seq
 /// Drops idle series from the index if they make up at least half of it. Existing views keep the old index
 /// and generation.
 fn shrink_index(cache: &mut CacheView) {
-    let (live, all) = (cache.hot.borrow().series(), cache.index.borrow().len() as u64);
-    if live == 0 {
+    let (live_series, indexed_series) = (cache.hot.borrow().series(), cache.index.borrow().len() as u64);
+    if live_series == 0 {
         // The same series will probably be written again, so size the new index for them.
         let versions = cache.hot.borrow().tracked_versions();
-        *cache = CacheView::with_capacity(all as usize);
+        *cache = CacheView::with_capacity(indexed_series as usize);
         if let Some((version, _)) = versions {
             cache.hot.borrow_mut().expect_version(version);
         }
         return;
     }
-    if live * 2 > all || live > MOVED_SERIES_MAX || Rc::strong_count(&cache.hot) > 1 {
+    if live_series * 2 > indexed_series || live_series > MOVED_SERIES_MAX || Rc::strong_count(&cache.hot) > 1
+    {
         return;
     }
     let mut successor = cache.index.borrow().successor();

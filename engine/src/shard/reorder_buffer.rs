@@ -219,22 +219,22 @@ mod tests {
     proptest! {
         #[test]
         fn reordering_does_not_change_read_results(steps in prop::collection::vec(step(), 0..40)) {
-            let (plain, ordered) = (shard(), shard());
+            let (unbuffered, buffered) = (shard(), shard());
             for step in steps {
                 match step {
                     Step::Write(rows) => {
                         let rows = batch(rows);
-                        let expected = plain.insert(&rows, 0, 1);
-                        prop_assert_eq!(ordered.insert_in_order(rows, 0, 1), expected);
+                        let expected = unbuffered.insert(&rows, 0, 1);
+                        prop_assert_eq!(buffered.insert_in_order(rows, 0, 1), expected);
                     }
-                    Step::Read => drop(ordered.cache()),
-                    Step::Seal => [&plain, &ordered].into_iter().for_each(|shard| shard.seal(None)),
+                    Step::Read => drop(buffered.cache()),
+                    Step::Seal => [&unbuffered, &buffered].into_iter().for_each(|shard| shard.seal(None)),
                 }
             }
-            let (plain, ordered) = (plain.cache(), ordered.cache());
+            let (unbuffered, buffered) = (unbuffered.cache(), buffered.cache());
             for position in 0..4 {
                 let read = |cache: &super::super::CacheView| cache.read_sync(position, ReadSelection::ALL);
-                prop_assert!(read(&ordered) == read(&plain), "series {position}");
+                prop_assert!(read(&buffered) == read(&unbuffered), "series {position}");
             }
         }
     }

@@ -37,11 +37,11 @@ fn view() -> CacheView {
 fn yielding_read_ignores_concurrent_changes() {
     let view = view();
     let subrange = TimeRange::new(1_000, 58_000);
-    for (time, wanted) in [(TimeRange::ALL, None), (subrange, None), (subrange, Some([b"b".to_vec()]))] {
-        let wanted = wanted.as_ref().map(|wanted| wanted.as_slice());
-        let expected = view.read_sync(0, ReadSelection::new(time, wanted)).expect("read returned no rows");
-        let pace = YieldBudget::new();
-        let mut reading = Box::pin(view.read(0, ReadSelection::new(time, wanted), &pace));
+    for (time, fields) in [(TimeRange::ALL, None), (subrange, None), (subrange, Some([b"b".to_vec()]))] {
+        let fields = fields.as_ref().map(|fields| fields.as_slice());
+        let expected = view.read_sync(0, ReadSelection::new(time, fields)).expect("read returned no rows");
+        let yield_budget = YieldBudget::new();
+        let mut reading = Box::pin(view.read(0, ReadSelection::new(time, fields), &yield_budget));
         let (mut polls, mut read) = (0, None);
         while read.is_none() {
             read = block_on(poll_once(&mut reading));
@@ -112,6 +112,6 @@ fn series_and_fields_are_new_once_and_again_after_delete() {
     shard.insert(&row_at(1), 0, 2);
     shard.insert(&row_at(2), 0, 3);
     cache.delete(2, TimeRange::new(0, 2), None);
-    let entered = cache.hot.borrow_mut().take_first_seen();
-    assert_eq!((cache.row_count(2), entered.series.len()), (1, 0));
+    let first_seen = cache.hot.borrow_mut().take_first_seen();
+    assert_eq!((cache.row_count(2), first_seen.series.len()), (1, 0));
 }

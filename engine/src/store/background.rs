@@ -48,19 +48,19 @@ impl<D: Disk> Store<D> {
     /// Does a bounded amount of background work: one snapshot, or about `budget_bytes` of a compaction.
     ///
     /// An error affects only that unit of work. The next call retries it or moves on to another.
-    pub async fn background_step(&self, now_ns: u64, budget: u64) -> Result<Step> {
+    pub async fn background_step(&self, now_ns: u64, budget_bytes: u64) -> Result<Step> {
         if self.0.is_closing.get() {
             return Err(Error::Closed);
         }
-        self.0.background_seen.set(self.0.background.count());
+        self.0.background_seen.set(self.0.background_signal.count());
         // Leave the caches and files alone. The WAL has everything that the next startup needs.
         if self.read_only_error().is_some() {
             return Ok(Step::IdleUntil(now_ns.saturating_add(IDLE_NS)));
         }
-        self.stop_on_write_error(self.step(now_ns, budget).await)
+        self.stop_on_write_error(self.step(now_ns, budget_bytes).await)
     }
 
-    async fn step(&self, now_ns: u64, budget: u64) -> Result<Step> {
+    async fn step(&self, now_ns: u64, budget_bytes: u64) -> Result<Step> {
         let inner = &*self.0;
         inner.now_ns.set(inner.now_ns.get().max(now_ns));
         self.wait_for_backlog().await?;
@@ -70,7 +70,7 @@ impl<D: Disk> Store<D> {
         if let Some(shard) = self.shard_to_snapshot() {
             shard.seal_with_late_window(self.partly_applied_record());
             if !self.should_delay_snapshot(&shard) {
-                let bytes = shard.charged.get().row_bytes;
+                let bytes = shard.charged_size.get().row_bytes;
                 self.snapshot(&shard).await?;
                 shard.spilled_bytes.set(shard.spilled_bytes.get() + bytes);
                 return Ok(Step::More);
@@ -84,7 +84,7 @@ impl<D: Disk> Store<D> {
             shard.spilled_bytes.set(0);
             return Ok(Step::More);
         }
-        if self.compaction_step(budget).await? || self.start_compaction(now_ns).await? {
+        if self.compaction_step(budget_bytes).await? || self.start_compaction(now_ns).await? {
             return Ok(Step::More);
         }
         if self.release_idle_wal(now_ns).await? {
@@ -126,20 +126,20 @@ impl<D: Disk> Store<D> {
     }
 
     /// Waits until background work becomes available ahead of the time that the last step returned.
-    pub async fn background_wanted(&self) {
+    pub async fn wait_for_background_work(&self) {
         // Include signals raised during the last step, which may have arrived after it checked for work.
-        self.0.background.after(self.0.background_seen.get()).await;
+        self.0.background_signal.after(self.0.background_seen.get()).await;
     }
 
     /// Returns whether memory use or the WAL size requires a snapshot.
     pub(super) fn is_snapshot_due(&self) -> bool {
-        self.0.cached.get().row_bytes >= self.cached_bytes_max() || self.is_under_pressure()
+        self.0.cache_size.get().row_bytes >= self.cached_bytes_max() || self.is_under_pressure()
     }
 
     /// Returns the total size of cached rows at which a snapshot is due.
     fn cached_bytes_max(&self) -> u64 {
         let inner = &*self.0;
-        let cached = inner.cached.get();
+        let cached = inner.cache_size.get();
         let is_sparse = cached.rows < SPARSE_ROWS * cached.series;
         let threshold =
             inner.options.cache_snapshot_bytes.saturating_mul(if is_sparse { SPARSE_FACTOR } else { 1 });
@@ -161,7 +161,7 @@ impl<D: Disk> Store<D> {
     /// Returns whether to delay the snapshot of a sealed generation by a few batches, so that it can include
     /// late rows or omit row versions.
     fn should_delay_snapshot(&self, shard: &Shard<D>) -> bool {
-        let (bytes, bytes_max) = (self.0.cached.get().row_bytes, self.cached_bytes_max());
+        let (bytes, bytes_max) = (self.0.cache_size.get().row_bytes, self.cached_bytes_max());
         let waits_for_late = shard.accepts_late_rows() && bytes < bytes_max.saturating_add(bytes_max / 8);
         !self.is_under_pressure()
             && (waits_for_late || self.should_wait_for_watermark(shard, bytes, bytes_max))
@@ -183,27 +183,36 @@ impl<D: Disk> Store<D> {
             return Some(shard.clone());
         }
         let candidates = shards.values().filter(|shard| shard.needs_snapshot());
-        candidates.max_by_key(|shard| shard.charged.get()).cloned()
+        candidates.max_by_key(|shard| shard.charged_size.get()).cloned()
     }
 
     /// Writes a shard's cache to a level-1 file. The caller must hold `structure_lock`.
     pub(super) async fn snapshot(&self, shard: &Rc<Shard<D>>) -> Result<()> {
         let inner = &*self.0;
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        if set.files.is_empty() {
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        if file_set.files.is_empty() {
             inner.disk.create_dir_all(&shard.dir).await?;
         }
         shard.seal(self.partly_applied_record());
         let cache = shard.cache();
-        let mut manifest = (*set.manifest).clone();
+        let mut manifest = (*file_set.manifest).clone();
         let id = self.next_id(shard, &mut manifest);
-        let settled = version_floor(&set.manifest.files)..self.settled_version(shard, false);
+        let omitted_versions = version_floor(&file_set.manifest.files)..self.settled_version(shard, false);
         let meta = match cache.sealed() {
             Some(sealed) if !sealed.borrow().is_empty() => {
-                let (index, blocks, pool) = (cache.index(), &inner.block_cache, &inner.pools.compaction);
+                let (index, block_cache, pool) = (cache.index(), &inner.block_cache, &inner.pools.compaction);
                 let path = shard.path(id);
-                write_snapshot(&inner.disk, &path, index, sealed, blocks, pool, &settled, &inner.yield_budget)
-                    .await?
+                write_snapshot(
+                    &inner.disk,
+                    &path,
+                    index,
+                    sealed,
+                    block_cache,
+                    pool,
+                    &omitted_versions,
+                    &inner.yield_budget,
+                )
+                .await?
             }
             _ => None,
         };
@@ -212,15 +221,15 @@ impl<D: Disk> Store<D> {
             return Ok(());
         }
         if let Some(meta) = &meta {
-            manifest.files.push(manifest_entry(id, LEVEL_SNAPSHOT, meta, &settled));
+            manifest.files.push(manifest_entry(id, LEVEL_SNAPSHOT, meta, &omitted_versions));
         }
-        self.record_settled(&mut manifest, settled.end);
+        self.record_settled(&mut manifest, omitted_versions.end);
         for (wal_id, sequence) in shard.sealed_sequences() {
             manifest.set_replayed(wal_id, sequence);
         }
         self.prune_tombstones(shard, &mut manifest);
-        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
-        shard.preopen_files(&next, &set).await;
+        let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
+        shard.preopen_files(&next, &file_set).await;
         next.manifest.commit(&inner.disk, &shard.dir).await?;
         self.finish_snapshot(shard, next, meta).await
     }
@@ -234,15 +243,15 @@ impl<D: Disk> Store<D> {
         meta: Option<FileMeta>,
     ) -> Result<()> {
         let inner = &*self.0;
-        let through = shard.sealed_sequences();
+        let sealed_sequences = shard.sealed_sequences();
         shard.install_committed(files, true);
-        shard.wants_plan.set(true);
+        shard.needs_planning.set(true);
         if shard.is_dropped.get() {
             return Ok(());
         }
         self.charge(shard);
-        let own = through.iter().find(|(wal_id, _)| *wal_id == inner.options.wal_id);
-        if let (Some(wal), Some((_, sequence))) = (inner.wal.get(), own) {
+        let local_entry = sealed_sequences.iter().find(|(wal_id, _)| *wal_id == inner.options.wal_id);
+        if let (Some(wal), Some((_, sequence))) = (inner.wal.get(), local_entry) {
             wal.mark_snapshotted(shard.id, *sequence);
         }
         let mut stats = inner.stats.borrow_mut();
@@ -265,14 +274,14 @@ impl<D: Disk> Store<D> {
     }
 
     /// Advances the running compaction. Returns false if there is none.
-    async fn compaction_step(&self, budget: u64) -> Result<bool> {
+    async fn compaction_step(&self, budget_bytes: u64) -> Result<bool> {
         let inner = &*self.0;
         let running = inner.compaction.borrow_mut().take();
         let Some(mut running) = running else { return Ok(false) };
         inner.is_compacting.set(true);
-        let stepped = running.merge.step(budget, &inner.yield_budget).await;
+        let step_result = running.merge.step(budget_bytes, &inner.yield_budget).await;
         inner.is_compacting.set(false);
-        match stepped {
+        match step_result {
             Ok(true) => {
                 *inner.compaction.borrow_mut() = Some(running);
                 Ok(true)
@@ -291,7 +300,7 @@ impl<D: Disk> Store<D> {
             }
             Err(error) => {
                 // A file is corrupt or the disk is failing. Do not compact this shard again until it changes.
-                running.shard.wants_plan.set(false);
+                running.shard.needs_planning.set(false);
                 inner.stats.borrow_mut().compaction_errors += 1;
                 running.merge.abandon().await?;
                 Err(error)
@@ -303,8 +312,8 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let RunningCompaction { shard, merge, inputs, id, level, omitted_versions, .. } = running;
         let (meta, counts) = merge.finish().await?;
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        let mut manifest = (*set.manifest).clone();
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let mut manifest = (*file_set.manifest).clone();
         manifest.next_file = manifest.next_file.max(id + 1);
         let at = manifest.files.iter().position(|file| inputs.contains(&file.id)).unwrap_or(0);
         manifest.files.retain(|file| !inputs.contains(&file.id));
@@ -316,7 +325,7 @@ impl<D: Disk> Store<D> {
             files.retain(|file| !inputs.contains(file));
         }
         self.prune_tombstones(&shard, &mut manifest);
-        self.replace_files(&shard, &set, manifest).await?;
+        self.replace_files(&shard, &file_set, manifest).await?;
         let mut stats = inner.stats.borrow_mut();
         stats.compactions += 1;
         stats.compactions_full += u64::from(level == LEVEL_FULL);
@@ -331,15 +340,15 @@ impl<D: Disk> Store<D> {
     pub(super) async fn replace_files(
         &self,
         shard: &Rc<Shard<D>>,
-        set: &FileSet<D>,
+        file_set: &FileSet<D>,
         manifest: Manifest,
     ) -> Result<()> {
         let inner = &*self.0;
-        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
-        shard.preopen_files(&next, set).await;
+        let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
+        shard.preopen_files(&next, file_set).await;
         next.manifest.commit(&inner.disk, &shard.dir).await?;
-        let mut replaced = inner.replaced.borrow_mut();
-        for file in set.files.iter() {
+        let mut replaced = inner.replaced_files.borrow_mut();
+        for file in file_set.files.iter() {
             if !next.manifest.files.iter().any(|entry| entry.id == file.entry.id) {
                 replaced.push(file.clone());
             }
@@ -353,51 +362,51 @@ impl<D: Disk> Store<D> {
     async fn start_compaction(&self, now_ns: u64) -> Result<bool> {
         let inner = &*self.0;
         let mut candidates: Vec<_> =
-            inner.shards.borrow().values().filter(|shard| shard.wants_plan.get()).cloned().collect();
+            inner.shards.borrow().values().filter(|shard| shard.needs_planning.get()).cloned().collect();
         candidates.sort_by_key(|shard| shard.id);
         for shard in candidates {
-            let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+            let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
             if shard.written_at_ns.get() == 0 {
                 shard.written_at_ns.set(now_ns);
             }
-            let facts = self.shard_facts(&shard, &set, now_ns);
-            let settled = self.settled_version(&shard, true);
-            let Some(plan) = plan(&set.summaries(settled), facts) else {
-                let mut manifest = (*set.manifest).clone();
+            let summary = self.shard_summary(&shard, &file_set, now_ns);
+            let settled_version = self.settled_version(&shard, true);
+            let Some(plan) = plan(&file_set.summaries(settled_version), summary) else {
+                let mut manifest = (*file_set.manifest).clone();
                 if self.prune_tombstones(&shard, &mut manifest) {
-                    self.replace_files(&shard, &set, manifest).await?;
+                    self.replace_files(&shard, &file_set, manifest).await?;
                     return Ok(true);
                 }
                 // Stop planning for this shard if more idle time cannot make its files eligible.
-                let is_done = set.files.len() <= 1 && facts.is_cold || facts.is_overdue;
-                shard.wants_plan.set(!is_done);
+                let is_final = file_set.files.len() <= 1 && summary.is_cold || summary.is_overdue;
+                shard.needs_planning.set(!is_final);
                 continue;
             };
-            self.start_plan(&shard, &set, plan).await?;
+            self.start_plan(&shard, &file_set, plan).await?;
             return Ok(true);
         }
         Ok(false)
     }
 
-    async fn start_plan(&self, shard: &Rc<Shard<D>>, set: &FileSet<D>, plan: Plan) -> Result<()> {
+    async fn start_plan(&self, shard: &Rc<Shard<D>>, file_set: &FileSet<D>, plan: Plan) -> Result<()> {
         let inner = &*self.0;
-        let files = &set.files[plan.start..plan.start + plan.count];
+        let files = &file_set.files[plan.start..plan.start + plan.count];
         let inputs: Vec<u64> = files.iter().map(|file| file.entry.id).collect();
-        let settled = self.omittable_versions(shard, set, plan);
+        let omitted_versions = self.omittable_versions(shard, file_set, plan);
         let is_masked =
-            inputs.iter().any(|id| set.tombstones.iter().any(|tombstone| tombstone.masks_file(*id)))
-                || files.iter().any(|file| file.entry.has_versions_before(settled.end));
+            inputs.iter().any(|id| file_set.tombstones.iter().any(|tombstone| tombstone.masks_file(*id)))
+                || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
         let temperature = match plan.level {
             LEVEL_FULL if inner.options.cold_codec => Temperature::Cold,
             _ => Temperature::Hot,
         };
-        let mut manifest = (*set.manifest).clone();
+        let mut manifest = (*file_set.manifest).clone();
         if let ([file], false) = (files, is_masked)
             && (temperature == Temperature::Hot || file.reader().await?.meta().is_cold)
         {
             // A single file that needs no rewriting only changes its level.
             manifest.files[plan.start].level = plan.level;
-            return self.replace_files(shard, set, manifest).await;
+            return self.replace_files(shard, file_set, manifest).await;
         }
         let id = self.next_id(shard, &mut manifest);
         let bytes_total = files.iter().map(|file| file.entry.bytes).sum();
@@ -407,13 +416,13 @@ impl<D: Disk> Store<D> {
             &inner.block_cache,
             &shard.path(id),
             files,
-            set.tombstones.clone(),
-            settled.clone(),
+            file_set.tombstones.clone(),
+            omitted_versions.clone(),
             temperature,
         )
         .await;
         let merge = merge.inspect_err(|_| {
-            shard.wants_plan.set(false);
+            shard.needs_planning.set(false);
             inner.stats.borrow_mut().compaction_errors += 1;
         })?;
         *inner.compaction.borrow_mut() = Some(RunningCompaction {
@@ -423,14 +432,14 @@ impl<D: Disk> Store<D> {
             inputs,
             id,
             level: plan.level,
-            omitted_versions: settled,
+            omitted_versions,
         });
         Ok(())
     }
 
     /// Returns the next time at which a shard goes cold, the WAL becomes idle, or a scrub or removal is due.
     fn next_due(&self, now_ns: u64) -> u64 {
-        let mut due = now_ns.saturating_add(IDLE_NS).min(self.next_cold(now_ns).unwrap_or(u64::MAX));
+        let mut due = now_ns.saturating_add(IDLE_NS).min(self.next_cold_time(now_ns).unwrap_or(u64::MAX));
         if self.0.wal.get().is_some_and(|wal| wal.can_reclaim_space()) {
             due = due.min(self.0.wal_written_at_ns.get().saturating_add(WAL_IDLE_NS));
         }
@@ -439,9 +448,14 @@ impl<D: Disk> Store<D> {
 }
 
 /// Builds the manifest entry for a new file that omits the row versions in `omitted_versions`.
-pub(super) fn manifest_entry(id: u64, level: u8, meta: &FileMeta, settled: &Range<Version>) -> FileEntry {
-    let min = if meta.version_min < settled.start { meta.version_min } else { settled.end };
-    let max = if meta.version_max < settled.end { settled.start } else { meta.version_max };
+pub(super) fn manifest_entry(
+    id: u64,
+    level: u8,
+    meta: &FileMeta,
+    omitted_versions: &Range<Version>,
+) -> FileEntry {
+    let min = if meta.version_min < omitted_versions.start { meta.version_min } else { omitted_versions.end };
+    let max = if meta.version_max < omitted_versions.end { omitted_versions.start } else { meta.version_max };
     FileEntry {
         id,
         level,
@@ -450,6 +464,6 @@ pub(super) fn manifest_entry(id: u64, level: u8, meta: &FileMeta, settled: &Rang
         time_min: meta.min_time,
         time_max: meta.max_time,
         versions: meta.has_versions.then_some((min, max)),
-        floor: settled.start,
+        floor: omitted_versions.start,
     }
 }

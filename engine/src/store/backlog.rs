@@ -39,7 +39,7 @@ impl<D: Disk> Store<D> {
         let is_done = || !inner.backlog.borrow().is_pending || inner.is_closed.get();
         inner.backlog_drained.until(is_done).await;
         let backlog = inner.backlog.borrow();
-        match &backlog.failed {
+        match &backlog.error {
             Some(error) => Err(error.clone()),
             None if backlog.is_pending => Err(Error::Closed),
             None => Ok(()),
@@ -51,15 +51,15 @@ impl<D: Disk> Store<D> {
     pub(super) fn should_defer_writes(&self) -> bool {
         let bytes_max = (self.0.pools.write.max() / POOL_DIVISOR).min(BACKLOG_BYTES_MAX);
         let backlog = self.0.backlog.borrow();
-        backlog.is_pending && backlog.failed.is_none() && backlog.waiting_bytes <= bytes_max
+        backlog.is_pending && backlog.error.is_none() && backlog.deferred_bytes <= bytes_max
     }
 
     pub(super) fn defer_write(&self, write: ShardWrite, sequence: u64) {
         let bytes = write.batch.as_bytes().len() as u64;
         self.0.pools.write.charge(bytes);
         let mut backlog = self.0.backlog.borrow_mut();
-        backlog.waiting_bytes += bytes;
-        backlog.waiting.push_back(DeferredWrite { write, sequence });
+        backlog.deferred_bytes += bytes;
+        backlog.deferred_writes.push_back(DeferredWrite { write, sequence });
     }
 
     /// Applies the backlog to the caches. Returns immediately if it is empty or another task is draining it.
@@ -73,9 +73,9 @@ impl<D: Disk> Store<D> {
             // These rows were acknowledged, so queries must fail rather than return results without them. A
             // restart either recovers the rows or reports the loss.
             self.set_read_only(&error);
-            inner.backlog.borrow_mut().failed = Some(error);
+            inner.backlog.borrow_mut().error = Some(error);
         }
-        while let Some(DeferredWrite { write, sequence }) = self.next_waiting() {
+        while let Some(DeferredWrite { write, sequence }) = self.pop_deferred_write() {
             self.apply_write(write, sequence);
             yield_now().await;
         }
@@ -84,14 +84,14 @@ impl<D: Disk> Store<D> {
         backlog.is_pending = false;
         drop(backlog);
         inner.backlog_drained.raise();
-        inner.background.raise();
+        inner.background_signal.raise();
     }
 
-    fn next_waiting(&self) -> Option<DeferredWrite> {
+    fn pop_deferred_write(&self) -> Option<DeferredWrite> {
         let mut backlog = self.0.backlog.borrow_mut();
-        let next = backlog.waiting.pop_front()?;
+        let next = backlog.deferred_writes.pop_front()?;
         let bytes = next.write.batch.as_bytes().len() as u64;
-        backlog.waiting_bytes -= bytes;
+        backlog.deferred_bytes -= bytes;
         self.0.pools.write.release(bytes);
         Some(next)
     }
@@ -102,7 +102,7 @@ impl<D: Disk> Store<D> {
         let wal_id = inner.options.wal_id;
         let mut replay = WalReplay::open(inner.disk.clone(), wal_id, inner.options.wal()).await?;
         replay.restrict_to(sequences.clone());
-        let (mut copied, mut records_read) = (Vec::new(), 0);
+        let (mut buffer, mut records_read) = (Vec::new(), 0);
         while !inner.is_closed.get()
             && let Some(group) = replay.next().await?
         {
@@ -114,15 +114,15 @@ impl<D: Disk> Store<D> {
             records_read += u64::from(sequences.contains(&sequence));
             for entry in &group.entries {
                 let shard = ShardRef { shard: entry.shard(), group: entry.group() };
-                let is_here = matches!((inner.options.placement)(shard), Placement::Here);
-                if !is_here || !self.is_needed(shard, wal_id, sequence).await? {
+                let is_local = matches!((inner.options.placement)(shard), Placement::Here);
+                if !is_local || !self.is_needed(shard, wal_id, sequence).await? {
                     continue;
                 }
                 let (kind, body) = super::replay::kind_and_body(entry);
                 inner.backlog.borrow_mut().unflushed.remove_entry(body.len());
-                copied.clear();
-                copied.extend_from_slice(body);
-                copied = self.replay_entry(shard, kind, copied, wal_id, sequence).await?;
+                buffer.clear();
+                buffer.extend_from_slice(body);
+                buffer = self.replay_entry(shard, kind, buffer, wal_id, sequence).await?;
                 // Applying a batch can take a millisecond, so let other tasks run.
                 yield_now().await;
             }
@@ -144,7 +144,7 @@ impl<D: Disk> Store<D> {
     /// Applies a durable write to its shard's cache, unless the shard was dropped.
     pub(super) fn apply_write(&self, write: ShardWrite, sequence: u64) -> InsertCounts {
         let inner = &*self.0;
-        if inner.dropped.borrow().contains(&write.shard) {
+        if inner.dropped_shards.borrow().contains(&write.shard) {
             self.forget_in_wal(write.shard);
             return InsertCounts::default();
         }

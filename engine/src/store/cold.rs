@@ -46,25 +46,25 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns the compaction planner's inputs for a shard.
-    pub(super) fn shard_facts(&self, shard: &Shard<D>, set: &FileSet<D>, now_ns: u64) -> ShardSummary {
-        let uncompacted = set.manifest.files.iter().filter(|file| file.level < LEVEL_FULL);
+    pub(super) fn shard_summary(&self, shard: &Shard<D>, file_set: &FileSet<D>, now_ns: u64) -> ShardSummary {
+        let uncompacted = file_set.manifest.files.iter().filter(|file| file.level < LEVEL_FULL);
         let uncompacted_bytes: u64 = uncompacted.map(|file| file.bytes).sum();
         // A shard with nothing to compact counts as cold early too, so that the planner stops looking at it.
         let is_early = uncompacted_bytes == 0
             || uncompacted_bytes >= EARLY_COMPACTION_BYTES
-            || !set.tombstones.is_empty()
-            || shard.is_digest_wanted.get();
+            || !file_set.tombstones.is_empty()
+            || shard.is_digest_requested.get();
         let wait_ns = if is_early { self.early_compaction_ns() } else { self.0.options.full_cold_ns };
-        let cold_ns = now_ns.saturating_sub(shard.written_at_ns.get());
+        let idle_ns = now_ns.saturating_sub(shard.written_at_ns.get());
         ShardSummary {
-            is_cold: cold_ns >= wait_ns && !shard.needs_snapshot(),
-            is_overdue: cold_ns >= OVERDUE_NS,
+            is_cold: idle_ns >= wait_ns && !shard.needs_snapshot(),
+            is_overdue: idle_ns >= OVERDUE_NS,
             files_max: shard.merge_files_max.get(),
         }
     }
 
     /// Returns the next time at which a shard may have gone cold.
-    pub(super) fn next_cold(&self, now_ns: u64) -> Option<u64> {
+    pub(super) fn next_cold_time(&self, now_ns: u64) -> Option<u64> {
         let pinning_shard = self.shard_pinning_wal();
         let due = |shard: &Rc<Shard<D>>| {
             if shard.needs_snapshot() {
@@ -75,16 +75,16 @@ impl<D: Disk> Store<D> {
             }
             let waits = [self.early_compaction_ns(), self.0.options.full_cold_ns, OVERDUE_NS];
             let times = waits.map(|wait_ns| shard.written_at_ns.get().saturating_add(wait_ns));
-            times.into_iter().filter(|time| shard.wants_plan.get() && *time > now_ns).min()
+            times.into_iter().filter(|time| shard.needs_planning.get() && *time > now_ns).min()
         };
         self.0.shards.borrow().values().filter_map(due).min()
     }
 
     /// Returns the time at which the shard is due for a snapshot, assuming no further writes.
     fn snapshot_due(&self, shard: &Shard<D>, pinning_shard: Option<ShardId>) -> u64 {
-        let is_early = shard.charged.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES
+        let is_early = shard.charged_size.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES
             || pinning_shard == Some(shard.id)
-            || shard.is_digest_wanted.get();
+            || shard.is_digest_requested.get();
         let configured_ns = self.0.options.cache_cold_ns;
         let mut wait_ns = if is_early { configured_ns.min(EARLY_SNAPSHOT_NS) } else { configured_ns };
         if self.should_compact_cache(shard) {

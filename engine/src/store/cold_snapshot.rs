@@ -29,45 +29,45 @@ impl<D: Disk> Store<D> {
     /// Returns whether a cold shard's cache should be compacted together with its files.
     pub(super) fn should_compact_cache(&self, shard: &Shard<D>) -> bool {
         let inner = &*self.0;
-        let cached = shard.charged.get();
+        let cached = shard.charged_size.get();
         if inner.options.cold_codec || cached.rows >= SMALL_ROWS * cached.series {
             return false;
         }
-        let Some(set) = shard.loaded_files() else { return false };
-        let files = || set.manifest.files.iter();
+        let Some(file_set) = shard.loaded_files() else { return false };
+        let files = || file_set.manifest.files.iter();
         let rows: u64 = files().map(|file| file.rows).sum();
         // As with a full compaction, a small amount of new data does not justify rewriting everything.
         let has_enough_rows = cached.rows > rows / FULL_COMPACTION_DIVISOR;
         let is_compacting =
             inner.compaction.borrow().as_ref().is_some_and(|running| running.shard.id == shard.id);
-        (1..=FILES_MIN).contains(&set.files.len())
+        (1..=FILES_MIN).contains(&file_set.files.len())
             && files().map(|file| file.bytes).sum::<u64>() <= FILE_BYTES_MAX
             && has_enough_rows
-            && set.tombstones.is_empty()
+            && file_set.tombstones.is_empty()
             && !is_compacting
     }
 
     /// Compacts the shard's cache and files into one file. The caller must hold `structure_lock`.
     pub(super) async fn compact_cache(&self, shard: &Rc<Shard<D>>) -> Result<()> {
         let inner = &*self.0;
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         shard.seal(self.partly_applied_record());
         let cache = shard.cache();
         let sealed = cache.sealed().filter(|sealed| !sealed.borrow().is_empty()).cloned();
         let Some(sealed) = sealed else { return self.snapshot(shard).await };
-        let mut manifest = (*set.manifest).clone();
+        let mut manifest = (*file_set.manifest).clone();
         let id = self.next_id(shard, &mut manifest);
-        let (path, pool, blocks) = (shard.path(id), &inner.pools.compaction, &inner.block_cache);
-        let (files, tombstones) = (&set.files, set.tombstones.clone());
-        let settled = (0, 0)..self.settled_version(shard, false);
+        let (path, pool, block_cache) = (shard.path(id), &inner.pools.compaction, &inner.block_cache);
+        let (files, tombstones) = (&file_set.files, file_set.tombstones.clone());
+        let omitted_versions = (0, 0)..self.settled_version(shard, false);
         let started = Merge::start(
             &inner.disk,
             pool,
-            blocks,
+            block_cache,
             &path,
             files,
             tombstones,
-            settled.clone(),
+            omitted_versions.clone(),
             Temperature::Hot,
         )
         .await;
@@ -104,14 +104,15 @@ impl<D: Disk> Store<D> {
         if shard.is_dropped.get() {
             return Ok(());
         }
-        manifest.files = meta.iter().map(|meta| manifest_entry(id, LEVEL_FULL, meta, &settled)).collect();
-        self.record_settled(&mut manifest, settled.end);
+        manifest.files =
+            meta.iter().map(|meta| manifest_entry(id, LEVEL_FULL, meta, &omitted_versions)).collect();
+        self.record_settled(&mut manifest, omitted_versions.end);
         for (wal_id, sequence) in shard.sealed_sequences() {
             manifest.set_replayed(wal_id, sequence);
         }
         let next = FileSet::new(manifest, &[], &inner.disk, &shard.dir, &inner.block_cache)?;
         next.manifest.commit(&inner.disk, &shard.dir).await?;
-        inner.replaced.borrow_mut().extend(set.files.iter().cloned());
+        inner.replaced_files.borrow_mut().extend(file_set.files.iter().cloned());
         {
             let mut stats = inner.stats.borrow_mut();
             stats.compactions += 1;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use futures_lite::future::{yield_now, zip};
 
-use super::state::commit::{Completion, Pending, Work};
+use super::state::commit::{Completion, PendingCommit, Work};
 use super::{ShardWrite, Store, WriteOutcome};
 use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
@@ -42,7 +42,7 @@ impl Drop for CapacityWaiter<'_> {
 }
 
 /// Returns the lowest version in a commit group.
-fn version_min(group: &[Pending]) -> Option<Version> {
+fn version_min(group: &[PendingCommit]) -> Option<Version> {
     let work_version = |work: &Work| match work {
         Work::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
         Work::Delete { tombstone, .. } => tombstone.predicate.before,
@@ -68,7 +68,7 @@ impl<D: Disk> Store<D> {
         if let Some(error) = self.read_only_error() {
             return Err(error);
         }
-        if writes.iter().any(|write| inner.dropped.borrow().contains(&write.shard)) {
+        if writes.iter().any(|write| inner.dropped_shards.borrow().contains(&write.shard)) {
             return Err(Error::Closed);
         }
         self.load_manifests_for(&writes).await?;
@@ -78,10 +78,10 @@ impl<D: Disk> Store<D> {
         inner.now_ns.set(inner.now_ns.get().max(now_ns));
         let bytes: usize = writes.iter().map(|write| write.batch.as_bytes().len()).sum();
         let reservation = self.reserve_capacity(pool_bytes(&writes)).inspect_err(|_| {
-            inner.stats.borrow_mut().writes_refused += 1;
-            inner.background.raise();
+            inner.stats.borrow_mut().writes_rejected += 1;
+            inner.background_signal.raise();
         })?;
-        let outcomes = writes.iter_mut().map(|write| self.admit(write)).collect();
+        let outcomes = writes.iter_mut().map(|write| self.remove_type_conflicts(write)).collect();
         writes.retain(|write| write.batch.row_count() > 0);
         self.enqueue(Work::Write { writes }, bytes, Some(reservation)).await?;
         Ok(outcomes)
@@ -89,15 +89,15 @@ impl<D: Disk> Store<D> {
 
     /// Removes the rows with a type conflict before the batch is logged. This is the only type check: the
     /// registered types may change before a replay, and must not decide again which rows were acknowledged.
-    fn admit(&self, write: &mut ShardWrite) -> WriteOutcome {
-        let verdict = self.0.fields.borrow().admit(write.group, &mut write.batch);
-        if verdict.rows > 0 {
-            self.0.stats.borrow_mut().points_dropped += u64::from(verdict.rows);
+    fn remove_type_conflicts(&self, write: &mut ShardWrite) -> WriteOutcome {
+        let type_check = self.0.fields.borrow().remove_conflicts(write.group, &mut write.batch);
+        if type_check.rejected_rows > 0 {
+            self.0.stats.borrow_mut().points_dropped += u64::from(type_check.rejected_rows);
             if let Some(shard) = self.0.shards.borrow().get(&write.shard) {
-                shard.count_rejected(u64::from(verdict.rows));
+                shard.count_rejected(u64::from(type_check.rejected_rows));
             }
         }
-        verdict.into()
+        type_check.into()
     }
 
     /// Writes only the batches that are not duplicates. Each duplicate gets an empty outcome.
@@ -144,7 +144,7 @@ impl<D: Disk> Store<D> {
             if has_capacity() {
                 return;
             }
-            inner.background.raise();
+            inner.background_signal.raise();
             inner.capacity_freed.after(seen).await;
         }
     }
@@ -162,7 +162,7 @@ impl<D: Disk> Store<D> {
 
     async fn enqueue(&self, work: Work, bytes: usize, reservation: Option<Reservation>) -> Result<()> {
         let completion = Rc::new(Completion::default());
-        self.0.queue.borrow_mut().push_back(Pending {
+        self.0.queue.borrow_mut().push_back(PendingCommit {
             work,
             bytes,
             reservation,
@@ -203,9 +203,9 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    fn take_group(&self) -> Vec<Pending> {
+    fn take_group(&self) -> Vec<PendingCommit> {
         let mut queue = self.0.queue.borrow_mut();
-        let mut group: Vec<Pending> = Vec::new();
+        let mut group: Vec<PendingCommit> = Vec::new();
         let mut bytes = 0;
         while let Some(next) = queue.front() {
             if !group.is_empty() && bytes + next.bytes > COMMIT_BYTES_MAX {
@@ -217,7 +217,7 @@ impl<D: Disk> Store<D> {
         group
     }
 
-    async fn commit(&self, group: Vec<Pending>) {
+    async fn commit(&self, group: Vec<PendingCommit>) {
         let inner = &*self.0;
         let mut entries = Vec::new();
         for pending in &group {
@@ -226,7 +226,7 @@ impl<D: Disk> Store<D> {
         let appended = match inner.wal.get() {
             _ if entries.is_empty() => Ok(0),
             Some(wal) => {
-                wal.expect_append(group.iter().map(Pending::bytes).sum(), inner.now_ns.get());
+                wal.expect_append(group.iter().map(PendingCommit::bytes).sum(), inner.now_ns.get());
                 self.stop_on_write_error(wal.append(&entries).await)
             }
             None => Err(Error::Closed),
@@ -243,7 +243,7 @@ impl<D: Disk> Store<D> {
             }
             Err(error) => {
                 // If the WAL is full, the shard that pins its oldest segment needs a snapshot.
-                inner.background.raise();
+                inner.background_signal.raise();
                 for pending in group {
                     pending.completion.complete(Err(error.clone()));
                 }
@@ -252,16 +252,16 @@ impl<D: Disk> Store<D> {
     }
 
     /// Applies a durable write or delete to the caches and wakes its caller.
-    async fn apply(&self, pending: Pending, sequence: u64, is_last: bool) {
+    async fn apply(&self, pending: PendingCommit, sequence: u64, is_last: bool) {
         let inner = &*self.0;
         let wal_id = inner.options.wal_id;
-        let (mut full, mut is_first_of_shard, mut failed) = (0, false, None);
+        let (mut rows_rejected, mut is_first_of_shard, mut backlog_error) = (0, false, None);
         match pending.work {
             Work::Write { writes } => {
                 let is_deferred = self.should_defer_writes();
                 // This fails if the WAL entries found at startup could not be applied.
                 let drained = if is_deferred { Ok(()) } else { self.wait_for_backlog().await };
-                failed = drained.err();
+                backlog_error = drained.err();
                 for write in writes {
                     if is_deferred {
                         self.defer_write(write, sequence);
@@ -269,12 +269,12 @@ impl<D: Disk> Store<D> {
                     }
                     let shard = inner.shards.borrow().get(&write.shard).cloned();
                     is_first_of_shard |= shard.is_none_or(|shard| !shard.needs_snapshot());
-                    full += self.apply_write(write, sequence).dropped;
+                    rows_rejected += self.apply_write(write, sequence).dropped;
                 }
             }
             Work::Delete { shards, tombstone, .. } => {
                 for shard in shards {
-                    if inner.dropped.borrow().contains(&shard.shard) {
+                    if inner.dropped_shards.borrow().contains(&shard.shard) {
                         self.forget_in_wal(shard.shard);
                         continue;
                     }
@@ -294,14 +294,14 @@ impl<D: Disk> Store<D> {
         inner.capacity_freed.raise();
         // Rows that a cache rejected must not be acknowledged, even though they are in the WAL. A replay may
         // restore them, as it may for any failed write.
-        pending.completion.complete(match (failed, full) {
+        pending.completion.complete(match (backlog_error, rows_rejected) {
             (Some(error), _) => Err(error),
             (None, 0) => Ok(()),
             (None, _) => Err(Error::Full { what: "the shard cache".into() }),
         });
         // The background task may be in a long idle sleep, and it now has work to schedule.
-        if is_first_of_shard || full > 0 || self.is_snapshot_due() {
-            inner.background.raise();
+        if is_first_of_shard || rows_rejected > 0 || self.is_snapshot_due() {
+            inner.background_signal.raise();
         }
         // Applying a batch can take a millisecond, so let other tasks run.
         yield_now().await;

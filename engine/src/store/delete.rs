@@ -60,7 +60,7 @@ impl<D: Disk> Store<D> {
         // If older rows may still arrive from peers, create the shard even if it is empty, so that it can
         // record the delete.
         let expects_late_rows = |shard: &ShardRef| {
-            version.is_some() && self.has_peers() && !inner.dropped.borrow().contains(&shard.shard)
+            version.is_some() && self.has_peers() && !inner.dropped_shards.borrow().contains(&shard.shard)
         };
         let find = |shard: &ShardRef| match expects_late_rows(shard) {
             true => Some(self.shard(*shard)),
@@ -69,7 +69,7 @@ impl<D: Disk> Store<D> {
         let shards: Vec<_> = shards.iter().filter_map(find).collect();
         // Include shards with an empty cache if they still need a snapshot. After a partly applied record,
         // replay restores rows that are already in files.
-        let replayed: Vec<_> =
+        let shards_to_log: Vec<_> =
             shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
         let mut files = Vec::with_capacity(shards.len());
@@ -80,8 +80,8 @@ impl<D: Disk> Store<D> {
         let mut masked = Vec::new();
         for (shard, files) in shards.iter().zip(files) {
             match self.with_tombstone(shard, &predicate, files?).await {
-                Ok(Some((before, next))) => {
-                    masked.push((shard, before, shard.is_manifest_dirty()));
+                Ok(Some((previous, next))) => {
+                    masked.push((shard, previous, shard.is_manifest_dirty()));
                     shard.set_files(next, true);
                 }
                 Ok(None) => {}
@@ -93,18 +93,18 @@ impl<D: Disk> Store<D> {
         }
         // Commit even if no shard needs a WAL entry, so that earlier writes are applied before the delete
         // returns.
-        if let Err(error) = self.commit_delete(replayed, body, tombstone).await {
+        if let Err(error) = self.commit_delete(shards_to_log, body, tombstone).await {
             unmask(masked);
             return Err(error);
         }
         self.record_schema_change();
-        let mut switched = Ok(());
+        let mut persisted = Ok(());
         for (shard, ..) in masked {
             // Continue with the other shards after an error, to leave as little as possible for a retry.
-            switched = switched.and(self.persist_manifest(shard).await);
+            persisted = persisted.and(self.persist_manifest(shard).await);
         }
-        inner.background.raise();
-        switched?;
+        inner.background_signal.raise();
+        persisted?;
         inner.stats.borrow_mut().deletes += 1;
         Ok(())
     }
@@ -142,26 +142,28 @@ impl<D: Disk> Store<D> {
     /// Writes the shard's in-memory manifest to disk.
     async fn persist_manifest(&self, shard: &Shard<D>) -> Result<()> {
         let inner = &*self.0;
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        if set.files.is_empty() {
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        if file_set.files.is_empty() {
             inner.disk.create_dir_all(&shard.dir).await?;
         }
-        set.manifest.commit(&inner.disk, &shard.dir).await?;
-        shard.install_committed(set, false);
-        shard.wants_plan.set(true);
+        file_set.manifest.commit(&inner.disk, &shard.dir).await?;
+        shard.install_committed(file_set, false);
+        shard.needs_planning.set(true);
         Ok(())
     }
 
     /// Returns the sorted IDs of the shard's files that may contain matching rows and do not have this
     /// tombstone yet.
     async fn files_to_mask(&self, shard: &Shard<D>, predicate: &Predicate) -> Result<Vec<u64>> {
-        let set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
+        let file_set = shard.file_set(&self.0.disk, &self.0.block_cache).await?;
         let mut files = Vec::new();
-        for file in set.files.iter().filter(|file| file.time_range().overlaps(&predicate.time)) {
+        for file in file_set.files.iter().filter(|file| file.time_range().overlaps(&predicate.time)) {
             let id = file.entry.id;
-            let is_masked = |known: &Rc<Tombstone>| known.predicate == *predicate && known.masks_file(id);
+            let is_masked =
+                |tombstone: &Rc<Tombstone>| tombstone.predicate == *predicate && tombstone.masks_file(id);
             // Mask an unreadable file too. The next reader of the file reports the error.
-            if !set.tombstones.iter().any(is_masked) && self.has_series(file, predicate).await.unwrap_or(true)
+            if !file_set.tombstones.iter().any(is_masked)
+                && self.has_series(file, predicate).await.unwrap_or(true)
             {
                 files.push(id);
             }
@@ -178,8 +180,9 @@ impl<D: Disk> Store<D> {
         let (reader, filter) = (file.temporary_reader().await?, predicate.series.as_ref());
         let schema = reader.schema().await?;
         let measurements = schema.measurements.iter().map(|measurement| measurement.name.as_slice());
-        let wanted = |name: &&[u8]| predicate.measurement.as_ref().is_none_or(|wanted| wanted == name);
-        for measurement in measurements.filter(wanted) {
+        let is_selected =
+            |name: &&[u8]| predicate.measurement.as_ref().is_none_or(|is_selected| is_selected == name);
+        for measurement in measurements.filter(is_selected) {
             let matches = matching_positions(&reader, measurement, filter, &self.0.yield_budget).await?;
             if matches.is_none_or(|matches| !matches.is_empty()) {
                 return Ok(true);
@@ -199,20 +202,20 @@ impl<D: Disk> Store<D> {
         files: Vec<u64>,
     ) -> Result<Option<(FileSet<D>, FileSet<D>)>> {
         let inner = &*self.0;
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         // Record the tombstone even if it masks no file, so that late writes are checked against it.
-        let is_known = set.tombstones.iter().any(|known| known.predicate == *predicate);
-        let is_new = predicate.before.is_some() && self.has_peers() && !is_known;
+        let is_recorded = file_set.tombstones.iter().any(|tombstone| tombstone.predicate == *predicate);
+        let is_new = predicate.before.is_some() && self.has_peers() && !is_recorded;
         if files.is_empty() && !is_new {
             // If an earlier attempt at this delete failed to write the manifest, the retry must write it.
-            return Ok(shard.is_manifest_dirty().then(|| (set.clone(), set)));
+            return Ok(shard.is_manifest_dirty().then(|| (file_set.clone(), file_set)));
         }
         // A running compaction may already have read rows that are being deleted.
         self.cancel_compaction(shard.id).await?;
-        let mut manifest = (*set.manifest).clone();
+        let mut manifest = (*file_set.manifest).clone();
         manifest.tombstones.push((predicate.clone(), files));
-        let next = FileSet::new(manifest, &set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
-        Ok(Some((set, next)))
+        let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
+        Ok(Some((file_set, next)))
     }
 
     pub(super) async fn cancel_compaction(&self, shard: ShardId) -> Result<()> {
@@ -233,7 +236,7 @@ impl<D: Disk> Store<D> {
 
 /// Rolls back tombstones that have taken effect only in memory.
 fn unmask<D: Disk>(masked: Vec<(&Rc<Shard<D>>, FileSet<D>, bool)>) {
-    for (shard, before, was_ahead) in masked {
-        shard.set_files(before, was_ahead);
+    for (shard, before, was_dirty) in masked {
+        shard.set_files(before, was_dirty);
     }
 }

@@ -33,15 +33,16 @@ impl<D: Disk> Store<D> {
     /// more than one file.
     pub async fn digest(&self, shard: ShardRef) -> Result<Option<DigestReader<D>>> {
         self.wait_for_backlog().await?;
-        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        let needs_compaction = shard.needs_snapshot() || set.files.len() > 1 || !set.tombstones.is_empty();
-        shard.is_digest_wanted.set(needs_compaction);
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let needs_compaction =
+            shard.needs_snapshot() || file_set.files.len() > 1 || !file_set.tombstones.is_empty();
+        shard.is_digest_requested.set(needs_compaction);
         if needs_compaction {
-            inner.background.raise();
+            inner.background_signal.raise();
             return Ok(None);
         }
-        let file = match set.files.first() {
+        let file = match file_set.files.first() {
             Some(file) => {
                 let reader = file.temporary_reader().await?;
                 let cursor = reader.cursor(b"");
@@ -88,13 +89,13 @@ impl ShardDigest {
             let column_hash = mix(series, series_key::hash(&field.name) ^ field.field_type as u64);
             for (at, time) in rows.times.iter().enumerate().filter(|(at, _)| column.is_present(*at)) {
                 self.values += 1;
-                self.sum = self.sum.wrapping_add(mix(mix(column_hash, *time as u64), bits(column, at)));
+                self.sum = self.sum.wrapping_add(mix(mix(column_hash, *time as u64), value_bits(column, at)));
             }
         }
     }
 }
 
-fn bits(column: &Column, at: usize) -> u64 {
+fn value_bits(column: &Column, at: usize) -> u64 {
     match &column.data {
         ColumnData::Float(values) => values[at].to_bits(),
         ColumnData::Integer(values) => values[at] as u64,

@@ -38,10 +38,10 @@ impl<D: Disk> Store<D> {
     /// minutes, or until another export of the shard's files begins.
     pub async fn export_files(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
         self.wait_for_backlog().await?;
-        let shard = self.shard_for_files(shard)?;
-        let set = self.flush_shard(&shard).await?;
-        self.pin_export(&shard, false, Rc::clone(&set.files), now_ns);
-        let mut manifest = (*set.manifest).clone();
+        let shard = self.writable_shard(shard)?;
+        let file_set = self.flush_shard(&shard).await?;
+        self.pin_export(&shard, false, Rc::clone(&file_set.files), now_ns);
+        let mut manifest = (*file_set.manifest).clone();
         // Rows that arrived during the flush are not in the files, even though the watermark may have passed
         // them.
         self.record_settled(&mut manifest, self.settled_version(&shard, true));
@@ -61,16 +61,16 @@ impl<D: Disk> Store<D> {
     ) -> Result<Vec<u8>> {
         let inner = &*self.0;
         self.wait_for_backlog().await?;
-        let shard = self.shard_for_files(shard)?;
-        let set = self.flush_shard(&shard).await?;
-        let settled = set.manifest.watermark;
+        let shard = self.writable_shard(shard)?;
+        let file_set = self.flush_shard(&shard).await?;
+        let watermark = file_set.manifest.watermark;
         // Rows without a version are older than `watermark`.
-        let is_wanted = |file: &&Rc<ShardFile<D>>| {
+        let may_overlap = |file: &&Rc<ShardFile<D>>| {
             let overlaps = |(min, max)| max >= span.start && min < span.end;
-            settled > span.start || file.entry.versions.is_some_and(overlaps)
+            watermark > span.start || file.entry.versions.is_some_and(overlaps)
         };
-        let files: Vec<_> = set.files.iter().filter(is_wanted).cloned().collect();
-        let mut manifest = Manifest { next_file: 1, watermark: settled, ..Manifest::default() };
+        let files: Vec<_> = file_set.files.iter().filter(may_overlap).cloned().collect();
+        let mut manifest = Manifest { next_file: 1, watermark, ..Manifest::default() };
         if files.is_empty() {
             return Ok(manifest.to_bytes());
         }
@@ -87,8 +87,8 @@ impl<D: Disk> Store<D> {
             &inner.block_cache,
             &shard.path(id),
             &files,
-            set.tombstones.clone(),
-            VersionFilter::Within { span: span.clone(), watermark: settled },
+            file_set.tombstones.clone(),
+            VersionFilter::Within { span: span.clone(), watermark },
             Temperature::Hot,
         )
         .await?;
@@ -107,7 +107,7 @@ impl<D: Disk> Store<D> {
             entry.versions = Some((span.start, meta.version_max));
             let file = ShardFile::new(&inner.disk, &shard.dir, entry, &inner.block_cache);
             let file = Rc::new(file);
-            inner.replaced.borrow_mut().push(file.clone());
+            inner.replaced_files.borrow_mut().push(file.clone());
             self.pin_export(&shard, true, Rc::new(vec![file]), now_ns);
             manifest.files.push(entry);
         }
@@ -156,12 +156,12 @@ impl<D: Disk> Store<D> {
         let path = {
             let mut exports = self.0.exports.borrow_mut();
             let shard_exports = exports.iter_mut().filter(|export| export.shard == shard.shard);
-            let mut found = shard_exports.filter_map(|export| {
-                let file = export.files.iter().find(|known| known.entry.id == file)?;
+            let mut paths = shard_exports.filter_map(|export| {
+                let file = export.files.iter().find(|pinned| pinned.entry.id == file)?;
                 export.until_ns = now_ns + EXPORT_TTL_NS;
                 Some(file.path().to_owned())
             });
-            found.next().ok_or(Error::Closed)?
+            paths.next().ok_or(Error::Closed)?
         };
         let file = self.0.disk.open(&path, OpenMode::Read).await?;
         let bytes = file.read_at(offset, length).await;

@@ -14,7 +14,7 @@ impl<D: Disk> Store<D> {
     /// Returns the fields in `batch` whose types this core does not know. Register them with the group's
     /// field type authority before calling `write`.
     pub fn unknown_fields<'a>(&self, group: ShardGroupId, batch: &'a Batch) -> UnknownFields<'a> {
-        self.0.fields.borrow().unknown(group, batch)
+        self.0.fields.borrow().unknown_fields(group, batch)
     }
 
     /// Assigns types to fields and returns the effective definitions in request order. The first type
@@ -35,7 +35,7 @@ impl<D: Disk> Store<D> {
     /// Returns the registered definitions of the requested fields, omitting fields that have no type yet.
     ///
     /// Call this on the core that is the group's field type authority.
-    pub async fn known_fields(
+    pub async fn registered_fields(
         &self,
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
@@ -49,7 +49,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Caches definitions returned by the field type authority.
-    pub fn learn_fields(&self, group: ShardGroupId, definitions: &[FieldDefinition]) {
+    pub fn cache_field_types(&self, group: ShardGroupId, definitions: &[FieldDefinition]) {
         self.0.fields.borrow_mut().insert(group, definitions);
     }
 

@@ -27,24 +27,24 @@ use crate::wal::Wal;
 impl<D: Disk> Store<D> {
     /// Writes part of the incoming file that the sender identifies as `upload_id`. The offset and length must
     /// be multiples of the disk block size.
-    pub async fn put_part(&self, shard: ShardRef, name: u64, offset: u64, bytes: &[u8]) -> Result<()> {
+    pub async fn put_part(&self, shard: ShardRef, upload_id: u64, offset: u64, bytes: &[u8]) -> Result<()> {
         let is_aligned = |number: u64| number.is_multiple_of(BLOCK_BYTES as u64);
         if bytes.is_empty() || !is_aligned(offset) || !is_aligned(bytes.len() as u64) {
             return Err(Error::Invalid(
                 "a file part must be non-empty and aligned to the disk block size".to_owned(),
             ));
         }
-        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         // Load the file set first, because loading it removes files that the manifest does not list.
         shard.file_set(&inner.disk, &inner.block_cache).await?;
         if offset == 0 {
             inner.disk.create_dir_all(&shard.dir).await?;
             // An abandoned upload with the same name may have been longer.
-            inner.disk.remove_file(&shard.incoming_path(name)).await?;
+            inner.disk.remove_file(&shard.incoming_path(upload_id)).await?;
         }
         let mut buffer = AlignedBuffer::with_capacity(bytes.len());
         buffer.extend_from_slice(bytes);
-        let file = inner.disk.open(&shard.incoming_path(name), OpenMode::Write).await?;
+        let file = inner.disk.open(&shard.incoming_path(upload_id), OpenMode::Write).await?;
         let written = file.write_at(offset, buffer).await.map(drop);
         file.close().await?;
         self.stop_on_write_error(written)
@@ -56,12 +56,13 @@ impl<D: Disk> Store<D> {
     }
 
     /// Verifies an entire incoming file and returns its field definitions.
-    pub async fn check_incoming(&self, shard: ShardRef, name: u64) -> Result<Vec<FieldDefinition>> {
-        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
-        let reader = TsmReader::open(&inner.disk, &shard.incoming_path(name), BlockCache::new(0)).await?;
+    pub async fn check_incoming(&self, shard: ShardRef, upload_id: u64) -> Result<Vec<FieldDefinition>> {
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
+        let reader =
+            TsmReader::open(&inner.disk, &shard.incoming_path(upload_id), BlockCache::new(0)).await?;
         let mut scrub = Scrub::new(reader.clone());
-        while let Some(checked) = scrub.step(&inner.yield_budget).await {
-            checked?;
+        while let Some(chunk_result) = scrub.step(&inner.yield_budget).await {
+            chunk_result?;
         }
         let schema = reader.schema().await?;
         let fields = schema.fields.iter().filter(|field| !is_version(&field.name));
@@ -77,11 +78,12 @@ impl<D: Disk> Store<D> {
     pub async fn visit_incoming(
         &self,
         shard: ShardRef,
-        name: u64,
+        upload_id: u64,
         mut visit: impl FnMut(&[u8], &[i64]),
     ) -> Result<()> {
-        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
-        let reader = TsmReader::open(&inner.disk, &shard.incoming_path(name), BlockCache::new(0)).await?;
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
+        let reader =
+            TsmReader::open(&inner.disk, &shard.incoming_path(upload_id), BlockCache::new(0)).await?;
         let mut cursor = reader.uncached_cursor();
         while let Some(series) = cursor.next().await? {
             let measurement = series_key::measurement(&series.key);
@@ -96,31 +98,31 @@ impl<D: Disk> Store<D> {
 
     /// Durably adds a verified incoming file as the shard's oldest file. Discards it if the shard already has
     /// an identical file.
-    pub async fn import_as_oldest(&self, shard: ShardRef, name: u64) -> Result<()> {
-        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
-        let path = shard.incoming_path(name);
+    pub async fn import_as_oldest(&self, shard: ShardRef, upload_id: u64) -> Result<()> {
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
+        let path = shard.incoming_path(upload_id);
         let _guard = inner.structure_lock.lock().await;
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let file = inner.disk.open(&path, OpenMode::Write).await?;
         let synced = file.sync().await;
         file.close().await?;
         self.stop_on_write_error(synced)?;
         let meta = *TsmReader::open(&inner.disk, &path, BlockCache::new(0)).await?.meta();
-        let mut manifest = (*set.manifest).clone();
+        let mut manifest = (*file_set.manifest).clone();
         let id = self.next_id(&shard, &mut manifest);
         // Keep all row versions in the file, because the sender has no other record of them.
         let entry = manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..(0, 0)));
-        if self.has_identical_file(&shard, &set, &entry, &path).await? {
+        if self.has_identical_file(&shard, &file_set, &entry, &path).await? {
             return inner.disk.remove_file(&path).await;
         }
         self.stop_on_write_error(inner.disk.rename(&path, &shard.path(id)).await)?;
         self.stop_on_write_error(inner.disk.sync_dir(&shard.dir).await)?;
         manifest.files.insert(0, entry);
-        let result = self.replace_files(&shard, &set, manifest).await;
+        let result = self.replace_files(&shard, &file_set, manifest).await;
         self.stop_on_write_error(result)?;
-        shard.wants_plan.set(true);
+        shard.needs_planning.set(true);
         self.record_schema_change();
-        inner.background.raise();
+        inner.background_signal.raise();
         Ok(())
     }
 
@@ -145,7 +147,7 @@ impl<D: Disk> Store<D> {
     pub async fn import_replica(
         &self,
         shard: ShardRef,
-        copied: &Manifest,
+        source_manifest: &Manifest,
         replayed: &[(u64, u64)],
         now_ns: u64,
     ) -> Result<()> {
@@ -153,9 +155,9 @@ impl<D: Disk> Store<D> {
             measurement: None,
             series: None,
             time: TimeRange::ALL,
-            before: Some(copied.watermark),
+            before: Some(source_manifest.watermark),
         };
-        let predicates = copied.tombstones.iter().map(|(predicate, _)| predicate.clone());
+        let predicates = source_manifest.tombstones.iter().map(|(predicate, _)| predicate.clone());
         let source_deletes: Vec<Predicate> = predicates.chain([before_watermark]).collect();
         for Predicate { measurement, series, time, before } in source_deletes.iter().cloned() {
             if before.is_some_and(|before| before > (0, 0)) {
@@ -164,14 +166,14 @@ impl<D: Disk> Store<D> {
                 self.delete_rows(request, now_ns).await?;
             }
         }
-        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         // Flush these deletes so that a replay does not apply them to the imported files.
         self.flush_shard(&shard).await?;
         let _guard = inner.structure_lock.lock().await;
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        let mut manifest = (*set.manifest).clone();
-        let (mut entries, mut ids) = (Vec::with_capacity(copied.files.len()), HashMap::new());
-        for file in &copied.files {
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let mut manifest = (*file_set.manifest).clone();
+        let (mut entries, mut ids) = (Vec::with_capacity(source_manifest.files.len()), HashMap::new());
+        for file in &source_manifest.files {
             let id = self.install_incoming(&shard, &mut manifest, file.id).await?;
             ids.insert(file.id, id);
             entries.push(FileEntry { id, ..*file });
@@ -181,26 +183,26 @@ impl<D: Disk> Store<D> {
         }
         replayed.iter().for_each(|(wal_id, sequence)| manifest.set_replayed(*wal_id, *sequence));
         self.stop_on_write_error(inner.disk.sync_dir(&shard.dir).await)?;
-        let mut all: Vec<u64> = entries.iter().map(|entry| entry.id).collect();
-        all.sort_unstable();
+        let mut imported_ids: Vec<u64> = entries.iter().map(|entry| entry.id).collect();
+        imported_ids.sort_unstable();
         for (predicate, files) in &mut manifest.tombstones {
-            if predicate.before > Some(copied.watermark) && !source_deletes.contains(predicate) {
-                files.extend(&all);
+            if predicate.before > Some(source_manifest.watermark) && !source_deletes.contains(predicate) {
+                files.extend(&imported_ids);
                 files.sort_unstable();
             }
         }
         manifest.files.splice(0..0, entries);
-        manifest.watermark = manifest.watermark.max(copied.watermark);
-        for (predicate, files) in &copied.tombstones {
+        manifest.watermark = manifest.watermark.max(source_manifest.watermark);
+        for (predicate, files) in &source_manifest.tombstones {
             let mut files: Vec<u64> = files.iter().filter_map(|file| ids.get(file).copied()).collect();
             files.sort_unstable();
             manifest.tombstones.push((predicate.clone(), files));
         }
-        let result = self.replace_files(&shard, &set, manifest).await;
+        let result = self.replace_files(&shard, &file_set, manifest).await;
         self.stop_on_write_error(result)?;
-        shard.wants_plan.set(true);
+        shard.needs_planning.set(true);
         self.record_schema_change();
-        inner.background.raise();
+        inner.background_signal.raise();
         Ok(())
     }
 
@@ -210,12 +212,12 @@ impl<D: Disk> Store<D> {
     ///
     /// All values in the file have versions, as do all local values from the same period, so the higher
     /// version wins. Later local deletes are applied to the file.
-    pub async fn import_versions(&self, shard: ShardRef, copied: &Manifest) -> Result<()> {
-        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+    pub async fn import_versions(&self, shard: ShardRef, source_manifest: &Manifest) -> Result<()> {
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         let _guard = inner.structure_lock.lock().await;
-        let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        let mut manifest = (*set.manifest).clone();
-        for file in &copied.files {
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let mut manifest = (*file_set.manifest).clone();
+        for file in &source_manifest.files {
             let id = self.install_incoming(&shard, &mut manifest, file.id).await?;
             let floor = version_floor(&manifest.files);
             manifest.files.push(FileEntry { id, floor, ..*file });
@@ -227,21 +229,26 @@ impl<D: Disk> Store<D> {
                 }
             }
         }
-        if copied.files.is_empty() {
+        if source_manifest.files.is_empty() {
             return Ok(());
         }
         self.stop_on_write_error(inner.disk.sync_dir(&shard.dir).await)?;
-        let result = self.replace_files(&shard, &set, manifest).await;
+        let result = self.replace_files(&shard, &file_set, manifest).await;
         self.stop_on_write_error(result)?;
-        shard.wants_plan.set(true);
+        shard.needs_planning.set(true);
         self.record_schema_change();
-        inner.background.raise();
+        inner.background_signal.raise();
         Ok(())
     }
 
     /// Syncs an incoming file and renames it to a new file ID of the shard. Returns that ID.
-    async fn install_incoming(&self, shard: &Shard<D>, manifest: &mut Manifest, name: u64) -> Result<u64> {
-        let (inner, path) = (&*self.0, shard.incoming_path(name));
+    async fn install_incoming(
+        &self,
+        shard: &Shard<D>,
+        manifest: &mut Manifest,
+        upload_id: u64,
+    ) -> Result<u64> {
+        let (inner, path) = (&*self.0, shard.incoming_path(upload_id));
         let incoming = inner.disk.open(&path, OpenMode::Write).await?;
         let synced = incoming.sync().await;
         incoming.close().await?;
@@ -256,11 +263,11 @@ impl<D: Disk> Store<D> {
     async fn has_identical_file(
         &self,
         shard: &Shard<D>,
-        set: &FileSet<D>,
+        file_set: &FileSet<D>,
         entry: &FileEntry,
         path: &str,
     ) -> Result<bool> {
-        let candidates = set.manifest.files.iter().filter(|file| {
+        let candidates = file_set.manifest.files.iter().filter(|file| {
             (file.bytes, file.rows, file.time_min) == (entry.bytes, entry.rows, entry.time_min)
         });
         for file in candidates {
@@ -279,12 +286,12 @@ impl<D: Disk> Store<D> {
         footer
     }
 
-    pub(super) fn shard_for_files(&self, shard: ShardRef) -> Result<Rc<Shard<D>>> {
+    pub(super) fn writable_shard(&self, shard: ShardRef) -> Result<Rc<Shard<D>>> {
         let inner = &*self.0;
         if let Some(error) = self.read_only_error() {
             return Err(error);
         }
-        if inner.is_closing.get() || inner.dropped.borrow().contains(&shard.shard) {
+        if inner.is_closing.get() || inner.dropped_shards.borrow().contains(&shard.shard) {
             return Err(Error::Closed);
         }
         Ok(self.shard(shard))

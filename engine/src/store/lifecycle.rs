@@ -40,8 +40,8 @@ impl<D: Disk> Store<D> {
             pools,
             wal: OnceCell::new(),
             shards: RefCell::new(shards),
-            dropped: RefCell::new(HashSet::new()),
-            removed: RefCell::default(),
+            dropped_shards: RefCell::new(HashSet::new()),
+            removed_shards: RefCell::default(),
             fields,
             field_corruptions,
             queue: RefCell::new(VecDeque::new()),
@@ -55,14 +55,14 @@ impl<D: Disk> Store<D> {
             compaction: RefCell::new(None),
             is_compacting: Cell::new(false),
             scrubbing: RefCell::default(),
-            replaced: RefCell::new(Vec::new()),
+            replaced_files: RefCell::new(Vec::new()),
             removals: Removals::default(),
             exports: RefCell::new(Vec::new()),
             obsolete_entries: RefCell::new(Vec::new()),
             orphan_wals: RefCell::new(Vec::new()),
             foreign_shards: RefCell::new(Vec::new()),
-            cached: Cell::default(),
-            background: Signal::new(),
+            cache_size: Cell::default(),
+            background_signal: Signal::new(),
             background_seen: Cell::new(0),
             capacity_freed: Signal::new(),
             capacity_waiters: Cell::new(0),
@@ -73,10 +73,10 @@ impl<D: Disk> Store<D> {
             is_closed: Cell::new(false),
             now_ns: Cell::new(0),
             watermark: Cell::new(watermark),
-            joining: RefCell::default(),
-            clock_index: RefCell::default(),
-            inherited: RefCell::default(),
-            replayed_clock: Cell::new(0),
+            joining_shards: RefCell::default(),
+            hlc_index: RefCell::default(),
+            orphan_writes: RefCell::default(),
+            max_replayed_hlc: Cell::new(0),
             wal_written_at_ns: Cell::new(0),
             replays: RefCell::new(Vec::new()),
             schema_changes: Cell::new(0),
@@ -94,8 +94,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns the highest HLC timestamp in the WALs replayed at startup.
-    pub fn replayed_clock(&self) -> u64 {
-        self.0.replayed_clock.get()
+    pub fn max_replayed_hlc(&self) -> u64 {
+        self.0.max_replayed_hlc.get()
     }
 
     /// Rejects new writes, completes those in flight, and stops the commit loop.
@@ -110,7 +110,7 @@ impl<D: Disk> Store<D> {
         inner.is_closed.set(true);
         inner.backlog_drained.raise();
         inner.queued.raise();
-        inner.background.raise();
+        inner.background_signal.raise();
         let closed = match inner.wal.get() {
             Some(wal) => wal.close().await,
             None => Ok(()),

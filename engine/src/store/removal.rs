@@ -15,9 +15,9 @@ use crate::error::{Error, Result};
 use crate::model::ShardRef;
 use crate::shard::{Shard, remove_directory};
 
-const RETRY_NS: u64 = 10 * 1_000_000_000;
+const RETRY_INTERVAL_NS: u64 = 10 * 1_000_000_000;
 /// A removal that keeps failing is reported again after this time.
-const REPORT_NS: u64 = 3600 * 1_000_000_000;
+const REPORT_INTERVAL_NS: u64 = 3600 * 1_000_000_000;
 /// Maximum number of unread notices. Further notices are dropped.
 const NOTICES_MAX: usize = 100;
 
@@ -30,7 +30,7 @@ impl<D: Disk> Store<D> {
     pub async fn drop_shard(&self, shard: ShardRef) -> Result<()> {
         let inner = &*self.0;
         let Some(dropped) = inner.shards.borrow_mut().remove(&shard.shard) else { return Ok(()) };
-        inner.dropped.borrow_mut().insert(shard.shard);
+        inner.dropped_shards.borrow_mut().insert(shard.shard);
         dropped.is_dropped.set(true);
         self.record_schema_change();
         let _guard = inner.structure_lock.lock().await;
@@ -40,7 +40,7 @@ impl<D: Disk> Store<D> {
         inner.stats.borrow_mut().shards_dropped += 1;
         inner.capacity_freed.raise();
         inner.removals.shards.borrow_mut().push(dropped);
-        inner.background.raise();
+        inner.background_signal.raise();
         self.stop_on_write_error(self.cancel_compaction(shard.shard).await)?;
         self.stop_on_write_error(self.remove_unused(inner.now_ns.get()).await)
     }
@@ -64,11 +64,11 @@ impl<D: Disk> Store<D> {
         }
         let (removals, now_ns) = (&self.0.removals, self.0.now_ns.get());
         if removals.retry_ns.get().is_none() {
-            removals.retry_ns.set(Some(now_ns.saturating_add(RETRY_NS)));
-            self.0.background.raise();
+            removals.retry_ns.set(Some(now_ns.saturating_add(RETRY_INTERVAL_NS)));
+            self.0.background_signal.raise();
         }
         if now_ns >= removals.report_ns.get() {
-            removals.report_ns.set(now_ns.saturating_add(REPORT_NS));
+            removals.report_ns.set(now_ns.saturating_add(REPORT_INTERVAL_NS));
             self.push_removal_notice(RemovalNotice::Failed(error));
         }
         Ok(())
@@ -79,7 +79,7 @@ impl<D: Disk> Store<D> {
     pub(super) fn removal_due(&self, now_ns: u64) -> Option<u64> {
         let removals = &self.0.removals;
         let is_waiting = !removals.shards.borrow().is_empty();
-        removals.retry_ns.get().or(is_waiting.then_some(now_ns.saturating_add(RETRY_NS)))
+        removals.retry_ns.get().or(is_waiting.then_some(now_ns.saturating_add(RETRY_INTERVAL_NS)))
     }
 
     /// Removes the replaced files and dropped shards that are no longer in use. The caller must hold
@@ -102,11 +102,12 @@ impl<D: Disk> Store<D> {
 
     async fn remove_replaced_files(&self) -> Result<()> {
         let inner = &*self.0;
-        let unused: Vec<_> = inner.replaced.borrow_mut().extract_if(.., |file| !file.is_shared()).collect();
+        let unused: Vec<_> =
+            inner.replaced_files.borrow_mut().extract_if(.., |file| !file.is_shared()).collect();
         for file in unused {
             file.close().await;
             if let Err(error) = inner.disk.remove_file(file.path()).await {
-                inner.replaced.borrow_mut().push(file);
+                inner.replaced_files.borrow_mut().push(file);
                 self.retry_removal(error)?;
             }
         }
@@ -128,7 +129,7 @@ impl<D: Disk> Store<D> {
                             directory: shard.dir.clone(),
                         });
                     }
-                    inner.removed.borrow_mut().insert(shard.id);
+                    inner.removed_shards.borrow_mut().insert(shard.id);
                     self.readmit_joining_shards();
                 }
                 Err(error) => {
@@ -145,6 +146,6 @@ impl<D: Disk> Store<D> {
         let is_in_shard_dir = |path: &str| path.rsplit_once('/').is_some_and(|(dir, _)| dir == shard.dir);
         Rc::strong_count(shard) > 1
             || shard.has_shared_files()
-            || self.0.replaced.borrow().iter().any(|file| is_in_shard_dir(file.path()))
+            || self.0.replaced_files.borrow().iter().any(|file| is_in_shard_dir(file.path()))
     }
 }

@@ -61,15 +61,15 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         self.read_manifests().await?;
         let mut foreign = Vec::new();
-        let own = inner.options.wal_id;
+        let local_wal_id = inner.options.wal_id;
         let mut unflushed = UnflushedEntries::default();
-        let replay = self.read_wal(own, &mut foreign, Some(&mut unflushed)).await?;
-        let known = self.highest_flushed_sequence(own).await?;
-        let (wal, report) = replay.finish(known).await?;
-        self.record_replay(own, &report);
+        let replay = self.read_wal(local_wal_id, &mut foreign, Some(&mut unflushed)).await?;
+        let highest_flushed = self.highest_flushed_sequence(local_wal_id).await?;
+        let (wal, report) = replay.finish(highest_flushed).await?;
+        self.record_replay(local_wal_id, &report);
         for shard in inner.shards.borrow().values() {
-            if let Some(set) = shard.loaded_files() {
-                wal.mark_snapshotted(shard.id, set.manifest.replayed_up_to(own));
+            if let Some(file_set) = shard.loaded_files() {
+                wal.mark_snapshotted(shard.id, file_set.manifest.replayed_up_to(local_wal_id));
             }
         }
         for (shard, sequence) in inner.obsolete_entries.take() {
@@ -78,7 +78,7 @@ impl<D: Disk> Store<D> {
         *inner.foreign_shards.borrow_mut() = foreign.iter().map(|entry| entry.shard.shard).collect();
         let _ = inner.wal.set(wal);
         let orphan_ids: Vec<u64> =
-            inner.options.wal_ids_replayed.iter().copied().filter(|wal_id| *wal_id != own).collect();
+            inner.options.wal_ids_replayed.iter().copied().filter(|wal_id| *wal_id != local_wal_id).collect();
         let can_defer = !unflushed.has_non_writes && foreign.is_empty() && orphan_ids.is_empty();
         self.defer_replay(unflushed);
         if !can_defer {
@@ -104,7 +104,7 @@ impl<D: Disk> Store<D> {
         let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
         for shards in shards.chunks(CONCURRENT_DIR_READS) {
             let reading = shards.iter().map(|shard| shard.file_set(&inner.disk, &inner.block_cache));
-            join_all(reading.collect()).await.into_iter().try_for_each(|set| set.map(drop))?;
+            join_all(reading.collect()).await.into_iter().try_for_each(|file_set| file_set.map(drop))?;
         }
         for path in shards.iter().flat_map(|shard| shard.orphans.take()) {
             self.push_removal_notice(RemovalNotice::Orphan { path });
@@ -130,7 +130,7 @@ impl<D: Disk> Store<D> {
     ) -> Result<WalReplay<D>> {
         let inner = &*self.0;
         let mut replay = WalReplay::open(inner.disk.clone(), wal_id, inner.options.wal()).await?;
-        let mut copied = Vec::new();
+        let mut buffer = Vec::new();
         while let Some(group) = replay.next().await? {
             let sequence = group.sequence;
             if let Some(unflushed) = &mut unflushed {
@@ -141,10 +141,10 @@ impl<D: Disk> Store<D> {
                 let (kind, body) = kind_and_body(entry);
                 inner.stats.borrow_mut().wal_entries_replayed += 1;
                 if let Entry::Write { batch, .. } = entry {
-                    let clock = Batch::peek_version(batch).map_or(0, |(clock, _)| clock);
-                    inner.replayed_clock.set(inner.replayed_clock.get().max(clock));
+                    let hlc = Batch::peek_version(batch).map_or(0, |(hlc, _)| hlc);
+                    inner.max_replayed_hlc.set(inner.max_replayed_hlc.get().max(hlc));
                     if self.has_peers() && wal_id != inner.options.wal_id {
-                        inner.inherited.borrow_mut().insert(shard, batch);
+                        inner.orphan_writes.borrow_mut().insert(shard, batch);
                     }
                 }
                 match (inner.options.placement)(shard) {
@@ -157,9 +157,9 @@ impl<D: Disk> Store<D> {
                             }
                             continue;
                         }
-                        copied.clear();
-                        copied.extend_from_slice(body);
-                        copied = self.replay_entry(shard, kind, copied, wal_id, sequence).await?;
+                        buffer.clear();
+                        buffer.extend_from_slice(body);
+                        buffer = self.replay_entry(shard, kind, buffer, wal_id, sequence).await?;
                     }
                     Placement::Elsewhere | Placement::Unknown => {
                         foreign.push(ForeignEntry { shard, wal_id, sequence, kind, body: body.to_vec() });
@@ -182,11 +182,11 @@ impl<D: Disk> Store<D> {
     /// Returns whether an entry must be replayed, which is the case if its shard still exists and the shard's
     /// files do not contain it.
     pub(super) async fn is_needed(&self, shard: ShardRef, wal_id: u64, sequence: u64) -> Result<bool> {
-        if self.0.dropped.borrow().contains(&shard.shard) {
+        if self.0.dropped_shards.borrow().contains(&shard.shard) {
             return Ok(false);
         }
-        let set = self.shard(shard).file_set(&self.0.disk, &self.0.block_cache).await?;
-        Ok(sequence > set.manifest.replayed_up_to(wal_id))
+        let file_set = self.shard(shard).file_set(&self.0.disk, &self.0.block_cache).await?;
+        Ok(sequence > file_set.manifest.replayed_up_to(wal_id))
     }
 
     /// Loads a shard group's field types unless they are already loaded.
@@ -221,13 +221,13 @@ impl<D: Disk> Store<D> {
             EntryKind::Write => {
                 let mut batch = Batch::from_bytes(body).map_err(|error| malformed(error.0))?;
                 self.load_field_types(shard.group).await?;
-                if inner.dropped.borrow().contains(&shard.shard) {
+                if inner.dropped_shards.borrow().contains(&shard.shard) {
                     return Ok(batch.into_bytes());
                 }
                 let shard = self.shard(shard);
                 // Batches are type-checked before they are logged, so this normally removes nothing. Only
                 // WALs from earlier releases still contain rejected rows.
-                inner.fields.borrow().admit(shard.group, &mut batch);
+                inner.fields.borrow().remove_conflicts(shard.group, &mut batch);
                 // `snapshot_while_over_limit` keeps the caches far below a generation's capacity. Any row
                 // that the cache rejects now was also rejected originally, and was never acknowledged.
                 let batch = shard.without_deleted(batch);
@@ -259,8 +259,9 @@ impl<D: Disk> Store<D> {
     pub(super) async fn snapshot_while_over_limit(&self) -> Result<()> {
         let inner = &*self.0;
         let bytes_max = inner.pools.write.max().min(CACHE_GENERATION_BYTES_MAX) / 2;
-        while inner.cached.get().row_bytes > bytes_max {
-            let largest = inner.shards.borrow().values().max_by_key(|shard| shard.charged.get()).cloned();
+        while inner.cache_size.get().row_bytes > bytes_max {
+            let largest =
+                inner.shards.borrow().values().max_by_key(|shard| shard.charged_size.get()).cloned();
             let Some(largest) = largest.filter(|shard| shard.needs_snapshot()) else { return Ok(()) };
             self.snapshot(&largest).await?;
         }
@@ -271,19 +272,19 @@ impl<D: Disk> Store<D> {
     async fn highest_flushed_sequence(&self, wal_id: u64) -> Result<u64> {
         let inner = &*self.0;
         let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
-        let mut known = 0;
+        let mut highest = 0;
         for shard in shards {
-            let set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-            known = known.max(set.manifest.replayed_up_to(wal_id));
+            let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+            highest = highest.max(file_set.manifest.replayed_up_to(wal_id));
         }
-        Ok(known)
+        Ok(highest)
     }
 
     async fn snapshot_adopted(&self) -> Result<()> {
         let inner = &*self.0;
-        let own = inner.options.wal_id;
+        let local_wal_id = inner.options.wal_id;
         let shards: Vec<_> = inner.shards.borrow().values().cloned().collect();
-        for shard in shards.iter().filter(|shard| shard.has_rows_of_other_wals(own)) {
+        for shard in shards.iter().filter(|shard| shard.has_rows_of_other_wals(local_wal_id)) {
             self.snapshot(shard).await?;
         }
         Ok(())
@@ -295,7 +296,8 @@ impl<D: Disk> Store<D> {
         self.wait_for_backlog().await?;
         let _guard = self.0.structure_lock.lock().await;
         let is_unknown = |shard: &ShardRef| (self.0.options.placement)(*shard) == Placement::Unknown;
-        let unknown: Vec<ShardRef> = entries.iter().map(|entry| entry.shard).filter(is_unknown).collect();
+        let unknown_shards: Vec<ShardRef> =
+            entries.iter().map(|entry| entry.shard).filter(is_unknown).collect();
         for record in entries.chunk_by(|a, b| (a.wal_id, a.sequence) == (b.wal_id, b.sequence)) {
             for ForeignEntry { shard, wal_id, sequence, kind, body } in record {
                 self.replay_entry(*shard, *kind, body.clone(), *wal_id, *sequence).await?;
@@ -304,7 +306,7 @@ impl<D: Disk> Store<D> {
         }
         self.record_schema_change();
         self.snapshot_adopted().await?;
-        for shard in unknown {
+        for shard in unknown_shards {
             self.flush_and_unload(shard).await?;
         }
         Ok(())
@@ -312,8 +314,8 @@ impl<D: Disk> Store<D> {
 
     /// Snapshots a shard and unloads it. Its future owner will find the files.
     async fn flush_and_unload(&self, shard: ShardRef) -> Result<()> {
-        let known = self.0.shards.borrow().get(&shard.shard).cloned();
-        let Some(shard) = known else { return Ok(()) };
+        let loaded = self.0.shards.borrow().get(&shard.shard).cloned();
+        let Some(shard) = loaded else { return Ok(()) };
         if shard.needs_snapshot() {
             self.snapshot(&shard).await?;
         }
@@ -334,8 +336,8 @@ impl<D: Disk> Store<D> {
         }
         let orphans: Vec<_> = inner.orphan_wals.borrow_mut().drain(..).collect();
         for orphan in orphans {
-            let known = self.highest_flushed_sequence(orphan.wal_id).await?;
-            orphan.replay.retire(known).await?;
+            let highest_flushed = self.highest_flushed_sequence(orphan.wal_id).await?;
+            orphan.replay.retire(highest_flushed).await?;
         }
         Ok(())
     }

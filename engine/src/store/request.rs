@@ -16,14 +16,15 @@ pub struct WriteOutcome {
     /// Number of dropped rows.
     pub dropped: u32,
     /// The index in the batch of the first dropped row, and the reason for dropping it.
-    pub first: Option<(u32, DropReason)>,
+    pub first_dropped: Option<(u32, DropReason)>,
 }
 
 impl From<TypeCheck> for WriteOutcome {
-    fn from(verdict: TypeCheck) -> Self {
-        let first =
-            verdict.conflict.map(|conflict| (verdict.first_row, DropReason::FieldTypeConflict(conflict)));
-        Self { dropped: verdict.rows, first }
+    fn from(type_check: TypeCheck) -> Self {
+        let first = type_check
+            .conflict
+            .map(|conflict| (type_check.first_rejected_row, DropReason::FieldTypeConflict(conflict)));
+        Self { dropped: type_check.rejected_rows, first_dropped: first }
     }
 }
 

@@ -48,7 +48,7 @@ impl<D: Disk> Store<D> {
                     inner.stats.borrow_mut().scrubs += 1;
                     interval_ns
                 }
-                Some(checked) => self.record_chunk(&mut scrubbing, checked),
+                Some(chunk_result) => self.record_chunk(&mut scrubbing, chunk_result),
             };
             scrubbing.due_ns = Some(now_ns.saturating_add(wait_ns));
         }
@@ -66,8 +66,8 @@ impl<D: Disk> Store<D> {
         }
         loop {
             if let Some(file) = &mut scrubbing.file {
-                if let Some(checked) = file.step(&inner.yield_budget).await {
-                    return Some(checked);
+                if let Some(chunk_result) = file.step(&inner.yield_budget).await {
+                    return Some(chunk_result);
                 }
                 scrubbing.file = None;
                 inner.stats.borrow_mut().scrub_files += 1;
@@ -101,9 +101,9 @@ impl<D: Disk> Store<D> {
     }
 
     /// Records the result for a chunk and returns the nanoseconds to wait before the next one.
-    fn record_chunk(&self, scrubbing: &mut ScrubState<D>, checked: Result<u64>) -> u64 {
+    fn record_chunk(&self, scrubbing: &mut ScrubState<D>, chunk_result: Result<u64>) -> u64 {
         let mut stats = self.0.stats.borrow_mut();
-        let bytes = match checked {
+        let bytes = match chunk_result {
             Ok(bytes) => bytes,
             Err(error) => {
                 stats.scrub_corruptions += 1;

@@ -37,7 +37,7 @@ impl<D: Disk> Store<D> {
         let mut views = Vec::with_capacity(shards.len());
         for shard in shards {
             // A shard may have files even if it has not been written since startup; see `Placement::Unknown`.
-            if !self.0.dropped.borrow().contains(&shard.shard) {
+            if !self.0.dropped_shards.borrow().contains(&shard.shard) {
                 views.push(self.shard(*shard).view(&self.0.disk, &self.0.block_cache).await?);
             }
         }
@@ -58,19 +58,19 @@ impl<D: Disk> Store<D> {
         self.change_charge(shard, CacheSize::default());
     }
 
-    fn change_charge(&self, shard: &Shard<D>, now: CacheSize) {
-        let before = shard.charged.replace(now);
+    fn change_charge(&self, shard: &Shard<D>, current: CacheSize) {
+        let previous = shard.charged_size.replace(current);
         let inner = &*self.0;
-        inner.pools.write.charge(now.row_bytes);
-        inner.pools.write.release(before.row_bytes);
-        inner.pools.index.charge(now.index_bytes);
-        inner.pools.index.release(before.index_bytes);
-        let total = inner.cached.get();
-        inner.cached.set(CacheSize {
-            rows: total.rows + now.rows - before.rows,
-            series: total.series + now.series - before.series,
-            row_bytes: total.row_bytes + now.row_bytes - before.row_bytes,
-            index_bytes: total.index_bytes + now.index_bytes - before.index_bytes,
+        inner.pools.write.charge(current.row_bytes);
+        inner.pools.write.release(previous.row_bytes);
+        inner.pools.index.charge(current.index_bytes);
+        inner.pools.index.release(previous.index_bytes);
+        let total = inner.cache_size.get();
+        inner.cache_size.set(CacheSize {
+            rows: total.rows + current.rows - previous.rows,
+            series: total.series + current.series - previous.series,
+            row_bytes: total.row_bytes + current.row_bytes - previous.row_bytes,
+            index_bytes: total.index_bytes + current.index_bytes - previous.index_bytes,
         });
     }
 }

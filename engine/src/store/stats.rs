@@ -1,7 +1,7 @@
 //! Collects the statistics of the whole store.
 
 use super::Store;
-use super::state::commit::Pending;
+use super::state::commit::PendingCommit;
 use crate::disk::Disk;
 use crate::stats::Stats;
 
@@ -18,23 +18,23 @@ impl<D: Disk> Store<D> {
             stats.cache_bytes_now += size.row_bytes;
             stats.index_bytes_now += size.index_bytes;
             stats.series_active_now += cache.index().borrow().len() as u64;
-            if let Some(set) = shard.loaded_files() {
-                stats.shards_open_now += u64::from(set.files.iter().any(|file| file.is_open()));
-                stats.tsm_files_now += set.files.len() as u64;
-                stats.tsm_bytes_now += set.files.iter().map(|file| file.entry.bytes).sum::<u64>();
-                stats.tombstones_now += set.tombstones.len() as u64;
+            if let Some(file_set) = shard.loaded_files() {
+                stats.shards_open_now += u64::from(file_set.files.iter().any(|file| file.is_open()));
+                stats.tsm_files_now += file_set.files.len() as u64;
+                stats.tsm_bytes_now += file_set.files.iter().map(|file| file.entry.bytes).sum::<u64>();
+                stats.tombstones_now += file_set.tombstones.len() as u64;
             }
         }
         let pools = &inner.pools;
         stats.write_pool_used_now = pools.write.used();
         stats.write_pool_max_now = pools.write.max();
-        stats.write_pool_refused = pools.write.peak_and_rejections().1;
+        stats.write_pool_rejections = pools.write.peak_and_rejections().1;
         stats.index_pool_used_now = pools.index.used();
         stats.index_pool_max_now = pools.index.max();
-        stats.index_pool_refused = pools.index.peak_and_rejections().1;
+        stats.index_pool_rejections = pools.index.peak_and_rejections().1;
         stats.query_pool_used_now = pools.query.used();
         stats.query_pool_max_now = pools.query.max();
-        stats.query_pool_refused = pools.query.peak_and_rejections().1;
+        stats.query_pool_rejections = pools.query.peak_and_rejections().1;
         stats.compaction_pool_used_now = pools.compaction.used();
         stats.compaction_pool_max_now = pools.compaction.max();
         stats.compaction_pool_peak_now = pools.compaction.peak_and_rejections().0;
@@ -44,7 +44,7 @@ impl<D: Disk> Store<D> {
         stats.compactions_now = u64::from(inner.is_compacting.get() || inner.compaction.borrow().is_some());
         let queue = inner.queue.borrow();
         stats.commit_queue_now = queue.len() as u64;
-        stats.commit_queue_bytes_now = queue.iter().map(Pending::bytes).sum();
+        stats.commit_queue_bytes_now = queue.iter().map(PendingCommit::bytes).sum();
         stats.backlog_bytes_now = inner.backlog.borrow().bytes();
         if let Some(wal) = inner.wal.get() {
             let wal = wal.stats();

@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 
 use super::Store;
 use super::replay::CONCURRENT_DIR_READS;
-use crate::disk::{DirEntry, Disk, RemovalOutcome, remove_own_files};
+use crate::disk::{DirEntry, Disk, RemovalOutcome, remove_engine_files};
 use crate::error::{Error, Result};
 use crate::journal::remove_journal;
 use crate::model::{ShardGroupId, ShardId};
@@ -98,7 +98,7 @@ impl<D: Disk> Store<D> {
                 remove_directory(disk, &path).await?;
             }
         }
-        remove_own_files(disk, dir, |_| false).await
+        remove_engine_files(disk, dir, |_| false).await
     }
 
     /// Removes the directories in a shard group that do not belong to the live `shards`.

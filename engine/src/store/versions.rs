@@ -46,17 +46,17 @@ impl<D: Disk> Store<D> {
         let mut needs_planning = false;
         for shard in inner.shards.borrow().values() {
             shard.has_peers.set(self.has_peers());
-            let Some(set) = shard.loaded_files() else { continue };
-            let passed = |version: Version| (before..watermark).contains(&version.0);
-            let files = set.manifest.files.iter().filter_map(|file| file.versions);
-            let deletes = set.manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
-            if files.map(|(_, max)| max).chain(deletes).any(passed) {
-                shard.wants_plan.set(true);
+            let Some(file_set) = shard.loaded_files() else { continue };
+            let is_newly_below_watermark = |version: Version| (before..watermark).contains(&version.0);
+            let files = file_set.manifest.files.iter().filter_map(|file| file.versions);
+            let deletes = file_set.manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
+            if files.map(|(_, max)| max).chain(deletes).any(is_newly_below_watermark) {
+                shard.needs_planning.set(true);
                 needs_planning = true;
             }
         }
         if needs_planning {
-            inner.background.raise();
+            inner.background_signal.raise();
         }
     }
 
@@ -68,23 +68,23 @@ impl<D: Disk> Store<D> {
     /// Sets the shards that are still waiting for older rows from another replica
     /// ([`Store::import_replica`]). These shards retain all row versions and all tombstones.
     pub fn set_joining(&self, joining: HashSet<ShardId>) {
-        let before = self.0.joining.replace(joining);
+        let before = self.0.joining_shards.replace(joining);
         self.readmit_joining_shards();
-        for shard in before.difference(&self.0.joining.borrow()) {
+        for shard in before.difference(&self.0.joining_shards.borrow()) {
             if let Some(shard) = self.0.shards.borrow().get(shard) {
-                shard.wants_plan.set(true);
+                shard.needs_planning.set(true);
             }
         }
-        self.0.background.raise();
+        self.0.background_signal.raise();
     }
 
     /// Lets shards that are moving back to this node accept writes once their previous files have been
     /// removed.
     pub(super) fn readmit_joining_shards(&self) {
         let inner = &*self.0;
-        let (joining, mut removed) = (inner.joining.borrow(), inner.removed.borrow_mut());
+        let (joining, mut removed) = (inner.joining_shards.borrow(), inner.removed_shards.borrow_mut());
         for shard in joining.iter().filter(|shard| removed.remove(*shard)) {
-            inner.dropped.borrow_mut().remove(shard);
+            inner.dropped_shards.borrow_mut().remove(shard);
         }
     }
 
@@ -103,7 +103,7 @@ impl<D: Disk> Store<D> {
     /// Returns the shard's settled version. No row with a lower version will be flushed after the file that
     /// is being written now. Set `with_sealed` if the sealed generation will be flushed later than that file.
     pub(super) fn settled_version(&self, shard: &Shard<D>, with_sealed: bool) -> Version {
-        if self.0.joining.borrow().contains(&shard.id) {
+        if self.0.joining_shards.borrow().contains(&shard.id) {
             return (0, 0);
         }
         shard.version_min(with_sealed).map_or(self.watermark(), |version| version.min(self.watermark()))
@@ -113,10 +113,10 @@ impl<D: Disk> Store<D> {
     pub(super) fn omittable_versions(
         &self,
         shard: &Shard<D>,
-        set: &FileSet<D>,
+        file_set: &FileSet<D>,
         plan: Plan,
     ) -> Range<Version> {
-        let files = &set.manifest.files;
+        let files = &file_set.manifest.files;
         let newer = files[plan.start + plan.count..].iter().filter_map(|file| file.versions);
         let settled = newer.map(|(min, _)| min).fold(self.settled_version(shard, true), Version::min);
         version_floor(&files[..plan.start])..settled
@@ -170,7 +170,7 @@ impl<D: Disk> Store<D> {
     /// Returns the settled version in the shard's manifest. The shard has received all writes below it, and
     /// its files may omit their versions.
     pub async fn persisted_settled_version(&self, shard: ShardRef) -> Result<Version> {
-        let (inner, shard) = (&*self.0, self.shard_for_files(shard)?);
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         Ok(shard.file_set(&inner.disk, &inner.block_cache).await?.manifest.watermark)
     }
 
@@ -210,8 +210,8 @@ impl<D: Disk> Shard<D> {
         let keys = batch.series().decode_all();
         let deleted: Vec<Vec<TimeRange>> = (0..batch.series_count() as u32)
             .map(|series| {
-                let hits = deletes.iter().filter(|delete| delete.masks_key(keys.get(series).1));
-                hits.map(|delete| delete.predicate.time).collect()
+                let matching_deletes = deletes.iter().filter(|delete| delete.masks_key(keys.get(series).1));
+                matching_deletes.map(|delete| delete.predicate.time).collect()
             })
             .collect();
         let survives = |series: u32, time| !deleted[series as usize].iter().any(|span| span.contains(time));

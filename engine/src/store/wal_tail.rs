@@ -13,12 +13,16 @@ impl<D: Disk> Store<D> {
     /// Writes from other nodes with lower HLC timestamps are known to be fully replicated.
     ///
     /// Call this periodically with the current HLC timestamp as `hlc`.
-    pub fn retain_wal_since(&self, clock: u64, settled: u64) {
-        if !self.0.inherited.borrow().0.is_empty() {
-            self.0.inherited.borrow_mut().remove_before(settled);
+    pub fn retain_wal_since(&self, hlc: u64, replicated_before: u64) {
+        if !self.0.orphan_writes.borrow().0.is_empty() {
+            self.0.orphan_writes.borrow_mut().remove_before(replicated_before);
         }
         if let Some(wal) = self.0.wal.get() {
-            wal.retain_from(self.0.clock_index.borrow_mut().record(clock, wal.last_sequence() + 1, settled));
+            wal.retain_from(self.0.hlc_index.borrow_mut().record(
+                hlc,
+                wal.last_sequence() + 1,
+                replicated_before,
+            ));
         }
     }
 
@@ -26,21 +30,21 @@ impl<D: Disk> Store<D> {
     pub async fn wal_tail(&self, since: u64) -> Result<WalTail<D>> {
         let inner = &*self.0;
         let (first, last) = (
-            inner.clock_index.borrow().first_after(since),
+            inner.hlc_index.borrow().first_after(since),
             inner.wal.get().map_or(0, |wal| wal.last_sequence()),
         );
         let mut replay =
             WalReplay::open(inner.disk.clone(), inner.options.wal_id, inner.options.wal()).await?;
         replay.restrict_to(first..=last);
-        let inherited =
-            inner.inherited.borrow().0.range(since..).flat_map(|(_, writes)| writes).cloned().collect();
-        Ok(WalTail { inherited, replay, first, last })
+        let orphan_writes =
+            inner.orphan_writes.borrow().0.range(since..).flat_map(|(_, writes)| writes).cloned().collect();
+        Ok(WalTail { orphan_writes, replay, first, last })
     }
 }
 
 /// Reads recent writes. See [`Store::wal_tail`].
 pub struct WalTail<D: Disk> {
-    inherited: Vec<Write>,
+    orphan_writes: Vec<Write>,
     replay: WalReplay<D>,
     first: u64,
     last: u64,
@@ -49,11 +53,11 @@ pub struct WalTail<D: Disk> {
 impl<D: Disk> WalTail<D> {
     /// Returns the next writes whose versions satisfy `filter`, as shards and encoded batches, or `None` at
     /// the end.
-    pub async fn next(&mut self, wanted: impl Fn(Version) -> bool) -> Result<Option<Vec<Write>>> {
-        let mut inherited = std::mem::take(&mut self.inherited);
-        inherited.retain(|(_, batch)| Batch::peek_version(batch).is_some_and(&wanted));
-        if !inherited.is_empty() {
-            return Ok(Some(inherited));
+    pub async fn next(&mut self, filter: impl Fn(Version) -> bool) -> Result<Option<Vec<Write>>> {
+        let mut orphan_writes = std::mem::take(&mut self.orphan_writes);
+        orphan_writes.retain(|(_, batch)| Batch::peek_version(batch).is_some_and(&filter));
+        if !orphan_writes.is_empty() {
+            return Ok(Some(orphan_writes));
         }
         while let Some(group) = self.replay.next().await? {
             if group.sequence > self.last {
@@ -63,7 +67,7 @@ impl<D: Disk> WalTail<D> {
                 continue;
             }
             let writes = group.entries.iter().filter_map(|entry| match entry {
-                Entry::Write { shard, group, batch } if Batch::peek_version(batch).is_some_and(&wanted) => {
+                Entry::Write { shard, group, batch } if Batch::peek_version(batch).is_some_and(&filter) => {
                     Some((ShardRef { shard: *shard, group: *group }, batch.to_vec()))
                 }
                 _ => None,

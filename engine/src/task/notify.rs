@@ -16,7 +16,7 @@ struct SignalState {
     raised: Cell<u64>,
     /// Registered wakers, sorted by waiter number.
     waiting: RefCell<Vec<(u64, Waker)>>,
-    next: Cell<u64>,
+    next_waiter_number: Cell<u64>,
 }
 
 /// A registration that removes its waker on drop, because a leftover waker would keep its whole task
@@ -71,7 +71,10 @@ impl Signal {
 
     /// Waits until the signal has been raised more than `seen` times.
     pub async fn after(&self, seen: u64) {
-        let waiter = Waiter { state: &self.0, number: self.0.next.replace(self.0.next.get() + 1) };
+        let waiter = Waiter {
+            state: &self.0,
+            number: self.0.next_waiter_number.replace(self.0.next_waiter_number.get() + 1),
+        };
         poll_fn(|context| {
             if self.0.raised.get() > seen {
                 return Poll::Ready(());

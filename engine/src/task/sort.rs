@@ -3,7 +3,7 @@
 use super::yield_budget::YieldBudget;
 
 /// Number of items sorted without yielding.
-const RUN: usize = 256;
+const RUN_LEN: usize = 256;
 /// Estimated nanoseconds to compare and move an item, or to drop it.
 const ITEM_NS: u64 = 60;
 
@@ -21,13 +21,13 @@ pub async fn sorted<T: Ord>(items: Vec<T>, budget: &YieldBudget) -> Vec<T> {
     let mut items = items.into_iter().peekable();
     while items.peek().is_some() {
         // Preallocate, because growing the vector would copy all of it without yielding.
-        let mut run: Vec<T> = Vec::with_capacity(if runs.is_empty() { in_order } else { RUN });
+        let mut run: Vec<T> = Vec::with_capacity(if runs.is_empty() { in_order } else { RUN_LEN });
         while let Some(next) = items.next_if(|next| run.last().is_none_or(|last| last < next)) {
             run.push(next);
             budget.consume(ITEM_NS).await;
         }
-        if run.len() < RUN {
-            run.extend(items.by_ref().take(RUN - run.len()));
+        if run.len() < RUN_LEN {
+            run.extend(items.by_ref().take(RUN_LEN - run.len()));
             run.sort_unstable();
             run.dedup();
             budget.consume(ITEM_NS * run.len() as u64).await;
@@ -54,19 +54,19 @@ pub async fn union<T: Ord>(left: Vec<T>, right: Vec<T>, budget: &YieldBudget) ->
     if left.is_empty() || right.is_empty() {
         return if left.is_empty() { right } else { left };
     }
-    let mut all: Vec<T> = Vec::with_capacity(left.len() + right.len());
+    let mut merged: Vec<T> = Vec::with_capacity(left.len() + right.len());
     let (mut left, mut right) = (left.into_iter().peekable(), right.into_iter().peekable());
     loop {
         let from = match (left.peek(), right.peek()) {
-            (None, None) => return all,
+            (None, None) => return merged,
             (Some(next), Some(other)) if next > other => &mut right,
             (None, Some(_)) => &mut right,
             _ => &mut left,
         };
         if let Some(next) = from.next()
-            && all.last() != Some(&next)
+            && merged.last() != Some(&next)
         {
-            all.push(next);
+            merged.push(next);
         }
         budget.consume(ITEM_NS).await;
     }

@@ -26,9 +26,9 @@ pub fn set_preemption_check(should_yield: fn() -> bool) {
 #[derive(Debug, Default)]
 pub struct YieldBudget {
     /// Units consumed since the last preemption check.
-    unchecked: Cell<u64>,
+    units_since_check: Cell<u64>,
     /// Units consumed between the last yield and the last preemption check.
-    checked: Cell<u64>,
+    units_before_check: Cell<u64>,
 }
 
 impl YieldBudget {
@@ -39,9 +39,9 @@ impl YieldBudget {
     /// Records `units` of work and yields if the budget or the time slice is used up.
     #[inline]
     pub async fn consume(&self, units: u64) {
-        let unchecked = self.unchecked.get() + units;
+        let unchecked = self.units_since_check.get() + units;
         if unchecked < YIELD_CHECK_UNITS {
-            self.unchecked.set(unchecked);
+            self.units_since_check.set(unchecked);
             return;
         }
         self.yield_if_due(unchecked).await;
@@ -51,16 +51,16 @@ impl YieldBudget {
     /// taken much longer than `units`.
     #[inline]
     pub async fn consume_at_least(&self, units: u64) {
-        self.yield_if_due(self.unchecked.get() + units).await;
+        self.yield_if_due(self.units_since_check.get() + units).await;
     }
 
     async fn yield_if_due(&self, unchecked: u64) {
-        self.unchecked.set(0);
-        let total = self.checked.get() + unchecked;
+        self.units_since_check.set(0);
+        let total = self.units_before_check.get() + unchecked;
         if total < YIELD_BUDGET_UNITS && !SHOULD_YIELD.get()() {
-            self.checked.set(total);
+            self.units_before_check.set(total);
         } else {
-            self.checked.set(0);
+            self.units_before_check.set(0);
             futures_lite::future::yield_now().await;
         }
     }

@@ -202,9 +202,15 @@ pub(crate) fn put_chunks(
                 put_varint(out, column.nulls as u64);
             }
             if extent.rows >= STATISTICS_ROWS_MIN {
-                let places = hints.get(column.shape.field.0 as usize).and_then(FloatHint::places);
+                let decimal_places = hints.get(column.shape.field.0 as usize).and_then(FloatHint::places);
                 let count = (group.rows - column.nulls) as u64;
-                statistics::put(column.shape.field_type, column.statistics.as_ref(), count, places, out);
+                statistics::put(
+                    column.shape.field_type,
+                    column.statistics.as_ref(),
+                    count,
+                    decimal_places,
+                    out,
+                );
             }
         }
     }
@@ -246,8 +252,8 @@ impl BlockEncoder {
         self.groups.clear();
         let rows = to - from;
         if !columns.is_empty() && columns.iter().all(|(_, column)| column.present.is_none()) {
-            let all = columns.iter().map(|&(field, column)| (field, column, rows));
-            self.encode_group(&times[from..to], all, |_| None, from, to);
+            let full_columns = columns.iter().map(|&(field, column)| (field, column, rows));
+            self.encode_group(&times[from..to], full_columns, |_| None, from, to);
         } else {
             self.encode_groups(times, columns, from, to)?;
         }
@@ -291,15 +297,16 @@ impl BlockEncoder {
             }
             let row_count = rows.count();
             // The first group always includes every row, because its extent is the block's extent.
-            let mut chosen: Vec<usize> =
+            let mut group_columns: Vec<usize> =
                 (0..ungrouped.len()).filter(|&at| ungrouped[at].3 * 2 >= row_count).collect();
-            if chosen.is_empty() && !is_first && ungrouped.len() > BULK_GROUPING_COLUMNS_MIN {
+            if group_columns.is_empty() && !is_first && ungrouped.len() > BULK_GROUPING_COLUMNS_MIN {
                 self.encode_by_presence(times, ungrouped, from, to);
                 return Some(());
             }
-            if chosen.is_empty() {
+            if group_columns.is_empty() {
                 let fullest = (0..ungrouped.len()).max_by_key(|&at| ungrouped[at].3)?;
-                chosen = (0..ungrouped.len()).filter(|&at| ungrouped[at].2 == ungrouped[fullest].2).collect();
+                group_columns =
+                    (0..ungrouped.len()).filter(|&at| ungrouped[at].2 == ungrouped[fullest].2).collect();
                 if !is_first {
                     rows = ungrouped[fullest].2.clone();
                 }
@@ -307,9 +314,9 @@ impl BlockEncoder {
             is_first = false;
             let positions: Vec<usize> = rows.ones().collect();
             let group_times: Vec<i64> = positions.iter().map(|&row| times[from + row]).collect();
-            let mut group = Vec::with_capacity(chosen.len());
-            let mut presences = Vec::with_capacity(chosen.len());
-            for &at in &chosen {
+            let mut group = Vec::with_capacity(group_columns.len());
+            let mut presences = Vec::with_capacity(group_columns.len());
+            for &at in &group_columns {
                 let (field, column, bits, count) = &ungrouped[at];
                 group.push((*field, *column, *count));
                 let present: Vec<bool> = positions.iter().map(|&row| bits.get(row)).collect();
@@ -318,14 +325,14 @@ impl BlockEncoder {
             self.encode_group(
                 &group_times,
                 group.into_iter(),
-                |at| Some((&presences[at], &ungrouped[chosen[at]].2)),
+                |at| Some((&presences[at], &ungrouped[group_columns[at]].2)),
                 from,
                 to,
             );
             let mut at = 0;
             ungrouped.retain(|_| {
                 at += 1;
-                !chosen.contains(&(at - 1))
+                !group_columns.contains(&(at - 1))
             });
         }
         Some(())
@@ -340,11 +347,11 @@ impl BlockEncoder {
         to: usize,
     ) {
         columns.sort_by(|(_, _, bits, _), (_, _, others, _)| bits.words.cmp(&others.words));
-        let all = Vec::new();
+        let no_nulls = Vec::new();
         for same_presence in columns.chunk_by(|(_, _, bits, _), (_, _, others, _)| bits == others) {
             let group_times: Vec<i64> = same_presence[0].2.ones().map(|row| times[from + row]).collect();
             let group = same_presence.iter().map(|(field, column, _, count)| (*field, *column, *count));
-            self.encode_group(&group_times, group, |at| Some((&all, &same_presence[at].2)), from, to);
+            self.encode_group(&group_times, group, |at| Some((&no_nulls, &same_presence[at].2)), from, to);
         }
     }
 

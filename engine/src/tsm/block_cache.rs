@@ -28,27 +28,27 @@ pub enum CacheEntry {
 pub struct BlockBytes {
     pub bytes: Box<[u8]>,
     /// Bitmap of the verified chunks among the first 64.
-    checked: Cell<u64>,
+    verified_chunks: Cell<u64>,
 }
 
 impl BlockBytes {
     /// Wraps data that was read from disk. Its chunks are not verified yet.
     pub(crate) fn unverified(bytes: &[u8]) -> Rc<Self> {
-        Rc::new(Self { bytes: bytes.into(), checked: Cell::new(0) })
+        Rc::new(Self { bytes: bytes.into(), verified_chunks: Cell::new(0) })
     }
 
     /// Wraps data that was just written and needs no verification.
     pub(crate) fn verified(bytes: &[u8]) -> Rc<Self> {
-        Rc::new(Self { bytes: bytes.into(), checked: Cell::new(u64::MAX) })
+        Rc::new(Self { bytes: bytes.into(), verified_chunks: Cell::new(u64::MAX) })
     }
 
-    pub(crate) fn is_checked(&self, chunk: usize) -> bool {
-        chunk < 64 && self.checked.get() >> chunk & 1 == 1
+    pub(crate) fn is_verified(&self, chunk: usize) -> bool {
+        chunk < 64 && self.verified_chunks.get() >> chunk & 1 == 1
     }
 
-    pub(crate) fn set_checked(&self, chunk: usize) {
+    pub(crate) fn mark_verified(&self, chunk: usize) {
         if chunk < 64 {
-            self.checked.set(self.checked.get() | 1 << chunk);
+            self.verified_chunks.set(self.verified_chunks.get() | 1 << chunk);
         }
     }
 }
@@ -69,10 +69,10 @@ const CORRUPT_FILES_MAX: usize = 1_000;
 #[derive(Debug, Default)]
 pub struct BlockCache {
     inner: RefCell<Inner>,
-    next_file: Cell<u64>,
+    next_file_id: Cell<u64>,
     /// Maps paths to cache file IDs for files that were written through the cache and have not been opened
     /// yet.
-    written: RefCell<HashMap<String, u64>>,
+    written_files: RefCell<HashMap<String, u64>>,
     hits: Cell<u64>,
     misses: Cell<u64>,
     /// The file descriptors used to read on a cache miss.
@@ -87,8 +87,8 @@ struct Inner {
     bytes: usize,
     entries: HashMap<Key, usize>,
     slots: Vec<Option<Slot>>,
-    free: Vec<usize>,
-    hand: usize,
+    free_slots: Vec<usize>,
+    clock_hand: usize,
 }
 
 #[derive(Debug)]
@@ -125,7 +125,7 @@ impl BlockCache {
 
     /// Allocates a cache file ID. IDs are never reused.
     pub(crate) fn register_file(&self) -> u64 {
-        self.next_file.replace(self.next_file.get() + 1)
+        self.next_file_id.replace(self.next_file_id.get() + 1)
     }
 
     /// Allocates a cache file ID for a file that is about to be written. The first reader to open `path`
@@ -133,19 +133,19 @@ impl BlockCache {
     pub(crate) fn begin_file(&self, path: &str) -> u64 {
         self.evict_written(path);
         let file = self.register_file();
-        self.written.borrow_mut().insert(path.to_owned(), file);
+        self.written_files.borrow_mut().insert(path.to_owned(), file);
         file
     }
 
     /// Returns the cache file ID for a file that is being opened.
     pub(crate) fn open_file(&self, path: &str) -> u64 {
-        let written = self.written.borrow_mut().remove(path);
+        let written = self.written_files.borrow_mut().remove(path);
         written.unwrap_or_else(|| self.register_file())
     }
 
     /// Evicts the entries of a file that was written but never opened.
     pub(crate) fn evict_written(&self, path: &str) {
-        let written = self.written.borrow_mut().remove(path);
+        let written = self.written_files.borrow_mut().remove(path);
         if let Some(file) = written {
             self.evict_file(file);
         }
@@ -164,10 +164,10 @@ impl BlockCache {
     pub(crate) fn get(&self, file: u64, offset: u64) -> Option<CacheEntry> {
         let mut inner = self.inner.borrow_mut();
         let slot = inner.entries.get(&(file, offset)).copied();
-        let found = slot.and_then(|at| inner.slots[at].as_mut());
-        let counter = if found.is_some() { &self.hits } else { &self.misses };
+        let entry = slot.and_then(|at| inner.slots[at].as_mut());
+        let counter = if entry.is_some() { &self.hits } else { &self.misses };
         counter.set(counter.get() + 1);
-        found.map(|slot| {
+        entry.map(|slot| {
             slot.is_used = true;
             slot.value.clone()
         })
@@ -193,7 +193,7 @@ impl BlockCache {
         }
         inner.evict_to_fit(bytes);
         let slot = Some(Slot { key, value, bytes, is_used: false });
-        let at = match inner.free.pop() {
+        let at = match inner.free_slots.pop() {
             Some(at) => {
                 inner.slots[at] = slot;
                 at
@@ -234,10 +234,10 @@ impl Inner {
         let mut steps = self.slots.len() * 2;
         while self.bytes + bytes > self.bytes_max && steps > 0 {
             steps -= 1;
-            self.hand = if self.hand + 1 >= self.slots.len() { 0 } else { self.hand + 1 };
-            match &mut self.slots[self.hand] {
+            self.clock_hand = if self.clock_hand + 1 >= self.slots.len() { 0 } else { self.clock_hand + 1 };
+            match &mut self.slots[self.clock_hand] {
                 Some(slot) if slot.is_used => slot.is_used = false,
-                Some(_) => self.remove(self.hand),
+                Some(_) => self.remove(self.clock_hand),
                 None => {}
             }
         }
@@ -247,7 +247,7 @@ impl Inner {
         if let Some(slot) = self.slots[at].take() {
             self.entries.remove(&slot.key);
             self.bytes -= slot.bytes;
-            self.free.push(at);
+            self.free_slots.push(at);
         }
     }
 }

@@ -116,11 +116,11 @@ impl PageBuilder {
             self.shapes.len() - 1
         });
         let out = &mut self.blocks;
-        let from = if self.block_count == 0 { base } else { self.last_max_time };
-        let is_before = extent.min_time < from;
-        out.push((u8::from(extent.is_inline) * INLINE) | (u8::from(is_before) * NEGATIVE_START));
+        let reference_time = if self.block_count == 0 { base } else { self.last_max_time };
+        let is_negative_start = extent.min_time < reference_time;
+        out.push((u8::from(extent.is_inline) * INLINE) | (u8::from(is_negative_start) * NEGATIVE_START));
         put_varint(out, extent.rows as u64);
-        put_scaled(out, extent.min_time.abs_diff(from));
+        put_scaled(out, extent.min_time.abs_diff(reference_time));
         put_scaled(out, extent.max_time.abs_diff(extent.min_time));
         put_varint(out, shape_at as u64);
         if extent.is_inline {
@@ -254,14 +254,14 @@ impl TopLevel {
 
     /// Decodes the top level. All pages must end at or before file offset `limit`.
     pub fn take(mut bytes: &[u8], limit: u64) -> Result<Self, DecodeError> {
-        const BAD: DecodeError = DecodeError("invalid top-level index");
+        const MALFORMED: DecodeError = DecodeError("invalid top-level index");
         let bytes = &mut bytes;
         let count = take_length(bytes)?;
         let mut pages: Vec<TopEntry> = Vec::with_capacity(count);
         let (mut key, mut end, mut position) = (Vec::new(), 0u64, 0u32);
         for _ in 0..count {
             take_key(bytes, &mut key)?;
-            let offset = end.checked_add(take_varint(bytes)?).ok_or(BAD)?;
+            let offset = end.checked_add(take_varint(bytes)?).ok_or(MALFORMED)?;
             let length = take_count(bytes, u32::MAX as usize)? as u32;
             let crc = take_u32(bytes)?;
             let raw_length = take_count(bytes, u32::MAX as usize)? as u32;
@@ -269,13 +269,13 @@ impl TopLevel {
             let continues = take_byte(bytes)? != 0;
             let min_time = take_u64(bytes)? as i64;
             let max_time = min_time.wrapping_add(take_varint(bytes)? as i64);
-            end = offset.checked_add(u64::from(length)).ok_or(BAD)?;
+            end = offset.checked_add(u64::from(length)).ok_or(MALFORMED)?;
             let is_ordered = pages.last().is_none_or(|previous| match continues {
                 true => previous.key <= key,
                 false => previous.key < key,
             });
             if end > limit || !is_ordered || (continues && pages.is_empty()) {
-                return Err(BAD);
+                return Err(MALFORMED);
             }
             pages.push(TopEntry {
                 key: key.clone(),
@@ -291,12 +291,12 @@ impl TopLevel {
             });
             position += series;
         }
-        if bytes.is_empty() { Ok(Self { pages }) } else { Err(BAD) }
+        if bytes.is_empty() { Ok(Self { pages }) } else { Err(MALFORMED) }
     }
 
     /// Returns the page at which to start scanning for the first series whose key is at least `key`. That
     /// series starts in this page or the next.
-    pub(crate) fn page_for(&self, key: &[u8]) -> usize {
+    pub(crate) fn page_for_key(&self, key: &[u8]) -> usize {
         let mut at = self.pages.partition_point(|page| page.key.as_slice() <= key);
         // Skip back over continuation pages of this key to the page in which the series starts.
         while at > 0 && self.pages[at - 1].key == key && self.pages[at - 1].continues {
@@ -306,7 +306,7 @@ impl TopLevel {
     }
 
     /// Returns the page in which the series at `position` starts.
-    pub(crate) fn page_at(&self, position: u32) -> Option<usize> {
+    pub(crate) fn page_for_position(&self, position: u32) -> Option<usize> {
         let mut at = self.pages.partition_point(|page| page.first_position <= position);
         while at > 0 && self.pages[at - 1].continues && self.pages[at - 1].first_position == position {
             at -= 1;
@@ -335,16 +335,16 @@ pub(crate) fn compress_page(bytes: Vec<u8>) -> (Vec<u8>, u32) {
 
 /// Reverses [`compress_page`].
 pub(crate) fn decompress_page(bytes: Vec<u8>, raw_length: u32) -> Result<Vec<u8>, DecodeError> {
-    const BAD: DecodeError = DecodeError("index page: decompression failed");
+    const MALFORMED: DecodeError = DecodeError("index page: decompression failed");
     if raw_length == 0 {
         return Ok(bytes);
     }
     // LZ4's ratio is at most 255:1, which bounds the allocation that a corrupt length can cause.
     if raw_length as usize / 255 > bytes.len() {
-        return Err(BAD);
+        return Err(MALFORMED);
     }
-    let raw = lz4_flex::block::decompress(&bytes, raw_length as usize).map_err(|_| BAD)?;
-    if raw.len() == raw_length as usize { Ok(raw) } else { Err(BAD) }
+    let raw = lz4_flex::block::decompress(&bytes, raw_length as usize).map_err(|_| MALFORMED)?;
+    if raw.len() == raw_length as usize { Ok(raw) } else { Err(MALFORMED) }
 }
 
 /// A verified, decompressed index page with its parsed header.
@@ -413,7 +413,7 @@ impl IndexPage {
 
     /// Decodes the series at offset `at`, replacing the previous key in `key` with its key. Returns the byte
     /// range of its block entries and the offset of the next series, or `None` at the end of the page.
-    pub(crate) fn step(
+    pub(crate) fn decode_series(
         &self,
         at: usize,
         key: &mut Vec<u8>,
@@ -470,25 +470,25 @@ impl IndexPage {
         entries: Range<usize>,
         mut visit: impl FnMut(BlockInfo),
     ) -> Result<(), DecodeError> {
-        const BAD: DecodeError = DecodeError("invalid block entry");
+        const MALFORMED: DecodeError = DecodeError("invalid block entry");
         let end = entries.end;
-        let mut bytes = self.bytes.get(entries).ok_or(BAD)?;
+        let mut bytes = self.bytes.get(entries).ok_or(MALFORMED)?;
         let head = take_varint(&mut bytes)?;
         let mut data_at = self.data_base;
         if head & 1 == 1 {
-            data_at = data_at.checked_add(take_varint(&mut bytes)?).ok_or(BAD)?;
+            data_at = data_at.checked_add(take_varint(&mut bytes)?).ok_or(MALFORMED)?;
         }
-        let mut from = self.base_time;
+        let mut reference_time = self.base_time;
         for _ in 0..head >> 1 {
             let flags = take_byte(&mut bytes)?;
             let rows = take_count(&mut bytes, BLOCK_ROWS_MAX)?;
             let distance = take_scaled(&mut bytes)?;
             let min_time = match flags & NEGATIVE_START {
-                0 => from.checked_add_unsigned(distance),
-                _ => from.checked_sub_unsigned(distance),
+                0 => reference_time.checked_add_unsigned(distance),
+                _ => reference_time.checked_sub_unsigned(distance),
             };
-            let min_time = min_time.ok_or(BAD)?;
-            let max_time = min_time.checked_add_unsigned(take_scaled(&mut bytes)?).ok_or(BAD)?;
+            let min_time = min_time.ok_or(MALFORMED)?;
+            let max_time = min_time.checked_add_unsigned(take_scaled(&mut bytes)?).ok_or(MALFORMED)?;
             let shape = take_count(&mut bytes, self.shapes.len().saturating_sub(1))?;
             let is_inline = flags & INLINE != 0;
             let table_length = take_count(&mut bytes, self.bytes.len())?;
@@ -496,7 +496,7 @@ impl IndexPage {
             let table_at = end - bytes.len();
             take_bytes(&mut bytes, table_length)?;
             if rows == 0 || data_at.checked_add(data_length).is_none_or(|data_end| data_end > self.offset) {
-                return Err(BAD);
+                return Err(MALFORMED);
             }
             visit(BlockInfo {
                 table_at: table_at as u32,
@@ -510,9 +510,9 @@ impl IndexPage {
                 data_length,
             });
             data_at += data_length;
-            from = max_time;
+            reference_time = max_time;
         }
-        if bytes.is_empty() && !self.shapes.is_empty() { Ok(()) } else { Err(BAD) }
+        if bytes.is_empty() && !self.shapes.is_empty() { Ok(()) } else { Err(MALFORMED) }
     }
 }
 

@@ -117,13 +117,13 @@ impl Schema {
     pub(crate) fn columns_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
         let Some(id) = self.measurement(measurement) else { return Vec::new() };
         let measurement_of = |at: &u32| self.fields[*at as usize].measurement;
-        let all = self.by_measurement.0.get_or_init(|| {
-            let mut all: Vec<u32> = (0..self.fields.len() as u32).collect();
-            all.sort_by_key(measurement_of);
-            all
+        let sorted_ids = self.by_measurement.0.get_or_init(|| {
+            let mut sorted_ids: Vec<u32> = (0..self.fields.len() as u32).collect();
+            sorted_ids.sort_by_key(measurement_of);
+            sorted_ids
         });
-        let start = all.partition_point(|at| measurement_of(at) < id);
-        let matching = all[start..].iter().take_while(|at| measurement_of(at) == id);
+        let start = sorted_ids.partition_point(|at| measurement_of(at) < id);
+        let matching = sorted_ids[start..].iter().take_while(|at| measurement_of(at) == id);
         let mut fields: Vec<_> = matching
             .map(|&at| {
                 let field = &self.fields[at as usize];
@@ -182,7 +182,7 @@ impl Schema {
 
     /// Decodes the schema section. All tag pages must end at or before file offset `limit`.
     pub fn take(mut bytes: &[u8], limit: u64) -> Result<Self, DecodeError> {
-        const BAD: DecodeError = DecodeError("invalid schema");
+        const MALFORMED: DecodeError = DecodeError("invalid schema");
         let bytes = &mut bytes;
         let take_name = |bytes: &mut &[u8]| -> Result<Vec<u8>, DecodeError> {
             let length = take_length(bytes)?;
@@ -200,7 +200,7 @@ impl Schema {
         }
         for _ in 0..take_length(bytes)? {
             let measurement = take_count(bytes, schema.measurements.len().saturating_sub(1))? as u32;
-            let field_type = FieldType::from_byte(take_byte(bytes)?).ok_or(BAD)?;
+            let field_type = FieldType::from_byte(take_byte(bytes)?).ok_or(MALFORMED)?;
             schema.fields.push(FieldEntry { measurement, field_type, name: take_name(bytes)? });
         }
         let mut key = Vec::new();
@@ -208,10 +208,10 @@ impl Schema {
             take_key(bytes, &mut key)?;
             let (offset, length, crc) = (take_u64(bytes)?, take_u32(bytes)?, take_u32(bytes)?);
             if offset.checked_add(u64::from(length)).is_none_or(|end| end > limit) {
-                return Err(BAD);
+                return Err(MALFORMED);
             }
             schema.tag_pages.push(TagPageEntry { first_key: key.clone(), offset, length, crc });
         }
-        if bytes.is_empty() { Ok(schema) } else { Err(BAD) }
+        if bytes.is_empty() { Ok(schema) } else { Err(MALFORMED) }
     }
 }

@@ -22,7 +22,7 @@ impl<D: Disk> Scrub<D> {
 
     /// Verifies the next part of the file and returns the number of bytes read, or `None` at the end. The
     /// scrub can continue after an error.
-    pub async fn step(&mut self, pace: &YieldBudget) -> Option<Result<u64>> {
+    pub async fn step(&mut self, yield_budget: &YieldBudget) -> Option<Result<u64>> {
         let page = self.page;
         if page.is_some_and(|page| page >= self.file.page_count()) {
             return None;
@@ -30,7 +30,7 @@ impl<D: Disk> Scrub<D> {
         self.page = Some(page.map_or(0, |page| page + 1));
         Some(match page {
             None => self.file.verify_sections().await,
-            Some(page) => self.file.verify_page(page, pace).await,
+            Some(page) => self.file.verify_page(page, yield_budget).await,
         })
     }
 }

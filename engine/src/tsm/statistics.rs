@@ -87,7 +87,7 @@ pub fn put(
     field_type: FieldType,
     statistics: Option<&Statistics>,
     count: u64,
-    places: Option<DecimalPlaces>,
+    decimal_places: Option<DecimalPlaces>,
     out: &mut Vec<u8>,
 ) {
     match (field_type, statistics) {
@@ -103,7 +103,9 @@ pub fn put(
             let bits = [aggregates.min, aggregates.max, aggregates.first, aggregates.last];
             out.push(bits.iter().enumerate().fold(0, |byte, (at, &bit)| byte | u8::from(bit) << at));
         }
-        (FieldType::Float, Some(Statistics::Float(aggregates))) => put_floats(aggregates, places, out),
+        (FieldType::Float, Some(Statistics::Float(aggregates))) => {
+            put_floats(aggregates, decimal_places, out)
+        }
         (FieldType::Float, _) => out.push(FLOAT_NONE),
         // Strings have no statistics. The remaining types always do, because columns are never empty.
         _ => debug_assert_eq!(field_type, FieldType::String, "BUG: statistics do not match the field type"),
@@ -123,19 +125,19 @@ fn put_offsets<T: Copy>(
     put_varint(out, bits(aggregates.sum).wrapping_sub(min.wrapping_mul(count)));
 }
 
-fn put_floats(aggregates: &Aggregates<f64>, places: Option<DecimalPlaces>, out: &mut Vec<u8>) {
-    let digits = |places: DecimalPlaces| {
+fn put_floats(aggregates: &Aggregates<f64>, decimal_places: Option<DecimalPlaces>, out: &mut Vec<u8>) {
+    let digits = |decimal_places: DecimalPlaces| {
         Some((
-            places.digits(aggregates.min)?,
-            places.digits(aggregates.max)?,
-            places.digits(aggregates.first)?,
-            places.digits(aggregates.last)?,
+            decimal_places.digits(aggregates.min)?,
+            decimal_places.digits(aggregates.max)?,
+            decimal_places.digits(aggregates.first)?,
+            decimal_places.digits(aggregates.last)?,
         ))
     };
-    if let Some(places) = places
-        && let Some((min, max, first, last)) = digits(places)
+    if let Some(decimal_places) = decimal_places
+        && let Some((min, max, first, last)) = digits(decimal_places)
     {
-        out.push(places.to_byte());
+        out.push(decimal_places.to_byte());
         put_zigzag(out, min);
         for digits in [max, first, last] {
             put_varint(out, digits.wrapping_sub(min) as u64);
@@ -186,22 +188,22 @@ fn take_offsets(min: u64, count: u64, bytes: &mut &[u8]) -> Result<Aggregates<u6
 }
 
 fn take_floats(bytes: &mut &[u8]) -> Result<Option<Aggregates<f64>>, DecodeError> {
-    let form = take_byte(bytes)?;
-    if form == FLOAT_NONE {
+    let format_byte = take_byte(bytes)?;
+    if format_byte == FLOAT_NONE {
         return Ok(None);
     }
-    if form == FLOAT_RAW {
+    if format_byte == FLOAT_RAW {
         let mut next = || Ok(f64::from_bits(take_u64(bytes)?));
         let (min, max, sum, first, last) = (next()?, next()?, next()?, next()?, next()?);
         return Ok(Some(Aggregates { min, max, sum, first, last }));
     }
-    let places =
-        DecimalPlaces::from_byte(form).ok_or(DecodeError("invalid decimal places in float statistics"))?;
+    let decimal_places = DecimalPlaces::from_byte(format_byte)
+        .ok_or(DecodeError("invalid decimal places in float statistics"))?;
     let min = take_zigzag(bytes)?;
-    let mut next = || Ok(places.value(min.wrapping_add(take_varint(bytes)? as i64)));
+    let mut next = || Ok(decimal_places.value(min.wrapping_add(take_varint(bytes)? as i64)));
     let (max, first, last) = (next()?, next()?, next()?);
     let sum = f64::from_bits(take_u64(bytes)?);
-    Ok(Some(Aggregates { min: places.value(min), max, sum, first, last }))
+    Ok(Some(Aggregates { min: decimal_places.value(min), max, sum, first, last }))
 }
 
 #[cfg(test)]
@@ -214,11 +216,11 @@ mod tests {
         values: Values<'_>,
         field_type: FieldType,
         count: usize,
-        places: Option<DecimalPlaces>,
+        decimal_places: Option<DecimalPlaces>,
     ) -> usize {
         let statistics = compute_statistics(values);
         let mut out = Vec::new();
-        put(field_type, statistics.as_ref(), count as u64, places, &mut out);
+        put(field_type, statistics.as_ref(), count as u64, decimal_places, &mut out);
         let mut rest = out.as_slice();
         assert_eq!(
             take(field_type, count as u64, &mut rest).expect("failed to decode the statistics"),
@@ -269,13 +271,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn statistics_round_trip(integers in prop::collection::vec(any::<i64>(), 1..50), places in 0u8..16) {
+        fn statistics_round_trip(integers in prop::collection::vec(any::<i64>(), 1..50), decimal_places in 0u8..16) {
             let count = integers.len();
             check(Values::Integer(&integers), FieldType::Integer, count, None);
             let unsigned: Vec<u64> = integers.iter().map(|&value| value as u64).collect();
             check(Values::Unsigned(&unsigned), FieldType::Unsigned, count, None);
             let floats: Vec<f64> = integers.iter().map(|&value| (value >> 40) as f64 / 100.0).collect();
-            check(Values::Float(&floats), FieldType::Float, count, DecimalPlaces::from_byte(places));
+            check(Values::Float(&floats), FieldType::Float, count, DecimalPlaces::from_byte(decimal_places));
             check(Values::Float(&floats), FieldType::Float, count, None);
             let booleans: Vec<bool> = integers.iter().map(|&value| value % 2 == 0).collect();
             check(Values::Boolean(&booleans), FieldType::Boolean, count, None);

@@ -174,10 +174,10 @@ mod tests {
                 builder.add(0, Some(0), value.as_bytes(), position as u32);
             }
             let others = keys.iter().flat_map(|key| [format!("{key}b"), key[..key.len() / 2].to_owned()]);
-            let target: Vec<String> = keys.iter().cloned().chain(others).collect();
+            let lookup_values: Vec<String> = keys.iter().cloned().chain(others).collect();
             for (bytes, _) in builder.into_pages() {
                 let page = TagPage::new(bytes);
-                for value in &target {
+                for value in &lookup_values {
                     let key = [&key_prefix(0, Some(0))[..], value.as_bytes()].concat();
                     let mut scanned = None;
                     let visited = visit_page(&page.bytes, |found, positions| {
@@ -204,11 +204,11 @@ mod tests {
         }
         for (bytes, _) in builder.into_pages() {
             let page = TagPage::new(bytes);
-            let found = values.iter().filter(|value| {
+            let present_values = values.iter().filter(|value| {
                 let key = [&key_prefix(0, Some(0))[..], value.as_bytes()].concat();
                 page.find(&key).expect("failed to search the page").is_some()
             });
-            assert!(found.count() > 0);
+            assert!(present_values.count() > 0);
             let restarts = page.restarts.get().expect("the first lookup did not build restart points");
             let restart_bytes =
                 restarts.keys.capacity() + restarts.restarts.capacity() * size_of::<RestartPoint>();

@@ -45,7 +45,7 @@ impl<D: Disk> ReusableTagPages<D> {
         &self,
         end: u32,
         tags: &mut TagBuilder,
-        pace: &YieldBudget,
+        yield_budget: &YieldBudget,
     ) -> Result<()> {
         if end == 0 {
             return Ok(());
@@ -60,7 +60,7 @@ impl<D: Disk> ReusableTagPages<D> {
                     }
                     count as u64
                 })?;
-                pace.consume(POSTING_COST_NS * added + page.len() as u64).await;
+                yield_budget.consume(POSTING_COST_NS * added + page.len() as u64).await;
                 at += 1;
             }
         }
@@ -117,7 +117,7 @@ mod tests {
     type Postings = BTreeMap<(Vec<u8>, Option<Vec<u8>>, Vec<u8>), Vec<u32>>;
 
     /// Reads the posting list of every measurement and tag value, keyed by name.
-    async fn postings_of(reader: &TsmReader<SimDisk>) -> Result<Postings> {
+    async fn read_postings(reader: &TsmReader<SimDisk>) -> Result<Postings> {
         let schema = reader.schema().await?;
         let (mut postings, mut at) = (Postings::new(), 0);
         while at < schema.tag_pages.len() {
@@ -158,20 +158,20 @@ mod tests {
         #[test]
         fn postings_match_the_written_series(
             source_keys in prop::collection::btree_set((0u8..3, 0u16..400, 0u8..5), 1..120),
-            more in prop::collection::btree_set((0u8..4, 0u16..400, 0u8..6), 0..3),
+            extra_keys in prop::collection::btree_set((0u8..4, 0u16..400, 0u8..6), 0..3),
         ) {
             let source_keys: BTreeSet<Vec<u8>> = source_keys.into_iter().map(key).collect();
-            let all: BTreeSet<Vec<u8>> = more.into_iter().map(key).chain(source_keys.clone()).collect();
+            let all_keys: BTreeSet<Vec<u8>> = extra_keys.into_iter().map(key).chain(source_keys.clone()).collect();
             block_on(async {
                 let disk = disk().await;
                 let reader = write(&disk, "data/1.tsm", &source_keys, None).await;
                 let reader = reader.expect("failed to write the input");
                 let source = Some((&reader, &source_keys));
-                let merged = write(&disk, "data/2.tsm", &all, source).await;
+                let merged = write(&disk, "data/2.tsm", &all_keys, source).await;
                 let merged = merged.expect("failed to write the output");
                 merged.verify().await.expect("file failed verification");
-                let postings = postings_of(&merged).await.expect("failed to read the postings");
-                assert_eq!(postings, expected_postings(&all));
+                let postings = read_postings(&merged).await.expect("failed to read the postings");
+                assert_eq!(postings, expected_postings(&all_keys));
             });
         }
     }
@@ -193,21 +193,24 @@ mod tests {
                 schema.tag_pages.iter().map(|page| (page.first_key.clone(), page.length, page.crc)).collect()
             };
             assert!(page_summaries(&schema) == page_summaries(&copied));
-            assert_eq!(postings_of(&copy).await.expect("failed to read the file"), expected_postings(&keys));
+            assert_eq!(
+                read_postings(&copy).await.expect("failed to read the file"),
+                expected_postings(&keys)
+            );
         });
     }
 
     #[test]
     fn corrupt_tag_page_is_reported_and_not_copied() {
         let keys: BTreeSet<Vec<u8>> = (0..100).map(|at| key((0, at, 1))).collect();
-        let more: BTreeSet<Vec<u8>> = keys.iter().cloned().chain([key((2, 1, 1))]).collect();
+        let extended_keys: BTreeSet<Vec<u8>> = keys.iter().cloned().chain([key((2, 1, 1))]).collect();
         block_on(async {
             let disk = disk().await;
             let reader = write(&disk, "data/1.tsm", &keys, None).await.expect("failed to write the file");
             let page = reader.schema().await.expect("failed to read the file").tag_pages[0].offset;
             disk.flip_bits("data/1.tsm", page as usize + 9, 4);
-            for all in [&keys, &more] {
-                match write(&disk, "data/2.tsm", all, Some((&reader, &keys))).await.err() {
+            for output_keys in [&keys, &extended_keys] {
+                match write(&disk, "data/2.tsm", output_keys, Some((&reader, &keys))).await.err() {
                     Some(Error::Corrupted { file, offset, .. }) => {
                         assert_eq!((file.as_str(), offset), ("data/1.tsm", page));
                     }

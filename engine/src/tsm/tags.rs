@@ -44,7 +44,7 @@ impl ValuePostings {
     #[inline]
     fn memory_bytes(&self) -> usize {
         match self {
-            Self::Ascending(ascending) => ascending.entries.capacity() + ascending.previous.capacity(),
+            Self::Ascending(ascending) => ascending.entries.capacity() + ascending.previous_value.capacity(),
             Self::Hashed(hashed) => {
                 hashed.postings.capacity() * size_of::<(ValueSpan, Posting)>()
                     + hashed.table.capacity() * 5
@@ -60,8 +60,8 @@ struct SortedPostings {
     /// All values except the current one, each encoded as prefix-compressed key · varint length · positions.
     entries: Vec<u8>,
     /// The last value in `entries`.
-    previous: Vec<u8>,
-    last: Vec<u8>,
+    previous_value: Vec<u8>,
+    current_value: Vec<u8>,
     posting: Option<Posting>,
     positions: Vec<u32>,
     encoded: Vec<u8>,
@@ -130,12 +130,12 @@ impl SortedPostings {
     #[inline]
     fn add(&mut self, value: &[u8], position: u32) -> bool {
         match &mut self.posting {
-            Some(posting) if self.last == value => _ = posting.add(position),
-            Some(_) if self.last.as_slice() > value => return false,
+            Some(posting) if self.current_value == value => _ = posting.add(position),
+            Some(_) if self.current_value.as_slice() > value => return false,
             _ => {
                 self.end_value();
-                self.last.clear();
-                self.last.extend_from_slice(value);
+                self.current_value.clear();
+                self.current_value.extend_from_slice(value);
                 self.posting = Some(Posting::new(position));
             }
         }
@@ -144,8 +144,8 @@ impl SortedPostings {
 
     fn end_value(&mut self) {
         let Some(posting) = self.posting.take() else { return };
-        put_key(&mut self.entries, &self.previous, &self.last);
-        std::mem::swap(&mut self.previous, &mut self.last);
+        put_key(&mut self.entries, &self.previous_value, &self.current_value);
+        std::mem::swap(&mut self.previous_value, &mut self.current_value);
         self.encoded.clear();
         posting.encode(&mut self.positions, &mut self.encoded);
         put_varint(&mut self.entries, self.encoded.len() as u64);
@@ -236,19 +236,19 @@ impl TagBuilder {
     /// checksum.
     pub(crate) fn into_pages(self) -> impl Iterator<Item = (Vec<u8>, TagPageEntry)> {
         let mut entries = Entries { columns: Columns::new(self.columns), ..Entries::default() };
-        let mut more = entries.next();
+        let mut has_entry = entries.next();
         std::iter::from_fn(move || {
-            if !more {
+            if !has_entry {
                 return None;
             }
             let (mut page, mut previous) = (Vec::new(), Vec::new());
             let first_key = entries.key.clone();
-            while more && page.len() < PAGE_BYTES {
+            while has_entry && page.len() < PAGE_BYTES {
                 put_key(&mut page, &previous, &entries.key);
                 put_varint(&mut page, entries.encoded.len() as u64);
                 page.extend_from_slice(&entries.encoded);
                 std::mem::swap(&mut previous, &mut entries.key);
-                more = entries.next();
+                has_entry = entries.next();
             }
             let length = page.len() as u32;
             Some((page, TagPageEntry { first_key, offset: 0, length, crc: 0 }))
@@ -276,7 +276,7 @@ struct Columns {
 
 impl Columns {
     fn new(columns: Vec<Vec<ValuePostings>>) -> Self {
-        let all: Vec<_> = columns
+        let tag_keys: Vec<_> = columns
             .into_iter()
             .enumerate()
             .flat_map(|(measurement, columns)| {
@@ -285,7 +285,7 @@ impl Columns {
                 })
             })
             .collect();
-        Self { rest: all.into_iter() }
+        Self { rest: tag_keys.into_iter() }
     }
 }
 
@@ -368,7 +368,7 @@ mod tests {
     type PostingMap = BTreeMap<Vec<u8>, Vec<u32>>;
 
     fn read_postings(builder: TagBuilder) -> PostingMap {
-        let mut found = PostingMap::new();
+        let mut posting_map = PostingMap::new();
         let mut last = Vec::new();
         for (page, entry) in builder.into_pages() {
             let mut is_first = true;
@@ -379,12 +379,12 @@ mod tests {
                 is_first = false;
                 let mut positions = Vec::new();
                 postings::decode(&mut encoded, u32::MAX, &mut positions)?;
-                found.insert(key.to_vec(), positions);
+                posting_map.insert(key.to_vec(), positions);
                 Ok(true)
             })
             .expect("failed to decode the tag page");
         }
-        found
+        posting_map
     }
 
     proptest! {

@@ -27,7 +27,7 @@ fn disk() -> SimDisk {
 }
 
 /// Converts one series of the model to timestamps and columns.
-fn rows_of(fields: &BTreeMap<Vec<u8>, BTreeMap<i64, Value>>) -> (Vec<i64>, Vec<(Vec<u8>, Column)>) {
+fn to_columns(fields: &BTreeMap<Vec<u8>, BTreeMap<i64, Value>>) -> (Vec<i64>, Vec<(Vec<u8>, Column)>) {
     let times: BTreeSet<i64> = fields.values().flat_map(|values| values.keys().copied()).collect();
     let columns = fields
         .iter()
@@ -49,7 +49,7 @@ async fn write_to(disk: &SimDisk, path: &str, model: &Model, temperature: Temper
 async fn write_with(mut writer: TsmWriter<SimDisk>, model: &Model) -> FileMeta {
     for (key, fields) in model {
         writer.begin_series(key).expect("failed to begin a series");
-        let (times, columns) = rows_of(fields);
+        let (times, columns) = to_columns(fields);
         let columns: Vec<_> =
             columns.iter().map(|(name, column)| (writer.field(name, column.field_type()), column)).collect();
         writer.write_rows(&times, &columns).await.expect("failed to write the file");
@@ -146,18 +146,18 @@ fn file_with_many_series_round_trips() {
         assert_eq!(read_all(&reader).await.expect("failed to read the file"), model);
         reader.verify().await.expect("file failed verification");
         for (position, key) in model.keys().enumerate() {
-            let found = reader
+            let by_key = reader
                 .find(key, TimeRange::ALL)
                 .await
                 .expect("failed to read the file")
                 .expect("series not found");
-            assert_eq!((found.position, found.blocks.len()), (position as u32, 1));
-            let at = reader
+            assert_eq!((by_key.position, by_key.blocks.len()), (position as u32, 1));
+            let by_position = reader
                 .series_at(position as u32, TimeRange::ALL)
                 .await
                 .expect("failed to read the file")
                 .expect("series not found");
-            assert_eq!(at.key, *key);
+            assert_eq!(by_position.key, *key);
             let next = reader
                 .cursor(&[key, b"!".as_slice()].concat())
                 .next()
@@ -203,15 +203,16 @@ fn lazy_block_list_spans_index_pages() {
             blocks.iter().map(|block| (block.min_time, block.max_time, block.data_at)).collect()
         };
         let (mut eager_cursor, mut lazy_cursor) = (reader.cursor(b""), reader.cursor(b""));
-        let mut found = SeriesEntry::default();
-        while let Some(lazy) = lazy_cursor.next_lazy(&mut found).await.expect("failed to read the file") {
+        let mut lazy_series = SeriesEntry::default();
+        while let Some(lazy) = lazy_cursor.next_lazy(&mut lazy_series).await.expect("failed to read the file")
+        {
             let series =
                 eager_cursor.next().await.expect("failed to read the file").expect("series not found");
-            assert_eq!((&found.key, found.position), (&series.key, series.position));
-            let all = spans(&series.blocks);
+            assert_eq!((&lazy_series.key, lazy_series.position), (&series.key, series.position));
+            let all_spans = spans(&series.blocks);
             assert_eq!(
                 spans(&reader.list_blocks(&lazy, TimeRange::ALL).await.expect("failed to read the file")),
-                all
+                all_spans
             );
             let ends = [3_000, 1_000_000, 2_000_000, i64::MAX / SECOND];
             for (rows, end) in
@@ -220,12 +221,13 @@ fn lazy_block_list_spans_index_pages() {
                 let time = TimeRange::new(1_000 * SECOND, end * SECOND);
                 let newest =
                     reader.list_newest_blocks(&lazy, time, rows).await.expect("failed to read the file");
-                let within: Vec<_> =
+                let overlapping_blocks: Vec<_> =
                     series.blocks.iter().filter(|block| block.overlaps(&time)).cloned().collect();
-                let mut chosen = newest.blocks.clone();
-                chosen.retain(|block| block.overlaps(&time));
-                let (omitted, last) = within.split_at(within.len() - chosen.len());
-                assert_eq!(spans(&chosen), spans(last));
+                let mut listed_blocks = newest.blocks.clone();
+                listed_blocks.retain(|block| block.overlaps(&time));
+                let (omitted, last) =
+                    overlapping_blocks.split_at(overlapping_blocks.len() - listed_blocks.len());
+                assert_eq!(spans(&listed_blocks), spans(last));
                 let row_count =
                     |blocks: &[BlockEntry]| blocks.iter().map(|block| block.rows as usize).sum::<usize>();
                 assert!(omitted.is_empty() || row_count(last) >= rows);
@@ -257,12 +259,12 @@ fn long_series_continues_across_index_pages() {
                 .expect("series not found");
             assert_eq!((series.position, series.blocks.len()), (position, blocks));
             assert!(series.blocks.is_sorted_by(|a, b| a.max_time < b.min_time));
-            let at = reader
+            let by_position = reader
                 .series_at(position, TimeRange::ALL)
                 .await
                 .expect("failed to read the file")
                 .expect("series not found");
-            assert_eq!((at.key, at.blocks.len()), (key.to_vec(), blocks));
+            assert_eq!((by_position.key, by_position.blocks.len()), (key.to_vec(), blocks));
         }
         let late = TimeRange::new(2_000_000 * SECOND, TimeRange::ALL.end);
         let series =
@@ -461,14 +463,14 @@ fn newly_written_blocks_are_read_from_the_cache() {
         let mut uncached_reads = 0;
         while let Some(series) = cursor.next().await.expect("failed to read the file") {
             for block in &series.blocks {
-                let mut wanted: Vec<FieldId> = block.shape().columns().map(|column| column.field).collect();
-                wanted.sort_unstable();
+                let mut fields: Vec<FieldId> = block.shape().columns().map(|column| column.field).collect();
+                fields.sort_unstable();
                 let read = reader
-                    .read_block(block, ColumnSelection::Fields(&wanted))
+                    .read_block(block, ColumnSelection::Fields(&fields))
                     .await
                     .expect("failed to read the file");
                 let before = disk.reads();
-                let other = open(&disk, PATH).await.read_block(block, ColumnSelection::Fields(&wanted)).await;
+                let other = open(&disk, PATH).await.read_block(block, ColumnSelection::Fields(&fields)).await;
                 assert_eq!(read, other.expect("failed to read the file"));
                 uncached_reads += disk.reads() - before;
                 rows += read.times.len();
@@ -594,7 +596,7 @@ fn power_loss_never_leaves_a_partial_file() {
             let Ok(mut writer) = TsmWriter::create(&disk, PATH, Temperature::Hot).await else { return };
             for (key, fields) in &model {
                 writer.begin_series(key).expect("failed to begin a series");
-                let (times, columns) = rows_of(fields);
+                let (times, columns) = to_columns(fields);
                 let columns: Vec<_> = columns
                     .iter()
                     .map(|(name, column)| (writer.field(name, column.field_type()), column))
@@ -617,7 +619,7 @@ fn power_loss_never_leaves_a_partial_file() {
     }
 }
 
-fn value_of(kind: u8) -> BoxedStrategy<Value> {
+fn value_strategy(kind: u8) -> BoxedStrategy<Value> {
     match kind {
         0 => any::<f64>().prop_filter("not NaN", |value| !value.is_nan()).prop_map(Value::Float).boxed(),
         1 => (-500i64..500).prop_map(Value::Integer).boxed(),
@@ -630,9 +632,9 @@ fn value_of(kind: u8) -> BoxedStrategy<Value> {
 fn fields() -> impl Strategy<Value = BTreeMap<Vec<u8>, BTreeMap<i64, Value>>> {
     let values = |kind: u8| {
         prop_oneof![
-            proptest::collection::btree_map(0i64..40, value_of(kind), 1..40),
-            proptest::collection::btree_map(0i64..3000, value_of(kind), 1..400),
-            proptest::collection::btree_map(any::<i64>(), value_of(kind), 1..10),
+            proptest::collection::btree_map(0i64..40, value_strategy(kind), 1..40),
+            proptest::collection::btree_map(0i64..3000, value_strategy(kind), 1..400),
+            proptest::collection::btree_map(any::<i64>(), value_strategy(kind), 1..10),
         ]
     };
     proptest::collection::btree_map(0u8..12, Just(()), 1..6).prop_flat_map(move |names| {

@@ -45,7 +45,7 @@ pub struct TsmWriter<D: Disk> {
     file: D::File,
     buffer: AlignedBuffer,
     /// Bytes already written to disk, which is also the file offset of `buffer`.
-    written: u64,
+    flushed_bytes: u64,
     page: PageBuilder,
     top: TopLevel,
     top_bytes: usize,
@@ -55,8 +55,8 @@ pub struct TsmWriter<D: Disk> {
     field_key: Vec<u8>,
     /// The first field of the previous series, and the field expected next. If `predicted_field` is `None`,
     /// `first_field` is expected.
-    field_first: FieldId,
-    field_guess: Option<FieldId>,
+    first_field: FieldId,
+    predicted_field: Option<FieldId>,
     tags: TagBuilder,
     encoder: BlockEncoder,
     chunk_table: Vec<u8>,
@@ -73,7 +73,7 @@ pub struct TsmWriter<D: Disk> {
     tag_source: Option<ReusableTagPages<D>>,
     /// The current series' position in the tag source, if it occurs there.
     source_position: Option<u32>,
-    pace: YieldBudget,
+    yield_budget: YieldBudget,
 }
 
 /// Approximate cost in nanoseconds of encoding one value.
@@ -124,15 +124,15 @@ impl<D: Disk> TsmWriter<D> {
             path: path.to_owned(),
             file,
             buffer,
-            written: 0,
+            flushed_bytes: 0,
             page: PageBuilder::default(),
             top: TopLevel::default(),
             top_bytes: 0,
             schema: Schema::default(),
             fields: HashMap::new(),
             field_key: Vec::new(),
-            field_first: FieldId(0),
-            field_guess: None,
+            first_field: FieldId(0),
+            predicted_field: None,
             tags: TagBuilder::default(),
             encoder: BlockEncoder::new(temperature),
             chunk_table: Vec::new(),
@@ -141,7 +141,7 @@ impl<D: Disk> TsmWriter<D> {
             measurement_length: 0,
             has_blocks: false,
             last_time: 0,
-            pace: YieldBudget::new(),
+            yield_budget: YieldBudget::new(),
             meta: FileMeta {
                 min_time: i64::MAX,
                 max_time: i64::MIN,
@@ -210,7 +210,7 @@ impl<D: Disk> TsmWriter<D> {
         self.key.truncate(shared);
         self.key.extend_from_slice(&key[shared..]);
         self.has_blocks = false;
-        self.field_guess = None;
+        self.predicted_field = None;
         self.source_position = None;
         Ok(())
     }
@@ -218,7 +218,7 @@ impl<D: Disk> TsmWriter<D> {
     /// Returns the ID of a field of the current measurement. All series of the measurement share the ID.
     pub fn field(&mut self, name: &[u8], field_type: FieldType) -> FieldId {
         // Series of a measurement usually have the same fields in the same order.
-        let guess = self.field_guess.unwrap_or(self.field_first);
+        let guess = self.predicted_field.unwrap_or(self.first_field);
         let field = match self.schema.fields.get(guess.0 as usize) {
             Some(entry)
                 if entry.measurement == self.measurement
@@ -229,10 +229,10 @@ impl<D: Disk> TsmWriter<D> {
             }
             _ => self.find_field(name, field_type),
         };
-        if self.field_guess.is_none() {
-            self.field_first = field;
+        if self.predicted_field.is_none() {
+            self.first_field = field;
         }
-        self.field_guess = Some(FieldId(field.0 + 1));
+        self.predicted_field = Some(FieldId(field.0 + 1));
         field
     }
 
@@ -270,7 +270,7 @@ impl<D: Disk> TsmWriter<D> {
                 let written = self.add_block(&mut encoder, extent, values).await;
                 self.encoder = encoder;
                 written?;
-                self.pace.consume(ENCODE_COST_NS * values).await;
+                self.yield_budget.consume(ENCODE_COST_NS * values).await;
             }
             from = to;
         }
@@ -360,7 +360,7 @@ impl<D: Disk> TsmWriter<D> {
         let position = self.meta.series;
         self.meta.series += 1;
         if let Some(tag_source) = self.tag_source.take_if(|_| self.source_position != Some(position)) {
-            tag_source.load_postings(position, &mut self.tags, &self.pace).await?;
+            tag_source.load_postings(position, &mut self.tags, &self.yield_budget).await?;
         }
         if self.tag_source.is_some() {
             return Ok(());
@@ -386,7 +386,7 @@ impl<D: Disk> TsmWriter<D> {
     async fn write_tags(&mut self) -> Result<()> {
         let series = self.meta.series;
         if let Some(tag_source) = self.tag_source.take_if(|tag_source| tag_source.series_count() != series) {
-            tag_source.load_postings(series, &mut self.tags, &self.pace).await?;
+            tag_source.load_postings(series, &mut self.tags, &self.yield_budget).await?;
         }
         let Some(tag_source) = self.tag_source.take() else {
             for (bytes, entry) in std::mem::take(&mut self.tags).into_pages() {
@@ -460,11 +460,11 @@ impl<D: Disk> TsmWriter<D> {
         // Pad the file so that the footer ends on a disk block boundary.
         let end = (self.buffer.len() + FOOTER_BYTES).next_multiple_of(BLOCK_BYTES);
         self.buffer.resize(end - FOOTER_BYTES);
-        self.meta.bytes = self.written + end as u64;
+        self.meta.bytes = self.flushed_bytes + end as u64;
         (self.meta.version_min, self.meta.version_max) = (version_min, version_max);
         self.meta.has_versions = self.schema.has_versions();
         self.buffer.extend_from_slice(&Footer { meta: self.meta, top, schema }.to_bytes());
-        self.file.write_at(self.written, self.buffer).await?;
+        self.file.write_at(self.flushed_bytes, self.buffer).await?;
         self.file.sync().await?;
         self.file.close().await?;
         self.disk.rename(&temporary_path(&self.path), &self.path).await?;
@@ -489,7 +489,7 @@ impl<D: Disk> TsmWriter<D> {
     }
 
     fn offset(&self) -> u64 {
-        self.written + self.buffer.len() as u64
+        self.flushed_bytes + self.buffer.len() as u64
     }
 
     async fn append_section(&mut self, bytes: &[u8]) -> Result<Section> {
@@ -506,9 +506,9 @@ impl<D: Disk> TsmWriter<D> {
             bytes = rest;
             if self.buffer.len() == WRITE_BYTES {
                 let buffer = std::mem::take(&mut self.buffer);
-                self.buffer = self.file.write_at(self.written, buffer).await?;
+                self.buffer = self.file.write_at(self.flushed_bytes, buffer).await?;
                 self.buffer.clear();
-                self.written += WRITE_BYTES as u64;
+                self.flushed_bytes += WRITE_BYTES as u64;
             }
         }
         Ok(())

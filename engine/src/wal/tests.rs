@@ -21,7 +21,7 @@ fn options() -> WalOptions {
 
 async fn open(disk: &SimDisk) -> Result<(Wal<SimDisk>, Vec<(u64, ShardId, Vec<u8>)>)> {
     let mut replay = WalReplay::open(disk.clone(), 1, options()).await?;
-    let mut found = Vec::new();
+    let mut replayed = Vec::new();
     while let Some(group) = replay.next().await? {
         for entry in &group.entries {
             let body = match entry {
@@ -29,12 +29,12 @@ async fn open(disk: &SimDisk) -> Result<(Wal<SimDisk>, Vec<(u64, ShardId, Vec<u8
                 Entry::Delete { body, .. } => body.to_vec(),
                 Entry::ShardDropped { .. } => Vec::new(),
             };
-            found.push((group.sequence, entry.shard(), body));
+            replayed.push((group.sequence, entry.shard(), body));
         }
     }
     assert_eq!(replay.report().corruptions, []);
     let (wal, _) = replay.finish(0).await?;
-    Ok((wal, found))
+    Ok((wal, replayed))
 }
 
 fn write(shard: u64, batch: &[u8]) -> Entry<'_> {
@@ -45,16 +45,16 @@ fn write(shard: u64, batch: &[u8]) -> Entry<'_> {
 fn group_is_replayed_in_order_with_its_sequence() {
     let disk = SimDisk::new(1);
     block_on(async {
-        let (wal, found) = open(&disk).await.unwrap();
-        assert!(found.is_empty());
+        let (wal, replayed) = open(&disk).await.unwrap();
+        assert!(replayed.is_empty());
         let long = vec![9; 20_000];
         let delete = Entry::Delete { shard: ShardId(3), group: GROUP, body: b"gone" };
         let dropped = Entry::ShardDropped { shard: ShardId(4), group: GROUP };
         assert_eq!(wal.append(&[write(1, b"one"), write(2, &long), delete]).await.unwrap(), 1);
         assert_eq!(wal.append(&[dropped]).await.unwrap(), 2);
-        let (wal, found) = open(&disk.crash()).await.unwrap();
-        let want = [(1, 1, b"one".to_vec()), (1, 2, long), (1, 3, b"gone".to_vec()), (2, 4, vec![])];
-        assert_eq!(found, want.map(|(sequence, shard, body)| (sequence, ShardId(shard), body)));
+        let (wal, replayed) = open(&disk.crash()).await.unwrap();
+        let expected = [(1, 1, b"one".to_vec()), (1, 2, long), (1, 3, b"gone".to_vec()), (2, 4, vec![])];
+        assert_eq!(replayed, expected.map(|(sequence, shard, body)| (sequence, ShardId(shard), body)));
         assert_eq!(wal.low_watermark(ShardId(4)), Some(2));
         assert_eq!(wal.last_sequence(), 2);
     });
@@ -110,12 +110,12 @@ fn close_empties_snapshotted_wal_and_preserves_sequence() {
         wal.close().await.unwrap();
         assert_eq!(wal.append(&[write(1, b"x")]).await, Err(Error::Closed));
         let after = disk.crash();
-        let (wal, found) = open(&after).await.unwrap();
-        assert!(found.is_empty());
+        let (wal, replayed) = open(&after).await.unwrap();
+        assert!(replayed.is_empty());
         assert_eq!(wal.append(&[write(1, b"x")]).await.unwrap(), 21);
         wal.close().await.unwrap();
-        let (_, found) = open(&after.crash()).await.unwrap();
-        assert_eq!(found.len(), 1, "close must not release needed entries");
+        let (_, replayed) = open(&after.crash()).await.unwrap();
+        assert_eq!(replayed.len(), 1, "close must not release needed entries");
     });
 }
 
@@ -133,8 +133,8 @@ fn retired_wal_is_empty_and_preserves_its_sequence() {
             assert_eq!(disk.used_bytes(), 0);
             assert_eq!(disk.files().len(), 1);
         }
-        let (wal, found) = open(&disk.crash()).await.unwrap();
-        assert!(found.is_empty());
+        let (wal, replayed) = open(&disk.crash()).await.unwrap();
+        assert!(replayed.is_empty());
         assert_eq!(wal.append(&[write(1, b"x")]).await.unwrap(), 31);
     });
 }
@@ -169,8 +169,8 @@ fn idle_wal_uses_no_space_until_the_next_append() {
     block_on(async {
         let mut last = 0;
         for session in 0..3 {
-            let (wal, found) = open(&disk).await.unwrap();
-            assert!(found.is_empty() && !wal.can_reclaim_space(), "there is no space to reclaim");
+            let (wal, replayed) = open(&disk).await.unwrap();
+            assert!(replayed.is_empty() && !wal.can_reclaim_space(), "there is no space to reclaim");
             for round in 0..2 {
                 for _ in 0..30 {
                     last = wal.append(&[write(1, b"x")]).await.unwrap();
@@ -199,8 +199,8 @@ fn idle_wal_uses_no_space_until_the_next_append() {
         wal.run_maintenance().await.unwrap();
         assert_eq!(disk.files().len(), 1, "the empty segment was removed");
         let disk = disk.crash();
-        let (wal, found) = open(&disk).await.unwrap();
-        assert_eq!(found, [(last + 1, ShardId(1), b"x".to_vec())]);
+        let (wal, replayed) = open(&disk).await.unwrap();
+        assert_eq!(replayed, [(last + 1, ShardId(1), b"x".to_vec())]);
         // Segments from an earlier session are also released.
         wal.mark_snapshotted(ShardId(1), last + 1);
         assert!(wal.can_reclaim_space());
@@ -268,9 +268,10 @@ fn crash_at_any_change_loses_no_entry_and_tears_no_group() {
         disk.changes()
     };
     for change in 0..changes {
-        let stopped = if change % 2 == 0 { StopMode::Fails } else { StopMode::Hangs };
-        let disk = SimDisk::with_options(SimOptions { seed: change, polls_max: 3, capacity_bytes: None });
-        disk.stop_at_change(change, stopped);
+        let stop_mode = if change % 2 == 0 { StopMode::Fails } else { StopMode::Hangs };
+        let disk =
+            SimDisk::with_options(SimOptions { seed: change, delay_polls_max: 3, capacity_bytes: None });
+        disk.stop_at_change(change, stop_mode);
         let expected = RefCell::new(ExpectedState::default());
         let sessions = async {
             if run_session(&disk, &expected).await.is_ok() {
@@ -280,21 +281,24 @@ fn crash_at_any_change_loses_no_entry_and_tears_no_group() {
         block_on(or(sessions, disk.stopped()));
         let ExpectedState { acknowledged, snapshotted } = expected.into_inner();
         for seed in 0..3 {
-            let (wal, found) = block_on(open(&disk.crash_with_seed(seed))).unwrap();
-            let found: Vec<(u64, u64)> =
-                found.iter().map(|(sequence, shard, _)| (*sequence, shard.0)).collect();
+            let (wal, replayed) = block_on(open(&disk.crash_with_seed(seed))).unwrap();
+            let replayed: Vec<(u64, u64)> =
+                replayed.iter().map(|(sequence, shard, _)| (*sequence, shard.0)).collect();
             let needed =
                 acknowledged.iter().filter(|(sequence, shard)| *sequence > snapshotted[*shard as usize]);
             for entry in needed {
-                assert!(found.contains(entry), "stopped at change {change}, image {seed}: {entry:?} is lost");
+                assert!(
+                    replayed.contains(entry),
+                    "stopped at change {change}, image {seed}: {entry:?} is lost"
+                );
             }
-            assert!(found.is_sorted(), "stopped at change {change}, image {seed}: {found:?}");
+            assert!(replayed.is_sorted(), "stopped at change {change}, image {seed}: {replayed:?}");
             let last = acknowledged.last().map_or(0, |(sequence, _)| *sequence);
-            let invented =
-                found.iter().filter(|entry| entry.0 <= last && !acknowledged.contains(entry)).count();
-            assert_eq!(invented, 0, "stopped at change {change}, image {seed}: {found:?}");
+            let phantom_entries =
+                replayed.iter().filter(|entry| entry.0 <= last && !acknowledged.contains(entry)).count();
+            assert_eq!(phantom_entries, 0, "stopped at change {change}, image {seed}: {replayed:?}");
             // Each group contains two of the three shards.
-            assert!(found.chunk_by(|a, b| a.0 == b.0).all(|group| group.len() == 2));
+            assert!(replayed.chunk_by(|a, b| a.0 == b.0).all(|group| group.len() == 2));
             assert!(wal.last_sequence() >= last);
         }
     }
@@ -318,8 +322,11 @@ fn failed_write_makes_the_wal_read_only() {
 #[test]
 fn wal_recovers_from_disk_full_when_space_is_freed() {
     let segment_bytes = options().journal.segment_bytes;
-    let disk =
-        SimDisk::with_options(SimOptions { seed: 9, polls_max: 0, capacity_bytes: Some(3 * segment_bytes) });
+    let disk = SimDisk::with_options(SimOptions {
+        seed: 9,
+        delay_polls_max: 0,
+        capacity_bytes: Some(3 * segment_bytes),
+    });
     block_on(async {
         let (wal, _) = open(&disk).await.unwrap();
         let mut acknowledged = 0;
@@ -340,8 +347,8 @@ fn wal_recovers_from_disk_full_when_space_is_freed() {
         wal.run_maintenance().await.unwrap();
         assert_eq!(wal.check_free_space().await, Ok(()));
         wal.append(&[write(1, b"x")]).await.unwrap();
-        let (_, found) = open(&disk.crash()).await.unwrap();
-        assert_eq!(found.last().map(|(sequence, _, _)| *sequence), Some(25));
+        let (_, replayed) = open(&disk.crash()).await.unwrap();
+        assert_eq!(replayed.last().map(|(sequence, _, _)| *sequence), Some(25));
     });
 }
 

@@ -64,27 +64,30 @@ mod tests {
 
     #[test]
     fn lowest_is_the_shard_with_oldest_unsnapshotted_entry() {
-        let mut marks = Watermarks::default();
+        let mut watermarks = Watermarks::default();
         let (a, b, c) = (ShardId(1), ShardId(2), ShardId(3));
-        assert_eq!(marks.lowest(), None);
+        assert_eq!(watermarks.lowest(), None);
         for (shard, epoch, sequence) in [(a, 1, 1), (b, 1, 2), (a, 1, 3), (c, 2, 4), (a, 2, 5), (b, 2, 5)] {
-            marks.record(shard, epoch, sequence);
+            watermarks.record(shard, epoch, sequence);
         }
-        let check = |marks: &Watermarks, lows: [Option<u64>; 3], lowest: Option<(ShardId, u64)>| {
-            assert_eq!([marks.low_watermark(a), marks.low_watermark(b), marks.low_watermark(c)], lows);
-            assert_eq!(marks.lowest(), lowest);
+        let check = |watermarks: &Watermarks, lows: [Option<u64>; 3], lowest: Option<(ShardId, u64)>| {
+            assert_eq!(
+                [watermarks.low_watermark(a), watermarks.low_watermark(b), watermarks.low_watermark(c)],
+                lows
+            );
+            assert_eq!(watermarks.lowest(), lowest);
         };
-        check(&marks, [Some(1), Some(2), Some(4)], Some((a, 1)));
-        marks.mark_snapshotted(a, 1);
-        check(&marks, [Some(2), Some(2), Some(4)], Some((a, 2)));
-        marks.mark_snapshotted(a, 3);
-        check(&marks, [Some(5), Some(2), Some(4)], Some((b, 2)));
-        marks.mark_snapshotted(b, 9);
-        check(&marks, [Some(5), None, Some(4)], Some((c, 4)));
-        marks.mark_snapshotted(c, u64::MAX);
-        marks.mark_snapshotted(a, 4);
-        check(&marks, [Some(5), None, None], Some((a, 5)));
-        marks.mark_snapshotted(a, 5);
-        check(&marks, [None; 3], None);
+        check(&watermarks, [Some(1), Some(2), Some(4)], Some((a, 1)));
+        watermarks.mark_snapshotted(a, 1);
+        check(&watermarks, [Some(2), Some(2), Some(4)], Some((a, 2)));
+        watermarks.mark_snapshotted(a, 3);
+        check(&watermarks, [Some(5), Some(2), Some(4)], Some((b, 2)));
+        watermarks.mark_snapshotted(b, 9);
+        check(&watermarks, [Some(5), None, Some(4)], Some((c, 4)));
+        watermarks.mark_snapshotted(c, u64::MAX);
+        watermarks.mark_snapshotted(a, 4);
+        check(&watermarks, [Some(5), None, None], Some((a, 5)));
+        watermarks.mark_snapshotted(a, 5);
+        check(&watermarks, [None; 3], None);
     }
 }

@@ -63,15 +63,15 @@ pub fn value(kind: u8, seed: u8) -> Value {
 }
 
 /// The first field number that [`field_with_type`] returns.
-const RETYPED: u8 = 100;
+const TYPED_FIELD_BASE: u8 = 100;
 
 /// Returns the number of a field with the name of `field` and the type of `type_of`. Both are less than 5.
-pub fn retyped(field: u8, type_of: u8) -> u8 {
-    RETYPED + 5 * field + type_of
+pub fn field_with_type(field: u8, type_of: u8) -> u8 {
+    TYPED_FIELD_BASE + 5 * field + type_of
 }
 
 pub fn field_name(kind: u8) -> Vec<u8> {
-    vec![b'f', b'0' + kind.checked_sub(RETYPED).map_or(kind, |retyped| retyped / 5)]
+    vec![b'f', b'0' + kind.checked_sub(TYPED_FIELD_BASE).map_or(kind, |retyped| retyped / 5)]
 }
 
 pub fn field_type(kind: u8) -> FieldType {
@@ -121,7 +121,7 @@ pub fn shard_writes(points: &[Point], version: u64) -> Vec<ShardWrite> {
         .collect()
 }
 
-pub fn write_to(model: &mut Model, points: &[Point]) {
+pub fn apply_to_model(model: &mut Model, points: &[Point]) {
     for point in points {
         let row = model.entry(key(point.measurement, point.tag)).or_default().entry(point.time).or_default();
         row.extend(point.fields.iter().map(|(kind, seed)| (field_name(*kind), value(*kind, *seed))));
@@ -175,15 +175,15 @@ pub async fn write(
 pub async fn register_types(store: &Store<SimDisk>, writes: &[ShardWrite]) -> Result<()> {
     for write in writes {
         for unknown in store.unknown_fields(write.group, &write.batch) {
-            let known = store.register_fields(write.group, unknown).await?;
-            store.learn_fields(write.group, &known);
+            let definitions = store.register_fields(write.group, unknown).await?;
+            store.cache_field_types(write.group, &definitions);
         }
     }
     Ok(())
 }
 
 /// Runs background steps until the store is idle at `now_ns`.
-pub async fn settle(store: &Store<SimDisk>, now_ns: u64) -> Result<()> {
+pub async fn run_until_idle(store: &Store<SimDisk>, now_ns: u64) -> Result<()> {
     for _ in 0..10_000 {
         match store.background_step(now_ns, 64 << 10).await {
             Ok(Step::More) => {}
@@ -212,7 +212,7 @@ pub async fn run_background_until(store: &Store<SimDisk>, mut now: u64, end: u64
 pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
     let mut model = Model::new();
     for view in views {
-        let mut found: BTreeMap<Vec<u8>, Rows> = BTreeMap::new();
+        let mut rows_by_series: BTreeMap<Vec<u8>, Rows> = BTreeMap::new();
         for file in view.files.iter() {
             let reader = file.reader().await?;
             let schema = reader.schema().await?;
@@ -228,17 +228,17 @@ pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
                         rows.columns.push(column);
                     }
                     masks.iter().for_each(|mask| mask.apply(&mut rows));
-                    found.entry(series.key.clone()).or_default().append(&rows);
+                    rows_by_series.entry(series.key.clone()).or_default().append(&rows);
                 }
             }
         }
         for &position in view.cache.sorted(&YieldBudget::new()).await.iter() {
             if let Some(rows) = view.cache.read(position, ReadSelection::ALL, &YieldBudget::new()).await {
                 let key = view.cache.with_key(position, <[u8]>::to_vec);
-                found.entry(key).or_default().append(&rows);
+                rows_by_series.entry(key).or_default().append(&rows);
             }
         }
-        for (key, mut rows) in found {
+        for (key, mut rows) in rows_by_series {
             rows.sort_and_deduplicate();
             for (at, &time) in rows.times.iter().enumerate() {
                 for (field, column) in rows.fields.iter().zip(&rows.columns) {

@@ -7,14 +7,14 @@ use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanColumn, ScanOutput, ScanRequest};
 use tidemark_engine::store::Store;
 
-use super::{Model, field_name, field_type, retyped, shards};
+use super::{Model, field_name, field_type, field_with_type, shards};
 
 /// Returns the first `limit` rows (0: all) of each series of a measurement, with five fields of any type.
 pub async fn scan(store: &Store<SimDisk>, measurement: u8, descending: bool, limit: u64) -> Result<Model> {
     // An integer also appears in its field's float column. That column comes first, so the integer overwrites
     // it.
     let kinds: Vec<u8> =
-        (0..5).flat_map(|field| (0..5).map(move |type_of| retyped(field, type_of))).collect();
+        (0..5).flat_map(|field| (0..5).map(move |type_of| field_with_type(field, type_of))).collect();
     let column =
         |kind: &u8| ScanColumn::Field { name: field_name(*kind), as_type: field_type(*kind), cast: false };
     let request = ScanRequest {

@@ -6,7 +6,7 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::{DeleteRequest, Store};
 
-use super::{Model, Point, SECOND, normalized, settle, shards, write, write_to};
+use super::{Model, Point, SECOND, apply_to_model, normalized, run_until_idle, shards, write};
 
 /// Number of batches that the workload writes.
 const BATCHES: i64 = 14;
@@ -45,7 +45,7 @@ pub async fn workload(store: &Store<SimDisk>, history: &RefCell<History>) -> tid
         if batch % 3 == 2 {
             // Pause long enough for a snapshot, and once for a full compaction.
             now += if batch == 8 { 20 * SECOND } else { 6 * SECOND };
-            settle(store, now).await?;
+            run_until_idle(store, now).await?;
         }
         if batch == 6 {
             history.borrow_mut().is_deleting = true;
@@ -76,7 +76,7 @@ pub fn valid_states(history: &History) -> Vec<Model> {
             for &batch in
                 history.acknowledged.iter().chain(history.in_flight.iter().filter(|_| with_in_flight))
             {
-                write_to(&mut model, &points(batch));
+                apply_to_model(&mut model, &points(batch));
                 if batch == 6 && with_delete {
                     model.values_mut().for_each(|series| series.retain(|time, _| !DELETED.contains(*time)));
                 }

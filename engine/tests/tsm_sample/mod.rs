@@ -100,18 +100,18 @@ pub struct Contents {
 }
 
 pub async fn contents<D: Disk>(reader: &TsmReader<D>) -> Result<Contents> {
-    let mut all = Contents { meta: *reader.meta(), ..Contents::default() };
+    let mut contents = Contents { meta: *reader.meta(), ..Contents::default() };
     let schema = reader.schema().await?;
     let mut cursor = reader.cursor(b"");
     while let Some(series) = cursor.next().await? {
         for block in &series.blocks {
-            all.summaries.push(format!("{:?}", reader.summaries(block)?));
+            contents.summaries.push(format!("{:?}", reader.summaries(block)?));
             let rows = reader.read_block(block, ColumnSelection::All).await?;
             for (field, column) in &rows.columns {
                 let Some(field) = schema.field(*field) else {
                     return Err(reader.corrupted(block.page_offset(), "unknown field"));
                 };
-                all.columns.push((
+                contents.columns.push((
                     series.key.clone(),
                     field.name.clone(),
                     rows.times.clone(),
@@ -119,20 +119,20 @@ pub async fn contents<D: Disk>(reader: &TsmReader<D>) -> Result<Contents> {
                 ));
             }
         }
-        let found = reader.find(&series.key, TimeRange::ALL).await?;
-        assert_eq!(found.map(|found| found.position), Some(series.position));
+        let entry = reader.find(&series.key, TimeRange::ALL).await?;
+        assert_eq!(entry.map(|entry| entry.position), Some(series.position));
     }
     for measurement in schema.measurement_names() {
-        all.schema.push(format!("{measurement:?} {:?}", schema.fields_of(measurement)));
+        contents.schema.push(format!("{measurement:?} {:?}", schema.fields_of(measurement)));
         let positions = reader.measurement_positions(measurement).await?;
-        all.postings.push((measurement.to_vec(), Vec::new(), Vec::new(), positions));
+        contents.postings.push((measurement.to_vec(), Vec::new(), Vec::new(), positions));
         for key in schema.tag_keys_of(measurement) {
             let mut values = reader.tag_values(measurement, key).await?;
             while let Some(value) = values.next().await? {
                 let positions = reader.tag_positions(measurement, key, value).await?;
-                all.postings.push((measurement.to_vec(), key.to_vec(), value.to_vec(), positions));
+                contents.postings.push((measurement.to_vec(), key.to_vec(), value.to_vec(), positions));
             }
         }
     }
-    Ok(all)
+    Ok(contents)
 }

@@ -60,7 +60,7 @@ pub struct RequestBody {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let rest = self.incoming.take().filter(|incoming| !incoming.is_end_stream());
-        self.connection.unread.set(rest.map(|incoming| UnreadBody { incoming }));
+        self.connection.unread_body.set(rest.map(|incoming| UnreadBody { incoming }));
     }
 }
 
@@ -125,12 +125,12 @@ impl RequestBody {
     ) -> Result<Body> {
         let mut buffer = Buffer::new(bytes_max, reservation);
         self.connection.is_reading_body.set(true);
-        let read = match encoding {
+        let result = match encoding {
             Encoding::Identity => self.copy_into(&mut buffer).await,
             Encoding::Gzip => {
                 let mut inflate = MultiGzDecoder::new(buffer);
-                let read = self.inflate_into(&mut inflate).await;
-                let finished = match read {
+                let result = self.inflate_into(&mut inflate).await;
+                let finished = match result {
                     Ok(is_empty) if is_empty => Ok(()),
                     Ok(_) => inflate.try_finish().map_err(|error| gzip_error(inflate.get_mut(), error)),
                     Err(error) => Err(error),
@@ -141,7 +141,7 @@ impl RequestBody {
             }
         };
         self.connection.is_reading_body.set(false);
-        read?;
+        result?;
         buffer.into_body()
     }
 
@@ -233,11 +233,11 @@ impl BodyBudget {
             return Err(Error::TooLarge { bytes_max: self.bytes_max });
         }
         if total > self.reservation.bytes() {
-            let missing = total - self.reservation.bytes();
+            let shortfall = total - self.reservation.bytes();
             // Rounding up must not reject a body that fits.
             let rest_of_pool = self.reservation.limit() - self.reservation.bytes();
             self.reservation
-                .grow(missing.next_multiple_of(BODY_STEP_BYTES).min(rest_of_pool).max(missing))?;
+                .grow(shortfall.next_multiple_of(BODY_STEP_BYTES).min(rest_of_pool).max(shortfall))?;
         }
         self.bytes = total;
         Ok(())
@@ -263,10 +263,10 @@ impl Buffer {
     }
 
     fn push(&mut self, data: &[u8]) -> Result<()> {
-        let wanted = (self.bytes.len() + data.len()) as u64;
-        let budget = self.budget.as_mut().ok_or(Error::PoolFull { wanted, limit: 0 })?;
+        let requested = (self.bytes.len() + data.len()) as u64;
+        let budget = self.budget.as_mut().ok_or(Error::PoolFull { requested, limit: 0 })?;
         budget.charge(data.len())?;
-        if self.bytes.capacity() < wanted as usize {
+        if self.bytes.capacity() < requested as usize {
             self.bytes.reserve_exact(budget.reservation.bytes() as usize - self.bytes.len());
         }
         self.bytes.extend_from_slice(data);
@@ -274,7 +274,7 @@ impl Buffer {
     }
 
     fn into_body(self) -> Result<Body> {
-        let budget = self.budget.ok_or(Error::PoolFull { wanted: 0, limit: 0 })?;
+        let budget = self.budget.ok_or(Error::PoolFull { requested: 0, limit: 0 })?;
         Ok(Body { bytes: self.bytes, reservation: budget.reservation })
     }
 }

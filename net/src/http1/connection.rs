@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 use futures_lite::{AsyncRead, AsyncReadExt};
 use hyper::body::{Body as _, Incoming};
 
-use super::hangup::Hangup;
+use super::hangup::DisconnectDetector;
 use crate::limits::{self, BODY_DRAIN_BYTES_MAX};
 use crate::pool::Pool;
 use crate::stats::Stats;
@@ -18,19 +18,19 @@ use crate::stats::Stats;
 /// Buffer size for discarding input while lingering.
 const LINGER_READ_BYTES: usize = 16 << 10;
 
-pub(super) struct Table {
+pub(super) struct ConnectionTable {
     /// Returns the time in milliseconds.
     pub clock: Box<dyn Fn() -> u64>,
     /// Accounts for the memory of long URLs.
     pub pool: Pool,
-    pub next: Cell<u64>,
-    pub open: RefCell<HashMap<u64, Rc<Connection>>>,
+    pub next_id: Cell<u64>,
+    pub open_connections: RefCell<HashMap<u64, Rc<Connection>>>,
     pub stats: Cell<Stats>,
     pub is_stopping: Cell<bool>,
 }
 
-impl Table {
-    pub(crate) fn count(&self, change: impl FnOnce(&mut Stats)) {
+impl ConnectionTable {
+    pub(crate) fn update_stats(&self, change: impl FnOnce(&mut Stats)) {
         let mut stats = self.stats.get();
         change(&mut stats);
         self.stats.set(stats);
@@ -39,7 +39,7 @@ impl Table {
 
 /// The state of one connection.
 pub(super) struct Connection {
-    pub table: Rc<Table>,
+    pub table: Rc<ConnectionTable>,
     /// Requests whose response has not been fully passed to hyper.
     pub requests_active: Cell<u32>,
     /// When the first bytes of a still incomplete request head arrived.
@@ -47,7 +47,7 @@ pub(super) struct Connection {
     /// A handler is waiting for body bytes.
     pub is_reading_body: Cell<bool>,
     /// The part of the last request's body that its handler did not read.
-    pub unread: Cell<Option<UnreadBody>>,
+    pub unread_body: Cell<Option<UnreadBody>>,
     /// The handler polled the body, so a client that expects `100 Continue` will send it.
     pub was_body_polled: Cell<bool>,
     /// When draining of a rejected body began. Setting this to `None` stops the draining.
@@ -58,7 +58,7 @@ pub(super) struct Connection {
     pub is_write_blocked: Cell<bool>,
     pub last_read_ms: Cell<u64>,
     pub last_write_ms: Cell<u64>,
-    pub hangup: Hangup,
+    pub hangup: DisconnectDetector,
     pub state: Cell<ConnectionState>,
     pub waker: RefCell<Option<Waker>>,
 }
@@ -91,8 +91,8 @@ impl Connection {
     /// Stops draining a rejected body if the client has stalled.
     pub(crate) fn stop_stalled_drain(&self, now_ms: u64) {
         let Some(since_ms) = self.draining_since_ms.get() else { return };
-        let silent_ms = now_ms.saturating_sub(since_ms.max(self.last_read_ms.get()));
-        if silent_ms > limits::BODY_DRAIN_TIMEOUT.as_millis() as u64 {
+        let inactive_ms = now_ms.saturating_sub(since_ms.max(self.last_read_ms.get()));
+        if inactive_ms > limits::BODY_DRAIN_TIMEOUT.as_millis() as u64 {
             self.draining_since_ms.set(None);
             self.wake();
         }
@@ -113,7 +113,7 @@ impl Connection {
     /// Discards the unread part of the body, and returns whether the connection can be reused. If
     /// `expects_continue` is set, the peer sends the body only after `100 Continue`.
     pub(crate) async fn drain_unread_body(&self, expects_continue: bool) -> bool {
-        let Some(rest) = self.unread.take() else { return true };
+        let Some(rest) = self.unread_body.take() else { return true };
         let is_body_expected = !expects_continue || self.was_body_polled.get();
         if is_body_expected && rest.drain(self).await {
             return true;
@@ -142,7 +142,7 @@ impl Connection {
     }
 
     /// Returns the phase that has timed out, if any.
-    pub(crate) fn expired(&self, now_ms: u64) -> Option<&'static str> {
+    pub(crate) fn timed_out_phase(&self, now_ms: u64) -> Option<&'static str> {
         let has_elapsed = |since_ms: u64, timeout: std::time::Duration| {
             now_ms.saturating_sub(since_ms) > timeout.as_millis() as u64
         };
@@ -166,8 +166,8 @@ impl Connection {
     }
 
     pub(crate) fn is_idle(&self, now_ms: u64) -> bool {
-        let silent_ms = now_ms.saturating_sub(self.last_read_ms.get());
-        self.requests_active.get() == 0 && silent_ms >= limits::IDLE_AFTER.as_millis() as u64
+        let inactive_ms = now_ms.saturating_sub(self.last_read_ms.get());
+        self.requests_active.get() == 0 && inactive_ms >= limits::IDLE_AFTER.as_millis() as u64
     }
 
     pub(crate) fn record_read(&self, count: usize) {
@@ -176,14 +176,14 @@ impl Connection {
         if self.requests_active.get() == 0 && count > 0 && self.head_since_ms.get().is_none() {
             self.head_since_ms.set(Some(now_ms));
         }
-        self.table.count(|stats| stats.bytes_read += count as u64);
+        self.table.update_stats(|stats| stats.bytes_read += count as u64);
     }
 
     pub(crate) fn record_write(&self, count: usize) {
         self.is_write_blocked.set(false);
         self.hangup.output_written();
         self.last_write_ms.set(self.now_ms());
-        self.table.count(|stats| stats.bytes_written += count as u64);
+        self.table.update_stats(|stats| stats.bytes_written += count as u64);
     }
 
     pub(crate) fn record_write_blocked(&self) {
@@ -194,27 +194,27 @@ impl Connection {
 }
 
 /// A connection's entry in the table, removed on drop.
-pub(super) struct Entry {
-    number: u64,
+pub(super) struct TableEntry {
+    id: u64,
     pub connection: Rc<Connection>,
 }
 
-impl Entry {
-    pub(crate) fn new(table: &Rc<Table>) -> Self {
+impl TableEntry {
+    pub(crate) fn new(table: &Rc<ConnectionTable>) -> Self {
         let now_ms = (table.clock)();
         let connection = Rc::new(Connection {
             table: Rc::clone(table),
             requests_active: Cell::new(0),
             head_since_ms: Cell::new(None),
             is_reading_body: Cell::new(false),
-            unread: Cell::default(),
+            unread_body: Cell::default(),
             was_body_polled: Cell::new(false),
             draining_since_ms: Cell::new(None),
             lingering_since_ms: Cell::new(None),
             is_write_blocked: Cell::new(false),
             last_read_ms: Cell::new(now_ms),
             last_write_ms: Cell::new(now_ms),
-            hangup: Hangup::default(),
+            hangup: DisconnectDetector::default(),
             state: Cell::new(if table.is_stopping.get() {
                 ConnectionState::Finish
             } else {
@@ -222,16 +222,16 @@ impl Entry {
             }),
             waker: RefCell::default(),
         });
-        let number = table.next.replace(table.next.get() + 1);
-        table.open.borrow_mut().insert(number, Rc::clone(&connection));
-        table.count(|stats| stats.connections_accepted += 1);
-        Self { number, connection }
+        let id = table.next_id.replace(table.next_id.get() + 1);
+        table.open_connections.borrow_mut().insert(id, Rc::clone(&connection));
+        table.update_stats(|stats| stats.connections_accepted += 1);
+        Self { id, connection }
     }
 }
 
-impl Drop for Entry {
+impl Drop for TableEntry {
     fn drop(&mut self) {
-        self.connection.table.open.borrow_mut().remove(&self.number);
+        self.connection.table.open_connections.borrow_mut().remove(&self.id);
     }
 }
 

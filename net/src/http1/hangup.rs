@@ -22,21 +22,24 @@ const PROBE_INTERVAL_MS: u64 = 1_000;
 #[derive(Clone)]
 pub struct Cancellation {
     connection: Rc<Connection>,
-    request: u64,
+    request_number: u64,
 }
 
 impl Cancellation {
     /// Returns the handle for the connection's current request.
     pub(super) fn new(connection: &Rc<Connection>) -> Self {
-        Self { connection: Rc::clone(connection), request: connection.hangup.request.get() }
+        Self { connection: Rc::clone(connection), request_number: connection.hangup.request_number.get() }
     }
 
     /// Allows the handler's future and its response to be dropped if the client disconnects. Has no effect
     /// once the request has ended.
     pub fn allow(&self) {
         let hangup = &self.connection.hangup;
-        if hangup.request.get() == self.request && hangup.watch.get().is_none() {
-            hangup.watch.set(Some(Watch { since_ms: self.connection.now_ms(), input: Input::Unknown }));
+        if hangup.request_number.get() == self.request_number && hangup.cancellable.get().is_none() {
+            hangup.cancellable.set(Some(CancellableRequest {
+                since_ms: self.connection.now_ms(),
+                input: InputState::Unknown,
+            }));
             self.connection.wake();
         }
     }
@@ -44,41 +47,41 @@ impl Cancellation {
 
 /// Per-connection state for detecting a client disconnect.
 #[derive(Default)]
-pub(super) struct Hangup {
+pub(super) struct DisconnectDetector {
     /// The number of the current request, or of the next one.
-    request: Cell<u64>,
+    request_number: Cell<u64>,
     /// Set while the current request may be cancelled.
-    watch: Cell<Option<Watch>>,
-    output: Cell<Output>,
+    cancellable: Cell<Option<CancellableRequest>>,
+    output: Cell<OutputState>,
     /// The number of probes since the last output, and the earliest time for the next one.
     probes: Cell<usize>,
     probe_due_ms: Cell<u64>,
     /// Whether the client has disconnected. All further output is then discarded, so that a cancelled
     /// response cannot look complete.
-    is_gone: Cell<bool>,
+    is_disconnected: Cell<bool>,
 }
 
 /// Progress of the current response, which determines the kind of probe.
 #[derive(Clone, Copy, Default)]
-enum Output {
+enum OutputState {
     #[default]
     NotStarted,
     /// A chunked response whose head may still be in hyper's buffer.
     ChunkedHead,
     Chunked,
     /// A body without chunk sizes.
-    Plain,
+    Unchunked,
 }
 
 #[derive(Clone, Copy)]
-struct Watch {
+struct CancellableRequest {
     since_ms: u64,
-    input: Input,
+    input: InputState,
 }
 
 /// State of the input since the request became cancellable.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Input {
+enum InputState {
     Unknown,
     /// A read is pending, and wakes the connection when the input ends.
     Open,
@@ -104,40 +107,40 @@ pub(super) enum Probe {
     Chunk,
 }
 
-impl Hangup {
-    pub(crate) fn is_gone(&self) -> bool {
-        self.is_gone.get()
+impl DisconnectDetector {
+    pub(crate) fn is_disconnected(&self) -> bool {
+        self.is_disconnected.get()
     }
 
-    pub(crate) fn set_gone(&self) {
-        self.is_gone.set(true);
+    pub(crate) fn mark_disconnected(&self) {
+        self.is_disconnected.set(true);
     }
 
     /// Returns whether the current request should be dropped now.
     pub(crate) fn should_cancel(&self) -> bool {
-        self.is_gone() && self.watch.get().is_some()
+        self.is_disconnected() && self.cancellable.get().is_some()
     }
 
     pub(crate) fn response_started(&self, is_chunked: bool) {
-        self.output.set(if is_chunked { Output::ChunkedHead } else { Output::Plain });
+        self.output.set(if is_chunked { OutputState::ChunkedHead } else { OutputState::Unchunked });
     }
 
     pub(crate) fn output_written(&self) {
-        if let Output::ChunkedHead = self.output.get() {
-            self.output.set(Output::Chunked);
+        if let OutputState::ChunkedHead = self.output.get() {
+            self.output.set(OutputState::Chunked);
         }
         self.probes.set(0);
         self.probe_due_ms.set(0);
     }
 
     pub(crate) fn probe_sent(&self, now_ms: u64) {
-        let earlier = self.probes.replace(self.probes.get() + 1);
-        self.probe_due_ms.set(now_ms + (PROBE_INTERVAL_MS << earlier));
+        let previous_probes = self.probes.replace(self.probes.get() + 1);
+        self.probe_due_ms.set(now_ms + (PROBE_INTERVAL_MS << previous_probes));
     }
 
     pub(crate) fn request_ended(&self) {
-        self.request.set(self.request.get() + 1);
-        self.watch.set(None);
+        self.request_number.set(self.request_number.get() + 1);
+        self.cancellable.set(None);
         self.output.take();
     }
 
@@ -145,44 +148,48 @@ impl Hangup {
     pub(crate) fn tick(&self) -> bool {
         let is_due = self.is_input_exhausted();
         if is_due {
-            self.set_input(Input::Exhausted { is_check_due: true });
+            self.set_input(InputState::Exhausted { is_check_due: true });
         }
         is_due
     }
 
     pub(crate) fn next_step(&self, now_ms: impl FnOnce() -> u64) -> Step {
-        let Some(watch) = self.watch.get().filter(|_| !self.is_gone()) else { return Step::Wait };
-        match watch.input {
-            Input::Unknown | Input::Open => Step::Read,
-            Input::Exhausted { is_check_due: false } => Step::Wait,
-            Input::Exhausted { is_check_due: true } => {
-                self.set_input(Input::Exhausted { is_check_due: false });
+        let Some(cancellable) = self.cancellable.get().filter(|_| !self.is_disconnected()) else {
+            return Step::Wait;
+        };
+        match cancellable.input {
+            InputState::Unknown | InputState::Open => Step::Read,
+            InputState::Exhausted { is_check_due: false } => Step::Wait,
+            InputState::Exhausted { is_check_due: true } => {
+                self.set_input(InputState::Exhausted { is_check_due: false });
                 let now_ms = now_ms();
-                let is_slow = now_ms.saturating_sub(watch.since_ms) >= PROBE_AFTER.as_millis() as u64;
+                let is_probe_delay_over =
+                    now_ms.saturating_sub(cancellable.since_ms) >= PROBE_AFTER.as_millis() as u64;
                 Step::Check(match self.output.get() {
                     _ if self.probes.get() == PROBES_MAX || now_ms < self.probe_due_ms.get() => None,
-                    Output::NotStarted if is_slow => Some(Probe::Status),
-                    Output::Chunked => Some(Probe::Chunk),
+                    OutputState::NotStarted if is_probe_delay_over => Some(Probe::Status),
+                    OutputState::Chunked => Some(Probe::Chunk),
                     _ => None,
                 })
             }
         }
     }
 
-    pub(crate) fn input_is_open(&self) {
-        self.set_input(Input::Open);
+    pub(crate) fn mark_input_open(&self) {
+        self.set_input(InputState::Open);
     }
 
     /// Records that the current request's input has ended, whether or not another request follows.
     pub(crate) fn input_ended(&self) {
-        self.set_input(Input::Exhausted { is_check_due: true });
+        self.set_input(InputState::Exhausted { is_check_due: true });
     }
 
     pub(crate) fn is_input_exhausted(&self) -> bool {
-        self.watch.get().is_some_and(|watch| matches!(watch.input, Input::Exhausted { .. }))
+        self.cancellable.get().is_some_and(|watch| matches!(watch.input, InputState::Exhausted { .. }))
     }
 
-    fn set_input(&self, input: Input) {
-        self.watch.set(self.watch.get().map(|watch| Watch { input, ..watch }));
+    fn set_input(&self, input: InputState) {
+        self.cancellable
+            .set(self.cancellable.get().map(|cancellable| CancellableRequest { input, ..cancellable }));
     }
 }

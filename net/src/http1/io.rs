@@ -32,7 +32,7 @@ pub(super) struct HyperIo<S> {
     /// A byte that was read while checking for a disconnect. It follows `buffered`.
     peeked: Option<u8>,
     /// Number of bytes of the next response that were already sent as probes.
-    sent_early: usize,
+    probe_bytes_sent: usize,
 }
 
 impl<S: Stream> HyperIo<S> {
@@ -50,7 +50,7 @@ impl<S: Stream> HyperIo<S> {
             request_line,
             buffered,
             peeked: None,
-            sent_early: 0,
+            probe_bytes_sent: 0,
         }
     }
 
@@ -65,13 +65,13 @@ impl<S: Stream> HyperIo<S> {
 
     /// Checks whether the client of a cancellable request has disconnected, and wakes the task if so. Call it
     /// after polling hyper, because hyper then has no buffered output unless the socket is full.
-    pub(super) fn watch(&mut self, connection: &Connection, cx: &mut Context<'_>) {
+    pub(super) fn poll_disconnect(&mut self, connection: &Connection, cx: &mut Context<'_>) {
         let hangup = &connection.hangup;
         loop {
             match hangup.next_step(|| connection.now_ms()) {
                 Step::Wait => return,
                 Step::Read => match self.peek(cx) {
-                    Poll::Pending => return hangup.input_is_open(),
+                    Poll::Pending => return hangup.mark_input_open(),
                     Poll::Ready(()) => {
                         hangup.input_ended();
                         // Poll again, because hyper may be waiting for the peeked byte, and an HTTP/1.0 body
@@ -85,11 +85,11 @@ impl<S: Stream> HyperIo<S> {
                         hangup.probe_sent(connection.now_ms());
                     }
                     if self.stream.is_broken() {
-                        hangup.set_gone();
+                        hangup.mark_disconnected();
                     }
                 }
             }
-            if hangup.is_gone() {
+            if hangup.is_disconnected() {
                 cx.waker().wake_by_ref();
             }
         }
@@ -111,12 +111,12 @@ impl<S: Stream> HyperIo<S> {
     /// Returns whether the probe was sent.
     fn probe(&mut self, probe: Probe, cx: &mut Context<'_>) -> bool {
         let byte = match probe {
-            Probe::Status => STATUS_PREFIX.get(self.sent_early),
+            Probe::Status => STATUS_PREFIX.get(self.probe_bytes_sent),
             Probe::Chunk => Some(&b'0'),
         };
         let Some(&byte) = byte else { return false };
         let is_sent = matches!(Pin::new(&mut self.stream).poll_write(cx, &[byte]), Poll::Ready(Ok(1)));
-        self.sent_early += usize::from(is_sent && matches!(probe, Probe::Status));
+        self.probe_bytes_sent += usize::from(is_sent && matches!(probe, Probe::Status));
         // If this flush is incomplete or fails, hyper's next flush completes it or reports the error.
         let _ = Pin::new(&mut self.stream).poll_flush(cx);
         is_sent
@@ -124,20 +124,20 @@ impl<S: Stream> HyperIo<S> {
 
     /// Returns how many of the next `length` output bytes to skip, because they were already sent as probes
     /// or the client has disconnected. Returns `None` if they must be written normally.
-    fn unsent(&mut self, length: impl FnOnce() -> usize) -> Option<usize> {
-        if self.is_gone() {
+    fn bytes_to_skip(&mut self, length: impl FnOnce() -> usize) -> Option<usize> {
+        if self.is_disconnected() {
             return Some(length());
         }
-        if self.sent_early == 0 {
+        if self.probe_bytes_sent == 0 {
             return None;
         }
-        let count = self.sent_early.min(length());
-        self.sent_early -= count;
+        let count = self.probe_bytes_sent.min(length());
+        self.probe_bytes_sent -= count;
         Some(count)
     }
 
-    fn is_gone(&self) -> bool {
-        self.connection.as_ref().is_some_and(|connection| connection.hangup.is_gone())
+    fn is_disconnected(&self) -> bool {
+        self.connection.as_ref().is_some_and(|connection| connection.hangup.is_disconnected())
     }
 
     /// Records a read. Returns replacement bytes for hyper if the request line was rewritten.
@@ -230,7 +230,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        let written = match self.unsent(|| buffer.len()) {
+        let written = match self.bytes_to_skip(|| buffer.len()) {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write(cx, buffer),
         };
@@ -242,7 +242,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
-        let written = match self.unsent(|| buffers.iter().map(|buffer| buffer.len()).sum()) {
+        let written = match self.bytes_to_skip(|| buffers.iter().map(|buffer| buffer.len()).sum()) {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write_vectored(cx, buffers),
         };
@@ -250,14 +250,14 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        if self.is_gone() {
+        if self.is_disconnected() {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        if self.is_gone() {
+        if self.is_disconnected() {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_close(cx)
@@ -265,9 +265,9 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
 }
 
 /// A stream shared between hyper and the disconnect check, which runs between polls of hyper.
-pub(super) struct Shared<'a, S>(pub &'a RefCell<HyperIo<S>>);
+pub(super) struct SharedIo<'a, S>(pub &'a RefCell<HyperIo<S>>);
 
-impl<S: Stream> hyper::rt::Read for Shared<'_, S> {
+impl<S: Stream> hyper::rt::Read for SharedIo<'_, S> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -277,7 +277,7 @@ impl<S: Stream> hyper::rt::Read for Shared<'_, S> {
     }
 }
 
-impl<S: Stream> hyper::rt::Write for Shared<'_, S> {
+impl<S: Stream> hyper::rt::Write for SharedIo<'_, S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<std::io::Result<usize>> {
         Pin::new(&mut *self.0.borrow_mut()).poll_write(cx, buffer)
     }

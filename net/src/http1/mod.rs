@@ -39,7 +39,7 @@ use crate::limits;
 use crate::pool::Pool;
 use crate::socket::{Peer, Stream};
 use crate::stats::Stats;
-use connection::{ActiveRequest, ConnectionState, Entry, Table};
+use connection::{ActiveRequest, ConnectionState, ConnectionTable, TableEntry};
 
 pub use body::{Body, BodyChunks, Encoding, RequestBody, content_length, is_length_missing};
 pub use hangup::Cancellation;
@@ -48,17 +48,24 @@ pub use response::{ResponseBody, response_length};
 
 /// The open connections of one core; cheap to clone.
 #[derive(Clone)]
-pub struct Connections(Rc<Table>);
+pub struct Connections(Rc<ConnectionTable>);
 
 impl Connections {
     /// Creates an empty set. `clock` returns the time in milliseconds. Long URLs are reserved from `pool`.
     pub fn new(pool: Pool, clock: impl Fn() -> u64 + 'static) -> Self {
         let (next, open, stats, is_stopping) = Default::default();
-        Self(Rc::new(Table { clock: Box::new(clock), pool, next, open, stats, is_stopping }))
+        Self(Rc::new(ConnectionTable {
+            clock: Box::new(clock),
+            pool,
+            next_id: next,
+            open_connections: open,
+            stats,
+            is_stopping,
+        }))
     }
 
     pub fn open_count(&self) -> usize {
-        self.0.open.borrow().len()
+        self.0.open_connections.borrow().len()
     }
 
     pub fn stats(&self) -> Stats {
@@ -70,9 +77,9 @@ impl Connections {
     pub fn tick(&self) -> usize {
         let now_ms = (self.0.clock)();
         let mut idle = 0;
-        for connection in self.0.open.borrow().values() {
-            if let Some(phase) = connection.expired(now_ms) {
-                self.0.count(|stats| stats.connections_timed_out += 1);
+        for connection in self.0.open_connections.borrow().values() {
+            if let Some(phase) = connection.timed_out_phase(now_ms) {
+                self.0.update_stats(|stats| stats.connections_timed_out += 1);
                 connection.set_state(ConnectionState::Expired(phase));
             }
             connection.stop_stalled_drain(now_ms);
@@ -88,7 +95,7 @@ impl Connections {
     /// first.
     pub fn finish(&self) {
         self.0.is_stopping.set(true);
-        for connection in self.0.open.borrow().values() {
+        for connection in self.0.open_connections.borrow().values() {
             connection.set_state(ConnectionState::Finish);
         }
     }
@@ -102,7 +109,7 @@ impl Connections {
         H: Fn(Peer, Request<RequestBody>) -> F,
         F: Future<Output = Response<ResponseBody>>,
     {
-        let entry = Entry::new(&self.0);
+        let entry = TableEntry::new(&self.0);
         let connection = &entry.connection;
         let peer = stream.peer();
         let io = RefCell::new(io::HyperIo::new(stream, Rc::clone(connection)));
@@ -134,7 +141,7 @@ impl Connections {
                 Ok::<_, Infallible>(response.map(|response| response.start(active, version)))
             }
         });
-        let mut served = Builder::new()
+        let mut serving = Builder::new()
             .max_buf_size(limits::READ_BUFFER_BYTES_MAX)
             .max_headers(limits::HEADERS_MAX)
             .header_read_timeout(None)
@@ -142,7 +149,7 @@ impl Connections {
             .title_case_headers(true)
             // `pipeline_flush` stays off because it delays responses while input is unread, including the
             // error response about that input.
-            .serve_connection(io::Shared(&io), service);
+            .serve_connection(io::SharedIo(&io), service);
         let mut is_shutting_down = false;
         let result = poll_fn(|cx| {
             connection.register_waker(cx.waker());
@@ -150,18 +157,18 @@ impl Connections {
                 ConnectionState::Expired(phase) => return Poll::Ready(Err(Error::Timeout(phase))),
                 ConnectionState::Finish if !is_shutting_down => {
                     is_shutting_down = true;
-                    Pin::new(&mut served).graceful_shutdown();
+                    Pin::new(&mut serving).graceful_shutdown();
                 }
                 _ => {}
             }
-            let polled = Pin::new(&mut served).poll(cx).map_err(Error::from);
+            let polled = Pin::new(&mut serving).poll(cx).map_err(Error::from);
             if polled.is_pending() {
-                io.borrow_mut().watch(connection, cx);
+                io.borrow_mut().poll_disconnect(connection, cx);
             }
             polled
         })
         .await;
-        drop(served);
+        drop(serving);
         // Malformed HTTP also gets an error response, which the peer must be able to read.
         if connection.lingering_since_ms.get().is_some() || matches!(result, Err(Error::Protocol(_))) {
             connection.linger(io.into_inner().into_stream()).await;

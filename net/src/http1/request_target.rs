@@ -93,7 +93,7 @@ impl RequestLine {
         while let Some(part) = self.part {
             if part == Part::Query && self.passed + encoded.len() >= REQUEST_LINE_BYTES_MAX {
                 let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-                self.divert(&rest[..end], pool);
+                self.push_overflow(&rest[..end], pool);
                 rest = &rest[end..];
             }
             let Some((&byte, after)) = rest.split_first() else { break };
@@ -117,7 +117,7 @@ impl RequestLine {
         self.overflow.take()
     }
 
-    fn divert(&mut self, bytes: &[u8], pool: &Pool) {
+    fn push_overflow(&mut self, bytes: &[u8], pool: &Pool) {
         let new = || Ok(Overflow { encoded: Vec::new(), bytes: 0, reservation: pool.empty() });
         if let Ok(overflow) = self.overflow.get_or_insert_with(new)
             && let Err(error) = overflow.push(bytes)
@@ -153,14 +153,14 @@ mod tests {
     use super::*;
 
     /// Checks the bytes that hyper receives for a sequence of reads.
-    fn check(reads: &[&str], want: &str) {
+    fn check(reads: &[&str], expected: &str) {
         let mut line = RequestLine::default();
-        let mut got = Vec::new();
+        let mut actual = Vec::new();
         for (at, read) in reads.iter().enumerate() {
             let encoded = line.encode(read.as_bytes(), at == 0, &Pool::new(0));
-            got.extend(encoded.unwrap_or_else(|| read.as_bytes().to_vec()));
+            actual.extend(encoded.unwrap_or_else(|| read.as_bytes().to_vec()));
         }
-        assert_eq!(String::from_utf8(got).unwrap(), want);
+        assert_eq!(String::from_utf8(actual).unwrap(), expected);
     }
 
     #[test]

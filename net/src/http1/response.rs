@@ -81,7 +81,7 @@ impl ResponseBody {
         active.0.hangup.response_started(is_chunked);
         let kind = match self.kind {
             Kind::Chunks(chunks) if !is_chunked => {
-                Kind::Chunks(Box::pin(Withholding::new(chunks, Rc::clone(&active.0))))
+                Kind::Chunks(Box::pin(WithholdLastByte::new(chunks, Rc::clone(&active.0))))
             }
             kind => kind,
         };
@@ -161,7 +161,7 @@ impl Stream for Gzip {
 
 /// A streamed HTTP/1.0 body. It has no chunk sizes that could carry a disconnect probe, so its last byte is
 /// withheld to serve as one. The byte is sent when more data follows or the client's input ends.
-struct Withholding {
+struct WithholdLastByte {
     chunks: Fuse<Chunks>,
     connection: Rc<Connection>,
     /// Returned next. It precedes `withheld`.
@@ -169,23 +169,23 @@ struct Withholding {
     withheld: Bytes,
 }
 
-impl Withholding {
+impl WithholdLastByte {
     fn new(chunks: Chunks, connection: Rc<Connection>) -> Self {
         Self { chunks: chunks.fuse(), connection, ready: Bytes::new(), withheld: Bytes::new() }
     }
 }
 
-impl Stream for Withholding {
+impl Stream for WithholdLastByte {
     type Item = io::Result<Bytes>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         while self.ready.is_empty() {
             let polled = self.chunks.poll_next(cx);
-            let releases = match &polled {
+            let should_release = match &polled {
                 Poll::Pending => self.connection.hangup.is_input_exhausted(),
                 Poll::Ready(chunk) => !matches!(chunk, Some(Err(_))),
             };
-            let released = if releases { std::mem::take(&mut self.withheld) } else { Bytes::new() };
+            let released = if should_release { std::mem::take(&mut self.withheld) } else { Bytes::new() };
             match polled {
                 Poll::Ready(Some(Ok(mut chunk))) => {
                     self.withheld = chunk.split_off(chunk.len().saturating_sub(1));

@@ -44,7 +44,7 @@ fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String 
         let connections = Connections::new(Pool::new(0), || 0);
         let pool = Pool::new(pool_bytes);
         let serve = connections.serve(server, |_, request| echo(pool.clone(), bytes_max, request));
-        let mut got = Vec::new();
+        let mut received = Vec::new();
         let client_task = async {
             let _ = client.write_all(bytes).await;
             let mut buffer = [0; 1024];
@@ -52,12 +52,12 @@ fn exchange(seed: u64, pool_bytes: u64, bytes_max: u64, bytes: &[u8]) -> String 
                 if count == 0 {
                     break;
                 }
-                got.extend_from_slice(&buffer[..count]);
+                received.extend_from_slice(&buffer[..count]);
             }
         };
         zip(serve, client_task).await.0.ok();
         assert_eq!(pool.used(), 0, "reserved memory was not released");
-        String::from_utf8(got).unwrap()
+        String::from_utf8(received).unwrap()
     })
 }
 
@@ -73,12 +73,12 @@ fn post(headers: &str, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn check(bytes_max: u64, request: &[u8], want_status: &str, want_body: &str) {
+fn check(bytes_max: u64, request: &[u8], expected_status: &str, expected_body: &str) {
     for seed in 0..10 {
-        let got = exchange(seed, 8 << 20, bytes_max, request);
-        let want_head = format!("HTTP/1.1 {want_status}\r\n");
-        assert!(got.starts_with(&want_head), "seed {seed}: {got}");
-        assert!(got.ends_with(&format!("\r\n\r\n{want_body}")), "seed {seed}: {got}");
+        let response = exchange(seed, 8 << 20, bytes_max, request);
+        let expected_head = format!("HTTP/1.1 {expected_status}\r\n");
+        assert!(response.starts_with(&expected_head), "seed {seed}: {response}");
+        assert!(response.ends_with(&format!("\r\n\r\n{expected_body}")), "seed {seed}: {response}");
     }
 }
 
@@ -119,15 +119,16 @@ fn body_size_is_limited_by_the_pool_size() {
     for (length, status) in [(pool_bytes, 200), (pool_bytes + 1, 413)] {
         let compressed = gzip(&vec![b'y'; length]);
         let headers = format!("Content-Encoding: gzip\r\nContent-Length: {}\r\n", compressed.len());
-        let got = exchange(3, pool_bytes as u64, 100 << 20, &post(&headers, &compressed));
-        assert!(got.starts_with(&format!("HTTP/1.1 {status} ")), "{got}");
+        let response = exchange(3, pool_bytes as u64, 100 << 20, &post(&headers, &compressed));
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
     }
 }
 
 #[test]
 fn expect_100_continue_is_answered_before_the_body() {
-    let got = exchange(1, 1 << 20, 1 << 20, &post("Expect: 100-continue\r\nContent-Length: 2\r\n", b"ok"));
-    assert!(got.starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n"), "{got}");
+    let response =
+        exchange(1, 1 << 20, 1 << 20, &post("Expect: 100-continue\r\nContent-Length: 2\r\n", b"ok"));
+    assert!(response.starts_with("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n"), "{response}");
 }
 
 /// Rejects every request without reading its body.
@@ -138,14 +139,14 @@ async fn reject(_: Peer, _: Request<RequestBody>) -> Response<ResponseBody> {
 }
 
 async fn read_response(client: &mut crate::socket::sim::Pipe) -> String {
-    let mut got = Vec::new();
+    let mut received = Vec::new();
     let mut buffer = [0; 512];
-    while !got.ends_with(b"\r\n\r\nno") {
+    while !received.ends_with(b"\r\n\r\nno") {
         let count = client.read(&mut buffer).await.unwrap();
-        assert!(count > 0, "closed after {:?}", String::from_utf8_lossy(&got));
-        got.extend_from_slice(&buffer[..count]);
+        assert!(count > 0, "closed after {:?}", String::from_utf8_lossy(&received));
+        received.extend_from_slice(&buffer[..count]);
     }
-    String::from_utf8(got).unwrap()
+    String::from_utf8(received).unwrap()
 }
 
 #[test]
@@ -161,8 +162,8 @@ fn short_rejected_body_keeps_the_connection_open() {
                     client.write_all(head.as_bytes()).await.unwrap();
                     futures_lite::future::yield_now().await;
                     client.write_all(&vec![b'x'; length]).await.unwrap();
-                    let got = read_response(&mut client).await;
-                    assert!(!got.to_lowercase().contains("connection:"), "seed {seed}: {got}");
+                    let response = read_response(&mut client).await;
+                    assert!(!response.to_lowercase().contains("connection:"), "seed {seed}: {response}");
                 }
                 client.close().await.unwrap();
             };
@@ -186,8 +187,11 @@ fn long_rejected_body_closes_after_the_response() {
                 client.write_all(format!("POST / HTTP/1.1\r\nHost: x\r\n{head}").as_bytes()).await.unwrap();
                 // The server consumes the whole body even though the client is not reading yet.
                 client.write_all(&vec![b'x'; length]).await.unwrap();
-                let got = read_response(&mut client).await;
-                assert!(got.contains("Connection: close\r\n") && !got.contains("100 Continue"), "{got}");
+                let response = read_response(&mut client).await;
+                assert!(
+                    response.contains("Connection: close\r\n") && !response.contains("100 Continue"),
+                    "{response}"
+                );
                 assert_eq!(client.read(&mut [0; 10]).await.unwrap(), 0);
                 client.close().await.unwrap();
             };
@@ -258,34 +262,34 @@ fn url_may_contain_unescaped_characters() {
             let serve = connections.serve(server, |_, request| async move {
                 Response::new(ResponseBody::full(request.uri().query().unwrap_or_default().to_owned()))
             });
-            let mut got = Vec::new();
+            let mut received = Vec::new();
             let client_task = async {
                 for last in ["", "Connection: close\r\n"] {
                     client.write_all(format!("{request}{last}\r\n").as_bytes()).await.unwrap();
-                    got.clear();
+                    received.clear();
                     let mut buffer = [0; 100];
-                    while !got.ends_with(b"#x") && !got.ends_with(b"%23x") {
+                    while !received.ends_with(b"#x") && !received.ends_with(b"%23x") {
                         let count = client.read(&mut buffer).await.unwrap();
-                        assert!(count > 0, "seed {seed}: {}", String::from_utf8_lossy(&got));
-                        got.extend_from_slice(&buffer[..count]);
+                        assert!(count > 0, "seed {seed}: {}", String::from_utf8_lossy(&received));
+                        received.extend_from_slice(&buffer[..count]);
                     }
                 }
             };
             zip(serve, client_task).await.0.unwrap();
-            let got = String::from_utf8(got).unwrap();
-            assert!(got.ends_with("q=%22%C3%A9%22%3C1%3E%23x"), "seed {seed}: {got}");
+            let received = String::from_utf8(received).unwrap();
+            assert!(received.ends_with("q=%22%C3%A9%22%3C1%3E%23x"), "seed {seed}: {received}");
         });
     }
 }
 
 #[test]
 fn long_query_string_arrives_intact_and_is_accounted() {
-    let edge = limits::REQUEST_LINE_BYTES_MAX - "GET /?".len();
-    let too_long = edge + limits::QUERY_OVERFLOW_BYTES_MAX + 1;
+    let query_bytes_max = limits::REQUEST_LINE_BYTES_MAX - "GET /?".len();
+    let too_long = query_bytes_max + limits::QUERY_OVERFLOW_BYTES_MAX + 1;
     for (sent, pool_bytes, status) in [
-        ("a".repeat(edge - 1), 0, 200),
-        ("a".repeat(edge), 0, 200),
-        ("a".repeat(edge + 1), 8 << 20, 200),
+        ("a".repeat(query_bytes_max - 1), 0, 200),
+        ("a".repeat(query_bytes_max), 0, 200),
+        ("a".repeat(query_bytes_max + 1), 8 << 20, 200),
         ("é".repeat(50_000), 8 << 20, 200),
         ("a".repeat(too_long - 1), 8 << 20, 200),
         ("a".repeat(too_long), 8 << 20, 414),
@@ -296,23 +300,23 @@ fn long_query_string_arrives_intact_and_is_accounted() {
             let (mut client, server) = pair(1, Faults::default());
             let pool = Pool::new(pool_bytes);
             let connections = Connections::new(pool.clone(), || 0);
-            let (pool, wanted) = (&pool, &sent.replace('é', "%C3%A9"));
+            let (pool, expected) = (&pool, &sent.replace('é', "%C3%A9"));
             let serve = connections.serve(server, |_, request| async move {
-                assert!(query(&request.into_parts().0) == wanted);
-                assert_eq!(pool.used() > 0, wanted.len() > edge);
+                assert!(query(&request.into_parts().0) == expected);
+                assert_eq!(pool.used() > 0, expected.len() > query_bytes_max);
                 Response::new(ResponseBody::empty())
             });
-            let mut got = String::new();
+            let mut response = String::new();
             let client_task = async {
                 client
                     .write_all(format!("GET /?{sent} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())
                     .await
                     .unwrap();
                 client.close().await.unwrap();
-                client.read_to_string(&mut got).await.unwrap();
+                client.read_to_string(&mut response).await.unwrap();
             };
             zip(serve, client_task).await.0.unwrap();
-            assert!(got.starts_with(&format!("HTTP/1.1 {status} ")), "{} bytes: {got}", sent.len());
+            assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{} bytes: {response}", sent.len());
             assert_eq!(pool.used(), 0);
         });
     }
@@ -323,10 +327,10 @@ fn pipelined_requests_are_answered_in_order() {
     let mut bytes = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\na".to_vec();
     bytes.extend_from_slice(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nb");
     bytes.extend_from_slice(&post("Content-Length: 1\r\n", b"c"));
-    let got = exchange(5, 1 << 20, 1 << 20, &bytes);
-    let bodies: Vec<_> = got.match_indices("1 ").map(|(at, _)| &got[at + 2..at + 3]).collect();
+    let response = exchange(5, 1 << 20, 1 << 20, &bytes);
+    let bodies: Vec<_> = response.match_indices("1 ").map(|(at, _)| &response[at + 2..at + 3]).collect();
     let order: String = bodies.into_iter().filter(|body| "abc".contains(*body)).collect();
-    assert_eq!(order, "abc", "{got}");
+    assert_eq!(order, "abc", "{response}");
 }
 
 #[test]
@@ -340,7 +344,7 @@ fn inactive_connection_times_out_in_each_phase() {
             "reading the request body",
         ),
     ];
-    for (sent, after_ms, want) in cases {
+    for (sent, after_ms, expected_phase) in cases {
         block_on(async {
             let (mut client, server) = pair(1, Faults { delay_percent: 0, ..Faults::default() });
             let now_ms = Rc::new(Cell::new(0));
@@ -361,8 +365,8 @@ fn inactive_connection_times_out_in_each_phase() {
                 connections.tick();
                 std::future::pending::<Result<()>>().await
             };
-            let ended = or(serve, ticks).await.unwrap_err();
-            assert_eq!(ended.to_string(), format!("timed out: {want}"));
+            let error = or(serve, ticks).await.unwrap_err();
+            assert_eq!(error.to_string(), format!("timed out: {expected_phase}"));
             assert_eq!(connections.open_count(), 0);
         });
     }

@@ -13,7 +13,7 @@ pub(crate) const CALL_HEAD_BYTES: usize = 8;
 
 #[derive(Debug)]
 pub struct OutgoingRequest {
-    pub call: u16,
+    pub method: u16,
     /// Urgent requests are sent first and have their own flow control window.
     pub is_urgent: bool,
     pub body: Vec<u8>,
@@ -73,25 +73,25 @@ pub struct ClientState {
     next_stream: [u32; 2],
     /// Requests that do not fit in the request window yet.
     waiting: [VecDeque<u32>; 2],
-    requests: [RequestWindow; 2],
+    request_windows: [RequestWindow; 2],
     send_queue: SendQueue,
     /// Streams with a pending control frame.
     pending_control: Vec<u32>,
 }
 
 /// Returns the flow control class of a stream: 0 if it is urgent, 1 otherwise.
-fn class(stream: u32) -> usize {
+fn flow_class(stream: u32) -> usize {
     usize::from(!is_urgent(stream))
 }
 
 impl ClientState {
-    pub fn new(window: RequestLimits, now_ms: u64) -> Self {
+    pub fn new(limits: RequestLimits, now_ms: u64) -> Self {
         Self {
             wire: Wire::new(now_ms),
             calls: BTreeMap::new(),
             next_stream: [2, 1],
             waiting: Default::default(),
-            requests: [window.urgent_bytes, window.request_bytes].map(RequestWindow::new),
+            request_windows: [limits.urgent_bytes, limits.request_bytes].map(RequestWindow::new),
             send_queue: SendQueue::default(),
             pending_control: Vec::new(),
         }
@@ -104,7 +104,7 @@ impl ClientState {
         let next = &mut self.next_stream[usize::from(!request.is_urgent)];
         let stream = *next;
         *next = next.checked_add(2)?;
-        self.waiting[class(stream)].push_back(stream);
+        self.waiting[flow_class(stream)].push_back(stream);
         let response_window = ResponseWindow::new(request.window);
         self.calls.insert(
             stream,
@@ -164,7 +164,7 @@ impl ClientState {
             }
             let length = self.wire.payload().len();
             let call = self.calls.get_mut(&stream).ok_or(CloseReason::Malformed)?;
-            let is_wanted = match call.stage {
+            let should_deliver = match call.stage {
                 Stage::Started => true,
                 Stage::Canceled => false,
                 Stage::Queued | Stage::Admitted => return Err(CloseReason::Malformed),
@@ -184,7 +184,7 @@ impl ClientState {
             if !matches!(event, ClientEvent::Response { is_last: false, .. }) {
                 self.end(stream);
             }
-            if is_wanted {
+            if should_deliver {
                 return Ok(Some(event));
             }
         }
@@ -194,7 +194,7 @@ impl ClientState {
     /// Removes an admitted call and releases its share of the request window.
     fn end(&mut self, stream: u32) {
         if let Some(call) = self.calls.remove(&stream) {
-            self.requests[class(stream)].release(call.size);
+            self.request_windows[flow_class(stream)].release(call.size);
         }
     }
 
@@ -230,10 +230,10 @@ impl ClientState {
 
     /// Moves queued requests to the send queue, in order, while they fit in the request window.
     fn admit_queued(&mut self) {
-        for (waiting, requests) in self.waiting.iter_mut().zip(&mut self.requests) {
+        for (waiting, request_window) in self.waiting.iter_mut().zip(&mut self.request_windows) {
             while let Some(stream) = waiting.front() {
                 if let Some(call) = self.calls.get_mut(stream) {
-                    if !requests.try_reserve(call.size) {
+                    if !request_window.try_reserve(call.size) {
                         break;
                     }
                     call.stage = Stage::Admitted;
@@ -254,7 +254,8 @@ impl ClientState {
                 let timeout_ms =
                     deadline_ms.map_or(0, |deadline_ms| deadline_ms.saturating_sub(now_ms).max(1));
                 let argument = u32::try_from(timeout_ms).unwrap_or_default();
-                let header = Header { call: call.request.call, ..Header::new(Kind::Call, stream, argument) };
+                let header =
+                    Header { method: call.request.method, ..Header::new(Kind::Call, stream, argument) };
                 let mut head = [0; CALL_HEAD_BYTES];
                 head[..4].copy_from_slice(&call.size.to_le_bytes());
                 head[4..].copy_from_slice(&call.request.window.to_le_bytes());

@@ -8,7 +8,7 @@ const INPUT_BYTES_MIN: usize = 4 << 10;
 const INPUT_BYTES_MAX: usize = 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX);
 
 /// No more frames are written while this many bytes are unsent. This bounds the delay of urgent frames.
-const OUTPUT_BYTES: usize = 64 << 10;
+const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 /// A PING is sent after this long without input while a response is pending. The caller ticks once per
 /// second.
@@ -19,7 +19,7 @@ const IDLE_PING_AFTER_MS: u64 = 60_000;
 
 /// The connection is closed if nothing arrives for this long after a PING. The timeout is generous because
 /// closing leaves the outcome of in-flight calls unknown.
-const SILENCE_MAX_MS: u64 = 10_000;
+const PING_TIMEOUT_MS: u64 = 10_000;
 
 /// Frame buffers and keepalive state of one connection.
 #[derive(Debug)]
@@ -113,7 +113,7 @@ impl Wire {
 
     /// Returns whether the output buffer has capacity for another frame.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.output.len() - self.sent < OUTPUT_BYTES
+        self.output.len() - self.sent < OUTPUT_BYTES_MAX
     }
 
     pub(crate) fn write_frame(&mut self, header: Header, payload: [&[u8]; 2]) {
@@ -148,7 +148,7 @@ impl Wire {
         if self.sent == self.output.len() {
             self.output.clear();
             self.sent = 0;
-        } else if self.sent >= OUTPUT_BYTES {
+        } else if self.sent >= OUTPUT_BYTES_MAX {
             self.output.drain(..self.sent);
             self.sent = 0;
         }
@@ -169,7 +169,7 @@ impl Wire {
     /// Runs the keepalive check and returns whether a PING must be sent. Call it about once per second, with
     /// `expects_response` set if a response is pending. Fails if the peer has timed out.
     pub(crate) fn tick(&mut self, now_ms: u64, expects_response: bool) -> Result<bool, CloseReason> {
-        if self.pinged_ms.is_some_and(|pinged_ms| now_ms.saturating_sub(pinged_ms) >= SILENCE_MAX_MS) {
+        if self.pinged_ms.is_some_and(|pinged_ms| now_ms.saturating_sub(pinged_ms) >= PING_TIMEOUT_MS) {
             return Err(CloseReason::TimedOut);
         }
         let after_ms = if expects_response { PING_AFTER_MS } else { IDLE_PING_AFTER_MS };
@@ -188,7 +188,7 @@ impl Wire {
     }
 
     /// Returns how long the outstanding PING has gone without a reply, or 0 if there is none.
-    pub(crate) fn silent_ms(&self, now_ms: u64) -> u64 {
+    pub(crate) fn unresponsive_ms(&self, now_ms: u64) -> u64 {
         self.pinged_ms.map_or(0, |pinged_ms| now_ms.saturating_sub(pinged_ms))
     }
 }

@@ -118,13 +118,13 @@ mod tests {
 
     #[test]
     fn oversized_request_uses_the_entire_window() {
-        let mut requests = RequestWindow::new(10_000);
-        assert!(requests.try_reserve(1_000_000) && !requests.try_reserve(0));
-        requests.release(1_000_000);
-        assert!(requests.try_reserve(4_000) && requests.try_reserve(4_000) && !requests.try_reserve(4_000));
-        requests.release(4_000);
-        requests.release(4_000);
-        assert_eq!(requests.used, 0);
+        let mut window = RequestWindow::new(10_000);
+        assert!(window.try_reserve(1_000_000) && !window.try_reserve(0));
+        window.release(1_000_000);
+        assert!(window.try_reserve(4_000) && window.try_reserve(4_000) && !window.try_reserve(4_000));
+        window.release(4_000);
+        window.release(4_000);
+        assert_eq!(window.used, 0);
     }
 
     #[test]
@@ -147,9 +147,9 @@ mod tests {
 
     #[test]
     fn small_credit_increase_is_not_sent() {
-        let mut allowance = ResponseWindow::new(100);
-        assert!(allowance.spend(49).is_ok() && allowance.grant(100).is_none());
-        assert!(allowance.spend(1).is_ok());
-        assert_eq!(allowance.grant(100), Some(150));
+        let mut window = ResponseWindow::new(100);
+        assert!(window.spend(49).is_ok() && window.grant(100).is_none());
+        assert!(window.spend(1).is_ok());
+        assert_eq!(window.grant(100), Some(150));
     }
 }

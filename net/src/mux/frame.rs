@@ -78,7 +78,7 @@ pub(crate) const CONTINUES: u8 = 2;
 pub(crate) struct Header {
     pub kind: Kind,
     pub flags: u8,
-    pub call: u16,
+    pub method: u16,
     pub stream: u32,
     pub argument: u32,
 }
@@ -93,7 +93,7 @@ pub(crate) struct ReceivedHeader {
 
 impl Header {
     pub(crate) fn new(kind: Kind, stream: u32, argument: u32) -> Self {
-        Self { kind, flags: 0, call: 0, stream, argument }
+        Self { kind, flags: 0, method: 0, stream, argument }
     }
 
     /// Appends the frame to `out`. The payload is the concatenation of the two slices.
@@ -104,7 +104,7 @@ impl Header {
         let start = out.len();
         out.extend_from_slice(&(length as u32).to_le_bytes());
         out.extend_from_slice(&[self.kind.number(), self.flags]);
-        out.extend_from_slice(&self.call.to_le_bytes());
+        out.extend_from_slice(&self.method.to_le_bytes());
         out.extend_from_slice(&self.stream.to_le_bytes());
         out.extend_from_slice(&self.argument.to_le_bytes());
         out.extend_from_slice(&checksum.to_le_bytes());
@@ -125,8 +125,8 @@ impl ReceivedHeader {
         let length = u32_at(0) as usize;
         let kind = Kind::from_number(bytes[4]).filter(|_| length <= PAYLOAD_BYTES_MAX);
         let kind = kind.ok_or(CloseReason::Malformed)?;
-        let call = u16::from_le_bytes([bytes[6], bytes[7]]);
-        let header = Header { kind, flags: bytes[5], call, stream: u32_at(8), argument: u32_at(12) };
+        let method = u16::from_le_bytes([bytes[6], bytes[7]]);
+        let header = Header { kind, flags: bytes[5], method, stream: u32_at(8), argument: u32_at(12) };
         Ok(Self { header, length, checksum: u32_at(16) })
     }
 
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn frame_encoding_is_stable() {
-        let header = Header { kind: Kind::Call, flags: LAST, call: 0x0201, stream: 7, argument: 10_000 };
+        let header = Header { kind: Kind::Call, flags: LAST, method: 0x0201, stream: 7, argument: 10_000 };
         let mut bytes = Vec::new();
         header.encode([b"head", b"body"], &mut bytes);
         assert_eq!(

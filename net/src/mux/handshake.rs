@@ -105,7 +105,10 @@ impl HandshakeError {
     fn number(self) -> u16 {
         match self {
             Self::Other(number) => number,
-            error => Self::WIRE_CODES.iter().position(|known| *known == error).map_or(0, |at| at as u16 + 1),
+            error => Self::WIRE_CODES
+                .iter()
+                .position(|candidate| *candidate == error)
+                .map_or(0, |at| at as u16 + 1),
         }
     }
 
@@ -149,14 +152,13 @@ struct Hello {
 
 impl Hello {
     fn encode(&self) -> Vec<u8> {
-        let Self { versions, lane, has_proof, rejection_code: refused, expected_node: expected, identity } =
-            self;
+        let Self { versions, lane, has_proof, rejection_code, expected_node, identity } = self;
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&versions.0.to_le_bytes());
         out.extend_from_slice(&versions.1.to_le_bytes());
         out.extend_from_slice(&[u8::from(*lane == Lane::Bulk), u8::from(*has_proof)]);
-        out.extend_from_slice(&refused.to_le_bytes());
-        for number in [identity.cluster, identity.node, *expected, 0, identity.wall_ns as u64] {
+        out.extend_from_slice(&rejection_code.to_le_bytes());
+        for number in [identity.cluster, identity.node, *expected_node, 0, identity.wall_ns as u64] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&identity.nonce);
@@ -183,14 +185,15 @@ impl Hello {
         let versions = (read_int(2)? as u16, read_int(2)? as u16);
         let lane = if read_int(1)? == 1 { Lane::Bulk } else { Lane::LowLatency };
         let (has_proof, rejection_code) = (read_int(1)? == 1, read_int(2)? as u16);
-        let (cluster, node, expected, _features) = (read_int(8)?, read_int(8)?, read_int(8)?, read_int(8)?);
+        let (cluster, node, expected_node, _features) =
+            (read_int(8)?, read_int(8)?, read_int(8)?, read_int(8)?);
         let wall_ns = read_int(8)? as i64;
         let mut nonce = [0; 16];
         nonce[..8].copy_from_slice(&read_int(8)?.to_le_bytes());
         nonce[8..].copy_from_slice(&read_int(8)?.to_le_bytes());
         let limits = RequestLimits { request_bytes: read_int(4)? as u32, urgent_bytes: read_int(4)? as u32 };
         let identity = Identity { cluster, node, wall_ns, limits, nonce };
-        Ok(Self { versions, lane, has_proof, rejection_code, expected_node: expected, identity })
+        Ok(Self { versions, lane, has_proof, rejection_code, expected_node, identity })
     }
 }
 
@@ -233,8 +236,8 @@ pub struct Negotiated {
 
 impl Handshake {
     /// Starts the client side. `expected_node` is the ID of the node to reach, or 0 for any node.
-    pub fn dial(identity: Identity, secret: Option<Secret>, lane: Lane, expected: u64) -> Self {
-        let mut handshake = Self::new(Role::Client, identity, secret, lane, expected);
+    pub fn dial(identity: Identity, secret: Option<Secret>, lane: Lane, expected_node: u64) -> Self {
+        let mut handshake = Self::new(Role::Client, identity, secret, lane, expected_node);
         handshake.output = handshake.local.encode();
         handshake.transcript = handshake.output.clone();
         handshake
@@ -245,16 +248,10 @@ impl Handshake {
         Self::new(Role::Server, identity, secret, Lane::LowLatency, 0)
     }
 
-    fn new(role: Role, identity: Identity, secret: Option<Secret>, lane: Lane, expected: u64) -> Self {
+    fn new(role: Role, identity: Identity, secret: Option<Secret>, lane: Lane, expected_node: u64) -> Self {
         let versions = (*VERSIONS.start(), *VERSIONS.end());
-        let local = Hello {
-            versions,
-            lane,
-            has_proof: secret.is_some(),
-            rejection_code: 0,
-            expected_node: expected,
-            identity,
-        };
+        let local =
+            Hello { versions, lane, has_proof: secret.is_some(), rejection_code: 0, expected_node, identity };
         let (output, transcript, received, peer) = Default::default();
         Self { role, local, secret, expect: Expect::Hello, output, transcript, received, peer }
     }
@@ -362,8 +359,8 @@ impl Handshake {
 
     fn verify_proof(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
         let secret = self.secret.as_ref().ok_or(HandshakeError::MissingSecret)?;
-        let other = if self.role == Role::Client { Role::Server } else { Role::Client };
-        hmac::verify(&secret.0, &proof_input(other, &self.transcript), bytes)
+        let peer_role = if self.role == Role::Client { Role::Server } else { Role::Client };
+        hmac::verify(&secret.0, &proof_input(peer_role, &self.transcript), bytes)
             .map_err(|_| HandshakeError::Secret)?;
         if self.role == Role::Client {
             self.output = proof(secret, Role::Client, &self.transcript).as_ref().to_vec();
@@ -443,12 +440,16 @@ mod tests {
         }
     }
 
-    fn check(client: (u64, u64, &str, u64), server: (u64, u64, &str), want: Option<HandshakeError>) {
-        let (cluster, node, secret_text, expected) = client;
-        let dial = Handshake::dial(identity(cluster, node), secret(secret_text), Lane::Bulk, expected);
+    fn check(
+        client: (u64, u64, &str, u64),
+        server: (u64, u64, &str),
+        expected_error: Option<HandshakeError>,
+    ) {
+        let (cluster, node, secret_text, expected_node) = client;
+        let dial = Handshake::dial(identity(cluster, node), secret(secret_text), Lane::Bulk, expected_node);
         let accept = Handshake::accept(identity(server.0, server.1), secret(server.2));
         let [client_result, server_result] = run_handshake([dial, accept], None);
-        match want {
+        match expected_error {
             None => {
                 assert_eq!(client_result.unwrap().peer, identity(server.0, server.1));
                 assert_eq!(server_result, Ok(Negotiated { lane: Lane::Bulk, peer: identity(cluster, node) }));
@@ -507,19 +508,19 @@ mod tests {
             identity,
         };
         let bytes = hello.encode();
-        let mut want = b"TIDEMARK\x01\0\x01\0\x01\x01\0\0".to_vec();
+        let mut expected = b"TIDEMARK\x01\0\x01\0\x01\x01\0\0".to_vec();
         for number in [0x0102u64, 3, 9, 0, 1_000] {
-            want.extend(number.to_le_bytes());
+            expected.extend(number.to_le_bytes());
         }
-        want.extend([3; 16]);
-        want.extend(b"\0\0\x10\0\0\0\x01\0\0\0\0\0");
-        want.extend([225, 187, 36, 231]);
-        assert_eq!(bytes, want);
+        expected.extend([3; 16]);
+        expected.extend(b"\0\0\x10\0\0\0\x01\0\0\0\0\0");
+        expected.extend([225, 187, 36, 231]);
+        assert_eq!(bytes, expected);
         assert_eq!(Hello::decode(&bytes), Ok(hello.clone()));
 
-        let mut longer = bytes[..FIXED_BYTES - 4].to_vec();
-        longer.extend(b"\x05\0\0\0later");
-        longer.extend(crc32c::crc32c(&longer).to_le_bytes());
-        assert_eq!(Hello::decode(&longer), Ok(hello));
+        let mut extended = bytes[..FIXED_BYTES - 4].to_vec();
+        extended.extend(b"\x05\0\0\0later");
+        extended.extend(crc32c::crc32c(&extended).to_le_bytes());
+        assert_eq!(Hello::decode(&extended), Ok(hello));
     }
 }

@@ -61,8 +61,8 @@ impl CloseReason {
     }
 
     pub(crate) fn from_number(number: u32) -> Self {
-        let known = [Self::GoingAway, Self::Corrupt, Self::Malformed, Self::WindowExceeded, Self::TimedOut];
-        known.into_iter().find(|reason| reason.number() == number).unwrap_or(Self::Other(number))
+        let reasons = [Self::GoingAway, Self::Corrupt, Self::Malformed, Self::WindowExceeded, Self::TimedOut];
+        reasons.into_iter().find(|reason| reason.number() == number).unwrap_or(Self::Other(number))
     }
 }
 
@@ -109,7 +109,7 @@ impl ResetCode {
 
     /// Decodes a reset code. Unknown codes from later protocol versions map to `Aborted`.
     pub(crate) fn from_number(number: u32) -> Self {
-        let known = [Self::Canceled, Self::Busy, Self::Unsupported, Self::TooLarge];
-        known.into_iter().find(|code| code.number() == number).unwrap_or(Self::Aborted)
+        let codes = [Self::Canceled, Self::Busy, Self::Unsupported, Self::TooLarge];
+        codes.into_iter().find(|code| code.number() == number).unwrap_or(Self::Aborted)
     }
 }

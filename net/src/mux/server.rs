@@ -13,7 +13,7 @@ use super::{CloseReason, ResetCode};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServerEvent {
     /// Starts a request of `size` bytes. The payload holds its first bytes.
-    Call { stream: u32, call: u16, size: u32 },
+    Call { stream: u32, method: u16, size: u32 },
     /// Carries more bytes of a request.
     RequestData { stream: u32 },
     /// The client canceled the call. If the request was incomplete, the stream has already been ended.
@@ -52,7 +52,7 @@ pub struct ServerState {
     calls: BTreeMap<u32, Call>,
     /// The most recent stream ID of each class (urgent, normal).
     last_stream: [u32; 2],
-    requests: [RequestWindow; 2],
+    request_windows: [RequestWindow; 2],
     send_queue: SendQueue,
     /// Streams whose queued chunks have all been framed.
     drained: Vec<u32>,
@@ -61,7 +61,7 @@ pub struct ServerState {
     payload_offset: usize,
 }
 
-fn class(stream: u32) -> usize {
+fn flow_class(stream: u32) -> usize {
     usize::from(!is_urgent(stream))
 }
 
@@ -72,7 +72,7 @@ impl ServerState {
             wire: Wire::new(now_ms),
             calls: BTreeMap::new(),
             last_stream: [0; 2],
-            requests: [limits.urgent_bytes, limits.request_bytes].map(RequestWindow::new),
+            request_windows: [limits.urgent_bytes, limits.request_bytes].map(RequestWindow::new),
             send_queue: SendQueue::default(),
             drained: Vec::new(),
             now_ms,
@@ -96,7 +96,7 @@ impl ServerState {
             }
             let Some(call) = self.calls.get_mut(&stream) else {
                 // Ignore frames that were in flight when their stream ended.
-                if stream == 0 || stream > self.last_stream[class(stream)] {
+                if stream == 0 || stream > self.last_stream[flow_class(stream)] {
                     return Err(CloseReason::Malformed);
                 }
                 continue;
@@ -124,18 +124,18 @@ impl ServerState {
     }
 
     fn open_stream(&mut self, header: Header) -> Result<ServerEvent, CloseReason> {
-        let Header { stream, call, argument, .. } = header;
+        let Header { stream, method, argument, .. } = header;
         let payload = self.wire.payload();
         let Some((head, first)) = payload.split_first_chunk::<CALL_HEAD_BYTES>() else {
             return Err(CloseReason::Malformed);
         };
         let [size, window] = [&head[..4], &head[4..]]
             .map(|bytes| bytes.iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte)));
-        let last = &mut self.last_stream[class(stream)];
+        let last = &mut self.last_stream[flow_class(stream)];
         let remaining =
             size.checked_sub(first.len() as u32).filter(|_| stream > *last).ok_or(CloseReason::Malformed)?;
         *last = stream;
-        if !self.requests[class(stream)].try_reserve(size) {
+        if !self.request_windows[flow_class(stream)].try_reserve(size) {
             return Err(CloseReason::WindowExceeded);
         }
         let deadline_ms = (argument > 0).then(|| self.now_ms + u64::from(argument));
@@ -154,7 +154,7 @@ impl ServerState {
         };
         self.calls.insert(stream, state);
         self.payload_offset = CALL_HEAD_BYTES;
-        Ok(ServerEvent::Call { stream, call, size })
+        Ok(ServerEvent::Call { stream, method, size })
     }
 
     /// Returns the payload of the last event.
@@ -283,7 +283,7 @@ impl ServerState {
         if is_ended {
             let size = call.size;
             self.calls.remove(&stream);
-            self.requests[class(stream)].release(size);
+            self.request_windows[flow_class(stream)].release(size);
         } else if has_more {
             self.schedule(stream);
         }

@@ -25,30 +25,30 @@ impl Random {
 }
 
 /// Returns a byte pattern that identifies a request or a response chunk.
-fn content(call: u16, chunk: usize, length: usize) -> Vec<u8> {
+fn content(method: u16, chunk: usize, length: usize) -> Vec<u8> {
     let block: Vec<u8> =
-        (0..=255).map(|at: u8| at.wrapping_mul(31) ^ call as u8 ^ (chunk << 3) as u8).collect();
+        (0..=255).map(|at: u8| at.wrapping_mul(31) ^ method as u8 ^ (chunk << 3) as u8).collect();
     let mut bytes = block.repeat(length / block.len() + 1);
     bytes.truncate(length);
     bytes
 }
 
 /// Returns the chunk lengths of the response to a call.
-fn response_lengths(call: u16) -> Vec<usize> {
-    let mut random = Random(u64::from(call));
+fn response_lengths(method: u16) -> Vec<usize> {
+    let mut random = Random(u64::from(method));
     (0..random.below(5)).map(|_| [1, 100, 9_999, 80_000][random.below(4)]).collect()
 }
 
 /// The client's record of an open call.
 struct ClientCall {
-    call: u16,
+    method: u16,
     chunks: Vec<usize>,
     chunk: Vec<u8>,
 }
 
 /// The server's record of an open call.
 struct ServerCall {
-    call: u16,
+    method: u16,
     size: usize,
     request: Vec<u8>,
     chunks: VecDeque<Vec<u8>>,
@@ -60,7 +60,7 @@ struct Pair {
     server: ServerState,
     client_calls: HashMap<u32, ClientCall>,
     server_calls: HashMap<u32, ServerCall>,
-    calls: u16,
+    started_calls: u16,
     completed: usize,
     canceled: usize,
     rejected: usize,
@@ -78,7 +78,7 @@ impl Pair {
             server: ServerState::new(LIMITS, 0),
             client_calls: HashMap::new(),
             server_calls: HashMap::new(),
-            calls: 0,
+            started_calls: 0,
             completed: 0,
             canceled: 0,
             rejected: 0,
@@ -89,15 +89,20 @@ impl Pair {
     }
 
     fn start_call(&mut self) {
-        self.calls += 1;
+        self.started_calls += 1;
         let is_urgent = self.random.below(4) == 0;
         let size = [0, 10, 5_000, 70_000, 200_000][self.random.below(if is_urgent { 3 } else { 5 })];
-        let body = content(self.calls, 0, size);
-        let request =
-            OutgoingRequest { call: self.calls, is_urgent, body, deadline_ms: None, window: RESPONSE_WINDOW };
+        let body = content(self.started_calls, 0, size);
+        let request = OutgoingRequest {
+            method: self.started_calls,
+            is_urgent,
+            body,
+            deadline_ms: None,
+            window: RESPONSE_WINDOW,
+        };
         let stream = self.client.start_call(request).unwrap();
         self.client_calls
-            .insert(stream, ClientCall { call: self.calls, chunks: Vec::new(), chunk: Vec::new() });
+            .insert(stream, ClientCall { method: self.started_calls, chunks: Vec::new(), chunk: Vec::new() });
     }
 
     fn cancel_oldest(&mut self) {
@@ -120,15 +125,15 @@ impl Pair {
         while let Some(event) = self.server.next_event()? {
             let bytes = self.server.payload();
             let stream = match event {
-                ServerEvent::Call { stream, call, size } => {
-                    let work = ServerCall {
-                        call,
+                ServerEvent::Call { stream, method, size } => {
+                    let server_call = ServerCall {
+                        method,
                         size: size as usize,
                         request: bytes.to_vec(),
                         chunks: VecDeque::new(),
                     };
-                    self.server_calls.insert(stream, work);
-                    if call % 50 == 0 {
+                    self.server_calls.insert(stream, server_call);
+                    if method % 50 == 0 {
                         self.server.end(stream, Some(ResetCode::Busy));
                         self.server_calls.remove(&stream);
                         continue;
@@ -146,24 +151,28 @@ impl Pair {
                 }
                 ServerEvent::GoAway(_) => continue,
             };
-            let work = self.server_calls.get_mut(&stream).unwrap();
-            if work.request.len() == work.size {
+            let server_call = self.server_calls.get_mut(&stream).unwrap();
+            if server_call.request.len() == server_call.size {
                 assert_eq!(
-                    work.request,
-                    content(work.call, 0, work.size),
+                    server_call.request,
+                    content(server_call.method, 0, server_call.size),
                     "request bytes differ from those sent"
                 );
-                let chunks = response_lengths(work.call).into_iter().enumerate();
-                work.chunks = chunks.map(|(at, length)| content(work.call, at + 1, length)).collect();
-                work.size = usize::MAX;
+                let chunks = response_lengths(server_call.method).into_iter().enumerate();
+                server_call.chunks =
+                    chunks.map(|(at, length)| content(server_call.method, at + 1, length)).collect();
+                server_call.size = usize::MAX;
             }
         }
         Ok(())
     }
 
     fn respond(&mut self) {
-        let ready =
-            self.server_calls.iter().filter(|(_, work)| work.size == usize::MAX).map(|(stream, _)| *stream);
+        let ready = self
+            .server_calls
+            .iter()
+            .filter(|(_, server_call)| server_call.size == usize::MAX)
+            .map(|(stream, _)| *stream);
         let mut ready: Vec<u32> = ready.collect();
         ready.sort_unstable();
         for stream in ready {
@@ -198,16 +207,24 @@ impl Pair {
         while let Some(event) = self.client.next_event()? {
             match event {
                 ClientEvent::Response { stream, ends_chunk, is_last } => {
-                    let open = self.client_calls.get_mut(&stream).unwrap();
-                    open.chunk.extend_from_slice(self.client.payload());
-                    if ends_chunk && !open.chunk.is_empty() {
-                        let want = content(open.call, open.chunks.len() + 1, open.chunk.len());
-                        assert!(open.chunk == want, "chunk bytes differ from those sent");
-                        open.chunks.push(open.chunk.len());
-                        open.chunk.clear();
+                    let client_call = self.client_calls.get_mut(&stream).unwrap();
+                    client_call.chunk.extend_from_slice(self.client.payload());
+                    if ends_chunk && !client_call.chunk.is_empty() {
+                        let expected = content(
+                            client_call.method,
+                            client_call.chunks.len() + 1,
+                            client_call.chunk.len(),
+                        );
+                        assert!(client_call.chunk == expected, "chunk bytes differ from those sent");
+                        client_call.chunks.push(client_call.chunk.len());
+                        client_call.chunk.clear();
                     }
                     if is_last {
-                        assert_eq!(open.chunks, response_lengths(open.call), "response has the wrong chunks");
+                        assert_eq!(
+                            client_call.chunks,
+                            response_lengths(client_call.method),
+                            "response has the wrong chunks"
+                        );
                         self.client_calls.remove(&stream);
                         self.completed += 1;
                     } else {
@@ -215,8 +232,8 @@ impl Pair {
                     }
                 }
                 ClientEvent::Reset { stream, code } => {
-                    let open = self.client_calls.remove(&stream).unwrap();
-                    assert_eq!((code, open.call % 50), (ResetCode::Busy, 0));
+                    let client_call = self.client_calls.remove(&stream).unwrap();
+                    assert_eq!((code, client_call.method % 50), (ResetCode::Busy, 0));
                     self.rejected += 1;
                 }
                 ClientEvent::GoAway(_) => {}
@@ -271,7 +288,7 @@ fn every_call_ends_once_with_the_right_bytes() {
         pair.finish().unwrap();
         assert!(pair.client_calls.is_empty() && pair.server_calls.is_empty(), "seed {seed}");
         let ended = pair.completed + pair.canceled + pair.rejected;
-        assert_eq!(ended, usize::from(pair.calls), "seed {seed}");
+        assert_eq!(ended, usize::from(pair.started_calls), "seed {seed}");
         assert!(pair.completed > 100 && pair.canceled > 10 && pair.rejected > 0, "seed {seed}");
     }
 }
@@ -281,16 +298,16 @@ fn corrupt_bytes_close_the_connection_undelivered() {
     for at in 0..100 {
         let mut pair = Pair::new(7);
         pair.flipped_bit = Some(at * 4_013);
-        let done = (0..400).try_for_each(|_| pair.step(true));
-        assert!(done.is_err() || pair.delivered_bytes * 8 <= at * 4_013, "bit {}", at * 4_013);
+        let result = (0..400).try_for_each(|_| pair.step(true));
+        assert!(result.is_err() || pair.delivered_bytes * 8 <= at * 4_013, "bit {}", at * 4_013);
     }
 }
 
 #[test]
 fn urgent_call_overtakes_large_requests() {
     let mut client = ClientState::new(LIMITS, 0);
-    let request = |call, is_urgent, bytes| OutgoingRequest {
-        call,
+    let request = |method, is_urgent, bytes| OutgoingRequest {
+        method,
         is_urgent,
         body: vec![1; bytes],
         deadline_ms: None,
@@ -318,7 +335,7 @@ fn unresponsive_peer_is_pinged_and_then_times_out() {
     client.write_frames(1_000);
     assert_eq!(client.wire.unsent().len(), HEADER_BYTES, "expected exactly one PING frame");
     assert!(client.wire.tick(10_999, true).is_ok());
-    assert_eq!(client.wire.silent_ms(4_000), 3_000);
+    assert_eq!(client.wire.unresponsive_ms(4_000), 3_000);
     assert_eq!(client.wire.tick(11_000, true), Err(CloseReason::TimedOut));
 
     // A PONG resets the timeout.
@@ -332,5 +349,5 @@ fn unresponsive_peer_is_pinged_and_then_times_out() {
     client.wire.read_buffer()[..pong.len()].copy_from_slice(&pong);
     client.wire.mark_received(pong.len(), 11_000);
     assert_eq!(client.next_event(), Ok(None));
-    assert!(client.wire.tick(11_500, true).is_ok() && client.wire.silent_ms(11_500) == 0);
+    assert!(client.wire.tick(11_500, true).is_ok() && client.wire.unresponsive_ms(11_500) == 0);
 }

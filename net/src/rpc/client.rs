@@ -40,7 +40,7 @@ struct ClientSide {
     mux: ClientState,
     responses: BTreeMap<u32, ResponseBuffer>,
     /// The reason that the connection accepts no new calls.
-    closed: Option<String>,
+    close_reason: Option<String>,
 }
 
 /// The part of a response that has been received but not read.
@@ -87,7 +87,7 @@ impl Side for ClientSide {
                 }
                 ClientEvent::Reset { stream, code } => self.close(stream, Err(code.into())),
                 ClientEvent::GoAway(reason) => {
-                    self.closed.get_or_insert_with(|| reason.to_string());
+                    self.close_reason.get_or_insert_with(|| reason.to_string());
                     self.mux.wire.go_away(CloseReason::GoingAway);
                 }
             }
@@ -104,7 +104,7 @@ impl Side for ClientSide {
     }
 
     fn on_closed(&mut self, reason: &str) {
-        self.closed.get_or_insert_with(|| reason.to_owned());
+        self.close_reason.get_or_insert_with(|| reason.to_owned());
         for (stream, response) in &mut self.responses {
             if response.outcome.is_none() {
                 let make_error =
@@ -162,7 +162,7 @@ impl ClientSide {
 /// An RPC request. See [`OutgoingRequest`] for the fields.
 #[derive(Debug)]
 pub struct Request {
-    pub call: u16,
+    pub method: u16,
     pub is_urgent: bool,
     pub body: Vec<u8>,
     /// How long the caller waits for the response.
@@ -177,14 +177,14 @@ impl Client {
         clock: Clock,
     ) -> (Self, impl Future<Output = Result<()>> + use<>) {
         let mux = ClientState::new(negotiated.peer.limits, clock());
-        let side = ClientSide { mux, responses: BTreeMap::new(), closed: None };
+        let side = ClientSide { mux, responses: BTreeMap::new(), close_reason: None };
         let shared = Shared::new(side, clock);
         (Self(Rc::clone(&shared)), drive_connection(shared, stream, || ()))
     }
 
     /// Returns the reason that the connection accepts no new calls, or `None` if it is open.
     pub fn close_reason(&self) -> Option<String> {
-        self.0.with(|side| side.closed.clone())
+        self.0.with(|side| side.close_reason.clone())
     }
 
     pub fn is_busy(&self) -> bool {
@@ -198,9 +198,9 @@ impl Client {
     }
 
     /// Returns how long the outstanding PING has gone without a reply, or 0 if there is none.
-    pub fn silent_ms(&self) -> u64 {
+    pub fn unresponsive_ms(&self) -> u64 {
         let now_ms = self.0.now_ms();
-        self.0.with(|side| side.mux.wire.silent_ms(now_ms))
+        self.0.with(|side| side.mux.wire.unresponsive_ms(now_ms))
     }
 
     /// Starts a call with a unary response.
@@ -216,15 +216,15 @@ impl Client {
     fn start_call(&self, request: Request, is_unary: bool) -> Result<PendingResponse, RequestError> {
         let now_ms = self.0.now_ms();
         let stream = self.0.update(|side| {
-            if let Some(reason) = &side.closed {
+            if let Some(reason) = &side.close_reason {
                 return Err(RequestError::NotSent(reason.clone()));
             }
-            let Request { call, is_urgent, body, timeout_ms } = request;
+            let Request { method, is_urgent, body, timeout_ms } = request;
             let deadline_ms = timeout_ms.map(|timeout_ms| now_ms + timeout_ms);
             let outgoing =
-                OutgoingRequest { call, is_urgent, body, deadline_ms, window: RESPONSE_WINDOW_BYTES };
+                OutgoingRequest { method, is_urgent, body, deadline_ms, window: RESPONSE_WINDOW_BYTES };
             let Some(stream) = side.mux.start_call(outgoing) else {
-                side.closed = Some("the connection has run out of stream IDs".to_owned());
+                side.close_reason = Some("the connection has run out of stream IDs".to_owned());
                 side.mux.wire.go_away(CloseReason::GoingAway);
                 return Err(RequestError::NotSent(
                     "the request cannot be sent over this connection".to_owned(),
@@ -240,7 +240,7 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         self.0.update(|side| {
-            side.closed.get_or_insert_with(|| "the client closed the connection".to_owned());
+            side.close_reason.get_or_insert_with(|| "the client closed the connection".to_owned());
             side.mux.wire.go_away(CloseReason::GoingAway);
         });
     }

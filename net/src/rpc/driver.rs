@@ -40,15 +40,21 @@ pub struct Shared<S: Side> {
     clock: Clock,
     driver: RefCell<Option<Waker>>,
     /// A keepalive failure found by `tick`, which the driver reports on its next poll.
-    failed: Cell<Option<CloseReason>>,
+    keepalive_error: Cell<Option<CloseReason>>,
     /// Tracked because a TLS stream buffers written data until it is flushed.
     is_flushed: Cell<bool>,
 }
 
 impl<S: Side> Shared<S> {
     pub(crate) fn new(side: S, clock: Clock) -> Rc<Self> {
-        let (driver, failed) = Default::default();
-        Rc::new(Self { side: RefCell::new(side), clock, driver, failed, is_flushed: Cell::new(true) })
+        let (driver, keepalive_error) = Default::default();
+        Rc::new(Self {
+            side: RefCell::new(side),
+            clock,
+            driver,
+            keepalive_error,
+            is_flushed: Cell::new(true),
+        })
     }
 
     pub(crate) fn now_ms(&self) -> u64 {
@@ -81,7 +87,7 @@ impl<S: Side> Shared<S> {
             let expects_response = expects_response || side.is_busy();
             side.wire().tick(now_ms, expects_response)
         });
-        self.failed.set(result.err());
+        self.keepalive_error.set(result.err());
         if result != Ok(false) {
             self.wake();
         }
@@ -90,7 +96,7 @@ impl<S: Side> Shared<S> {
     pub(crate) fn poll(&self, stream: &mut BoxStream, cx: &mut Context<'_>) -> Poll<Result<()>> {
         *self.driver.borrow_mut() = Some(cx.waker().clone());
         let mut side = self.side.borrow_mut();
-        let result = match self.failed.get() {
+        let result = match self.keepalive_error.get() {
             Some(reason) => Err(reason.into()),
             None => self.poll_io(&mut *side, stream, cx),
         };

@@ -30,7 +30,7 @@ struct ServerSide {
 }
 
 struct IncomingRequest {
-    call: u16,
+    method: u16,
     size: usize,
     body: Vec<u8>,
     memory: Reservation,
@@ -73,7 +73,7 @@ impl Side for ServerSide {
     fn process_input(&mut self) -> Result<(), CloseReason> {
         while let Some(event) = self.mux.next_event()? {
             match event {
-                ServerEvent::Call { stream, call, size } => {
+                ServerEvent::Call { stream, method, size } => {
                     let size = size as usize;
                     let Ok(memory) = self.pool.try_reserve(size as u64) else {
                         let can_fit = size as u64 <= self.pool.limit();
@@ -83,7 +83,7 @@ impl Side for ServerSide {
                     };
                     let mut body = Vec::with_capacity(size);
                     body.extend_from_slice(self.mux.payload());
-                    self.receiving.insert(stream, IncomingRequest { call, size, body, memory });
+                    self.receiving.insert(stream, IncomingRequest { method, size, body, memory });
                     self.dispatch_if_complete(stream);
                 }
                 ServerEvent::RequestData { stream } => {
@@ -142,7 +142,7 @@ impl ServerSide {
 
 /// A completely received request.
 pub struct Request {
-    pub call: u16,
+    pub method: u16,
     pub body: Vec<u8>,
     pub responder: Responder,
     /// Memory reserved for the body. Hold it as long as the body, or data derived from it, is alive.
@@ -173,7 +173,12 @@ impl Server {
             for (stream, request) in driver_shared.with(|side| std::mem::take(&mut side.ready)) {
                 let responder =
                     Responder { sender: ChunkSender { shared: Rc::clone(&driver_shared), stream } };
-                serve(Request { call: request.call, body: request.body, responder, memory: request.memory });
+                serve(Request {
+                    method: request.method,
+                    body: request.body,
+                    responder,
+                    memory: request.memory,
+                });
             }
         });
         (Self(shared), driver)

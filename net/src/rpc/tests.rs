@@ -24,13 +24,13 @@ const STREAM: u16 = 2;
 const UNKNOWN: u16 = 3;
 const ABORT: u16 = 4;
 
-fn request(call: u16, bytes: usize) -> Request {
-    Request { call, is_urgent: false, body: vec![7; bytes], timeout_ms: None }
+fn request(method: u16, bytes: usize) -> Request {
+    Request { method, is_urgent: false, body: vec![7; bytes], timeout_ms: None }
 }
 
 async fn handle(request: server::Request) {
-    let server::Request { call, body, responder, memory } = request;
-    match call {
+    let server::Request { method, body, responder, memory } = request;
+    match method {
         ECHO => assert!(responder.sender().send(body).await),
         STREAM => {
             for number in 0..100 {
@@ -88,8 +88,8 @@ fn with_connection<F: Future>(
     })
 }
 
-async fn call_unary(client: &Client, call: u16, bytes: usize) -> Result<Vec<u8>, RequestError> {
-    client.call(request(call, bytes))?.read_all().await
+async fn call_unary(client: &Client, method: u16, bytes: usize) -> Result<Vec<u8>, RequestError> {
+    client.call(request(method, bytes))?.read_all().await
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn broken_connection_fails_every_call() {
         assert!(matches!(partly_sent, Err(RequestError::NotSent(_))), "{partly_sent:?}");
         assert!(fully_sent.is_err());
         assert!(client.close_reason().is_some());
-        let late = poll_once(call_unary(&client, ECHO, 0)).await;
-        assert!(matches!(late, Some(Err(RequestError::NotSent(_)))));
+        let call_after_close = poll_once(call_unary(&client, ECHO, 0)).await;
+        assert!(matches!(call_after_close, Some(Err(RequestError::NotSent(_)))));
     });
 }

@@ -25,14 +25,14 @@ impl<S: Stream> Draining<S> {
     }
 
     /// Runs an output operation. Returns `discarded` if it fails, or if an earlier one did.
-    fn output<T>(
+    fn poll_output<T>(
         &mut self,
         operation: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,
         discarded: impl FnOnce() -> T,
     ) -> Poll<io::Result<T>> {
         if !self.has_failed {
             match ready!(operation(Pin::new(&mut self.stream))) {
-                Ok(done) => return Poll::Ready(Ok(done)),
+                Ok(value) => return Poll::Ready(Ok(value)),
                 Err(_) => self.has_failed = true,
             }
         }
@@ -70,7 +70,7 @@ impl<S: Stream> AsyncRead for Draining<S> {
 
 impl<S: Stream> AsyncWrite for Draining<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
-        self.output(|stream| stream.poll_write(cx, buffer), || buffer.len())
+        self.poll_output(|stream| stream.poll_write(cx, buffer), || buffer.len())
     }
 
     fn poll_write_vectored(
@@ -79,14 +79,14 @@ impl<S: Stream> AsyncWrite for Draining<S> {
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length = || buffers.iter().map(|buffer| buffer.len()).sum();
-        self.output(|stream| stream.poll_write_vectored(cx, buffers), length)
+        self.poll_output(|stream| stream.poll_write_vectored(cx, buffers), length)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.output(|stream| stream.poll_flush(cx), || ())
+        self.poll_output(|stream| stream.poll_flush(cx), || ())
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.output(|stream| stream.poll_close(cx), || ())
+        self.poll_output(|stream| stream.poll_close(cx), || ())
     }
 }

@@ -11,26 +11,26 @@ use super::{BoxStream, Peer, Stream};
 /// Replays the peeked bytes, then reads from the underlying stream.
 pub struct Peeked {
     prefix: Vec<u8>,
-    at: usize,
+    offset: usize,
     stream: BoxStream,
 }
 
 impl Peeked {
-    pub fn new(first: Vec<u8>, stream: BoxStream) -> Self {
-        Self { prefix: first, at: 0, stream }
+    pub fn new(prefix: Vec<u8>, stream: BoxStream) -> Self {
+        Self { prefix, offset: 0, stream }
     }
 
     /// Waits for up to `max_len` initial bytes. Peeks nothing if the stream has ended.
     pub(crate) async fn peek(mut stream: BoxStream, max_len: usize) -> io::Result<Self> {
-        let mut first = vec![0; max_len];
-        let count = stream.read(&mut first).await?;
-        first.truncate(count);
-        Ok(Self::new(first, stream))
+        let mut prefix = vec![0; max_len];
+        let count = stream.read(&mut prefix).await?;
+        prefix.truncate(count);
+        Ok(Self::new(prefix, stream))
     }
 
     /// Returns the peeked bytes that have not been read yet.
     pub(crate) fn peeked(&self) -> &[u8] {
-        &self.prefix[self.at..]
+        &self.prefix[self.offset..]
     }
 }
 
@@ -56,7 +56,7 @@ impl AsyncRead for Peeked {
         }
         let count = rest.len().min(buffer.len());
         buffer[..count].copy_from_slice(&rest[..count]);
-        self.at += count;
+        self.offset += count;
         Poll::Ready(Ok(count))
     }
 }

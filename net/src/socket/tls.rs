@@ -128,16 +128,17 @@ mod tests {
         let config = builder.unwrap().with_no_client_auth().with_cert_resolver(Arc::new(NoCertificate));
         block_on(async {
             let (mut client, server) = pair(1, Faults { chunk_bytes_max: 5, ..Faults::default() });
-            let talk = async move {
+            let client_task = async move {
                 client.write_all(b"GET /ping HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-                let mut answer = String::new();
-                client.read_to_string(&mut answer).await.unwrap();
-                answer
+                let mut response = String::new();
+                client.read_to_string(&mut response).await.unwrap();
+                response
             };
-            let (accepted, answer) = zip(Tls::accept(Box::new(server), Arc::new(config)), talk).await;
+            let (accepted, response) =
+                zip(Tls::accept(Box::new(server), Arc::new(config)), client_task).await;
             assert!(accepted.is_err());
-            assert!(answer.starts_with("HTTP/1.0 400 Bad Request\r\n"), "{answer}");
-            assert!(answer.ends_with("Client sent an HTTP request to an HTTPS server.\n"), "{answer}");
+            assert!(response.starts_with("HTTP/1.0 400 Bad Request\r\n"), "{response}");
+            assert!(response.ends_with("Client sent an HTTP request to an HTTPS server.\n"), "{response}");
         });
     }
 }

@@ -63,16 +63,17 @@ impl Datagrams {
             .map(|bytes| libc::iovec { iov_base: bytes.as_mut_ptr().cast(), iov_len: bytes.len() })
             .collect();
         let mut controls = [[0u64; CONTROL_WORDS]; DATAGRAMS_MAX];
-        let mut names: [SockAddrStorage; DATAGRAMS_MAX] = std::array::from_fn(|_| SockAddrStorage::zeroed());
+        let mut addresses: [SockAddrStorage; DATAGRAMS_MAX] =
+            std::array::from_fn(|_| SockAddrStorage::zeroed());
         let mut messages: Vec<libc::mmsghdr> = vectors
             .iter_mut()
             .zip(&mut controls)
-            .zip(&mut names)
-            .map(|((vector, control), name)| {
+            .zip(&mut addresses)
+            .map(|((vector, control), address)| {
                 // SAFETY: a header of zeros is a valid value of this plain C struct.
                 let mut message: libc::mmsghdr = unsafe { std::mem::zeroed() };
-                message.msg_hdr.msg_namelen = name.size_of();
-                message.msg_hdr.msg_name = std::ptr::from_mut(name).cast();
+                message.msg_hdr.msg_namelen = address.size_of();
+                message.msg_hdr.msg_name = std::ptr::from_mut(address).cast();
                 message.msg_hdr.msg_iov = vector;
                 message.msg_hdr.msg_iovlen = 1;
                 message.msg_hdr.msg_control = control.as_mut_ptr().cast();
@@ -95,10 +96,10 @@ impl Datagrams {
         if count < 0 {
             return Err(io::Error::last_os_error());
         }
-        for (message, name) in messages[..count as usize].iter().zip(names) {
+        for (message, address) in messages[..count as usize].iter().zip(addresses) {
             // SAFETY: the kernel wrote an address of this length, within the buffer's size.
-            let name = unsafe { SockAddr::new(name, message.msg_hdr.msg_namelen) };
-            let from = name.as_socket().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip());
+            let address = unsafe { SockAddr::new(address, message.msg_hdr.msg_namelen) };
+            let from = address.as_socket().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip());
             self.lengths.push(((message.msg_len as usize).min(DATAGRAM_BYTES_MAX), Peer::Udp(from)));
             if let Some(dropped) = overflow_count(&message.msg_hdr) {
                 self.dropped = dropped;

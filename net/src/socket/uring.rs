@@ -91,7 +91,7 @@ pub fn bind_udp(address: SocketAddr, read_buffer_bytes: usize) -> io::Result<Own
 pub fn bind_unix(path: &Path, mode: u32, group: Option<u32>) -> io::Result<OwnedFd> {
     use std::os::unix::fs::{FileTypeExt, PermissionsExt};
     match std::fs::symlink_metadata(path) {
-        Ok(found) if found.file_type().is_socket() => {
+        Ok(metadata) if metadata.file_type().is_socket() => {
             // Use a datagram socket, which cannot connect to a stream socket and so does not disturb it.
             // The error distinguishes a stale file (`ECONNREFUSED`) from a bound stream socket
             // (`EPROTOTYPE`), even one that is not listening yet.

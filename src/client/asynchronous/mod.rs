@@ -102,12 +102,12 @@ impl Query {
     /// Sends the query and streams the result as rows of type `T`. See [`crate::Query::rows`].
     pub async fn rows<T: DeserializeOwned + Send + 'static>(self) -> Result<Rows<T>, Error> {
         let client = self.0.client().clone();
-        let (request, queued) = (Request::new(client.connections()), Instant::now());
+        let (request, queued_at) = (Request::new(client.connections()), Instant::now());
         let begin = move |lease: &Lease| {
-            let client = connect(client, lease, queued)?;
+            let client = connect(client, lease, queued_at)?;
             self.0.with_client(client).series().inspect_err(|_| lease.release())
         };
-        let parts = request.spawn(queued, begin)?.join().await?;
+        let parts = request.spawn(queued_at, begin)?.join().await?;
         let reader = PartReader { parts: Arc::new(Mutex::new(parts)), pending: None, request };
         let values = Vec::new().into_iter();
         Ok(Rows { reader: Some(reader), series: Series::default(), values, read_row: row::read })

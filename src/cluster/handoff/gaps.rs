@@ -32,7 +32,7 @@ use super::HintQueues;
 use super::queue::DIR;
 use crate::cluster::replication::gap::{EXHAUSTED, Gap, LocalGap, OPEN_ENDED};
 use crate::cluster::{NodeState, RpcMethod};
-use crate::cores::GapClocks;
+use crate::cores::GapTimestamps;
 
 /// Interval between repair rounds while any gap exists.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -109,14 +109,14 @@ impl<D: Disk> GapStore<D> {
         numbers.retain(|number| is_assigned(*number));
         // Load this core's journal first, because the others are merged into it.
         numbers.sort_by_key(|other| *other != number);
-        let (mut recorded, own_journal, mut obsolete_paths) =
+        let (mut recorded, core_journal, mut obsolete_paths) =
             (GapSet::default(), OnceCell::new(), Vec::new());
         for other in numbers {
             let path = format!("{root}/{other}");
-            let (journal, loaded) = read(disk, &path).await?;
+            let (journal, loaded) = open_journal(disk, &path).await?;
             if other == number {
                 recorded = loaded;
-                let _ = own_journal.set(journal);
+                let _ = core_journal.set(journal);
                 continue;
             }
             journal.close().await?;
@@ -127,7 +127,7 @@ impl<D: Disk> GapStore<D> {
         let gaps = Self {
             disk: disk.clone(),
             dir: format!("{root}/{number}"),
-            journal: own_journal,
+            journal: core_journal,
             save_lock: LocalMutex::new(),
             recorded: RefCell::new(recorded),
             recently_reported: RefCell::default(),
@@ -159,7 +159,7 @@ impl<D: Disk> GapStore<D> {
         let journal = match self.journal.get() {
             Some(journal) => journal,
             None => {
-                let (journal, _) = read(&self.disk, &self.dir).await?;
+                let (journal, _) = open_journal(&self.disk, &self.dir).await?;
                 self.journal.get_or_init(|| journal)
             }
         };
@@ -199,7 +199,7 @@ impl<D: Disk> GapStore<D> {
     }
 }
 
-async fn read<D: Disk>(disk: &D, dir: &str) -> Result<(Journal<D>, GapSet)> {
+async fn open_journal<D: Disk>(disk: &D, dir: &str) -> Result<(Journal<D>, GapSet)> {
     let mut recorded = GapSet::default();
     let on_record = |offset, body: &[u8]| {
         let malformed =
@@ -217,28 +217,28 @@ fn find_shard(meta: &ClusterMeta, gap: Gap) -> Option<&ShardInfo> {
 
 impl<D: Disk> HintQueues<D> {
     /// Summarizes this core's gaps for the replication status. See [`super::Hints::gaps`].
-    pub(super) fn gap_clocks(&self) -> GapClocks {
-        let (inner, mut clocks) = (&*self.0, GapClocks::default());
+    pub(super) fn gap_clocks(&self) -> GapTimestamps {
+        let (inner, mut summary) = (&*self.0, GapTimestamps::default());
         let (recorded, now_ns) = (inner.gaps.recorded.borrow(), inner.context.runtime.monotonic_ns());
         inner.gaps.recently_reported.borrow_mut().retain(|(.., until_ns)| *until_ns > now_ns);
         let unreported = recorded.unreported.iter().map(|((node, _), gap)| (*node, gap.since));
         for (node, since) in unreported
             .chain(inner.gaps.recently_reported.borrow().iter().map(|reported| (reported.0, reported.1)))
         {
-            clocks.record_gap(node, since);
-            clocks.need_versions_from(since);
+            summary.record_gap(node, since);
+            summary.retain_versions_from(since);
         }
         let (meta, local_node) = (inner.context.view.current(), inner.context.nodes.local_id());
         for local in recorded.local.values() {
-            clocks.need_versions_from(local.versions_from());
+            summary.retain_versions_from(local.versions_from());
             let others = find_shard(&meta, local.gap).into_iter().flat_map(|shard| &shard.owners);
             let mut others = others.map(|owner| owner.node).filter(|node| *node != local_node);
             let is_pending = |node| local.progress_of(node) != Some(EXHAUSTED) && !self.is_unreachable(node);
             if local.progress.is_empty() || others.any(is_pending) {
-                clocks.record_gap(local_node, local.gap.since);
+                summary.record_gap(local_node, local.gap.since);
             }
         }
-        clocks
+        summary
     }
 
     fn is_unreachable(&self, node: NodeId) -> bool {
@@ -260,8 +260,8 @@ impl<D: Disk> HintQueues<D> {
         if gaps.is_empty() {
             return;
         }
-        let clock = (inner.context.clock)();
-        gaps.iter_mut().for_each(|gap| gap.until = clock.saturating_add(GAP_LEAD_NS));
+        let now = (inner.context.hlc_now)();
+        gaps.iter_mut().for_each(|gap| gap.until = now.saturating_add(GAP_LEAD_NS));
         let mut is_durable = inner.gaps.record(node, &gaps).await.is_ok();
         for other in inner.context.view.current().nodes.iter().map(|other| other.id) {
             is_durable = is_durable
@@ -273,7 +273,7 @@ impl<D: Disk> HintQueues<D> {
             "failed to store hints for a node; it will fetch the writes from other replicas"
         );
         let mut unhinted = inner.gaps.unhinted.borrow_mut();
-        unhinted.retain(|_, gap| gap.until >= clock);
+        unhinted.retain(|_, gap| gap.until >= now);
         if is_durable {
             unhinted.extend(gaps.into_iter().map(|gap| ((node, gap.shard), gap)));
         }
@@ -282,22 +282,23 @@ impl<D: Disk> HintQueues<D> {
     /// Records a gap over everything that `node` may be missing, because the contents of corrupt hints are
     /// unknown.
     pub(super) async fn record_corrupt_hints(&self, node: NodeId) {
-        let (meta, until) = (self.0.context.view.current(), (self.0.context.clock)());
+        let (meta, until) = (self.0.context.view.current(), (self.0.context.hlc_now)());
         let oldest = self.0.queues.borrow().values().filter_map(|queue| queue.oldest()).fold(until, u64::min);
         let since = oldest.saturating_sub(self.0.limits.age_max.as_nanos() as u64);
-        let replicated = meta.shards_of(node).filter(|(_, shard, _)| shard.owners.len() > 1);
+        let replicated = meta.shards_on(node).filter(|(_, shard, _)| shard.owners.len() > 1);
         let gaps = replicated.map(|(group, shard, _)| Gap { shard: shard.id, group: group.id, since, until });
         self.record_with_fallback(node, gaps.collect()).await;
     }
 
     /// Reports the gaps of `lagging` to `node`. Returns true if `node` has persisted them.
-    async fn report(&self, node: NodeId, lagging: NodeId, gaps: &[Gap]) -> bool {
+    async fn report(&self, node: NodeId, lagging_node: NodeId, gaps: &[Gap]) -> bool {
         if self.is_unreachable(node) {
             return false;
         }
-        let body = binary::encode(&(lagging, gaps.to_vec()));
-        let call = self.0.context.nodes.call(node, RpcMethod::ReportGaps, body, self.0.limits.write_timeout);
-        call.await.is_ok_and(|response| response == [0])
+        let body = binary::encode(&(lagging_node, gaps.to_vec()));
+        let response =
+            self.0.context.nodes.call(node, RpcMethod::ReportGaps, body, self.0.limits.write_timeout);
+        response.await.is_ok_and(|response| response == [0])
     }
 
     /// Reports and repairs gaps until the core shuts down.
@@ -327,7 +328,8 @@ impl<D: Disk> HintQueues<D> {
             let (meta, local_node) = (inner.context.view.current(), inner.context.nodes.local_id());
             // Defer gaps of shards that the local metadata does not include yet.
             let existing = gaps.into_iter().filter(|gap| gap.shard.0 <= meta.last_shard_id);
-            let is_owned = |gap: &Gap| find_shard(&meta, *gap).is_some_and(|shard| shard.is_on(node));
+            let is_owned =
+                |gap: &Gap| find_shard(&meta, *gap).is_some_and(|shard| shard.has_replica_on(node));
             let (owned, disowned): (Vec<Gap>, Vec<Gap>) = existing.partition(is_owned);
             if !disowned.is_empty() {
                 // The node no longer owns these shards. The current owners may have copied them from that
@@ -369,13 +371,13 @@ impl<D: Disk> HintQueues<D> {
 
     async fn repair_local_gaps(&self) -> Result<()> {
         let (inner, gaps) = (&*self.0, &self.0.gaps);
-        let all: Vec<LocalGap> = gaps.recorded.borrow().local.values().cloned().collect();
-        for local in all {
+        let local_gaps: Vec<LocalGap> = gaps.recorded.borrow().local.values().cloned().collect();
+        for local in local_gaps {
             let (meta, local_node) = (inner.context.view.current(), inner.context.nodes.local_id());
             if local.gap.shard.0 > meta.last_shard_id {
                 continue;
             }
-            let shard = find_shard(&meta, local.gap).filter(|shard| shard.is_on(local_node));
+            let shard = find_shard(&meta, local.gap).filter(|shard| shard.has_replica_on(local_node));
             let owners = shard.into_iter().flat_map(|shard| &shard.owners).map(|owner| owner.node);
             let others: Vec<NodeId> = owners.filter(|node| *node != local_node).collect();
             if others.iter().all(|node| local.progress_of(*node) == Some(EXHAUSTED)) {
@@ -394,7 +396,7 @@ impl<D: Disk> HintQueues<D> {
             if local.gap.until == OPEN_ENDED
                 && shard.is_some_and(|shard| shard.epoch <= (inner.context.common_index)())
             {
-                let until = (inner.context.clock)().saturating_add(GAP_LEAD_NS);
+                let until = (inner.context.hlc_now)().saturating_add(GAP_LEAD_NS);
                 gaps.recorded
                     .borrow_mut()
                     .local

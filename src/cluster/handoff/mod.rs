@@ -42,7 +42,7 @@ use super::Nodes;
 use super::repair::shard_copy::fetch_newer;
 use super::replication::gap::{Gap, GapRecorder};
 use super::replication::remote_write::ReplicaService;
-use crate::cores::{Cores, GapClocks, TaggedStats};
+use crate::cores::{Cores, GapTimestamps, TaggedStats};
 use gaps::GapStore;
 use queue::{OVERSIZED_BASE, Queue};
 
@@ -66,7 +66,7 @@ pub(crate) trait Hints {
     fn oldest(&self) -> Option<Vec<(NodeId, u64)>>;
 
     /// Summarizes the missing writes that this core knows of and has no hints for.
-    fn gaps(&self) -> GapClocks;
+    fn gaps(&self) -> GapTimestamps;
 
     /// Returns statistics, named as in clustered InfluxDB.
     fn statistics(&self) -> Vec<TaggedStats>;
@@ -80,8 +80,8 @@ pub(crate) struct HintLimits {
     pub age_max: Duration,
     /// Replay rate limit in bytes per second, or 0 for no limit.
     pub rate_bytes: u64,
-    pub retry: Duration,
-    pub retry_max: Duration,
+    pub retry_interval: Duration,
+    pub retry_interval_max: Duration,
     /// Maximum number of queues that are replayed concurrently.
     pub concurrency_max: usize,
     /// Target size of a replay RPC. Records are added until it is reached.
@@ -102,8 +102,8 @@ impl HintLimits {
             bytes_max: share(config.max_size.0),
             age_max: config.max_age.std(),
             rate_bytes: share(config.retry_rate_limit.0),
-            retry: config.retry_interval.std(),
-            retry_max: config.retry_max_interval.std(),
+            retry_interval: config.retry_interval.std(),
+            retry_interval_max: config.retry_max_interval.std(),
             concurrency_max: share(config.retry_concurrency).max(1) as usize,
             batch_bytes: config.batch_size.0,
             pending_max: share(config.max_writes_pending).max(1) as usize,
@@ -128,7 +128,7 @@ pub(crate) struct HintContext {
     /// Returns the timestamp below which a node last reported having received all writes pushed to it.
     pub received_until: Rc<dyn Fn(NodeId) -> u64>,
     /// Returns the current HLC timestamp.
-    pub clock: Rc<dyn Fn() -> u64>,
+    pub hlc_now: Rc<dyn Fn() -> u64>,
     /// Returns the metadata index that every node has applied, including unreachable ones.
     pub common_index: Rc<dyn Fn() -> u64>,
 }
@@ -142,28 +142,28 @@ pub(crate) type LocalWriteFn = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>
 
 impl HintContext {
     pub(crate) fn new(cores: &Cores, nodes: Rc<dyn Nodes>) -> Self {
-        let writes = Rc::new(ReplicaService::new(cores.clone(), Rc::clone(&nodes)));
+        let replica_service = Rc::new(ReplicaService::new(cores.clone(), Rc::clone(&nodes)));
         let (fetch_cores, fetch_nodes, progress_source) = (cores.clone(), Rc::clone(&nodes), cores.clone());
         let (clock_cores, index_cores) = (cores.clone(), cores.clone());
         Self {
-            common_index: Rc::new(move || index_cores.cluster_progress().common_index),
-            clock: Rc::new(move || clock_cores.version().0),
+            common_index: Rc::new(move || index_cores.cluster_progress().all_applied_index),
+            hlc_now: Rc::new(move || clock_cores.version().0),
             runtime: cores.runtime().clone(),
             view: cores.view().clone(),
             nodes,
             core: (cores.this(), cores.count()),
             write_locally: Rc::new(move |body| {
-                let writes = Rc::clone(&writes);
-                Box::pin(async move { writes.write(&body).await })
+                let replica_service = Rc::clone(&replica_service);
+                Box::pin(async move { replica_service.write(&body).await })
             }),
-            fetch: Rc::new(move |shard, node, span| {
+            fetch: Rc::new(move |shard, node, timestamp_range| {
                 let (cores, nodes) = (fetch_cores.clone(), Rc::clone(&fetch_nodes));
-                Box::pin(async move { fetch_newer(&cores, &*nodes, shard, node, span).await })
+                Box::pin(async move { fetch_newer(&cores, &*nodes, shard, node, timestamp_range).await })
             }),
             received_until: Rc::new(move |node| {
                 let progress = progress_source.cluster_progress();
                 let progress_source = progress.arrived_by_node.iter().find(|(id, _)| *id == node);
-                progress_source.map_or(0, |(_, clock)| *clock)
+                progress_source.map_or(0, |(_, timestamp)| *timestamp)
             }),
         }
     }
@@ -255,7 +255,7 @@ impl<D: Disk> HintQueues<D> {
             let (meta, mut by_owner) = (self.0.context.view.current(), BTreeMap::<_, Vec<_>>::new());
             for entry in decode_entries(record.body).unwrap_or_default() {
                 let Entry::Write { shard, group, batch } = entry else { continue };
-                let is_recent = Batch::peek_version(batch).is_some_and(|(clock, _)| clock >= since);
+                let is_recent = Batch::peek_version(batch).is_some_and(|(timestamp, _)| timestamp >= since);
                 let info = meta.live_group(group).and_then(|group| group.shard(shard)).filter(|_| is_recent);
                 for owner in info.into_iter().flat_map(|info| &info.owners).filter(|owner| owner.node != node)
                 {
@@ -347,16 +347,16 @@ struct PendingAppend<'a, D: Disk> {
 
 impl<'a, D: Disk> PendingAppend<'a, D> {
     fn new(inner: &'a Inner<D>, bytes: u64) -> Self {
-        let (count, sum) = inner.pending.get();
-        inner.pending.set((count + 1, sum + bytes));
+        let (count, total_bytes) = inner.pending.get();
+        inner.pending.set((count + 1, total_bytes + bytes));
         Self { inner, bytes }
     }
 }
 
 impl<D: Disk> Drop for PendingAppend<'_, D> {
     fn drop(&mut self) {
-        let (count, sum) = self.inner.pending.get();
-        self.inner.pending.set((count - 1, sum - self.bytes));
+        let (count, total_bytes) = self.inner.pending.get();
+        self.inner.pending.set((count - 1, total_bytes - self.bytes));
         self.inner.written.raise();
     }
 }
@@ -393,7 +393,7 @@ impl<D: Disk> Hints for HintQueues<D> {
         (self.0.unrecovered.get() == 0).then(|| oldest.collect())
     }
 
-    fn gaps(&self) -> GapClocks {
+    fn gaps(&self) -> GapTimestamps {
         self.gap_clocks()
     }
 

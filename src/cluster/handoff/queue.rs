@@ -4,7 +4,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use tidemark_engine::disk::{Disk, remove_own_files};
+use tidemark_engine::disk::{Disk, remove_engine_files};
 use tidemark_engine::journal::{Journal, JournalOptions, Record, Replay, remove_journal};
 use tidemark_engine::model::batch::peek_header;
 use tidemark_engine::model::{NodeId, ShardId};
@@ -38,7 +38,7 @@ pub(crate) struct Queue<D: Disk> {
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
     /// The sequence number of the oldest record that the target has not acknowledged.
-    next: Cell<u64>,
+    next_unacknowledged: Cell<u64>,
     /// Group commit: appends that arrive during a write are combined into the next record.
     pending_group: RefCell<Rc<CommitGroup>>,
     write_lock: LocalMutex,
@@ -75,8 +75,8 @@ impl HintSummary {
         let mut summary = Self { count: entries.len() as u64, ..Self::default() };
         for entry in entries {
             if let Entry::Write { shard, group, .. } = entry {
-                let clock = points_and_timestamp(entry).1;
-                summary.add_gap(Gap { shard: *shard, group: *group, since: clock, until: clock });
+                let timestamp = points_and_timestamp(entry).1;
+                summary.add_gap(Gap { shard: *shard, group: *group, since: timestamp, until: timestamp });
             }
         }
         summary
@@ -107,8 +107,8 @@ pub(crate) struct QueueCounters {
     pub queued: Cell<u64>,
     pub queued_points: Cell<u64>,
     pub dropped: Cell<u64>,
-    pub calls: Cell<u64>,
-    pub calls_failed: Cell<u64>,
+    pub requests: Cell<u64>,
+    pub requests_failed: Cell<u64>,
     pub sent_points: Cell<u64>,
     pub bytes_read: Cell<u64>,
     pub bytes_written: Cell<u64>,
@@ -176,7 +176,7 @@ impl<D: Disk> Queue<D> {
             disk,
             journal,
             segments: RefCell::new(segments),
-            next: Cell::new(next),
+            next_unacknowledged: Cell::new(next),
             pending_group: RefCell::default(),
             write_lock: LocalMutex::new(),
             appended: Signal::new(),
@@ -227,7 +227,7 @@ impl<D: Disk> Queue<D> {
 
     /// Returns the inclusive range of unacknowledged records, or `None` if there are none.
     pub(crate) fn unsent(&self) -> Option<(u64, u64)> {
-        let (next, end) = (self.next.get(), self.journal.next_sequence());
+        let (next, end) = (self.next_unacknowledged.get(), self.journal.next_sequence());
         (next < end).then(|| (next, end - 1))
     }
 
@@ -240,7 +240,7 @@ impl<D: Disk> Queue<D> {
 
     /// Marks all records up to and including `through` as delivered.
     pub(crate) async fn acknowledge(&self, through: u64) -> Result<()> {
-        self.next.set(self.next.get().max(through + 1));
+        self.next_unacknowledged.set(self.next_unacknowledged.get().max(through + 1));
         if self.unsent().is_none() {
             // The queue is empty, so free all of its disk space.
             self.journal.roll_to_empty().await?;
@@ -249,7 +249,7 @@ impl<D: Disk> Queue<D> {
     }
 
     async fn release(&self) -> Result<()> {
-        let next = self.next.get();
+        let next = self.next_unacknowledged.get();
         match self.journal.release(next).await {
             // The next release tries again. Until then a restart sends these hints again, which is harmless.
             Err(error) if error.is_failed_removal() => tracing::warn!(%error, "failed to remove sent hints"),
@@ -281,7 +281,7 @@ impl<D: Disk> Queue<D> {
             let mut segments = self.segments.borrow_mut();
             let Some(oldest) = segments.pop_front_if(|oldest| oldest.first == first) else { return Ok(()) };
             let end = segments.front().map_or(self.journal.next_sequence(), |next| next.first);
-            self.next.set(self.next.get().max(end));
+            self.next_unacknowledged.set(self.next_unacknowledged.get().max(end));
             oldest.writes.count
         };
         add(&self.counts.dropped, dropped);
@@ -319,15 +319,15 @@ impl<D: Disk> Queue<D> {
 
     pub(crate) fn statistics(&self) -> Vec<(&'static str, u64)> {
         let counts = &self.counts;
-        let waiting = self.segments.borrow().iter().map(|segment| segment.writes.count).sum();
+        let queue_depth = self.segments.borrow().iter().map(|segment| segment.writes.count).sum();
         vec![
             ("bytesRead", counts.bytes_read.get()),
             ("bytesWritten", counts.bytes_written.get()),
             ("queueBytes", self.bytes()),
-            ("queueDepth", waiting),
+            ("queueDepth", queue_depth),
             ("writeDropped", counts.dropped.get()),
-            ("writeNodeReq", counts.calls.get()),
-            ("writeNodeReqFail", counts.calls_failed.get()),
+            ("writeNodeReq", counts.requests.get()),
+            ("writeNodeReqFail", counts.requests_failed.get()),
             ("writeNodeReqPoints", counts.sent_points.get()),
             ("writeShardReq", counts.queued.get()),
             ("writeShardReqPoints", counts.queued_points.get()),
@@ -348,7 +348,7 @@ impl<D: Disk> Queue<D> {
     pub(crate) async fn remove(&self) -> Result<()> {
         self.close().await?;
         remove_journal(&self.disk, &self.dir).await?;
-        remove_own_files(&self.disk, &format!("{DIR}/{}", self.node), |_| false).await?;
+        remove_engine_files(&self.disk, &format!("{DIR}/{}", self.node), |_| false).await?;
         Ok(())
     }
 }

@@ -69,8 +69,8 @@ struct Undelivered<'a> {
 /// Replays a queue until it is closed or removed.
 pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     let (limits, runtime) = (queues.0.limits, queues.0.context.runtime.clone());
-    let mut backoff = limits.retry;
-    let backoff_max = if queue.is_oversized() { OVERSIZED_RETRY_MAX } else { limits.retry_max };
+    let mut backoff = limits.retry_interval;
+    let backoff_max = if queue.is_oversized() { OVERSIZED_RETRY_MAX } else { limits.retry_interval_max };
     let mut delivered = Delivered::new();
     let mut next_purge_ns = 0;
     // Wait for recovery, which may need to copy hints to other queues before replay removes them.
@@ -107,10 +107,10 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
         };
         queues.0.active_replays.set(queues.0.active_replays.get() - 1);
         match outcome {
-            Ok(ReplayOutcome::Accepted) => backoff = limits.retry,
+            Ok(ReplayOutcome::Accepted) => backoff = limits.retry_interval,
             // Do not back off. A starting node does not respond until it has replayed its WAL, and should
             // then catch up immediately.
-            Ok(ReplayOutcome::NoResponse) => runtime.sleep(limits.retry).await,
+            Ok(ReplayOutcome::NoResponse) => runtime.sleep(limits.retry_interval).await,
             Ok(ReplayOutcome::Rejected) => {
                 // End the backoff early if the node goes down, because a restart has probably fixed the
                 // cause, or if it is removed.
@@ -123,7 +123,7 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
                     }
                 };
                 backoff = match runtime.timeout(backoff, went_down).await {
-                    Some(()) => limits.retry,
+                    Some(()) => limits.retry_interval,
                     None => (2 * backoff).min(backoff_max),
                 };
             }
@@ -133,7 +133,7 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
                 if !queue.is_closed() {
                     tracing::warn!(node = %queue.node, %error, "failed to replay hints; will retry");
                 }
-                runtime.sleep(limits.retry_max).await;
+                runtime.sleep(limits.retry_interval_max).await;
             }
         }
     }
@@ -231,7 +231,7 @@ impl<D: Disk> HintQueues<D> {
             }
             let group = meta.live_group(hint.group);
             let Some(shard) = group.and_then(|group| group.shard(hint.shard)) else { continue };
-            if shard.is_on(queue.node) {
+            if shard.has_replica_on(queue.node) {
                 to_send.push((hint, shard.epoch));
                 continue;
             }
@@ -279,7 +279,7 @@ impl<D: Disk> HintQueues<D> {
                 let (hint, epoch) = hints[*at];
                 encode_batch(&mut body, hint.shard, hint.group, epoch, part.as_bytes());
             }
-            add(&queue.counts.calls, 1);
+            add(&queue.counts.requests, 1);
             let response = match node == context.nodes.local_id() {
                 true => (context.write_locally)(body).await.ok_or(RpcError::Unsupported),
                 false => context.nodes.call(node, RpcMethod::Write, body, timeout).await,
@@ -287,7 +287,7 @@ impl<D: Disk> HintQueues<D> {
             write_results_from_rpc(response, parts.len())
         };
         let results = send_in_parts(hints.iter().map(|(hint, _)| &hint.batch), send).await;
-        results.inspect_err(|_| add(&queue.counts.calls_failed, 1))
+        results.inspect_err(|_| add(&queue.counts.requests_failed, 1))
     }
 
     /// Durably appends a hint from `queue` to the queue of oversized hints for the same node.

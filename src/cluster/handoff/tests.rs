@@ -17,11 +17,11 @@ use super::*;
 /// Mock peers of node 1. They accept writes while they are up.
 #[derive(Default)]
 struct Cluster {
-    up: RefCell<Vec<u64>>,
+    up_nodes: RefCell<Vec<u64>>,
     /// A shard whose writes every node rejects.
-    poisoned: Cell<u64>,
+    rejected_shard: Cell<u64>,
     /// Every call with a write of this shard exceeds the request pool.
-    oversized: Cell<u64>,
+    oversized_shard: Cell<u64>,
     /// The nodes whose pools are large enough for that shard.
     large: RefCell<Vec<u64>>,
     /// The numbers of the accepted writes, per node, in arrival order.
@@ -38,7 +38,7 @@ impl Cluster {
     fn handle_write(&self, node: u64, body: &[u8]) -> Vec<u8> {
         let mut response = Vec::new();
         for request in decode_batches(body).expect("batches") {
-            if request.write.shard.0 == self.poisoned.get() {
+            if request.write.shard.0 == self.rejected_shard.get() {
                 ReplicaWriteResult::Rejected("no".to_owned()).put(&mut response);
                 continue;
             }
@@ -65,7 +65,7 @@ impl Nodes for MockNodes {
     }
 
     fn state(&self, node: NodeId) -> NodeState {
-        match self.0.up.borrow().contains(&node.0) {
+        match self.0.up_nodes.borrow().contains(&node.0) {
             true => NodeState::Up { reply_ns: 1 },
             false => NodeState::Unreachable,
         }
@@ -79,12 +79,12 @@ impl Nodes for MockNodes {
         _: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
         let is_oversized = |request: &ReplicaWrite| {
-            request.write.shard.0 == self.0.oversized.get() && !self.0.large.borrow().contains(&node.0)
+            request.write.shard.0 == self.0.oversized_shard.get() && !self.0.large.borrow().contains(&node.0)
         };
         if method == RpcMethod::Write && decode_batches(&body).expect("batches").iter().any(is_oversized) {
             return Box::pin(async { Err(RpcError::TooLarge) });
         }
-        let response = self.0.up.borrow().contains(&node.0).then(|| match method {
+        let response = self.0.up_nodes.borrow().contains(&node.0).then(|| match method {
             RpcMethod::Write => self.0.handle_write(node.0, &body),
             RpcMethod::ReportGaps => {
                 let (node, gaps): (NodeId, Vec<Gap>) = decode_exact(&body).expect("gaps");
@@ -159,8 +159,8 @@ const LIMITS: HintLimits = HintLimits {
     bytes_max: 64 << 20,
     age_max: Duration::from_secs(7 * 86_400),
     rate_bytes: 0,
-    retry: Duration::from_secs(1),
-    retry_max: Duration::from_secs(10),
+    retry_interval: Duration::from_secs(1),
+    retry_interval_max: Duration::from_secs(10),
     concurrency_max: 20,
     batch_bytes: 500_000,
     pending_max: 1_024,
@@ -182,7 +182,7 @@ impl Fixture {
         let runtime = self.runtime.clone();
         let context = HintContext {
             common_index: Rc::new(|| u64::MAX),
-            clock: Rc::new(move || runtime.wall_ns() as u64),
+            hlc_now: Rc::new(move || runtime.wall_ns() as u64),
             runtime: self.runtime.clone(),
             view: self.view.clone(),
             nodes: Rc::new(MockNodes(Rc::clone(&self.cluster))),
@@ -225,7 +225,7 @@ fn run<F: Future<Output = ()> + 'static>(nodes: u64, test: impl FnOnce(Fixture) 
     simulation.block_on(test(fixture));
 }
 
-fn sum(queues: &HintQueues<SimDisk>, name: &str) -> u64 {
+fn sum_statistic(queues: &HintQueues<SimDisk>, name: &str) -> u64 {
     let stats = queues.statistics();
     let values = stats.iter().filter(|stats| stats.name == PROCESSOR).flat_map(|stats| &stats.values);
     values.filter(|(key, _)| *key == name).map(|(_, value)| value).sum()
@@ -240,16 +240,19 @@ fn hints_survive_power_loss_and_replay_when_target_recovers() {
         }
         fixture.runtime.sleep(Duration::from_secs(60)).await;
         assert!(fixture.cluster.accepted_by(2).is_empty());
-        assert_eq!((sum(&queues, "queueDepth"), sum(&queues, "writeShardReqPoints")), (5, 10));
+        assert_eq!(
+            (sum_statistic(&queues, "queueDepth"), sum_statistic(&queues, "writeShardReqPoints")),
+            (5, 10)
+        );
 
         fixture.disk = fixture.disk.crash();
         let queues = fixture.queues((0, 1), LIMITS).await;
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         enqueue(&queues, 2, 1, 6, 10).await;
-        fixture.cluster.up.borrow_mut().push(2);
+        fixture.cluster.up_nodes.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.accepted_by(2), [1, 2, 3, 4, 5, 6]);
-        assert_eq!((sum(&queues, "queueDepth"), sum(&queues, "queueBytes")), (0, 0));
+        assert_eq!((sum_statistic(&queues, "queueDepth"), sum_statistic(&queues, "queueBytes")), (0, 0));
         enqueue(&queues, 2, 1, 7, 10).await;
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.accepted_by(2).last(), Some(&7));
@@ -262,13 +265,13 @@ fn appends_are_group_committed_and_apply_backpressure() {
         let queues = fixture.queues((0, 1), HintLimits { pending_max: 50, ..LIMITS }).await;
         enqueue(&queues, 2, 1, 0, 10).await;
         let writes_before = fixture.disk.writes();
-        let (done, completions) = flume::unbounded();
+        let (completion_sender, completions) = flume::unbounded();
         fixture.disk.pause();
         for version in 1..=100 {
-            let (queues, done) = (queues.clone(), done.clone());
+            let (queues, completion_sender) = (queues.clone(), completion_sender.clone());
             fixture.runtime.spawn(Priority::Ingest, async move {
                 enqueue(&queues, 2, 1, version, 10).await;
-                let _ = done.send(());
+                let _ = completion_sender.send(());
             });
         }
         fixture.runtime.sleep(Duration::from_millis(1)).await;
@@ -277,7 +280,7 @@ fn appends_are_group_committed_and_apply_backpressure() {
             completions.recv_async().await.expect("hint is queued");
         }
         assert!(fixture.disk.writes() - writes_before < 10, "appends were not grouped");
-        fixture.cluster.up.borrow_mut().push(2);
+        fixture.cluster.up_nodes.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.accepted_by(2).len(), 101);
 
@@ -291,8 +294,8 @@ fn appends_are_group_committed_and_apply_backpressure() {
 #[test]
 fn rejected_hint_does_not_block_others() {
     run(2, |fixture| async move {
-        fixture.cluster.poisoned.set(1);
-        fixture.cluster.up.borrow_mut().push(2);
+        fixture.cluster.rejected_shard.set(1);
+        fixture.cluster.up_nodes.borrow_mut().push(2);
         let queues = fixture.queues((0, 1), HintLimits { batch_bytes: 1, ..LIMITS }).await;
         for version in 1..=9 {
             enqueue(&queues, 2, 1 + version % 2, version, 10).await;
@@ -304,7 +307,7 @@ fn rejected_hint_does_not_block_others() {
             accepted
         };
         assert_eq!(accepted(&fixture), [1, 3, 5, 7, 9]);
-        fixture.cluster.poisoned.set(0);
+        fixture.cluster.rejected_shard.set(0);
         fixture.runtime.sleep(Duration::from_secs(20)).await;
         assert_eq!(accepted(&fixture), [1, 2, 3, 4, 5, 6, 7, 8, 9]);
     });
@@ -313,16 +316,16 @@ fn rejected_hint_does_not_block_others() {
 #[test]
 fn oversized_hint_becomes_gap_without_blocking_others() {
     run(2, |fixture| async move {
-        fixture.cluster.oversized.set(1);
+        fixture.cluster.oversized_shard.set(1);
         let queues = fixture.queues((0, 1), LIMITS).await;
         for (shard, version) in [(2, 1), (1, 2), (2, 3)] {
             enqueue(&queues, 2, shard, version, 10).await;
         }
-        fixture.cluster.up.borrow_mut().push(2);
+        fixture.cluster.up_nodes.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.accepted_by(2), [1, 3]);
         assert_eq!(fixture.cluster.accepted_by(1), [2], "the other replica must confirm the write");
-        assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (1, 0));
+        assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (1, 0));
         let gap = Gap {
             shard: ShardId(1),
             group: ShardGroupId(1),
@@ -336,9 +339,9 @@ fn oversized_hint_becomes_gap_without_blocking_others() {
 
 /// Queues write 1, which is too large for node 2 and which node 1 rejects, and write 2, which fits.
 async fn enqueue_unconfirmed(fixture: &Fixture, queues: &HintQueues<SimDisk>) {
-    fixture.cluster.oversized.set(1);
-    fixture.cluster.poisoned.set(1);
-    fixture.cluster.up.borrow_mut().push(2);
+    fixture.cluster.oversized_shard.set(1);
+    fixture.cluster.rejected_shard.set(1);
+    fixture.cluster.up_nodes.borrow_mut().push(2);
     enqueue(queues, 2, 1, 1, 10).await;
     enqueue(queues, 2, 2, 2, 10).await;
     fixture.runtime.sleep(Duration::from_secs(1)).await;
@@ -355,7 +358,7 @@ fn oversized_hint_is_kept_until_a_replica_stores_it() {
             fixture.runtime.sleep(Duration::from_secs(3_600)).await;
             assert_eq!(fixture.disk.writes(), writes, "the hint was rewritten");
             // The backoff allows about 20 retries in an hour, of four RPCs each.
-            assert!(sum(&queues, "writeNodeReq") < 120, "the hint was retried too often");
+            assert!(sum_statistic(&queues, "writeNodeReq") < 120, "the hint was retried too often");
             queues.close().await.expect("closes");
 
             fixture.disk = fixture.disk.crash();
@@ -363,7 +366,7 @@ fn oversized_hint_is_kept_until_a_replica_stores_it() {
             fixture.runtime.sleep(Duration::from_secs(1)).await;
             assert_eq!(queues.oldest(), Some(vec![(NodeId(2), BASE_TIMESTAMP + 1)]));
             assert!(fixture.cluster.reported.borrow().is_empty());
-            fixture.cluster.poisoned.set(0);
+            fixture.cluster.rejected_shard.set(0);
             fixture.cluster.large.borrow_mut().push(replica);
             fixture.runtime.sleep(Duration::from_secs(10)).await;
             assert_eq!(fixture.cluster.accepted_by(replica).last(), Some(&1));
@@ -379,9 +382,9 @@ fn oversized_hint_expires_at_max_age() {
         let age_max = Duration::from_secs(600);
         let queues = fixture.queues((0, 1), HintLimits { age_max, ..LIMITS }).await;
         enqueue_unconfirmed(&fixture, &queues).await;
-        assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (0, 1));
+        assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (0, 1));
         fixture.runtime.sleep(2 * age_max).await;
-        assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (1, 0));
+        assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (1, 0));
         assert_eq!(fixture.cluster.reported.borrow().len(), 1);
     });
 }
@@ -392,7 +395,7 @@ fn hints_for_removed_node_go_to_current_owners() {
         let queues = fixture.queues((0, 1), LIMITS).await;
         enqueue(&queues, 9, 1, 1, 10).await;
         assert_eq!(fixture.queues_on_disk().await, [(NodeId(9), 0)]);
-        fixture.cluster.up.borrow_mut().extend([2, 3]);
+        fixture.cluster.up_nodes.borrow_mut().extend([2, 3]);
         fixture.runtime.sleep(Duration::from_secs(60)).await;
         let meta = fixture.view.current();
         let (_, shard) = meta.live_shards().next().expect("a shard");
@@ -412,18 +415,19 @@ fn hints_over_size_or_age_limit_become_reported_gaps() {
         for version in 1..=20 {
             enqueue(&queues, 2, 1, version, 1 << 20).await;
         }
-        let (dropped, waiting) = (sum(&queues, "writeDropped"), sum(&queues, "queueDepth"));
-        assert!(dropped > 0 && dropped + waiting == 20, "{dropped} dropped, {waiting} queued");
-        assert!(sum(&queues, "queueBytes") <= 12 << 20);
+        let (dropped, queued) =
+            (sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth"));
+        assert!(dropped > 0 && dropped + queued == 20, "{dropped} dropped, {queued} queued");
+        assert!(sum_statistic(&queues, "queueBytes") <= 12 << 20);
         fixture.runtime.sleep(2 * age_max).await;
-        assert_eq!((sum(&queues, "writeDropped"), sum(&queues, "queueDepth")), (20, 0));
+        assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (20, 0));
         queues.close().await.expect("closes");
 
         let queues = fixture.queues((0, 1), LIMITS).await;
         let first = BASE_TIMESTAMP + 1;
-        let expected = GapClocks { since: vec![(NodeId(2), first)], versions_from: Some(first) };
+        let expected = GapTimestamps { since: vec![(NodeId(2), first)], versions_from: Some(first) };
         assert_eq!(Hints::gaps(&queues), expected);
-        fixture.cluster.up.borrow_mut().push(2);
+        fixture.cluster.up_nodes.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since: first, until: BASE_TIMESTAMP + 20 };
         assert_eq!(*fixture.cluster.reported.borrow(), [(2, gap)]);
@@ -433,7 +437,7 @@ fn hints_over_size_or_age_limit_become_reported_gaps() {
             "peers may have polled the node before it knew of the gap"
         );
         fixture.runtime.sleep(Duration::from_secs(3)).await;
-        assert_eq!(Hints::gaps(&queues), GapClocks::default());
+        assert_eq!(Hints::gaps(&queues), GapTimestamps::default());
     });
 }
 
@@ -449,7 +453,7 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
         };
         queues.gap_recorder()(NodeId(1), vec![gap]).await.expect("gap is recorded");
         fixture.cluster.received_until.set(BASE_TIMESTAMP + 7);
-        fixture.cluster.up.borrow_mut().push(2);
+        fixture.cluster.up_nodes.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(*fixture.cluster.fetched.borrow(), [(2, 5, 9)]);
         assert_eq!(
@@ -472,9 +476,9 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
         fixture.disk = fixture.disk.crash();
         let queues = fixture.queues((0, 1), LIMITS).await;
         assert_eq!(Hints::gaps(&queues).since, [(NodeId(1), BASE_TIMESTAMP + 5)]);
-        fixture.cluster.up.borrow_mut().push(3);
+        fixture.cluster.up_nodes.borrow_mut().push(3);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.fetched.take(), [(2, 5, 9), (3, 5, 9)]);
-        assert_eq!(Hints::gaps(&queues), GapClocks::default());
+        assert_eq!(Hints::gaps(&queues), GapTimestamps::default());
     });
 }

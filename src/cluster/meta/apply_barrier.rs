@@ -24,7 +24,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct ApplyBarrier {
     /// The last index that each slow node failed to apply in time.
-    missed: RefCell<BTreeMap<NodeId, u64>>,
+    missed_indexes: RefCell<BTreeMap<NodeId, u64>>,
 }
 
 impl ApplyBarrier {
@@ -37,17 +37,17 @@ impl ApplyBarrier {
         index: u64,
         applied_index: u64,
     ) {
-        self.missed.borrow_mut().retain(|_, missed| *missed > applied_index);
+        self.missed_indexes.borrow_mut().retain(|_, missed| *missed > applied_index);
         members.retain(|node| {
             *node != nodes.local_id()
                 && nodes.state(*node) != NodeState::Unreachable
-                && !self.missed.borrow().contains_key(node)
+                && !self.missed_indexes.borrow().contains_key(node)
         });
         let requests = members.into_iter().map(async |node| {
             if nodes.call(node, RpcMethod::WaitApplied, encode(&index), APPLY_TIMEOUT).await
                 != Ok(encode(&true))
             {
-                self.missed.borrow_mut().insert(node, index);
+                self.missed_indexes.borrow_mut().insert(node, index);
             }
         });
         join_all(requests.collect()).await;

@@ -60,10 +60,10 @@ pub(crate) async fn initialize<D: Disk>(
 /// Sends this node's timestamp to the peers and observes theirs. Returns true if any peer returned one.
 async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> bool {
     let exchange_with = async |address: &String| {
-        let call =
+        let request =
             nodes.call_at(address.clone(), RpcMethod::SyncClock, encode(&cores.version().0), RPC_TIMEOUT);
-        let response = cores.runtime().timeout(RPC_TIMEOUT, call).await?.ok()?;
-        decode_exact::<Option<u64>>(&response).ok()?.inspect(|clock| cores.observe_timestamp(*clock))
+        let response = cores.runtime().timeout(RPC_TIMEOUT, request).await?.ok()?;
+        decode_exact::<Option<u64>>(&response).ok()?.inspect(|timestamp| cores.observe_timestamp(*timestamp))
     };
     join_all(addresses.iter().map(exchange_with).collect()).await.iter().any(Option::is_some)
 }
@@ -71,9 +71,9 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> boo
 /// Handles [`RpcMethod::SyncClock`]. `cores` is `None` until the clock is initialized. Returns `None` if the
 /// request cannot be decoded.
 pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
-    let clock = decode_exact(body).ok()?;
+    let timestamp = decode_exact(body).ok()?;
     Some(encode(&cores.map(|cores| {
-        cores.observe_timestamp(clock);
+        cores.observe_timestamp(timestamp);
         cores.version().0
     })))
 }
@@ -82,13 +82,13 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
 pub(crate) async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
     let (mut journal, mut has_failed) = (None, false);
     loop {
-        let (meta, clock) = (cores.view().current(), cores.version().0);
+        let (meta, now) = (cores.view().current(), cores.version().0);
         if meta.nodes.len() < 2 {
             cores.view().wait_for_index(meta.index + 1).await;
             continue;
         }
-        if cores.hlc_upper_bound() < clock.saturating_add(CEILING_MARGIN_NS) {
-            let ceiling = clock.saturating_add(CEILING_LEAD_NS);
+        if cores.hlc_upper_bound() < now.saturating_add(CEILING_MARGIN_NS) {
+            let ceiling = now.saturating_add(CEILING_LEAD_NS);
             let saved = save(&disk, &mut journal, ceiling).await;
             match &saved {
                 Ok(()) => cores.set_hlc_upper_bound(ceiling),
@@ -109,8 +109,8 @@ pub(crate) async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
 
 /// Appends a ceiling, which costs one block. `cached` holds the journal between calls. After an error, the
 /// next call reopens it.
-async fn save<D: Disk>(disk: &D, cached: &mut Option<Journal<D>>, ceiling: u64) -> Result<()> {
-    let journal = match cached.take() {
+async fn save<D: Disk>(disk: &D, cached_journal: &mut Option<Journal<D>>, ceiling: u64) -> Result<()> {
+    let journal = match cached_journal.take() {
         Some(journal) => journal,
         None => open(disk).await?.0,
     };
@@ -120,7 +120,7 @@ async fn save<D: Disk>(disk: &D, cached: &mut Option<Journal<D>>, ceiling: u64) 
     } else {
         journal.rewrite(&[&body]).await?;
     }
-    *cached = Some(journal);
+    *cached_journal = Some(journal);
     Ok(())
 }
 

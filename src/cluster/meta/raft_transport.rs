@@ -119,7 +119,7 @@ impl BinaryCodec for JoinResponse {
 
 /// Handles metadata RPCs on the core that runs the meta store.
 pub struct MetaService {
-    meta: MetaStore,
+    meta_store: MetaStore,
     nodes: Rc<dyn Nodes>,
     runtime: Runtime,
     /// This node's current RPC address.
@@ -132,8 +132,20 @@ pub struct MetaService {
 }
 
 impl MetaService {
-    pub(crate) fn new(meta: MetaStore, nodes: Rc<dyn Nodes>, runtime: Runtime, address: String) -> Self {
-        Self { meta, nodes, runtime, address, address_changes: RefCell::default(), cores: OnceCell::new() }
+    pub(crate) fn new(
+        meta_store: MetaStore,
+        nodes: Rc<dyn Nodes>,
+        runtime: Runtime,
+        address: String,
+    ) -> Self {
+        Self {
+            meta_store,
+            nodes,
+            runtime,
+            address,
+            address_changes: RefCell::default(),
+            cores: OnceCell::new(),
+        }
     }
 
     /// Starts returning this node's timestamp to peers that are starting.
@@ -143,7 +155,7 @@ impl MetaService {
 
     /// Passes a request to Raft and returns its response.
     pub(crate) fn serve_raft(&self, from: NodeId, kind: RaftRpc, body: Vec<u8>) -> Vec<u8> {
-        self.meta.handle_rpc(from, kind, body)
+        self.meta_store.handle_rpc(from, kind, body)
     }
 
     /// Handles a [`JoinRequest`]. Returns `None` if it cannot be decoded.
@@ -158,30 +170,30 @@ impl MetaService {
     }
 
     async fn join(&self, request: JoinRequest) -> JoinResponse {
-        let data = self.meta.current();
-        if request.cluster != 0 && request.cluster != data.cluster_id {
+        let meta = self.meta_store.current();
+        if request.cluster != 0 && request.cluster != meta.cluster_id {
             return JoinResponse::Rejected(FOREIGN_DATA.to_owned());
         }
         let JoinRequest { node, token, member, version, .. } = request;
-        let existing = data.members.iter().find(|info| info.token == token).map(|info| info.node);
+        let existing = meta.members.iter().find(|info| info.token == token).map(|info| info.node);
         let address = node.tcp_address.clone();
         let command = Command::Join { node, token, member, version };
         let id = match existing {
             Some(id) => {
                 // Do not wait for the commit, because the returning member may be needed to elect a leader.
-                let meta = self.meta.clone();
+                let meta_store = self.meta_store.clone();
                 self.runtime.spawn(Priority::Control, async move {
-                    meta.propose(command).await;
+                    meta_store.propose(command).await;
                 });
                 id
             }
-            None => match self.meta.propose(command).await.outcome {
+            None => match self.meta_store.propose(command).await.outcome {
                 Ok(outcome) => NodeId(outcome.id),
                 Err(error @ MetaError::Unavailable(_)) => return JoinResponse::RetryLater(error.to_string()),
                 Err(error) => return JoinResponse::Rejected(error.to_string()),
             },
         };
-        let old_address = data.node(id).map(|node| node.tcp_address.clone()).unwrap_or_default();
+        let old_address = meta.node(id).map(|node| node.tcp_address.clone()).unwrap_or_default();
         self.address_changes.borrow_mut().insert(id, (old_address, address));
         let current = self.meta_with_current_addresses();
         self.nodes.update_membership(self.nodes.local_id(), &current);
@@ -190,9 +202,9 @@ impl MetaService {
 
     /// Adopts the node addresses from another member's join response.
     pub(crate) fn update_addresses(&self, joined: &JoinResult) {
-        let meta = self.meta.current();
+        let meta = self.meta_store.current();
         for node in joined.nodes.iter().filter(|node| node.id != self.nodes.local_id()) {
-            let old_address = meta.node(node.id).map(|known| &known.tcp_address);
+            let old_address = meta.node(node.id).map(|info| &info.tcp_address);
             if let Some(old_address) = old_address.filter(|old_address| **old_address != node.tcp_address) {
                 self.address_changes
                     .borrow_mut()
@@ -204,7 +216,7 @@ impl MetaService {
 
     /// Returns the cluster metadata with uncommitted address changes applied. This core's connections use it.
     pub(crate) fn meta_with_current_addresses(&self) -> ClusterMeta {
-        let mut meta = ClusterMeta::clone(&self.meta.current());
+        let mut meta = ClusterMeta::clone(&self.meta_store.current());
         for node in &mut meta.nodes {
             if node.id == self.nodes.local_id() {
                 node.tcp_address.clone_from(&self.address);

@@ -99,12 +99,12 @@ pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> Ba
             None => unreachable.push(node),
         }
     }
-    let (clock, runtime) = (cores.version().0, cores.runtime());
+    let (timestamp, runtime) = (cores.version().0, cores.runtime());
     let deadline_ns = runtime.monotonic_ns() + REPLICATION_TIMEOUT.as_nanos() as u64;
     while runtime.monotonic_ns() < deadline_ns {
         let progress = cores.cluster_progress();
-        if progress.watermark > clock {
-            return BackupPoint { clock, unreachable };
+        if progress.watermark > timestamp {
+            return BackupPoint { timestamp, unreachable };
         }
         // The watermark cannot advance while a node is down. In that case it is enough that no other node
         // lags.
@@ -113,7 +113,7 @@ pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> Ba
         }
         runtime.sleep(POLL_INTERVAL).await;
     }
-    BackupPoint { clock: 0, unreachable }
+    BackupPoint { timestamp: 0, unreachable }
 }
 
 /// Makes a replica that has all writes below the backup's HLC timestamp flush the shard to files. Returns
@@ -122,7 +122,7 @@ pub(crate) async fn list(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
     shard: ShardRef,
-    clock: u64,
+    backup_timestamp: u64,
 ) -> Result<(NodeId, Vec<u8>), ReplicaError> {
     let (runtime, local_node) = (cores.runtime(), NodeId(cores.node()));
     let deadline_ns = runtime.monotonic_ns() + REPLICATION_TIMEOUT.as_nanos() as u64;
@@ -144,19 +144,21 @@ pub(crate) async fn list(
         owners.rotate_left(first);
         owners.sort_by_key(|node| progress.staleness_of(*node));
         for owner in owners {
-            let listed =
+            let result =
                 match (local_core(cores, shard.shard, shard.group).filter(|_| owner == local_node), nodes) {
                     (Some(core), _) => {
-                        let listed = cores.file(core, FileRequest::List { shard }).await;
-                        listed.map_err(|error| ReplicaError::Rejected(local_node, error))
+                        let result = cores.file(core, FileRequest::List { shard }).await;
+                        result.map_err(|error| ReplicaError::Rejected(local_node, error))
                     }
                     (None, Some(nodes)) => {
                         shard_copy::call_owner(nodes, owner, shard, ShardFilesOp::ListFiles).await
                     }
                     (None, None) => Err(ReplicaError::Rejected(local_node, Error::Closed)),
                 };
-            match listed {
-                Ok(manifest) if clock == 0 || manifest_watermark(&manifest) >= clock => {
+            match result {
+                Ok(manifest)
+                    if backup_timestamp == 0 || manifest_watermark(&manifest) >= backup_timestamp =>
+                {
                     return Ok((owner, manifest));
                 }
                 Ok(_) => {

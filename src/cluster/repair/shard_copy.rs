@@ -95,9 +95,9 @@ impl BinaryCodec for ShardFilesOp {
                 out.push(1);
                 (*file, *offset, *length).put(out);
             }
-            Self::ExportRange(span, token) => {
+            Self::ExportRange(timestamp_range, token) => {
                 out.push(2);
-                (*span, *token).put(out);
+                (*timestamp_range, *token).put(out);
             }
             Self::Digest => out.push(3),
         }
@@ -188,9 +188,9 @@ pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
                 }
                 ShardFilesOp::ExportRange((since, until), token) => {
                     // Read this before the export, because writes that arrive later may not be in the file.
-                    let received_until = encode(&cores.cluster_progress().arrived);
-                    let span = (since, 0)..(until.saturating_add(1), 0);
-                    let request = FileRequest::ListNewer { shard, span, token };
+                    let received_until = encode(&cores.cluster_progress().arrived_until);
+                    let version_range = (since, 0)..(until.saturating_add(1), 0);
+                    let request = FileRequest::ListNewer { shard, span: version_range, token };
                     cores.file(core, request).await.map(|manifest| [received_until, manifest].concat())
                 }
             }
@@ -211,7 +211,7 @@ pub(crate) fn local_core(cores: &Cores, shard: ShardId, group: ShardGroupId) -> 
 pub(crate) async fn run(
     cores: Cores,
     nodes: Rc<dyn Nodes>,
-    meta: MetaStore,
+    meta_store: MetaStore,
     unreachable: impl Fn() -> Vec<NodeId>,
     record_gaps: GapRecorder,
 ) {
@@ -229,9 +229,11 @@ pub(crate) async fn run(
         if cluster_meta.nodes.len() < 2 {
             continue;
         }
-        let known_index = cores.cluster_progress().known_index;
+        let known_index = cores.cluster_progress().reachable_applied_index;
         let drained_index = query_drain.drained_index(known_index, now_ns);
-        if meta.leader() == Leader::Local && now_ns >= last_check_ns + PLACEMENT_INTERVAL.as_nanos() as u64 {
+        if meta_store.leader() == Leader::Local
+            && now_ns >= last_check_ns + PLACEMENT_INTERVAL.as_nanos() as u64
+        {
             last_check_ns = now_ns;
             // Do not remove owners while any node lags, because it may need to fetch writes from them.
             let drained_index = if cores.cluster_progress().behind.is_empty() { drained_index } else { 0 };
@@ -279,9 +281,9 @@ fn next_change(
     drained_index: u64,
     now: i64,
 ) -> Option<Command> {
-    let left = rebalance::removable_owners(meta, drained_index);
-    if !left.is_empty() {
-        return Some(Command::FinishMoves { owners: left });
+    let removable_owners = rebalance::removable_owners(meta, drained_index);
+    if !removable_owners.is_empty() {
+        return Some(Command::FinishMoves { owners: removable_owners });
     }
     if needs_owners(meta, &unreachable) {
         return Some(Command::AddOwners { unreachable });
@@ -293,7 +295,7 @@ fn next_change(
 /// Returns the newest shard that `node` has yet to copy, among those whose owners last changed at or before
 /// metadata index `index`.
 fn next_shard_to_copy(meta: &ClusterMeta, node: NodeId, index: u64) -> Option<ShardRef> {
-    let joining = meta.shards_of(node).filter(|(.., owner)| owner.state == OwnerState::Joining);
+    let joining = meta.shards_on(node).filter(|(.., owner)| owner.state == OwnerState::Joining);
     let newest = joining.filter(|(_, shard, _)| shard.epoch <= index);
     let newest = newest.max_by_key(|(group, shard, _)| (group.start, shard.id));
     newest.map(|(group, shard, _)| ShardRef { shard: shard.id, group: group.id })
@@ -317,7 +319,7 @@ impl DrainTracker {
     /// Records that all nodes know `index`, and returns the highest index known for the full drain time,
     /// or 0.
     fn drained_index(&mut self, index: u64, now_ns: u64) -> u64 {
-        if self.indices.back().is_none_or(|(known, _)| *known < index) {
+        if self.indices.back().is_none_or(|(newest_index, _)| *newest_index < index) {
             self.indices.push_back((index, now_ns));
         }
         let is_drained = |entry: &(u64, u64)| entry.1 + self.drain_ns <= now_ns;
@@ -335,10 +337,13 @@ async fn fetch(
     shard: ShardRef,
     record_gaps: &GapRecorder,
 ) -> Result<u64, String> {
-    let gone = || "the shard no longer exists on this node".to_owned();
-    let core = local_core(cores, shard.shard, shard.group).ok_or_else(gone)?;
+    let shard_not_found = || "the shard no longer exists on this node".to_owned();
+    let core = local_core(cores, shard.shard, shard.group).ok_or_else(shard_not_found)?;
     let meta = cores.view().current();
-    let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard)).ok_or_else(gone)?;
+    let info = meta
+        .live_group(shard.group)
+        .and_then(|group| group.shard(shard.shard))
+        .ok_or_else(shard_not_found)?;
     let progress = cores.cluster_progress();
     let source = info.serving().filter(|node| nodes.state(*node) != NodeState::Unreachable);
     // A delete that predates this node's ownership arrives only through the copy, so the source must have
@@ -350,15 +355,15 @@ async fn fetch(
         source.min_by_key(|node| progress.is_behind(*node)).ok_or("no up-to-date replica is reachable")?;
     let replica = SourceReplica { cores, nodes, node: source, shard, core };
     let manifest = replica.call(ShardFilesOp::ListFiles).await?;
-    let fetched = replica.fetch_files(&manifest).await?;
+    let fetched_bytes = replica.fetch_files(&manifest).await?;
     let to_message = |error: tidemark_engine::Error| error.to_string();
     let watermark = Manifest::from_bytes(&manifest).map_or((0, 0), |manifest| manifest.watermark);
     cores.file(core, FileRequest::InstallReplica { shard, manifest }).await.map_err(to_message)?;
     let ShardRef { shard, group } = shard;
-    let until = if progress.common_index < info.epoch { OPEN_ENDED } else { cores.version().0 };
+    let until = if progress.all_applied_index < info.epoch { OPEN_ENDED } else { cores.version().0 };
     let gap = Gap { shard, group, since: watermark.0, until };
     record_gaps(nodes.local_id(), vec![gap]).await.map_err(to_message)?;
-    Ok(fetched)
+    Ok(fetched_bytes)
 }
 
 /// Fetches the writes in an inclusive range of HLC timestamps from `node`. Returns the timestamp below which
@@ -368,7 +373,7 @@ pub(crate) async fn fetch_newer(
     nodes: &dyn Nodes,
     shard: ShardRef,
     node: NodeId,
-    span: (u64, u64),
+    timestamp_range: (u64, u64),
 ) -> Result<u64, String> {
     let core =
         local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
@@ -380,11 +385,11 @@ pub(crate) async fn fetch_newer(
     let watermark =
         cores.file(core, FileRequest::Watermark { shard }).await.map_err(|error| error.to_string())?;
     let watermark = decode_exact::<u64>(&watermark).map_err(|malformed| malformed.0.to_owned())?;
-    let span = (span.0.max(watermark), span.1);
-    if span.0 > span.1 {
+    let timestamp_range = (timestamp_range.0.max(watermark), timestamp_range.1);
+    if timestamp_range.0 > timestamp_range.1 {
         return Ok(u64::MAX);
     }
-    let response = replica.call(ShardFilesOp::ExportRange(span, cores.runtime().random())).await?;
+    let response = replica.call(ShardFilesOp::ExportRange(timestamp_range, cores.runtime().random())).await?;
     let mut manifest = response.as_slice();
     let received_until = u64::take(&mut manifest).map_err(|malformed| malformed.0.to_owned())?;
     let bytes = replica.fetch_files(manifest).await?;
@@ -414,7 +419,7 @@ impl SourceReplica<'_> {
 
     /// Fetches all files in a manifest and returns their total size in bytes.
     pub(crate) async fn fetch_files(&self, manifest: &[u8]) -> Result<u64, String> {
-        let (shard, mut fetched) = (self.shard, 0);
+        let (shard, mut fetched_bytes) = (self.shard, 0);
         let decoded =
             Manifest::from_bytes(manifest).map_err(|(_, reason)| format!("malformed manifest: {reason}"))?;
         let to_message = |error: tidemark_engine::Error| error.to_string();
@@ -457,9 +462,9 @@ impl SourceReplica<'_> {
                 offset += length;
                 runtime.sleep(CHUNK_PAUSE).await;
             }
-            fetched += file.bytes;
+            fetched_bytes += file.bytes;
         }
-        Ok(fetched)
+        Ok(fetched_bytes)
     }
 }
 
@@ -516,12 +521,12 @@ mod tests {
     fn drain_periods_of_successive_indexes_overlap() {
         const SECOND: u64 = 1_000_000_000;
         let mut tracker = DrainTracker::new(WRITE_DRAIN_TIME);
-        let mut at = |second: u64, index| tracker.drained_index(index, second * SECOND);
-        assert_eq!(at(1, 5), 0);
-        assert_eq!(at(5, 7), 0);
-        assert_eq!(at(11, 7), 5);
-        assert_eq!(at(12, 9), 5);
-        assert_eq!(at(15, 9), 7);
-        assert_eq!(at(100, 9), 9);
+        let mut drained_at = |second: u64, index| tracker.drained_index(index, second * SECOND);
+        assert_eq!(drained_at(1, 5), 0);
+        assert_eq!(drained_at(5, 7), 0);
+        assert_eq!(drained_at(11, 7), 5);
+        assert_eq!(drained_at(12, 9), 5);
+        assert_eq!(drained_at(15, 9), 7);
+        assert_eq!(drained_at(100, 9), 9);
     }
 }

@@ -39,7 +39,7 @@ pub(crate) async fn assign_types(
         if latest.live_group(group).is_none_or(|info| info.type_authority != NodeId(cores.node())) {
             return Err("another node now assigns field types for this shard group".to_owned());
         }
-        if is_being_freed(&latest, group, &fields) {
+        if has_pending_type_reset(&latest, group, &fields) {
             return Err("a delete of the measurement is in progress".to_owned());
         }
         let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
@@ -59,10 +59,10 @@ pub(crate) async fn assign_types(
 
 /// Returns true if a running delete resets the field types of one of these measurements. Until it finishes,
 /// only some nodes have dropped the old types, so an assignment could restore them.
-fn is_being_freed(meta: &ClusterMeta, group: ShardGroupId, fields: &Fields) -> bool {
+fn has_pending_type_reset(meta: &ClusterMeta, group: ShardGroupId, fields: &Fields) -> bool {
     let running = meta.pending_deletes.iter().filter(|delete| !delete.is_acknowledged);
     running.map(|delete| &delete.target).any(|target| {
-        target.groups(meta).any(|(_, info)| info.id == group && target.frees_types_in(info))
+        target.groups(meta).any(|(_, info)| info.id == group && target.clears_field_types_in(info))
             && target
                 .measurements
                 .iter()
@@ -81,6 +81,6 @@ async fn fetch_known_fields(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId
 /// if the request cannot be decoded.
 pub(crate) async fn serve_known_fields(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     let (group, fields): (ShardGroupId, Fields) = decode_exact(body).ok()?;
-    let known = cores.known_fields(group, fields).await.unwrap_or_default();
-    Some(encode(&known))
+    let known_fields = cores.known_fields(group, fields).await.unwrap_or_default();
+    Some(encode(&known_fields))
 }

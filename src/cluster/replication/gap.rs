@@ -51,15 +51,15 @@ binary_struct!(LocalGap { gap, progress });
 
 impl LocalGap {
     pub(crate) fn progress_of(&self, node: NodeId) -> Option<u64> {
-        self.progress.iter().find(|(existing, _)| *existing == node).map(|(_, clock)| *clock)
+        self.progress.iter().find(|(existing, _)| *existing == node).map(|(_, timestamp)| *timestamp)
     }
 
     /// Returns the HLC timestamp from which row versions must be retained to repair this gap.
     pub(crate) fn versions_from(&self) -> u64 {
         self.progress
             .iter()
-            .map(|(_, clock)| *clock)
-            .filter(|clock| *clock < EXHAUSTED)
+            .map(|(_, timestamp)| *timestamp)
+            .filter(|timestamp| *timestamp < EXHAUSTED)
             .fold(self.gap.since, u64::min)
     }
 }

@@ -213,30 +213,30 @@ impl ReplicaService {
         let batches = decode_batches(body).ok()?;
         // Advance the clock, so that this node's later overwrites get higher versions.
         batches.iter().for_each(|request| self.cores.observe_timestamp(request.write.batch.version().0));
-        let newest = batches.iter().map(|request| request.epoch).max().unwrap_or(0);
-        self.wait_for_meta_index(newest).await;
+        let newest_epoch = batches.iter().map(|request| request.epoch).max().unwrap_or(0);
+        self.wait_for_meta_index(newest_epoch).await;
         let mut results = vec![ReplicaWriteResult::ShardDropped; batches.len()];
         let mut by_core: Vec<(usize, Vec<usize>, Vec<ShardWrite>)> = Vec::new();
-        for (at, ReplicaWrite { epoch, write }) in batches.into_iter().enumerate() {
+        for (position, ReplicaWrite { epoch, write }) in batches.into_iter().enumerate() {
             let core = match self.core_of(&write, epoch) {
                 Ok(core) => core,
                 Err(failure) => {
-                    results[at] = failure;
+                    results[position] = failure;
                     continue;
                 }
             };
             match by_core.iter_mut().find(|(existing, ..)| *existing == core) {
                 Some((_, positions, writes)) => {
-                    positions.push(at);
+                    positions.push(position);
                     writes.push(write);
                 }
-                None => by_core.push((core, vec![at], vec![write])),
+                None => by_core.push((core, vec![position], vec![write])),
             }
         }
-        let calls = by_core.into_iter().map(|(core, positions, writes)| async move {
+        let requests = by_core.into_iter().map(|(core, positions, writes)| async move {
             (positions, self.cores.write(core, writes).await)
         });
-        for (positions, written) in join_all(calls.collect()).await {
+        for (positions, written) in join_all(requests.collect()).await {
             let result = match written {
                 Ok(_) => ReplicaWriteResult::Stored,
                 Err(error @ tidemark_engine::Error::Limit { .. }) => {
@@ -244,7 +244,7 @@ impl ReplicaService {
                 }
                 Err(error) => ReplicaWriteResult::Rejected(error.to_string()),
             };
-            positions.into_iter().for_each(|at| results[at] = result.clone());
+            positions.into_iter().for_each(|position| results[position] = result.clone());
         }
         let mut response = Vec::with_capacity(results.len());
         results.iter().for_each(|result| result.put(&mut response));
@@ -292,7 +292,7 @@ impl ReplicaService {
         let meta = self.cores.view().current();
         let mut local_shards = self.local_shards.borrow_mut();
         if local_shards.index != Some(meta.index) {
-            let owned = meta.shards_of(NodeId(self.cores.node()));
+            let owned = meta.shards_on(NodeId(self.cores.node()));
             let entries =
                 owned.filter_map(|(_, shard, _)| Some((shard.id, (self.cores.core_of(shard)?, shard.epoch))));
             *local_shards = LocalShards { index: Some(meta.index), shards: entries.collect() };
@@ -301,7 +301,7 @@ impl ReplicaService {
             Some((core, local_epoch)) if *local_epoch <= epoch => Ok(*core),
             Some((_, local_epoch)) => Err(ReplicaWriteResult::OwnersChanged(*local_epoch)),
             None => match meta.live_group(write.group).and_then(|group| group.shard(write.shard)) {
-                Some(elsewhere) => Err(ReplicaWriteResult::OwnersChanged(elsewhere.epoch)),
+                Some(remote_shard) => Err(ReplicaWriteResult::OwnersChanged(remote_shard.epoch)),
                 None if epoch > meta.index => {
                     Err(ReplicaWriteResult::Rejected("the node's cluster metadata is out of date".to_owned()))
                 }
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn write_results_round_trip_and_count_must_match() {
-        let all = [
+        let results = [
             ReplicaWriteResult::Stored,
             ReplicaWriteResult::Rejected("disk full: 7 bytes free".to_owned()),
             ReplicaWriteResult::OwnersChanged(300),
@@ -340,8 +340,8 @@ mod tests {
             ReplicaWriteResult::TooLarge("write pool exceeded".to_owned()),
         ];
         let mut response = Vec::new();
-        all.iter().for_each(|result| result.put(&mut response));
-        assert_eq!(decode_write_results(&response, 5).as_deref(), Ok(&all[..]));
+        results.iter().for_each(|result| result.put(&mut response));
+        assert_eq!(decode_write_results(&response, 5).as_deref(), Ok(&results[..]));
         assert!(decode_write_results(&response, 4).is_err() && decode_write_results(&response, 6).is_err());
     }
 

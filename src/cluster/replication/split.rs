@@ -34,26 +34,28 @@ pub(crate) async fn send_in_parts<'a, R: Response, E>(
     batches: impl Iterator<Item = &'a Batch>,
     send: impl AsyncFn(&[Part<'a>]) -> Result<Vec<R>, E>,
 ) -> Result<Vec<R>, E> {
-    let all: Vec<Part<'a>> = batches.map(Cow::Borrowed).enumerate().collect();
-    let mut responses: Vec<Option<R>> = all.iter().map(|_| None).collect();
+    let all_parts: Vec<Part<'a>> = batches.map(Cow::Borrowed).enumerate().collect();
+    let mut responses: Vec<Option<R>> = all_parts.iter().map(|_| None).collect();
     // A stack: the next request is the last one.
-    let mut requests = vec![all];
+    let mut requests = vec![all_parts];
     while let Some(mut parts) = requests.pop() {
-        parts.retain(|(at, _)| responses[*at].as_ref().is_none_or(|r| r.is_stored() || r.is_too_large()));
+        parts.retain(|(index, _)| {
+            responses[*index].as_ref().is_none_or(|r| r.is_stored() || r.is_too_large())
+        });
         if parts.is_empty() {
             continue;
         }
-        let (received, is_alone) = (send(&parts).await?, parts.len() == 1);
+        let (received, is_single_part) = (send(&parts).await?, parts.len() == 1);
         let mut rejected = Vec::new();
-        for ((at, batch), response) in parts.into_iter().zip(received) {
-            if response.is_too_large() && !is_alone {
-                rejected.push((at, batch));
+        for ((index, batch), response) in parts.into_iter().zip(received) {
+            if response.is_too_large() && !is_single_part {
+                rejected.push((index, batch));
             } else if response.is_too_large() && batch.row_count() > 1 {
                 let merged = matches!(batch, Cow::Borrowed(_)).then(|| merge_duplicates(&batch)).flatten();
-                let halves = halves(merged.as_ref().unwrap_or(&batch));
-                requests.extend(halves.into_iter().rev().map(|half| vec![(at, Cow::Owned(half))]));
-            } else if responses[at].is_none() || !response.is_stored() {
-                responses[at] = Some(response);
+                let halves = split_in_half(merged.as_ref().unwrap_or(&batch));
+                requests.extend(halves.into_iter().rev().map(|half| vec![(index, Cow::Owned(half))]));
+            } else if responses[index].is_none() || !response.is_stored() {
+                responses[index] = Some(response);
             }
         }
         if !rejected.is_empty() {
@@ -115,7 +117,7 @@ fn last_values<'a>(batch: &'a Batch, rows: &[RowRef<'a>]) -> Vec<(Field<'a>, &'a
 
 /// Returns the first and the second half of a batch's rows, each with only the series and shapes that it
 /// uses. An empty half is omitted.
-fn halves(batch: &Batch) -> Vec<Batch> {
+fn split_in_half(batch: &Batch) -> Vec<Batch> {
     let (keys, mut rows) = (batch.series().decode_all(), batch.rows());
     let counts = [batch.row_count() / 2, batch.row_count().div_ceil(2)];
     let half = |count| {
@@ -142,8 +144,8 @@ fn halves(batch: &Batch) -> Vec<Batch> {
 fn finish_like(original: &Batch, mut builder: BatchBuilder) -> Batch {
     let (clock, node) = original.version();
     let mut batch = builder.finish(clock, node);
-    if original.is_checked() {
-        batch.set_checked();
+    if original.are_types_checked() {
+        batch.mark_types_checked();
     }
     batch
 }
@@ -169,7 +171,7 @@ mod tests {
         let shape = builder.add_shape(b"m", [(FieldType::Boolean, &b"v"[..])].into_iter());
         sizes.iter().for_each(|size| builder.add_row(series, shape, *size, &[1]));
         let mut batch = builder.finish(7, 1);
-        batch.set_checked();
+        batch.mark_types_checked();
         batch
     }
 
@@ -178,7 +180,7 @@ mod tests {
         let batches: Vec<_> = batches.iter().map(|sizes| batch(sizes)).collect();
         let stored = RefCell::new(Vec::new());
         let responses = block_on(send_in_parts(batches.iter(), async |parts: &[Part<'_>]| {
-            assert!(parts.iter().all(|(_, part)| part.is_checked() && part.version() == (7, 1)));
+            assert!(parts.iter().all(|(_, part)| part.are_types_checked() && part.version() == (7, 1)));
             let sizes: Vec<_> =
                 parts.iter().flat_map(|(_, part)| part.rows()).map(|row| row.timestamp).collect();
             let response = if sizes.iter().sum::<i64>() > 10 {

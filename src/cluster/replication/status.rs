@@ -5,7 +5,7 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::task::join::join_all;
 
-use crate::cores::{Cores, GapClocks, PendingReplication};
+use crate::cores::{Cores, GapTimestamps, PendingReplication};
 
 /// A write of this age has been replicated to, or hinted for, every owner. Longer than the write timeout.
 pub(crate) const REPLICATION_WINDOW_NS: u64 = 15_000_000_000;
@@ -34,7 +34,7 @@ pub(crate) struct ReplicationStatus {
     /// peer that holds its hints.
     pub lagging: Vec<NodeId>,
     /// Missing writes that nodes must fetch from other replicas.
-    pub gaps: GapClocks,
+    pub gaps: GapTimestamps,
     /// The node has received every write below this timestamp that peers push to it, directly or as hints.
     pub received_until: u64,
     /// Whether the node is under heavy ingest.
@@ -59,17 +59,17 @@ impl ReplicationStatus {
     /// Returns the timestamp of the oldest write or delete that the reporting node has yet to deliver to
     /// `node`.
     pub(super) fn oldest_pending_for(&self, node: NodeId) -> Option<u64> {
-        clock_of(&self.pending, node)
+        timestamp_for_node(&self.pending, node)
     }
 
     /// Returns the oldest timestamp that `node` is known to be missing, whether pending or in a gap.
     pub(super) fn oldest_missing_on(&self, node: NodeId) -> Option<u64> {
-        self.oldest_pending_for(node).into_iter().chain(clock_of(&self.gaps.since, node)).min()
+        self.oldest_pending_for(node).into_iter().chain(timestamp_for_node(&self.gaps.since, node)).min()
     }
 }
 
-fn clock_of(clocks: &[(NodeId, u64)], node: NodeId) -> Option<u64> {
-    clocks.iter().find(|(id, _)| *id == node).map(|(_, clock)| *clock)
+fn timestamp_for_node(timestamps: &[(NodeId, u64)], node: NodeId) -> Option<u64> {
+    timestamps.iter().find(|(id, _)| *id == node).map(|(_, timestamp)| *timestamp)
 }
 
 /// Returns this node's status, or `None` if it is not available yet.
@@ -89,20 +89,27 @@ pub(super) async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(Repli
             None => pending,
         });
     }
-    let PendingReplication { clock, settled, oldest_pending, received, gaps, is_busy } = total?;
+    let PendingReplication {
+        timestamp: clock,
+        replicated_until: settled,
+        oldest_pending,
+        received,
+        gaps,
+        is_busy,
+    } = total?;
     let progress = cores.cluster_progress();
     let woken = || progress.dormant.iter().filter(|(node, since)| received.get(node) >= Some(since));
     let status = ReplicationStatus {
-        incarnation: cores.started(),
+        incarnation: cores.start_timestamp(),
         index: cores.view().current().index,
         clock,
         ceiling: cores.hlc_upper_bound(),
         replicated_until: settled,
-        others_replicated_until: woken().map(|(_, since)| *since).fold(progress.settled, u64::min),
+        others_replicated_until: woken().map(|(_, since)| *since).fold(progress.replicated_until, u64::min),
         pending: oldest_pending.into_iter().collect(),
         lagging: progress.oldest_missing.iter().map(|(node, _)| *node).collect(),
         gaps,
-        received_until: progress.arrived,
+        received_until: progress.arrived_until,
         is_busy,
     };
     Some((status, woken().map(|(node, _)| *node).collect()))

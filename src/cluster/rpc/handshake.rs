@@ -120,7 +120,8 @@ impl Handshaker {
             return Ok(address);
         }
         let name = address.to_owned();
-        let resolved = self.runtime.offload(move || name.to_socket_addrs().map(|mut all| all.next())).await;
+        let resolved =
+            self.runtime.offload(move || name.to_socket_addrs().map(|mut addresses| addresses.next())).await;
         let busy = || std::io::Error::other("name resolution is temporarily unavailable");
         let address = resolved.ok_or_else(busy)??;
         address.ok_or_else(|| std::io::Error::other("the host name did not resolve to any address").into())
@@ -138,7 +139,7 @@ impl Handshaker {
         let dialed = self.dial(address, Lane::LowLatency, NodeId(0)).await;
         let (client, io_task) = dialed.map_err(|error| RpcError::NotSent(error.to_string()))?;
         let request = Request {
-            call: method.number(),
+            method: method.number(),
             is_urgent: true,
             body,
             timeout_ms: Some(timeout.as_millis() as u64),

@@ -37,11 +37,12 @@ mod tests {
 
     #[test]
     fn reason_is_logged_once_a_minute_across_cores() {
-        let (one, minute_ns) = (LogRateLimiter::default(), 60_000_000_000);
-        let other = one.clone();
-        assert!(one.should_log("a", 100 * minute_ns) && one.should_log("b", 100 * minute_ns));
+        let (limiter, minute_ns) = (LogRateLimiter::default(), 60_000_000_000);
+        let other_core_limiter = limiter.clone();
+        assert!(limiter.should_log("a", 100 * minute_ns) && limiter.should_log("b", 100 * minute_ns));
         assert!(
-            !other.should_log("a", 101 * minute_ns - 1_000_000) && other.should_log("a", 101 * minute_ns)
+            !other_core_limiter.should_log("a", 101 * minute_ns - 1_000_000)
+                && other_core_limiter.should_log("a", 101 * minute_ns)
         );
     }
 }

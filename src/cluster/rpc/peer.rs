@@ -96,7 +96,7 @@ impl Peer {
     pub(crate) fn state(&self, now_ns: u64) -> NodeState {
         let started_ns = match &*self.low_latency.state.borrow() {
             State::Failing(_) => return NodeState::Unreachable,
-            State::Open(client) if client.silent_ms() >= UNREACHABLE_AFTER_MS => {
+            State::Open(client) if client.unresponsive_ms() >= UNREACHABLE_AFTER_MS => {
                 return NodeState::Unreachable;
             }
             State::Dialing { since_ns } => Some(*since_ns),
@@ -275,7 +275,7 @@ impl Link {
             return self.set_state(State::Idle);
         }
         self.set_state(State::Open(Rc::new(client)));
-        let begun_ms = self.handshaker.runtime.monotonic_ms();
+        let connected_at_ms = self.handshaker.runtime.monotonic_ms();
         let result = io_task.await;
         let is_current =
             matches!(&*self.state.borrow(), State::Open(client) if client.close_reason().is_some());
@@ -288,7 +288,7 @@ impl Link {
         }
         // Reconnect immediately to find out whether the node is still up. If the connection was short-lived,
         // wait for the next tick to avoid a busy loop.
-        let lasted_ms = self.handshaker.runtime.monotonic_ms() - begun_ms;
+        let lasted_ms = self.handshaker.runtime.monotonic_ms() - connected_at_ms;
         if is_current && self.lane == Lane::LowLatency && lasted_ms > STABLE_MS {
             self.open();
         }

@@ -101,7 +101,7 @@ impl Inner {
         let timed_out = || Err(format!("no connection within {timeout:?}"));
         let client = connected.unwrap_or_else(timed_out).map_err(RpcError::NotSent)?;
         let is_urgent = method.priority() == Priority::Control;
-        let request = Request { call: method.number(), is_urgent, body, timeout_ms };
+        let request = Request { method: method.number(), is_urgent, body, timeout_ms };
         Ok(if is_unary { client.call(request) } else { client.call_streaming(request) }?)
     }
 }
@@ -114,7 +114,7 @@ struct OutboundRequest {
 
 /// Returns true if the method's latency counts toward the node's health. These are the methods that writes
 /// and consensus wait for.
-fn is_measured(method: RpcMethod) -> bool {
+fn is_latency_tracked(method: RpcMethod) -> bool {
     matches!(method, RpcMethod::Raft | RpcMethod::Write | RpcMethod::RegisterFields)
 }
 
@@ -152,7 +152,7 @@ impl Nodes for Peers {
         Box::pin(async move {
             let (runtime, peer) = (&inner.handshaker.runtime, inner.peer(node));
             let started_ns = runtime.monotonic_ns();
-            let in_flight = is_measured(method).then(|| peer.latency.begin(started_ns));
+            let in_flight = is_latency_tracked(method).then(|| peer.latency.begin(started_ns));
             let timeout_ms = Some(timeout.as_millis() as u64);
             let mut response = inner
                 .send(&peer, method, OutboundRequest { body, is_unary: true, timeout_ms }, timeout)

@@ -138,7 +138,7 @@ impl Server {
 
     /// Spawns the handler for a request.
     fn dispatch(&self, from: NodeId, request: Request) {
-        let Request { call: method_number, body, responder, memory } = request;
+        let Request { method: method_number, body, responder, memory } = request;
         let Some(method) = RpcMethod::from_number(method_number) else {
             return responder.sender().reject_unsupported();
         };
@@ -177,8 +177,9 @@ struct StreamResponder(server::ChunkSender);
 impl Responder for StreamResponder {
     fn send(&mut self, chunk: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), RpcError>> + '_>> {
         Box::pin(async move {
-            let gone = || RpcError::Unknown("the caller is no longer waiting for the response".to_owned());
-            self.0.send(chunk).await.then_some(()).ok_or_else(gone)
+            let canceled_error =
+                || RpcError::Unknown("the caller is no longer waiting for the response".to_owned());
+            self.0.send(chunk).await.then_some(()).ok_or_else(canceled_error)
         })
     }
 

@@ -58,7 +58,7 @@ pub(crate) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
             }
             Ok(Step::IdleUntil(until_ns)) => {
                 let wait = Duration::from_nanos(until_ns.saturating_sub(runtime.monotonic_ns()));
-                futures_lite::future::or(store.background_wanted(), runtime.sleep(wait)).await;
+                futures_lite::future::or(store.wait_for_background_work(), runtime.sleep(wait)).await;
             }
             Err(Error::Closed) => return,
             Err(error) => {

@@ -100,7 +100,8 @@ impl<D: Disk> Server<D> {
 }
 
 fn parse_manifest(bytes: &[u8]) -> Result<Manifest> {
-    let malformed =
-        |(_, what): (u64, &str)| Error::Invalid(format!("invalid manifest from the source replica: {what}"));
+    let malformed = |(_, reason): (u64, &str)| {
+        Error::Invalid(format!("invalid manifest from the source replica: {reason}"))
+    };
     Manifest::from_bytes(bytes).map_err(malformed)
 }

@@ -46,8 +46,8 @@ pub(super) async fn drain<D: Disk>(
                     serve_call(server.serve(request), reply, cancel).await;
                 });
             }
-            Message::Scan { request, is_long, batches: pieces, cancel } => {
-                runtime.spawn_query(is_long, server.send_scan(request, pieces, cancel));
+            Message::Scan { request, is_long, batches, cancel } => {
+                runtime.spawn_query(is_long, server.send_scan(request, batches, cancel));
             }
             Message::ScanExpected => runtime.stay_awake(),
             Message::Connection(connection) => {
@@ -68,16 +68,16 @@ pub(super) async fn propagate_read_only<D: Disk>(store: Store<D>, cores: Cores) 
 /// Installs each committed metadata version on all cores, in order, and removes dropped shards. Runs as its
 /// own task on core 0, so that a cancelled caller cannot interrupt it.
 pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, applied: flume::Receiver<MetaUpdate>) {
-    while let Ok(MetaUpdate { mut data, mut dropped_shards }) = applied.recv_async().await {
+    while let Ok(MetaUpdate { mut meta, mut dropped_shards }) = applied.recv_async().await {
         for newer in applied.drain() {
-            data = newer.data;
+            meta = newer.meta;
             dropped_shards.extend(newer.dropped_shards);
         }
-        let before = server.cores.view().current();
-        if data.nodes.len() > 1 {
-            dropped_shards.extend(before.shards_moved_away_in(&data, NodeId(server.cores.node())));
+        let previous_meta = server.cores.view().current();
+        if meta.nodes.len() > 1 {
+            dropped_shards.extend(previous_meta.shards_moved_away_in(&meta, NodeId(server.cores.node())));
         }
-        server.install(data).await;
+        server.install(meta).await;
         if !dropped_shards.is_empty() {
             let dropped = dropped_shards.into_iter().map(|(group, shard)| ShardRef { shard, group });
             server.spawn_drop_shards(dropped.collect());

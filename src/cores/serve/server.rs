@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, look_up};
+use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, fetch_types};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
@@ -40,7 +40,7 @@ pub(crate) struct Server<D: Disk> {
     pub(super) store: Store<D>,
     pub(super) cores: Cores,
     /// Set only on core 0.
-    meta: Option<MetaStore>,
+    meta_store: Option<MetaStore>,
     pub(super) services: Rc<dyn NodeServices>,
     pub(super) digests: RefCell<Digests>,
     /// The last write rate sample: its time, the total of values written, and whether the core was busy.
@@ -86,7 +86,7 @@ impl<D: Disk> Server<D> {
         services: Rc<dyn NodeServices>,
     ) -> Self {
         let (digests, write_rate_sample, received) = Default::default();
-        Self { store, cores, meta, services, digests, write_rate_sample, received }
+        Self { store, cores, meta_store: meta, services, digests, write_rate_sample, received }
     }
 
     pub(super) async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
@@ -107,25 +107,25 @@ impl<D: Disk> Server<D> {
                 CoreReply::Fields(self.store.register_fields(group, requested).await)
             }
             CoreRequest::KnownFields { group, requested } => {
-                CoreReply::Fields(self.store.known_fields(group, requested).await)
+                CoreReply::Fields(self.store.registered_fields(group, requested).await)
             }
             CoreRequest::Delete(request) => CoreReply::Done(self.store.delete(request, self.now_ns()).await),
             CoreRequest::DropShards(shards) => CoreReply::Done(self.drop_shards(shards).await),
             CoreRequest::ForgetMeasurement { group, measurement } => {
                 CoreReply::Done(self.store.forget_measurement(group, &measurement).await)
             }
-            CoreRequest::Catalog(request) => CoreReply::Catalog(self.catalog(request).await),
+            CoreRequest::SchemaQuery(request) => CoreReply::Schema(self.query_schema(request).await),
             CoreRequest::Propose(command) => CoreReply::Proposed(self.propose(command).await),
             CoreRequest::Leader => {
-                let this = NodeId(self.cores.node());
-                CoreReply::Leader(self.meta.as_ref().and_then(|meta| meta.leader_node(this)))
+                let local_node = NodeId(self.cores.node());
+                CoreReply::Leader(self.meta_store.as_ref().and_then(|meta| meta.leader_node(local_node)))
             }
             CoreRequest::CatchUp => {
                 self.catch_up().await;
                 CoreReply::Done(Ok(()))
             }
-            CoreRequest::InstallMetadata(data) => {
-                self.install_local(data);
+            CoreRequest::InstallMetadata(meta) => {
+                self.install_local(meta);
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::PendingReplication => CoreReply::PendingReplication(self.pending_replication()),
@@ -134,7 +134,7 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::UpdateProgress(progress) => {
                 self.store.set_watermark(progress.watermark);
-                self.store.retain_wal_since(self.cores.version().0, progress.settled);
+                self.store.retain_wal_since(self.cores.version().0, progress.replicated_until);
                 self.drop_corrupt_replicas(&progress);
                 self.cores.set_cluster_progress(progress);
                 CoreReply::Done(Ok(()))
@@ -143,7 +143,7 @@ impl<D: Disk> Server<D> {
                 self.store.set_read_only(&reason);
                 CoreReply::Done(Ok(()))
             }
-            CoreRequest::Adopt(entries) => CoreReply::Done(self.store.adopt(entries).await),
+            CoreRequest::AdoptWalEntries(entries) => CoreReply::Done(self.store.adopt(entries).await),
             CoreRequest::Stats => CoreReply::Stats(Box::new(self.stats())),
             CoreRequest::CheckWritable => CoreReply::Done(self.store.check_writable().await),
             CoreRequest::Queries => CoreReply::Queries(self.services.queries()),
@@ -182,14 +182,16 @@ impl<D: Disk> Server<D> {
             self.received
                 .borrow_mut()
                 .entry(node_of(version))
-                .and_modify(|clock| *clock = version.0.max(*clock))
+                .and_modify(|timestamp| *timestamp = version.0.max(*timestamp))
                 .or_insert(version.0);
-            let unknown = self.store.unknown_fields(write.group, &write.batch);
+            let unknown_fields = self.store.unknown_fields(write.group, &write.batch);
             // A late batch, such as a hint, must not restore field types that a delete has freed.
-            if unknown.is_empty() || write.batch.is_checked() && self.store.may_be_deleted(write) {
+            if unknown_fields.is_empty()
+                || write.batch.are_types_checked() && self.store.may_be_deleted(write)
+            {
                 continue;
             }
-            for requested in unknown {
+            for requested in unknown_fields {
                 self.register_fields(write.group, &requested).await?;
             }
         }
@@ -216,9 +218,9 @@ impl<D: Disk> Server<D> {
         requested: &[FieldDefinition],
     ) -> Result<Vec<FieldDefinition>> {
         let registered =
-            look_up(&self.store.field_types(), || self.cores.register_fields(group, requested.to_vec()))
+            fetch_types(&self.store.field_types(), || self.cores.register_fields(group, requested.to_vec()))
                 .await?;
-        self.store.learn_fields(group, &registered);
+        self.store.cache_field_types(group, &registered);
         Ok(registered)
     }
 
@@ -234,25 +236,25 @@ impl<D: Disk> Server<D> {
     /// Commits a command. Returns once all local cores and all up-to-date nodes have applied it.
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
         let unavailable = |error: Error| MetaError::Unavailable(error.to_string());
-        let meta = self.meta.as_ref().ok_or_else(|| unavailable(Error::Closed))?;
+        let meta_store = self.meta_store.as_ref().ok_or_else(|| unavailable(Error::Closed))?;
         if let Some(error) = self.store.read_only_error() {
             return Err(unavailable(error));
         }
-        let ProposalResult { outcome, index } = meta.propose(command).await;
-        if let Some(error @ Error::ReadOnly { .. }) = meta.fatal_error() {
+        let ProposalResult { outcome, index } = meta_store.propose(command).await;
+        if let Some(error @ Error::ReadOnly { .. }) = meta_store.fatal_error() {
             self.store.set_read_only(&error);
         }
         self.cores.view().wait_for_index(index).await;
-        if outcome.is_ok() && !meta.is_alone() {
-            meta.wait_applied(index, self.cores.cluster_progress().known_index).await;
+        if outcome.is_ok() && !meta_store.is_single_node() {
+            meta_store.wait_applied(index, self.cores.cluster_progress().reachable_applied_index).await;
         }
         outcome
     }
 
     async fn catch_up(&self) {
-        let Some(meta) = &self.meta else { return };
+        let Some(meta_store) = &self.meta_store else { return };
         let caught_up = async {
-            if let Some(index) = meta.read_index(CATCH_UP_TIMEOUT).await {
+            if let Some(index) = meta_store.read_index(CATCH_UP_TIMEOUT).await {
                 self.cores.view().wait_for_index(index).await;
             }
         };
@@ -261,39 +263,45 @@ impl<D: Disk> Server<D> {
 
     /// Installs newer metadata on all cores. This core goes last, so that every core has any version visible
     /// here.
-    pub(super) async fn install(&self, data: Arc<ClusterMeta>) {
-        self.cores.broadcast(|| CoreRequest::InstallMetadata(Arc::clone(&data))).await;
-        self.install_local(data);
+    pub(super) async fn install(&self, meta: Arc<ClusterMeta>) {
+        self.cores.broadcast(|| CoreRequest::InstallMetadata(Arc::clone(&meta))).await;
+        self.install_local(meta);
     }
 
     /// Installs newer metadata on this core.
-    fn install_local(&self, data: Arc<ClusterMeta>) {
-        if data.nodes.len() > 1 && self.cores.view().current().nodes.len() == 1 {
+    fn install_local(&self, meta: Arc<ClusterMeta>) {
+        if meta.nodes.len() > 1 && self.cores.view().current().nodes.len() == 1 {
             // Other nodes can now send writes, and some may arrive out of order.
             self.store.set_watermark(0);
         }
-        self.update_joining_shards(&data);
-        self.cores.view().install(data);
+        self.update_joining_shards(&meta);
+        self.cores.view().install(meta);
         self.services.metadata_changed();
     }
 
     fn pending_replication(&self) -> Option<PendingReplication> {
-        let (clock, oldest_pending) = (self.cores.version().0, self.cores.in_flight().oldest());
-        let settled = oldest_pending.values().copied().fold(clock, u64::min);
+        let (timestamp, oldest_pending) = (self.cores.version().0, self.cores.in_flight().oldest());
+        let settled = oldest_pending.values().copied().fold(timestamp, u64::min);
         let (received, gaps) = (self.received.borrow().clone(), self.services.gaps());
-        let mut pending =
-            PendingReplication { clock, settled, oldest_pending, received, gaps, is_busy: self.is_busy() };
-        for (node, clock) in self.services.oldest_hints()? {
-            pending.add_pending(node, clock);
+        let mut pending = PendingReplication {
+            timestamp,
+            replicated_until: settled,
+            oldest_pending,
+            received,
+            gaps,
+            is_busy: self.is_busy(),
+        };
+        for (node, timestamp) in self.services.oldest_hints()? {
+            pending.add_pending(node, timestamp);
         }
         Some(pending)
     }
 
     fn is_busy(&self) -> bool {
         let (now_ns, values) = (self.now_ns(), self.store.values_written());
-        let (since_ns, before, _) = self.write_rate_sample.get();
+        let (since_ns, previous_values, _) = self.write_rate_sample.get();
         if now_ns >= since_ns + BUSY_WINDOW_NS {
-            let is_busy = (values - before).saturating_mul(1_000_000_000) / (now_ns - since_ns)
+            let is_busy = (values - previous_values).saturating_mul(1_000_000_000) / (now_ns - since_ns)
                 >= BUSY_VALUES_PER_SECOND;
             self.write_rate_sample.set((now_ns, values, is_busy));
         }
@@ -301,8 +309,8 @@ impl<D: Disk> Server<D> {
     }
 
     /// Passes the store the shards that this node is joining and whose older rows it does not have yet.
-    pub(in crate::cores) fn update_joining_shards(&self, data: &ClusterMeta) {
-        let joining = data.shards_of(NodeId(self.cores.node()));
+    pub(in crate::cores) fn update_joining_shards(&self, meta: &ClusterMeta) {
+        let joining = meta.shards_on(NodeId(self.cores.node()));
         let joining = joining.filter(|(.., owner)| owner.state == OwnerState::Joining);
         let joining = joining.map(|(_, shard, _)| shard.id).collect();
         self.store.set_joining(joining);
@@ -311,12 +319,13 @@ impl<D: Disk> Server<D> {
     /// Drops this node's replica of each corrupt shard that has a reachable, up-to-date replica elsewhere, so
     /// that the shard is copied again.
     fn drop_corrupt_replicas(&self, progress: &ClusterProgress) {
-        let (data, this) = (self.cores.view().current(), NodeId(self.cores.node()));
+        let (meta, local_node) = (self.cores.view().current(), NodeId(self.cores.node()));
         let is_unreachable =
             |node: NodeId| progress.unreachable.iter().any(|(unreachable, _)| *unreachable == node);
         for ShardRef { shard, group } in self.store.take_corrupt_shards() {
-            let info = data.live_group(group).and_then(|group| group.shard(shard));
-            let mut others = info.into_iter().flat_map(|info| info.serving()).filter(|node| *node != this);
+            let info = meta.live_group(group).and_then(|group| group.shard(shard));
+            let mut others =
+                info.into_iter().flat_map(|info| info.serving()).filter(|node| *node != local_node);
             if !others.any(|node| !progress.is_behind(node) && !is_unreachable(node)) {
                 continue;
             }
@@ -327,14 +336,15 @@ impl<D: Disk> Server<D> {
             let cores = self.cores.clone();
             self.cores.runtime().spawn(Priority::Background, async move {
                 // If this fails, the next read of the corrupt data triggers a retry.
-                let _ = cores.propose(Command::DropReplica { group, shard, node: this }).await;
+                let _ = cores.propose(Command::DropReplica { group, shard, node: local_node }).await;
             });
         }
     }
 
     async fn re_replicate(&self, from: NodeId, since: u64) -> Result<u64> {
-        let (mut recent, mut count) = (self.store.wal_tail(since).await?, 0);
-        while let Some(writes) = recent.next(|version| version.0 >= since && node_of(version) == from).await?
+        let (mut wal_tail, mut count) = (self.store.wal_tail(since).await?, 0);
+        while let Some(writes) =
+            wal_tail.next(|version| version.0 >= since && node_of(version) == from).await?
         {
             count += writes.len() as u64;
             self.services.hint_other_owners(writes).await?;
@@ -355,7 +365,7 @@ impl<D: Disk> Server<D> {
 
     fn stats(&self) -> CoreStats {
         let mut stats = CoreStats {
-            meta_voters: self.meta.as_ref().map_or(0, |meta| meta.voters() as u64),
+            meta_voters: self.meta_store.as_ref().map_or(0, |meta| meta.voters() as u64),
             counters: self.cores.counters().values(),
             store: self.store.stats(),
             ..CoreStats::default()
@@ -364,16 +374,16 @@ impl<D: Disk> Server<D> {
         stats
     }
 
-    async fn catalog(&self, request: SchemaQuery) -> Result<SchemaQueryReply> {
-        let views = self.store.views(&request.shards).await?;
+    async fn query_schema(&self, request: SchemaQuery) -> Result<SchemaQueryReply> {
+        let sources = self.store.views(&request.shards).await?;
         let reservation = self.store.pools().query.reserve(0)?;
-        tidemark_engine::scan::query_schema(views, &request, Some(reservation)).await
+        tidemark_engine::scan::query_schema(sources, &request, Some(reservation)).await
     }
 
     async fn open_scan(&self, request: ScanRequest) -> Result<Box<dyn PulledScan>> {
-        let views = self.store.views(&request.shards).await?;
+        let sources = self.store.views(&request.shards).await?;
         let reservation = self.store.pools().query.reserve(0)?;
-        Ok(Box::new(Scan::<D>::start(views, request, Some(reservation)).await?))
+        Ok(Box::new(Scan::<D>::start(sources, request, Some(reservation)).await?))
     }
 
     /// Runs a scan and sends its chunks in batches, followed by the error if it fails.

@@ -7,9 +7,9 @@ use tidemark_runtime::LocalFuture;
 
 use super::observer::WriteObserver;
 use crate::cores::CoreStats;
-use crate::cores::in_flight::GapClocks;
+use crate::cores::in_flight::GapTimestamps;
 use crate::cores::request::{
-    KillOutcome, LateMark, LateWatch, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
+    KillOutcome, LateRanges, LateWatch, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
 };
 
 /// Operations of the higher layers that other cores can request.
@@ -21,7 +21,7 @@ pub trait NodeServices: 'static {
     fn kill_query(&self, id: u64) -> KillOutcome;
     /// Called after this core installs newer metadata.
     fn metadata_changed(&self);
-    fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateMark>;
+    fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateRanges>;
     /// Returns an observer for a write to `group`, or `None` if no continuous query reads that group.
     /// `time` is any timestamp of the write.
     fn observe_write(&self, _group: ShardGroupId, _time: i64) -> Option<Box<dyn WriteObserver + '_>> {
@@ -38,7 +38,7 @@ pub trait NodeServices: 'static {
     /// before the restart are still loading.
     fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>>;
     /// Returns the gaps known to this core: writes that nodes are missing and that have no hints.
-    fn gaps(&self) -> GapClocks;
+    fn gaps(&self) -> GapTimestamps;
     /// Stores encoded batches as hints for all other owners of their shards. The hints are durable on
     /// success.
     fn hint_other_owners(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;

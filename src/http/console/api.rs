@@ -41,8 +41,8 @@ impl Http {
             _ => return Err(ApiError::not_found(format!("unknown console endpoint: {name}"))),
         };
         self.authorize_topic(topic, user.as_ref())?;
-        let data = self.cores.view().current();
-        Ok(reply::with_body(200, JSON, self.executor.reports().collect_all(&data, topic).await))
+        let meta = self.cores.view().current();
+        Ok(reply::with_body(200, JSON, self.executor.reports().collect_all(&meta, topic).await))
     }
 
     /// Allows every user to read node health, like `/metrics`. Other topics reveal queries and require an
@@ -57,7 +57,7 @@ impl Http {
 
     /// Describes the current user and the features available to them.
     fn session_info(&self, user: Option<&UserInfo>) -> Value {
-        let data = self.cores.view().current();
+        let meta = self.cores.view().current();
         let auth_enabled = self.config.http.auth_enabled;
         let privileges = user.map(|user| user.privileges.as_slice()).unwrap_or_default();
         let databases: Map<String, Value> = privileges
@@ -70,10 +70,10 @@ impl Http {
             "databases": databases,
             "users": auth_enabled,
             // Nothing else is allowed until an administrator exists.
-            "wantsAdmin": auth_enabled && !data.has_admin(),
+            "wantsAdmin": auth_enabled && !meta.has_admin(),
             "readOnly": self.config.http.console_read_only,
             "version": env!("CARGO_PKG_VERSION"),
-            "nodes": data.nodes.len(),
+            "nodes": meta.nodes.len(),
             "monitor": self.config.monitor.store_database,
         })
     }

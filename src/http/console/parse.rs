@@ -112,15 +112,17 @@ fn time_range(select: &SelectStatement, now: i64) -> Bounds {
     if select.limit > 0 {
         return Bounds::default();
     }
-    let clock = TimeContext { now, zone: select.time_zone.as_deref().and_then(Zone::from_name) };
-    let own = condition::split(select.condition.as_deref(), clock).map(|(_, own)| own).unwrap_or_default();
-    let sources = union(select.sources.iter().map(|source| match source {
+    let time_context = TimeContext { now, zone: select.time_zone.as_deref().and_then(Zone::from_name) };
+    let condition_bounds = condition::split(select.condition.as_deref(), time_context)
+        .map(|(_, condition_bounds)| condition_bounds)
+        .unwrap_or_default();
+    let source_bounds = union(select.sources.iter().map(|source| match source {
         Source::Measurement(_) => Bounds::default(),
         Source::Subquery(inner) => time_range(inner, now),
     }));
     Bounds {
-        min: own.min.into_iter().chain(sources.min).max(),
-        max: own.max.into_iter().chain(sources.max).min(),
+        min: condition_bounds.min.into_iter().chain(source_bounds.min).max(),
+        max: condition_bounds.max.into_iter().chain(source_bounds.max).min(),
     }
 }
 

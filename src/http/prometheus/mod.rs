@@ -29,7 +29,7 @@ use crate::auth::privilege;
 use crate::cores::counters;
 use crate::error::ApiError;
 use crate::statement::executor::RequestContext;
-use crate::write::{WriteError, WriteRequest, Written};
+use crate::write::{WriteError, WriteRequest, WriteSummary};
 use message::{Label, LabelMatcher, MatcherKind, Query, ReadRequest, ReadResponse, Sample, TimeSeries};
 
 /// The label that holds a metric's name.
@@ -84,17 +84,18 @@ impl Http {
         &self,
         head: &Head,
         request: &WriteRequest<'_>,
-        all: &[TimeSeries],
-    ) -> Result<Written, WriteError> {
-        let (mut totals, mut points, budget) =
+        timeseries: &[TimeSeries],
+    ) -> Result<WriteSummary, WriteError> {
+        let (mut totals, mut points, yield_budget) =
             (WriteTotals::default(), Points::new(request.validate_keys), YieldBudget::new());
         let mut dropped = 0;
-        for series in all {
-            let at = points.series(name(&series.labels).as_bytes(), series.labels.iter().map(Label::tag));
+        for series in timeseries {
+            let series_id =
+                points.series(name(&series.labels).as_bytes(), series.labels.iter().map(Label::tag));
             for sample in &series.samples {
                 if sample.value.is_finite() {
                     let timestamp = sample.timestamp.saturating_mul(1_000_000);
-                    points.add(at, timestamp, [(FIELD, Value::Float(sample.value))]);
+                    points.add(series_id, timestamp, [(FIELD, Value::Float(sample.value))]);
                 } else {
                     dropped += 1;
                 }
@@ -104,7 +105,7 @@ impl Http {
                 let batch = std::mem::replace(&mut points, Points::new(request.validate_keys));
                 totals.add(self.write_batch(head, request, batch).await);
             }
-            budget.consume(SERIES_NS).await;
+            yield_budget.consume(SERIES_NS).await;
         }
         counters::add(&self.cores.counters().prometheus_samples_dropped, dropped);
         totals.add(self.write_batch(head, request, points).await);
@@ -116,7 +117,7 @@ impl Http {
         head: &Head,
         request: &WriteRequest<'_>,
         points: Points,
-    ) -> Result<Written, WriteError> {
+    ) -> Result<WriteSummary, WriteError> {
         let written = self.writer.write_points(request, &points).await;
         self.writer.rejects.record_points(request, &written, points, || senders(head));
         written
@@ -148,8 +149,8 @@ impl Http {
         let context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
         let statement = context.resolve(statement);
         if self.config.http.auth_enabled {
-            let data = self.cores.view().current();
-            privilege::authorize(std::slice::from_ref(&statement), context.user.as_ref(), &data)
+            let meta = self.cores.view().current();
+            privilege::authorize(std::slice::from_ref(&statement), context.user.as_ref(), &meta)
                 .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
         }
         let mut sink = SeriesSink { names, reservation: self.bodies.empty(), series: Vec::new() };
@@ -170,8 +171,8 @@ impl Http {
     /// Decompresses the body, after reserving memory for its declared size.
     async fn snappy_body(&self, head: &Head, body: RequestBody) -> Result<(Bytes, Reservation), ApiError> {
         let compressed = self.read_body(head, body).await?;
-        let bad = |error: snap::Error| ApiError::bad_request(error.to_string());
-        let length = snap::raw::decompress_len(&compressed).map_err(bad)?;
+        let decompress_error = |error: snap::Error| ApiError::bad_request(error.to_string());
+        let length = snap::raw::decompress_len(&compressed).map_err(decompress_error)?;
         let limit = self.config.http.max_body_size.0;
         // The decoded message needs about as much memory again as its bytes.
         let needed = 2 * length as u64;
@@ -179,7 +180,7 @@ impl Http {
             return Err(ApiError::body_too_large());
         }
         let reservation = self.bodies.try_reserve(needed)?;
-        let bytes = snap::raw::Decoder::new().decompress_vec(&compressed).map_err(bad)?;
+        let bytes = snap::raw::Decoder::new().decompress_vec(&compressed).map_err(decompress_error)?;
         Ok((bytes.into(), reservation))
     }
 }
@@ -199,7 +200,7 @@ struct WriteTotals {
 }
 
 impl WriteTotals {
-    fn add(&mut self, batch: Result<Written, WriteError>) {
+    fn add(&mut self, batch: Result<WriteSummary, WriteError>) {
         match batch {
             Ok(batch) => self.written += batch.points,
             Err(WriteError::Partial { reason, dropped, written }) => {
@@ -211,11 +212,11 @@ impl WriteTotals {
         }
     }
 
-    fn into_result(self) -> Result<Written, WriteError> {
+    fn into_result(self) -> Result<WriteSummary, WriteError> {
         let Self { written, dropped, reason, failure } = self;
         match (failure, reason) {
             (Some(error), _) => Err(error),
-            (None, None) => Ok(Written { points: written }),
+            (None, None) => Ok(WriteSummary { points: written }),
             (None, Some(reason)) => Err(WriteError::Partial { reason, dropped, written }),
         }
     }
@@ -271,8 +272,8 @@ impl NameMatcher {
 
     fn matches(&self, name: &[u8]) -> bool {
         match self {
-            Self::Text(text, wanted) => (text.as_bytes() == name) == *wanted,
-            Self::Pattern(pattern, wanted) => pattern.is_match(name) == *wanted,
+            Self::Text(text, expected) => (text.as_bytes() == name) == *expected,
+            Self::Pattern(pattern, expected) => pattern.is_match(name) == *expected,
         }
     }
 }
@@ -303,8 +304,9 @@ fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec
     conditions.push(time(BinaryOp::GreaterEqual, query.start_timestamp_ms));
     conditions.push(time(BinaryOp::LessEqual, query.end_timestamp_ms));
     let value = VarRef { name: "value".to_owned(), data_type: Some(DataType::Float) };
-    let some = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-    let measurement = Measurement { database: some(database), retention_policy: some(policy), name };
+    let non_empty = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+    let measurement =
+        Measurement { database: non_empty(database), retention_policy: non_empty(policy), name };
     let statement = Statement::Select(Box::new(SelectStatement {
         fields: vec![Field { expr: Expr::VarRef(value), alias: None }],
         sources: vec![Source::Measurement(measurement)],
@@ -354,9 +356,11 @@ impl ResultSink for SeriesSink {
         let labels = labels(&chunk);
         let label_bytes: usize = labels.iter().map(|label| label.name.len() + label.value.len()).sum();
         let bytes = SAMPLE_BYTES * (times.len() + labels.len()) as u64 + 2 * label_bytes as u64;
-        let (wanted, limit) = (self.reservation.bytes() + bytes, self.reservation.limit());
+        let (requested, limit) = (self.reservation.bytes() + bytes, self.reservation.limit());
         self.reservation.grow(bytes).map_err(|_| {
-            QueryError::statement(format!("no memory for a response of {wanted} bytes; the pool has {limit}"))
+            QueryError::statement(format!(
+                "no memory for a response of {requested} bytes; the pool has {limit}"
+            ))
         })?;
         let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
             (Cell::Time(time), Cell::Float(value)) => {
@@ -393,10 +397,10 @@ mod tests {
 
     #[test]
     fn remote_write_v2_is_rejected() {
-        for good in
+        for content_type in
             ["", "application/x-protobuf", "application/x-protobuf; proto=\"prometheus.WriteRequest\""]
         {
-            assert_eq!(check_message(good), Ok(()), "{good}");
+            assert_eq!(check_message(content_type), Ok(()), "{content_type}");
         }
         let error = check_message("application/x-protobuf;proto=io.prometheus.write.v2.Request").unwrap_err();
         assert_eq!(error.status, 415);

@@ -197,17 +197,17 @@ impl Expr {
 
     /// Returns the operands of a chain of `op`, such as `a OR b OR c`, from left to right.
     pub fn operands(&self, op: BinaryOp) -> Vec<&Self> {
-        fn gather<'a>(expr: &'a Expr, op: BinaryOp, operands: &mut Vec<&'a Expr>) {
+        fn collect_operands<'a>(expr: &'a Expr, op: BinaryOp, operands: &mut Vec<&'a Expr>) {
             match expr {
                 Expr::Binary(binary) if binary.op == op => {
-                    gather(&binary.left, op, operands);
-                    gather(&binary.right, op, operands);
+                    collect_operands(&binary.left, op, operands);
+                    collect_operands(&binary.right, op, operands);
                 }
                 other => operands.push(other),
             }
         }
         let mut operands = Vec::new();
-        gather(self, op, &mut operands);
+        collect_operands(self, op, &mut operands);
         operands
     }
 

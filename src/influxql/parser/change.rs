@@ -115,19 +115,19 @@ impl Parser<'_> {
             return Ok(Statement::CreateDatabase(CreateDatabase { name, retention_policy: None }));
         }
         let first = self.next();
-        if !matches!(first.token, Token::DurationWord | Token::Name | Token::Replication | Token::Shard) {
+        if !matches!(first.token, Token::DurationKeyword | Token::Name | Token::Replication | Token::Shard) {
             return Err(ParseError::expected(&first, &["DURATION", "NAME", "REPLICATION", "SHARD"]));
         }
         self.unread();
         let mut policy = DatabaseRetentionPolicy::default();
-        if self.consume_if(Token::DurationWord) {
+        if self.consume_if(Token::DurationKeyword) {
             policy.duration = Some(self.parse_duration()?);
         }
         if self.consume_if(Token::Replication) {
             policy.replication = Some(self.parse_replication()?);
         }
         if self.consume_if(Token::Shard) {
-            self.expect(Token::DurationWord)?;
+            self.expect(Token::DurationKeyword)?;
             policy.shard_duration = self.parse_duration()?;
         }
         if self.consume_if(Token::Name) {
@@ -138,7 +138,7 @@ impl Parser<'_> {
 
     fn parse_create_retention_policy(&mut self) -> Result<Statement> {
         let (name, database) = self.parse_name_on_database()?;
-        self.expect(Token::DurationWord)?;
+        self.expect(Token::DurationKeyword)?;
         let duration = self.parse_duration()?;
         self.expect(Token::Replication)?;
         let replication = self.parse_replication()?;
@@ -156,7 +156,7 @@ impl Parser<'_> {
 
     /// Parses `DURATION d`, rejecting `INF`.
     fn parse_shard_duration(&mut self) -> Result<i64> {
-        self.expect(Token::DurationWord)?;
+        self.expect(Token::DurationKeyword)?;
         let next = self.next();
         if next.token == Token::Inf {
             return Err(ParseError::at(next.position, "invalid duration INF for shard duration"));
@@ -177,19 +177,19 @@ impl Parser<'_> {
             shard_duration: None,
             default: false,
         };
-        let mut found = Vec::new();
+        let mut seen_options = Vec::new();
         loop {
             let lexeme = self.next();
-            if found.contains(&lexeme.token) {
+            if seen_options.contains(&lexeme.token) {
                 let message = format!("found duplicate {} option", lexeme.token.name());
                 return Err(ParseError::at(lexeme.position, &message));
             }
             match lexeme.token {
-                Token::DurationWord => alter.duration = Some(self.parse_duration()?),
+                Token::DurationKeyword => alter.duration = Some(self.parse_duration()?),
                 Token::Replication => alter.replication = Some(self.parse_replication()?),
                 Token::Shard => alter.shard_duration = Some(self.parse_shard_duration()?),
                 Token::Default => alter.default = true,
-                _ if found.is_empty() => {
+                _ if seen_options.is_empty() => {
                     return Err(ParseError::expected(
                         &lexeme,
                         &["DURATION", "REPLICATION", "SHARD", "DEFAULT"],
@@ -200,7 +200,7 @@ impl Parser<'_> {
                     return Ok(Statement::AlterRetentionPolicy(alter));
                 }
             }
-            found.push(lexeme.token);
+            seen_options.push(lexeme.token);
         }
     }
 
@@ -227,7 +227,7 @@ impl Parser<'_> {
             Err(reason) if !select.is_raw() => return Err(self.missing_interval_error(Some(reason))),
             interval => interval,
         };
-        self.expect(Token::EndWord)?;
+        self.expect(Token::EndKeyword)?;
         let interval = interval.map_err(ParseError::new)?.unwrap_or(0);
         let minimum = if resample_every > interval { resample_every } else { interval };
         if resample_for != 0 && minimum > resample_for {

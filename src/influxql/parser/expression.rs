@@ -16,7 +16,7 @@ impl Parser<'_> {
         loop {
             let Some(operator) = self.next().token.operator() else {
                 self.unread();
-                return group(operands, operators);
+                return group_by_precedence(operands, operators);
             };
             let operand = if operator.is_regex() {
                 match self.parse_regex()? {
@@ -216,7 +216,7 @@ fn join(op: BinaryOp, left: Operand, right: Operand) -> Result<Operand> {
 }
 
 /// Builds a tree from a sequence of operands, by descending precedence and left to right.
-fn group(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>) -> Result<Operand> {
+fn group_by_precedence(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>) -> Result<Operand> {
     for precedence in (3..=5).rev() {
         if !operators.iter().any(|op| op.precedence() == precedence) {
             continue;

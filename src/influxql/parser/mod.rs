@@ -81,10 +81,10 @@ impl<'a> Parser<'a> {
 
     /// Returns the next token, including whitespace and comments.
     fn next_raw(&mut self) -> Lexeme {
-        self.next_by(Scanner::scan)
+        self.next_with(Scanner::scan)
     }
 
-    fn next_by(&mut self, scan: impl FnOnce(&mut Scanner<'a>) -> Lexeme) -> Lexeme {
+    fn next_with(&mut self, scan: impl FnOnce(&mut Scanner<'a>) -> Lexeme) -> Lexeme {
         if self.unread_count > 0 {
             self.unread_count -= 1;
             return self.recent[self.recent.len() - 1 - self.unread_count].clone();
@@ -312,7 +312,7 @@ impl<'a> Parser<'a> {
             Some('/') if !self.scanner.starts_with("/*") => {}
             _ => return Ok(None),
         }
-        let lexeme = self.next_by(Scanner::scan_regex);
+        let lexeme = self.next_with(Scanner::scan_regex);
         match lexeme.token {
             Token::Regex => Ok(Some(self.compile_regex(lexeme.text, lexeme.position)?)),
             Token::BadRegex => Err(ParseError::at(lexeme.position, "bad regex: ")),

@@ -91,22 +91,22 @@ impl Parser<'_> {
         Ok(Some(Target { measurement: qualified(segments, name) }))
     }
 
-    pub(super) fn parse_sources(&mut self, subqueries: bool) -> Result<Vec<Source>> {
+    pub(super) fn parse_sources(&mut self, subqueries_allowed: bool) -> Result<Vec<Source>> {
         let mut sources = Vec::new();
         loop {
-            sources.push(self.parse_source(subqueries)?);
+            sources.push(self.parse_source(subqueries_allowed)?);
             if !self.consume_if(Token::Comma) {
                 return Ok(sources);
             }
         }
     }
 
-    fn parse_source(&mut self, subqueries: bool) -> Result<Source> {
+    fn parse_source(&mut self, subqueries_allowed: bool) -> Result<Source> {
         self.count_node()?;
         if let Some(regex) = self.parse_regex()? {
             return Ok(Source::Measurement(qualified(Vec::new(), MeasurementName::Regex(regex))));
         }
-        if subqueries && self.consume_if(Token::OpenParen) {
+        if subqueries_allowed && self.consume_if(Token::OpenParen) {
             self.expect(Token::Select)?;
             let select = self.descend(|parser| parser.parse_select(false))?;
             self.expect(Token::CloseParen)?;
@@ -247,16 +247,16 @@ fn qualified(mut qualifiers: Vec<String>, name: MeasurementName) -> Measurement 
 
 /// Rejects comparison and logical operators in the field list.
 fn reject_conditions(expr: &Expr, position: Position) -> Result<()> {
-    let mut found = None;
+    let mut condition_op = None;
     expr.walk(&mut |expr| {
         if let Expr::Binary(binary) = expr
             && binary.op.precedence() <= 3
-            && found.is_none()
+            && condition_op.is_none()
         {
-            found = Some(binary.op);
+            condition_op = Some(binary.op);
         }
     });
-    let Some(op) = found else { return Ok(()) };
+    let Some(op) = condition_op else { return Ok(()) };
     Err(ParseError::new(format!(
         "invalid operator {} in SELECT clause at line {}, char {}; operator is intended for WHERE clause",
         op.symbol(),

@@ -44,9 +44,9 @@ impl ZoneRules {
     }
 
     pub(crate) fn offset_at(&self, time: i64) -> i64 {
-        let passed = self.transitions.partition_point(|(at, _)| *at <= time);
-        match (&self.recurring, passed.checked_sub(1)) {
-            (Some(recurring), _) if passed == self.transitions.len() => recurring.offset_at(time),
+        let past_transitions = self.transitions.partition_point(|(at, _)| *at <= time);
+        match (&self.recurring, past_transitions.checked_sub(1)) {
+            (Some(recurring), _) if past_transitions == self.transitions.len() => recurring.offset_at(time),
             (_, Some(last)) => i64::from(self.transitions[last].1),
             (_, None) => self.initial_offset,
         }
@@ -198,8 +198,8 @@ impl TransitionRule {
                 let first = days_before(year, month);
                 let next = if month == 12 { days_before(year + 1, 1) } else { days_before(year, month + 1) };
                 // 1970-01-01 was a Thursday.
-                let ahead = (day - (first + 4)).rem_euclid(7);
-                let candidate = first + ahead + (week - 1) * 7;
+                let days_to_weekday = (day - (first + 4)).rem_euclid(7);
+                let candidate = first + days_to_weekday + (week - 1) * 7;
                 if candidate < next { candidate } else { candidate - 7 }
             }
         };
@@ -215,9 +215,9 @@ fn is_leap(year: i64) -> bool {
 fn days_before(year: i64, month: i64) -> i64 {
     const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
     let last = year - 1;
-    let leaps = last.div_euclid(4) - last.div_euclid(100) + last.div_euclid(400) - 477;
+    let leap_days = last.div_euclid(4) - last.div_euclid(100) + last.div_euclid(400) - 477;
     (year - 1970) * 365
-        + leaps
+        + leap_days
         + DAYS_BEFORE_MONTH[month as usize - 1]
         + i64::from(month > 2 && is_leap(year))
 }

@@ -64,8 +64,8 @@ impl AuthFile {
 
 /// Reads and parses the file, unless its stamp equals `last_stamp`.
 fn read_if_changed(path: &str, last_stamp: Option<FileStamp>) -> Option<(FileStamp, Result<Users, String>)> {
-    let stamp_of = |meta: std::fs::Metadata| Some((meta.modified().ok()?, meta.len()));
-    let stamp = std::fs::metadata(path).ok().and_then(stamp_of);
+    let to_stamp = |meta: std::fs::Metadata| Some((meta.modified().ok()?, meta.len()));
+    let stamp = std::fs::metadata(path).ok().and_then(to_stamp);
     if last_stamp == Some(stamp) {
         return None;
     }
@@ -81,18 +81,18 @@ mod tests {
     fn file_is_reread_only_after_it_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("users").display().to_string();
-        let (missing, users) = read_if_changed(&path, None).unwrap();
-        assert!(missing.is_none() && users.is_err());
-        assert!(read_if_changed(&path, Some(missing)).is_none(), "the file is still missing");
+        let (missing_stamp, users) = read_if_changed(&path, None).unwrap();
+        assert!(missing_stamp.is_none() && users.is_err());
+        assert!(read_if_changed(&path, Some(missing_stamp)).is_none(), "the file is still missing");
         std::fs::write(&path, "alice: w0nderl4nd\n").unwrap();
-        let (first, users) = read_if_changed(&path, Some(missing)).unwrap();
-        assert!(users.is_ok() && read_if_changed(&path, Some(first)).is_none());
+        let (first_stamp, users) = read_if_changed(&path, Some(missing_stamp)).unwrap();
+        assert!(users.is_ok() && read_if_changed(&path, Some(first_stamp)).is_none());
         std::fs::write(&path, "alice: w0nderl4nd\nbob\n").unwrap();
-        let (second, users) = read_if_changed(&path, Some(first)).unwrap();
+        let (second_stamp, users) = read_if_changed(&path, Some(first_stamp)).unwrap();
         assert_eq!(users.err().as_deref(), Some("line 2 is not `user: password`"));
         std::fs::remove_file(&path).unwrap();
         assert!(
-            read_if_changed(&path, Some(second))
+            read_if_changed(&path, Some(second_stamp))
                 .is_some_and(|(stamp, users)| stamp.is_none() && users.is_err())
         );
     }

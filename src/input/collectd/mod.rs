@@ -71,8 +71,8 @@ impl TypesDb {
 
 /// Returns a fallback name for the value at `index` among `count` values. Used when `types.db` lists too few
 /// names.
-fn name_by_position(at: usize, count: usize) -> ByteString {
-    if count == 1 { b"value".to_vec() } else { at.to_string().into_bytes() }
+fn name_by_position(index: usize, count: usize) -> ByteString {
+    if count == 1 { b"value".to_vec() } else { index.to_string().into_bytes() }
 }
 
 /// Counters for one listener on one core.
@@ -80,7 +80,7 @@ fn name_by_position(at: usize, count: usize) -> ByteString {
 pub(crate) struct CollectdCounters {
     pub points: Cell<u64>,
     pub bytes: Cell<u64>,
-    pub datagrams_bad: Cell<u64>,
+    pub datagrams_invalid: Cell<u64>,
     pub receive_errors: Cell<u64>,
     pub points_invalid: Cell<u64>,
 }
@@ -99,7 +99,7 @@ pub(crate) struct CollectdInput {
     pub settings: RefCell<Settings>,
     /// The source of the users in `settings`.
     pub auth_file: AuthFile,
-    pub batches: Rc<Batcher>,
+    pub batcher: Rc<Batcher>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
     pub counters: CollectdCounters,
@@ -136,30 +136,30 @@ impl CollectdInput {
         }
         let mut decoder = Decoder { now: self.runtime.wall_ns(), ..Decoder::default() };
         if decoder.read(datagram, &self.settings.borrow(), SecurityLevel::None).is_none() {
-            add(&self.counters.datagrams_bad, 1);
+            add(&self.counters.datagrams_invalid, 1);
             return;
         }
-        add(&self.counters.points, decoder.decoded.len() as u64);
-        add(&self.counters.points_invalid, decoder.invalid);
+        add(&self.counters.points, decoder.points.len() as u64);
+        add(&self.counters.points_invalid, decoder.invalid_count);
         if let Some(type_name) = decoder.unknown_type {
             self.warn_unknown_type(type_name);
         }
-        for point in &decoder.decoded {
-            self.batches.add(from, |points| point.add_to(points)).await;
+        for point in &decoder.points {
+            self.batcher.add(from, |points| point.add_to(points)).await;
         }
     }
 
     /// Warns once about a type with too few source names. Its values are stored under fallback names, so
     /// fixing `types.db` later starts new series.
     fn warn_unknown_type(&self, type_name: ByteString) {
-        let mut logged = self.logged_types.borrow_mut();
-        if logged.len() < LOGGED_TYPES_MAX && !logged.contains(&type_name) {
+        let mut logged_types = self.logged_types.borrow_mut();
+        if logged_types.len() < LOGGED_TYPES_MAX && !logged_types.contains(&type_name) {
             let name = String::from_utf8_lossy(&type_name);
             tracing::warn!(
                 r#type = %name,
                 "types.db is missing names for a collectd type; using fallback names (logged once per type)"
             );
-            logged.push(type_name);
+            logged_types.push(type_name);
         }
     }
 }
@@ -216,10 +216,10 @@ struct Decoder {
     now: i64,
     identifier: Rc<Identifier>,
     time: Option<i64>,
-    decoded: Vec<DecodedPoint>,
+    points: Vec<DecodedPoint>,
     /// The approximate size of `decoded` as line protocol.
     bytes: usize,
-    invalid: u64,
+    invalid_count: u64,
     /// The first type seen with more values than data source names.
     unknown_type: Option<ByteString>,
 }
@@ -249,7 +249,7 @@ impl Decoder {
                     if level >= security.level {
                         self.add_values(&values, &settings.types, settings.join_values);
                     } else {
-                        self.invalid += values.len() as u64;
+                        self.invalid_count += values.len() as u64;
                     }
                     if self.bytes > POINTS_BYTES_MAX {
                         return None;
@@ -280,8 +280,8 @@ impl Decoder {
         let mut inner = Self { now: self.now, bytes: self.bytes, ..Self::default() };
         inner.read(bytes, settings, level)?;
         self.bytes = inner.bytes;
-        self.decoded.append(&mut inner.decoded);
-        self.invalid += inner.invalid;
+        self.points.append(&mut inner.points);
+        self.invalid_count += inner.invalid_count;
         self.unknown_type = self.unknown_type.take().or(inner.unknown_type);
         Some(())
     }
@@ -293,14 +293,14 @@ impl Decoder {
         }
         let name = |at| names.get(at).cloned().unwrap_or_else(|| name_by_position(at, values.len()));
         let is_finite = |(_, value): &(usize, &f64)| value.is_finite();
-        let named: Vec<(ByteString, f64)> =
+        let fields: Vec<(ByteString, f64)> =
             values.iter().enumerate().filter(is_finite).map(|(at, value)| (name(at), *value)).collect();
-        self.invalid += (values.len() - named.len()) as u64;
+        self.invalid_count += (values.len() - fields.len()) as u64;
         if join_values {
-            self.add_point(self.identifier.plugin.clone(), named);
+            self.add_point(self.identifier.plugin.clone(), fields);
             return;
         }
-        for (name, value) in named {
+        for (name, value) in fields {
             let measurement = [&self.identifier.plugin, b"_".as_slice(), &name].concat();
             self.add_point(measurement, vec![(b"value".to_vec(), value)]);
         }
@@ -312,12 +312,12 @@ impl Decoder {
         }
         let timestamp = self.time.unwrap_or(self.now);
         if fields.is_empty() || timestamp > TIME_MAX {
-            self.invalid += 1;
+            self.invalid_count += 1;
             return;
         }
         let point = DecodedPoint { identifier: Rc::clone(&self.identifier), measurement, fields, timestamp };
         self.bytes += point.bytes();
-        self.decoded.push(point);
+        self.points.push(point);
     }
 }
 
@@ -382,7 +382,7 @@ mod tests {
     }
 
     /// Returns settings that require `level` and have the single user `alice`.
-    fn requiring(level: SecurityLevel) -> Settings {
+    fn settings_requiring(level: SecurityLevel) -> Settings {
         let users = Users::parse(b"alice: w0nderl4nd\n").unwrap();
         Settings { security: SecurityPolicy { level, users }, ..Settings::default() }
     }
@@ -391,8 +391,8 @@ mod tests {
     fn read(datagram: &[u8], settings: &Settings) -> (Option<Vec<String>>, u64) {
         let (mut decoder, mut points) = (Decoder::default(), Points::default());
         let read = decoder.read(datagram, settings, SecurityLevel::None);
-        decoder.decoded.iter().for_each(|point| point.add_to(&mut points));
-        (read.map(|()| to_lines(&points)), decoder.invalid)
+        decoder.points.iter().for_each(|point| point.add_to(&mut points));
+        (read.map(|()| to_lines(&points)), decoder.invalid_count)
     }
 
     fn signed(user: &str, password: &str, rest: &[u8]) -> Vec<u8> {
@@ -433,12 +433,12 @@ mod tests {
         .concat()
     }
 
-    fn check(join_values: bool, want: &[&str]) {
+    fn check(join_values: bool, expected: &[&str]) {
         let mut types = TypesDb::default();
         types.add("# comment\npair  rx:GAUGE:0:U, tx:DERIVE:0:U\n");
         let settings = Settings { types, join_values, ..Settings::default() };
         let (lines, invalid) = read(&datagram(), &settings);
-        assert_eq!(lines.unwrap(), want);
+        assert_eq!(lines.unwrap(), expected);
         assert_eq!(invalid, 1, "NaN should be counted as invalid");
     }
 
@@ -469,14 +469,14 @@ mod tests {
                 .concat()
         };
         assert_eq!(read(&build(100, 2_000), &Settings::default()).0.unwrap().len(), 2_000);
-        let long = build(20_000, 100);
-        assert_eq!(read(&long, &Settings::default()).0, None);
+        let oversized = build(20_000, 100);
+        assert_eq!(read(&oversized, &Settings::default()).0, None);
         // The limit applies to the sum of all encrypted parts.
         let encrypted_part = encrypted("alice", "w0nderl4nd", &build(10_000, 60));
-        assert_eq!(read(&encrypted_part, &requiring(SecurityLevel::None)).0.unwrap().len(), 60);
-        assert_eq!(read(&encrypted_part.repeat(2), &requiring(SecurityLevel::None)).0, None);
+        assert_eq!(read(&encrypted_part, &settings_requiring(SecurityLevel::None)).0.unwrap().len(), 60);
+        assert_eq!(read(&encrypted_part.repeat(2), &settings_requiring(SecurityLevel::None)).0, None);
         let mut decoder = Decoder::default();
-        assert_eq!(decoder.read(&long, &Settings::default(), SecurityLevel::None), None);
+        assert_eq!(decoder.read(&oversized, &Settings::default(), SecurityLevel::None), None);
         assert!(decoder.bytes <= POINTS_BYTES_MAX + 21_000, "decoding should stop at the limit");
     }
 
@@ -489,7 +489,7 @@ mod tests {
 
     #[test]
     fn signed_and_encrypted_data_is_accepted() {
-        let settings = requiring(SecurityLevel::None);
+        let settings = settings_requiring(SecurityLevel::None);
         for datagram in [PLAIN, SIGNED, ENCRYPTED] {
             assert_eq!(read(&from_hex(datagram), &settings), (Some(vec![POINT.to_owned()]), 0));
         }
@@ -502,7 +502,7 @@ mod tests {
 
     #[test]
     fn tampered_datagrams_are_rejected() {
-        let settings = requiring(SecurityLevel::None);
+        let settings = settings_requiring(SecurityLevel::None);
         for valid in [from_hex(SIGNED), from_hex(ENCRYPTED)] {
             // Leave the part type intact. An unknown part is skipped, and the signed data then reads as
             // plaintext.
@@ -526,7 +526,11 @@ mod tests {
             [("alice", "wonderland"), ("alice", ""), ("bob", "w0nderl4nd"), ("", "w0nderl4nd")]
         {
             for datagram in [signed(user, password, &plain), encrypted(user, password, &plain)] {
-                assert_eq!(read(&datagram, &requiring(SecurityLevel::None)), (None, 0), "{user} {password}");
+                assert_eq!(
+                    read(&datagram, &settings_requiring(SecurityLevel::None)),
+                    (None, 0),
+                    "{user} {password}"
+                );
             }
         }
         for datagram in [SIGNED, ENCRYPTED] {
@@ -543,7 +547,7 @@ mod tests {
         ];
         for (level, counts) in cases {
             for (datagram, count) in [PLAIN, SIGNED, ENCRYPTED].iter().zip(counts) {
-                let (lines, dropped) = read(&from_hex(datagram), &requiring(level));
+                let (lines, dropped) = read(&from_hex(datagram), &settings_requiring(level));
                 assert_eq!(
                     (lines.unwrap().len(), dropped),
                     (count, 1 - count as u64),
@@ -556,31 +560,31 @@ mod tests {
     #[test]
     fn parts_after_an_encrypted_part_are_plaintext() {
         let datagram = [from_hex(ENCRYPTED), from_hex(PLAIN), from_hex(ENCRYPTED)].concat();
-        assert_eq!(read(&datagram, &requiring(SecurityLevel::None)).0.unwrap().len(), 3);
+        assert_eq!(read(&datagram, &settings_requiring(SecurityLevel::None)).0.unwrap().len(), 3);
         for level in [SecurityLevel::Sign, SecurityLevel::Encrypt] {
-            let (lines, dropped) = read(&datagram, &requiring(level));
+            let (lines, dropped) = read(&datagram, &settings_requiring(level));
             assert_eq!((lines.unwrap().len(), dropped), (2, 1), "{level:?}");
         }
         let signed_datagram = signed("alice", "w0nderl4nd", &datagram);
         assert_eq!(
-            read(&signed_datagram, &requiring(SecurityLevel::Sign)).0.unwrap().len(),
+            read(&signed_datagram, &settings_requiring(SecurityLevel::Sign)).0.unwrap().len(),
             3,
             "the signature covers every part"
         );
-        assert_eq!(read(&signed_datagram, &requiring(SecurityLevel::Encrypt)).0.unwrap().len(), 2);
+        assert_eq!(read(&signed_datagram, &settings_requiring(SecurityLevel::Encrypt)).0.unwrap().len(), 2);
     }
 
     #[test]
     fn identifiers_do_not_cross_security_boundaries() {
-        let other = [part(0, b"other\0"), part(3, b"0\0")].concat();
+        let unsigned_parts = [part(0, b"other\0"), part(3, b"0\0")].concat();
         for protected in [SIGNED, ENCRYPTED] {
-            let datagram = [other.clone(), from_hex(protected)].concat();
-            assert_eq!(read(&datagram, &requiring(SecurityLevel::Sign)).0.unwrap(), [POINT]);
+            let datagram = [unsigned_parts.clone(), from_hex(protected)].concat();
+            assert_eq!(read(&datagram, &settings_requiring(SecurityLevel::Sign)).0.unwrap(), [POINT]);
         }
         let value = part(6, &[&[0, 1, 1][..], &2f64.to_le_bytes()].concat());
         let datagram = [part(1, &1u64.to_be_bytes()), part(2, b"p\0"), from_hex(ENCRYPTED), value].concat();
         assert_eq!(
-            read(&datagram, &requiring(SecurityLevel::None)).0.unwrap(),
+            read(&datagram, &settings_requiring(SecurityLevel::None)).0.unwrap(),
             [POINT, "p_value value=2 1000000000"]
         );
     }
@@ -591,11 +595,14 @@ mod tests {
         let (sign, encrypt) =
             (|inner: &[u8]| signed(user, password, inner), |inner: &[u8]| encrypted(user, password, inner));
         for datagram in [sign(&sign(&plain)), encrypt(&encrypt(&plain)), encrypt(&sign(&plain))] {
-            assert_eq!(read(&datagram, &requiring(SecurityLevel::None)).0, None);
+            assert_eq!(read(&datagram, &settings_requiring(SecurityLevel::None)).0, None);
         }
-        assert_eq!(read(&sign(&encrypt(&plain)), &requiring(SecurityLevel::Encrypt)).0.unwrap(), [POINT]);
         assert_eq!(
-            read(&encrypt(&[]), &requiring(SecurityLevel::Encrypt)),
+            read(&sign(&encrypt(&plain)), &settings_requiring(SecurityLevel::Encrypt)).0.unwrap(),
+            [POINT]
+        );
+        assert_eq!(
+            read(&encrypt(&[]), &settings_requiring(SecurityLevel::Encrypt)),
             (Some(vec![]), 0),
             "an empty encrypted part is valid"
         );
@@ -616,9 +623,9 @@ mod tests {
                 4 => part(0x0200, &bytes),
                 _ => part(0x0210, &[&[0, 5][..], user.as_bytes(), &bytes].concat()),
             };
-            let _ = Decoder::default().read(&datagram, &requiring(SecurityLevel::None), SecurityLevel::None);
+            let _ = Decoder::default().read(&datagram, &settings_requiring(SecurityLevel::None), SecurityLevel::None);
             datagram.truncate(cut);
-            let _ = Decoder::default().read(&datagram, &requiring(SecurityLevel::None), SecurityLevel::None);
+            let _ = Decoder::default().read(&datagram, &settings_requiring(SecurityLevel::None), SecurityLevel::None);
         }
     }
 }

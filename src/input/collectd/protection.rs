@@ -134,10 +134,14 @@ mod tests {
     fn auth_file_parses_users_and_passwords() {
         let text = b"# who may send\n\n  alice: w0nderl4nd\r\nbob:\tbu1:der#\n\xff : \xfe\nbob: last";
         let users = Users::parse(text).unwrap();
-        let same =
+        let has_password =
             |user: &[u8], password| users.0[user].encryption == Keys::from_password(password).encryption;
         assert_eq!(users.0.len(), 3);
-        assert!(same(b"alice", b"w0nderl4nd") && same(b"bob", b"last") && same(b"\xff", b"\xfe"));
+        assert!(
+            has_password(b"alice", b"w0nderl4nd")
+                && has_password(b"bob", b"last")
+                && has_password(b"\xff", b"\xfe")
+        );
         let users = Users::parse(b"bob:\tbu1:der#").unwrap();
         assert_eq!(
             users.0[&b"bob"[..]].encryption,

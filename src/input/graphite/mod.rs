@@ -37,7 +37,7 @@ const ERROR_BACKOFF: Duration = Duration::from_millis(100);
 pub(crate) struct GraphiteCounters {
     pub points: Cell<u64>,
     pub bytes: Cell<u64>,
-    pub points_bad: Cell<u64>,
+    pub points_invalid: Cell<u64>,
     pub points_nan: Cell<u64>,
     pub connections: Cell<u64>,
     pub connections_open_now: Cell<u64>,
@@ -46,7 +46,7 @@ pub(crate) struct GraphiteCounters {
 /// The per-core state of a Graphite listener.
 pub(crate) struct GraphiteInput {
     pub templates: Templates,
-    pub batches: Rc<Batcher>,
+    pub batcher: Rc<Batcher>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
     pub counters: GraphiteCounters,
@@ -121,17 +121,17 @@ impl GraphiteInput {
             add(&self.counters.points, 1);
             match parse_line(&self.templates, line, self.runtime.wall_ns()) {
                 ParsedLine::Point(parsed_path, value, timestamp) => {
-                    self.batches.add(from, |points| add_point(points, &parsed_path, value, timestamp)).await;
+                    self.batcher.add(from, |points| add_point(points, &parsed_path, value, timestamp)).await;
                 }
                 ParsedLine::NotFinite => add(&self.counters.points_nan, 1),
                 ParsedLine::Invalid(error) => {
-                    add(&self.counters.points_bad, 1);
+                    add(&self.counters.points_invalid, 1);
                     tracing::debug!(error, "failed to parse a graphite line");
                     rejected.push(RejectedLine::new(0, line, error));
                 }
             }
         }
-        self.batches.record_rejects(from, self.runtime.wall_ns(), rejected);
+        self.batcher.record_rejects(from, self.runtime.wall_ns(), rejected);
     }
 }
 
@@ -193,10 +193,10 @@ mod tests {
     use super::super::batch::to_lines;
     use super::*;
 
-    fn check(line: &str, want: &str) {
+    fn check(line: &str, expected: &str) {
         let templates = Templates::new(&["measurement.host".to_owned()], &[], ".")
             .expect("failed to parse the templates");
-        let got = match parse_line(&templates, line.as_bytes(), 7) {
+        let actual = match parse_line(&templates, line.as_bytes(), 7) {
             ParsedLine::Point(parsed_path, value, timestamp) => {
                 let mut points = Points::default();
                 add_point(&mut points, &parsed_path, value, timestamp);
@@ -205,7 +205,7 @@ mod tests {
             ParsedLine::NotFinite => "not finite".to_owned(),
             ParsedLine::Invalid(error) => error,
         };
-        assert_eq!(got, want, "{line}");
+        assert_eq!(actual, expected, "{line}");
     }
 
     #[test]

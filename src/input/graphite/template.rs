@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 struct Template {
     /// Empty for the default template.
     filter: Vec<String>,
-    parts: Vec<String>,
+    segments: Vec<String>,
     tags: Tags,
 }
 
@@ -27,9 +27,9 @@ pub(crate) struct Templates {
     templates: Vec<Template>,
     filters: FilterNode,
     /// The index of the template without a filter.
-    default: Option<usize>,
+    default_index: Option<usize>,
     separator: String,
-    tags: Tags,
+    default_tags: Tags,
 }
 
 /// Tag keys and values as raw bytes, not necessarily UTF-8.
@@ -83,15 +83,22 @@ impl Templates {
         for tag in tags {
             default_tags.extend(parse_tags(tag).ok_or_else(|| format!("invalid tag format: '{tag}'"))?);
         }
-        Ok(Self { templates: parsed, filters, default, separator: separator.to_owned(), tags: default_tags })
+        Ok(Self {
+            templates: parsed,
+            filters,
+            default_index: default,
+            separator: separator.to_owned(),
+            default_tags,
+        })
     }
 
     /// Applies the matching template to a path.
     pub(crate) fn apply(&self, path: &[u8]) -> ParsedPath {
-        let parts: Vec<&[u8]> = path.split(|byte| *byte == b'.').collect();
-        let mut parsed = ParsedPath { measurement: Vec::new(), field: Vec::new(), tags: self.tags.clone() };
-        if let Some(position) = self.filters.find(&parts).or(self.default) {
-            self.templates[position].apply(&parts, self.separator.as_bytes(), &mut parsed);
+        let segments: Vec<&[u8]> = path.split(|byte| *byte == b'.').collect();
+        let mut parsed =
+            ParsedPath { measurement: Vec::new(), field: Vec::new(), tags: self.default_tags.clone() };
+        if let Some(position) = self.filters.find(&segments).or(self.default_index) {
+            self.templates[position].apply(&segments, self.separator.as_bytes(), &mut parsed);
         }
         if parsed.measurement.is_empty() {
             parsed.measurement = path.to_vec();
@@ -145,8 +152,8 @@ impl Template {
         if filter.iter().any(|part| part.contains('*') && part != "*") {
             return Err(format!("invalid filter wildcard section: {text}"));
         }
-        let parts: Vec<String> = template.split('.').map(str::to_owned).collect();
-        let count = |name: &str| parts.iter().filter(|part| *part == name).count();
+        let segments: Vec<String> = template.split('.').map(str::to_owned).collect();
+        let count = |name: &str| segments.iter().filter(|part| *part == name).count();
         if count("measurement") == 0 && count("measurement*") == 0 {
             return Err(format!("no measurement in template: '{text}'"));
         }
@@ -162,7 +169,7 @@ impl Template {
             "" => BTreeMap::new(),
             tags => parse_tags(tags).ok_or_else(|| format!("invalid template tags: '{text}'"))?,
         };
-        Ok(Self { filter, parts, tags })
+        Ok(Self { filter, segments, tags })
     }
 
     fn apply(&self, path: &[&[u8]], separator: &[u8], parsed: &mut ParsedPath) {
@@ -171,7 +178,7 @@ impl Template {
         let mut field: Vec<&[u8]> = Vec::new();
         let mut tags: BTreeMap<&str, Vec<&[u8]>> = BTreeMap::new();
         for (at, part) in path.iter().enumerate() {
-            match self.parts.get(at).map(String::as_str) {
+            match self.segments.get(at).map(String::as_str) {
                 None => break,
                 Some("") => {}
                 Some("measurement") => measurement.push(part),
@@ -204,12 +211,16 @@ mod tests {
     }
 
     /// Checks the result of applying the templates. `expected` is `measurement field tags`.
-    fn check(lines: &[&str], path: &str, want: &str) {
+    fn check(lines: &[&str], path: &str, expected: &str) {
         let parsed = templates(lines).expect("failed to parse the templates").apply(path.as_bytes());
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("invalid UTF-8");
         let tags = parsed.tags.iter().map(|(key, value)| format!("{}={}", text(key), text(value)));
         let tags = tags.collect::<Vec<_>>().join(",");
-        assert_eq!(format!("{} {} {tags}", text(&parsed.measurement), text(&parsed.field)), want, "{path}");
+        assert_eq!(
+            format!("{} {} {tags}", text(&parsed.measurement), text(&parsed.field)),
+            expected,
+            "{path}"
+        );
     }
 
     #[test]

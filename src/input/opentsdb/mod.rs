@@ -53,7 +53,7 @@ pub(crate) struct OpenTsdbInput<B> {
     pub writer: Rc<Writer<B>>,
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
-    pub batches: Rc<Batcher>,
+    pub batcher: Rc<Batcher>,
     pub connections: Connections,
     pub body_pool: Pool,
     pub log_errors: bool,
@@ -106,10 +106,10 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
             return result.await.map_err(io::Error::other);
         }
         add(&self.counters.telnet_connections, 1);
-        let open = &self.counters.telnet_connections_open_now;
-        open.set(open.get() + 1);
+        let open_connections = &self.counters.telnet_connections_open_now;
+        open_connections.set(open_connections.get() + 1);
         let result = self.serve_telnet(&mut stream, &mut reader, prefix).await;
-        open.set(open.get() - 1);
+        open_connections.set(open_connections.get() - 1);
         result
     }
 
@@ -155,7 +155,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                 add(&self.counters.telnet_bad_tags, bad_tags);
                 match point {
                     Ok(point) if point.value.is_finite() => {
-                        self.batches.add(from, |points| point.add_to(points)).await;
+                        self.batcher.add(from, |points| point.add_to(points)).await;
                     }
                     Ok(_) => add(&self.counters.points_invalid, 1),
                     Err(error) => {
@@ -166,7 +166,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                         };
                         add(counter, 1);
                         let rejected = RejectedLine::new(0, line.trim_ascii(), error.to_string());
-                        self.batches.record_rejects(from, self.runtime.wall_ns(), vec![rejected]);
+                        self.batcher.record_rejects(from, self.runtime.wall_ns(), vec![rejected]);
                         if self.log_errors {
                             let line = String::from_utf8_lossy(line);
                             tracing::info!(line = %line.trim(), reason = ?error, "invalid opentsdb line");
@@ -245,14 +245,14 @@ mod tests {
     use super::super::batch::to_lines;
     use super::*;
 
-    fn check(line: &str, want: Result<&str, PutError>) {
+    fn check(line: &str, expected: Result<&str, PutError>) {
         let words: Vec<&[u8]> = line.split_whitespace().map(str::as_bytes).collect();
-        let got = parse_put(&words).0.map(|put| {
+        let actual = parse_put(&words).0.map(|point| {
             let mut points = Points::default();
-            put.add_to(&mut points);
+            point.add_to(&mut points);
             to_lines(&points).join("\n")
         });
-        assert_eq!(got, want.map(str::to_owned), "{line}");
+        assert_eq!(actual, expected.map(str::to_owned), "{line}");
     }
 
     #[test]

@@ -44,12 +44,12 @@ impl<B: Backend> OpenTsdbInput<B> {
         let query = request.uri().query().unwrap_or_default().to_owned();
         let has_param = |name| query.split('&').any(|pair| pair.split('=').next() == Some(name));
         let parsed = self.parse_body(from, request).await;
-        let stored = match parsed {
-            Ok((points, outcome)) => self.store(from, points, outcome).await,
+        let result = match parsed {
+            Ok((points, put_result)) => self.store(from, points, put_result).await,
             Err((status, text)) => return super::text_response(status, text),
         };
-        match stored {
-            Ok(outcome) => outcome.into_response(has_param("summary"), has_param("details")),
+        match result {
+            Ok(put_result) => put_result.into_response(has_param("summary"), has_param("details")),
             Err(error) => error_response(&error),
         }
     }
@@ -90,49 +90,50 @@ impl<B: Backend> OpenTsdbInput<B> {
             Ok(item) => vec![item],
             Err(_) => return Err((StatusCode::BAD_REQUEST, decode_error)),
         };
-        let (mut points, mut outcome, pace) = (Points::default(), PutResult::default(), YieldBudget::new());
+        let (mut points, mut put_result, yield_budget) =
+            (Points::default(), PutResult::default(), YieldBudget::new());
         for point in items {
             match DataPoint::from_json(&point) {
                 Ok(put) => put.add_to(&mut points),
                 Err(reason) => {
                     add(&self.counters.points_invalid, 1);
-                    outcome.fail(1, || json!({ "datapoint": point, "error": reason }));
+                    put_result.record_failures(1, || json!({ "datapoint": point, "error": reason }));
                 }
             }
-            pace.consume(POINT_NS).await;
+            yield_budget.consume(POINT_NS).await;
         }
-        let rejected = outcome.errors.iter().map(|entry| {
+        let rejected = put_result.errors.iter().map(|entry| {
             let reason = entry["error"].as_str().unwrap_or_default().to_owned();
             RejectedLine::new(0, entry["datapoint"].to_string().as_bytes(), reason)
         });
-        self.batches.record_rejects(from, self.runtime.wall_ns(), rejected.collect());
-        Ok((points, outcome))
+        self.batcher.record_rejects(from, self.runtime.wall_ns(), rejected.collect());
+        Ok((points, put_result))
     }
 
     async fn store(
         &self,
         from: Peer,
         points: Points,
-        mut outcome: PutResult,
+        mut put_result: PutResult,
     ) -> Result<PutResult, WriteError> {
-        let request = self.batches.settings.request(self.runtime.wall_ns());
-        let written = self.writer.write_points(&request, &points).await;
-        self.writer.rejects.record_points(&request, &written, points, || Senders::single("", from));
-        match written {
-            Ok(written) => outcome.stored = written.points,
-            Err(WriteError::Partial { reason, dropped, written }) => {
-                outcome.stored = written;
-                outcome.fail(dropped, || json!({ "error": reason }));
+        let request = self.batcher.settings.request(self.runtime.wall_ns());
+        let result = self.writer.write_points(&request, &points).await;
+        self.writer.rejects.record_points(&request, &result, points, || Senders::single("", from));
+        match result {
+            Ok(result) => put_result.stored = result.points,
+            Err(WriteError::Partial { reason, dropped, written: result }) => {
+                put_result.stored = result;
+                put_result.record_failures(dropped, || json!({ "error": reason }));
             }
             Err(error) => return Err(error),
         }
-        add(&self.batches.counters.points, outcome.stored);
-        Ok(outcome)
+        add(&self.batcher.counters.points, put_result.stored);
+        Ok(put_result)
     }
 }
 
 impl PutResult {
-    fn fail(&mut self, count: u64, reason: impl FnOnce() -> Json) {
+    fn record_failures(&mut self, count: u64, reason: impl FnOnce() -> Json) {
         self.failed += count;
         if self.errors.len() < ERRORS_MAX {
             self.errors.push(reason());
@@ -143,8 +144,8 @@ impl PutResult {
     fn into_response(self, summary: bool, details: bool) -> Response<ResponseBody> {
         let status = if self.failed == 0 { StatusCode::OK } else { StatusCode::BAD_REQUEST };
         if details {
-            let Self { stored, failed, errors: reasons } = self;
-            return json_response(status, &json!({ "success": stored, "failed": failed, "errors": reasons }));
+            let Self { stored, failed, errors } = self;
+            return json_response(status, &json!({ "success": stored, "failed": failed, "errors": errors }));
         }
         if summary {
             return json_response(status, &json!({ "success": self.stored, "failed": self.failed }));
@@ -226,11 +227,11 @@ mod tests {
 
     #[test]
     fn retryable_errors_return_503() {
-        let missing = WriteError::DatabaseNotFound("opentsdb".to_owned());
+        let missing_database = WriteError::DatabaseNotFound("opentsdb".to_owned());
         for (error, status, seconds) in [
             (WriteError::Busy("full".to_owned()), 503, Some("1")),
             (WriteError::Unavailable("read only".to_owned()), 503, Some("10")),
-            (missing, 503, None),
+            (missing_database, 503, None),
             (WriteError::Timeout, 503, Some("1")),
         ] {
             let response = error_response(&error);
@@ -244,13 +245,13 @@ mod tests {
 
     #[test]
     fn json_numbers_may_be_quoted_or_unquoted() {
-        let check = |text: &str, want: Result<&str, &str>| {
+        let check = |text: &str, expected: Result<&str, &str>| {
             let put = DataPoint::from_json(&serde_json::from_str(text).expect("invalid JSON")).map(|put| {
                 let mut points = Points::default();
                 put.add_to(&mut points);
                 to_lines(&points).join("\n")
             });
-            assert_eq!(put, want.map(str::to_owned), "{text}");
+            assert_eq!(put, expected.map(str::to_owned), "{text}");
         };
         let point = Ok("a,h=x,n=2 value=1.5 1500000000000000000");
         check(r#"{"metric":"a","timestamp":1500000000,"value":1.5,"tags":{"n":2,"h":"x"}}"#, point);

@@ -25,14 +25,14 @@ pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
 const DEFAULT_REPLICAS_MAX: u32 = 3;
 
 /// Applies one command.
-pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
-    data.index += 1;
+pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
+    meta.index += 1;
     match command {
         Command::Bootstrap { cluster_id } => {
-            if data.cluster_id == 0 {
-                data.cluster_id = *cluster_id;
+            if meta.cluster_id == 0 {
+                meta.cluster_id = *cluster_id;
             }
-            Ok(Outcome { id: data.cluster_id, ..Outcome::default() })
+            Ok(Outcome { id: meta.cluster_id, ..Outcome::default() })
         }
         Command::SetNode { id, http_address, tcp_address, is_meta, is_data, cores } => {
             let node = NodeInfo {
@@ -43,36 +43,36 @@ pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
                 is_data: *is_data,
                 cores: *cores,
             };
-            match data.nodes.iter_mut().find(|existing| existing.id == *id) {
+            match meta.nodes.iter_mut().find(|existing| existing.id == *id) {
                 Some(existing) => *existing = node,
-                None => data.nodes.push(node),
+                None => meta.nodes.push(node),
             }
-            data.nodes.sort_by_key(|node| node.id);
-            data.last_id = data.last_id.max(id.0);
+            meta.nodes.sort_by_key(|node| node.id);
+            meta.last_id = meta.last_id.max(id.0);
             Ok(Outcome { id: id.0, ..Outcome::default() })
         }
-        Command::Join { node, token, member, version } => join(data, node, *token, *member, version),
+        Command::Join { node, token, member, version } => join(meta, node, *token, *member, version),
         Command::CreateDatabase { name, spec, autocreate } => {
-            create_database(data, name, spec.as_ref(), *autocreate)
+            create_database(meta, name, spec.as_ref(), *autocreate)
         }
-        Command::DropDatabase { name } => Ok(drop_database(data, name)),
+        Command::DropDatabase { name } => Ok(drop_database(meta, name)),
         Command::CreateRetentionPolicy { database, spec, make_default } => {
-            create_retention_policy(data, database, spec, *make_default)
+            create_retention_policy(meta, database, spec, *make_default)
         }
         Command::AlterRetentionPolicy { database, name, change } => {
-            alter_retention_policy(data, database, name, change)
+            alter_retention_policy(meta, database, name, change)
         }
-        Command::DropRetentionPolicy { database, name } => drop_retention_policy(data, database, name),
+        Command::DropRetentionPolicy { database, name } => drop_retention_policy(meta, database, name),
         Command::CreateShardGroup { database, retention_policy, timestamp, shards_per_node, unreachable } => {
             let range = GroupRange::Containing(*timestamp);
-            create_shard_group(data, database, retention_policy, range, *shards_per_node, unreachable)
+            create_shard_group(meta, database, retention_policy, range, *shards_per_node, unreachable)
         }
         Command::CreateShardGroupWithRange { database, retention_policy, time, shards_per_node } => {
             let range = GroupRange::Explicit(*time);
-            create_shard_group(data, database, retention_policy, range, *shards_per_node, &[])
+            create_shard_group(meta, database, retention_policy, range, *shards_per_node, &[])
         }
         Command::MoveTypeAuthority { group, unreachable } => {
-            if let Some(group) = live_group_mut(data, |candidate| {
+            if let Some(group) = live_group_mut(meta, |candidate| {
                 candidate.id == *group && unreachable.contains(&candidate.type_authority)
             }) && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, unreachable)
             {
@@ -80,36 +80,36 @@ pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             }
             Ok(Outcome::default())
         }
-        Command::RemoveNode { id } => owners::remove_node(data, *id),
-        Command::AddOwners { unreachable } => Ok(owners::add_owners(data, unreachable)),
-        Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(data, *group, *shard, *node)),
+        Command::RemoveNode { id } => owners::remove_node(meta, *id),
+        Command::AddOwners { unreachable } => Ok(owners::add_owners(meta, unreachable)),
+        Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(meta, *group, *shard, *node)),
         Command::DropReplica { group, shard, node } => {
-            Ok(rebalance::drop_replica(data, *group, *shard, *node))
+            Ok(rebalance::drop_replica(meta, *group, *shard, *node))
         }
-        Command::MoveShards { moves } => Ok(rebalance::move_shards(data, moves)),
-        Command::FinishMoves { owners } => Ok(rebalance::finish_moves(data, owners)),
-        Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(data, *id, *now)),
-        Command::DropShard { id, now } => Ok(drop_shard(data, *id, *now)),
+        Command::MoveShards { moves } => Ok(rebalance::move_shards(meta, moves)),
+        Command::FinishMoves { owners } => Ok(rebalance::finish_moves(meta, owners)),
+        Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(meta, *id, *now)),
+        Command::DropShard { id, now } => Ok(drop_shard(meta, *id, *now)),
         Command::PruneShardGroups { before } => {
-            prune_shard_groups(data, *before);
+            prune_shard_groups(meta, *before);
             Ok(Outcome::default())
         }
-        Command::CreateUser { name, hash, admin } => create_user(data, name, hash, *admin),
+        Command::CreateUser { name, hash, admin } => create_user(meta, name, hash, *admin),
         Command::SetPassword { name, hash } => {
-            user_mut(data, name)?.hash.clone_from(hash);
+            user_mut(meta, name)?.hash.clone_from(hash);
             Ok(Outcome::default())
         }
         Command::DropUser { name } => {
-            user_mut(data, name)?;
-            data.users.retain(|user| user.name != *name);
+            user_mut(meta, name)?;
+            meta.users.retain(|user| user.name != *name);
             Ok(Outcome::default())
         }
         Command::SetPrivilege { user, database, privilege } => {
-            if data.database(database).is_none() {
-                user_mut(data, user)?;
+            if meta.database(database).is_none() {
+                user_mut(meta, user)?;
                 return Err(MetaError::DatabaseNotFound(database.clone()));
             }
-            let user = user_mut(data, user)?;
+            let user = user_mut(meta, user)?;
             match user.privileges.iter_mut().find(|(name, _)| name == database) {
                 Some((_, existing)) => *existing = *privilege,
                 None => user.privileges.push((database.clone(), *privilege)),
@@ -117,11 +117,11 @@ pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             Ok(Outcome::default())
         }
         Command::SetAdmin { user, admin } => {
-            user_mut(data, user)?.admin = *admin;
+            user_mut(meta, user)?.admin = *admin;
             Ok(Outcome::default())
         }
         Command::CreateContinuousQuery { database, name, query } => {
-            let database = database_mut(data, database)?;
+            let database = database_mut(meta, database)?;
             match database.continuous_queries.iter().find(|existing| existing.name == *name) {
                 Some(existing) if existing.query.eq_ignore_ascii_case(query) => {}
                 Some(_) => return Err(MetaError::ContinuousQueryExists),
@@ -132,18 +132,18 @@ pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             Ok(Outcome::default())
         }
         Command::DropContinuousQuery { database, name } => {
-            let database = database_mut(data, database)?;
+            let database = database_mut(meta, database)?;
             database.continuous_queries.retain(|existing| existing.name != *name);
             let id = database.id;
-            data.continuous_query_runs.retain(|run| run.database != id || run.name != *name);
+            meta.continuous_query_runs.retain(|run| run.database != id || run.name != *name);
             Ok(Outcome::default())
         }
         Command::RecordContinuousQueryRuns { runs } => {
-            record_continuous_query_runs(data, runs);
+            record_continuous_query_runs(meta, runs);
             Ok(Outcome::default())
         }
         Command::CreateSubscription { database, retention_policy, name, mode, destinations } => {
-            let policy = policy_mut(data, database, retention_policy)?;
+            let policy = policy_mut(meta, database, retention_policy)?;
             if policy.subscriptions.iter().any(|existing| existing.name == *name) {
                 return Err(MetaError::SubscriptionExists);
             }
@@ -155,7 +155,7 @@ pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             Ok(Outcome::default())
         }
         Command::DropSubscription { database, retention_policy, name } => {
-            let policy = policy_mut(data, database, retention_policy)?;
+            let policy = policy_mut(meta, database, retention_policy)?;
             let before = policy.subscriptions.len();
             policy.subscriptions.retain(|existing| existing.name != *name);
             if policy.subscriptions.len() == before {
@@ -164,53 +164,53 @@ pub fn apply(data: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             Ok(Outcome::default())
         }
         Command::StartDelete { version, coordinator, target } => {
-            Ok(start_delete(data, *version, *coordinator, target))
+            Ok(start_delete(meta, *version, *coordinator, target))
         }
-        Command::AcknowledgeDelete { id, done } => {
-            if let Some(delete) = data.pending_deletes.iter_mut().find(|delete| delete.id == *id) {
-                delete.remaining.retain(|node| !done.contains(node));
+        Command::AcknowledgeDelete { id, applied_by } => {
+            if let Some(delete) = meta.pending_deletes.iter_mut().find(|delete| delete.id == *id) {
+                delete.remaining.retain(|node| !applied_by.contains(node));
                 delete.is_acknowledged = true;
             }
-            data.pending_deletes.retain(|delete| !delete.remaining.is_empty());
+            meta.pending_deletes.retain(|delete| !delete.remaining.is_empty());
             Ok(Outcome::default())
         }
         Command::FinishDelete { id } => {
-            data.pending_deletes.retain(|delete| delete.id != *id);
+            meta.pending_deletes.retain(|delete| delete.id != *id);
             Ok(Outcome::default())
         }
     }
 }
 
 fn join(
-    data: &mut ClusterMeta,
+    meta: &mut ClusterMeta,
     node: &NodeInfo,
     token: u64,
     member: u64,
     version: &str,
 ) -> Result<Outcome, MetaError> {
-    let existing = data.members.iter().find(|info| info.token == token).map(|info| info.node);
-    let is_id_in_use = data.members.iter().any(|info| info.node == node.id);
+    let existing = meta.members.iter().find(|info| info.token == token).map(|info| info.node);
+    let is_id_in_use = meta.members.iter().any(|info| info.node == node.id);
     let id = match existing {
         Some(id) => id,
-        None if node.id == NodeId(0) && data.nodes.len() >= NODES_MAX => return Err(MetaError::TooManyNodes),
-        None if node.id == NodeId(0) => NodeId(next_id(data)),
+        None if node.id == NodeId(0) && meta.nodes.len() >= NODES_MAX => return Err(MetaError::TooManyNodes),
+        None if node.id == NodeId(0) => NodeId(next_id(meta)),
         // The first node may keep its id, because its data can refer to that id from an earlier meta store.
-        None if data.nodes.is_empty() => node.id,
-        None if is_id_in_use || data.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
+        None if meta.nodes.is_empty() => node.id,
+        None if is_id_in_use || meta.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
         None => node.id,
     };
-    data.last_id = data.last_id.max(id.0);
-    data.nodes.retain(|existing| existing.id != id);
-    data.nodes.push(NodeInfo { id, ..node.clone() });
-    data.nodes.sort_by_key(|node| node.id);
-    data.members.retain(|info| info.node != id);
-    data.members.push(MemberInfo { node: id, token, member, version: version.to_owned() });
-    data.members.sort_by_key(|info| info.node);
+    meta.last_id = meta.last_id.max(id.0);
+    meta.nodes.retain(|existing| existing.id != id);
+    meta.nodes.push(NodeInfo { id, ..node.clone() });
+    meta.nodes.sort_by_key(|node| node.id);
+    meta.members.retain(|info| info.node != id);
+    meta.members.push(MemberInfo { node: id, token, member, version: version.to_owned() });
+    meta.members.sort_by_key(|info| info.node);
     Ok(Outcome { id: id.0, ..Outcome::default() })
 }
 
 fn create_database(
-    data: &mut ClusterMeta,
+    meta: &mut ClusterMeta,
     name: &str,
     spec: Option<&RetentionPolicySpec>,
     autocreate: bool,
@@ -219,9 +219,9 @@ fn create_database(
     if let Some(spec) = spec {
         check_policy_duration(spec.duration)?;
         check_name_or_empty(&spec.name)?;
-        let policy = new_policy(data, spec);
+        let policy = new_policy(meta, spec);
         check_policy(&policy)?;
-        if let Some(database) = data.database(name)
+        if let Some(database) = meta.database(name)
             && !database.retention_policies.is_empty()
         {
             let is_same = database
@@ -235,16 +235,16 @@ fn create_database(
             return Ok(Outcome { id: database.id.0, ..Outcome::default() });
         }
     }
-    if let Some(database) = data.database(name)
+    if let Some(database) = meta.database(name)
         && spec.is_none()
     {
         return Ok(Outcome { id: database.id.0, ..Outcome::default() });
     }
-    let id = match data.database(name) {
+    let id = match meta.database(name) {
         Some(database) => database.id,
         None => {
-            let id = DatabaseId(next_id(data));
-            data.databases.push(Arc::new(DatabaseInfo {
+            let id = DatabaseId(next_id(meta));
+            meta.databases.push(Arc::new(DatabaseInfo {
                 id,
                 name: name.to_owned(),
                 default_retention_policy: String::new(),
@@ -256,65 +256,68 @@ fn create_database(
     };
     if spec.is_some() || autocreate {
         let default_spec = RetentionPolicySpec::default();
-        let mut policy = new_policy(data, spec.unwrap_or(&default_spec));
-        policy.id = RetentionPolicyId(next_id(data));
-        let database = database_mut(data, name)?;
+        let mut policy = new_policy(meta, spec.unwrap_or(&default_spec));
+        policy.id = RetentionPolicyId(next_id(meta));
+        let database = database_mut(meta, name)?;
         database.default_retention_policy.clone_from(&policy.name);
         database.retention_policies.push(Arc::new(policy));
     }
     Ok(Outcome { id: id.0, ..Outcome::default() })
 }
 
-fn drop_database(data: &mut ClusterMeta, name: &str) -> Outcome {
-    let Some(at) = data.databases.iter().position(|database| database.name == name) else {
+fn drop_database(meta: &mut ClusterMeta, name: &str) -> Outcome {
+    let Some(at) = meta.databases.iter().position(|database| database.name == name) else {
         return Outcome::default();
     };
-    let database = data.databases.remove(at);
-    data.pending_deletes.retain(|delete| delete.target.database != database.id);
-    data.continuous_query_runs.retain(|run| run.database != database.id);
-    for user in &mut data.users {
+    let database = meta.databases.remove(at);
+    meta.pending_deletes.retain(|delete| delete.target.database != database.id);
+    meta.continuous_query_runs.retain(|run| run.database != database.id);
+    for user in &mut meta.users {
         user.privileges.retain(|(database, _)| database != name);
     }
-    let dropped_shards = database.retention_policies.iter().flat_map(|policy| shards_of(policy)).collect();
+    let dropped_shards =
+        database.retention_policies.iter().flat_map(|policy| live_shard_ids(policy)).collect();
     Outcome { id: database.id.0, dropped_shards }
 }
 
-fn record_continuous_query_runs(data: &mut ClusterMeta, runs: &[ContinuousQueryRun]) {
+fn record_continuous_query_runs(meta: &mut ClusterMeta, runs: &[ContinuousQueryRun]) {
     for run in runs {
-        let exists = data
+        let exists = meta
             .database_by_id(run.database)
             .is_some_and(|database| database.continuous_queries.iter().any(|query| query.name == run.name));
         if !exists {
             continue;
         }
-        let existing = data.continuous_query_runs.iter_mut();
+        let existing = meta.continuous_query_runs.iter_mut();
         match existing
             .into_iter()
             .find(|existing| existing.database == run.database && existing.name == run.name)
         {
             Some(existing) => existing.clone_from(run),
-            None => data.continuous_query_runs.push(run.clone()),
+            None => meta.continuous_query_runs.push(run.clone()),
         }
     }
 }
 
 fn create_retention_policy(
-    data: &mut ClusterMeta,
+    meta: &mut ClusterMeta,
     database: &str,
     spec: &RetentionPolicySpec,
     make_default: bool,
 ) -> Result<Outcome, MetaError> {
     check_policy_duration(spec.duration)?;
     check_name(&spec.name)?;
-    let mut policy = new_policy(data, spec);
+    let mut policy = new_policy(meta, spec);
     check_policy(&policy)?;
-    let Some(existing) = data.database(database) else {
+    let Some(existing) = meta.database(database) else {
         return Err(MetaError::DatabaseNotFound(database.to_owned()));
     };
-    if let Some(same) = existing.retention_policies.iter().find(|existing| existing.name == policy.name) {
-        if same.replica_n != policy.replica_n
-            || same.duration != policy.duration
-            || same.shard_group_duration != policy.shard_group_duration
+    if let Some(existing_policy) =
+        existing.retention_policies.iter().find(|existing| existing.name == policy.name)
+    {
+        if existing_policy.replica_n != policy.replica_n
+            || existing_policy.duration != policy.duration
+            || existing_policy.shard_group_duration != policy.shard_group_duration
         {
             return Err(MetaError::RetentionPolicyExists);
         }
@@ -323,8 +326,8 @@ fn create_retention_policy(
         }
         return Ok(Outcome::default());
     }
-    policy.id = RetentionPolicyId(next_id(data));
-    let database = database_mut(data, database)?;
+    policy.id = RetentionPolicyId(next_id(meta));
+    let database = database_mut(meta, database)?;
     if make_default {
         database.default_retention_policy.clone_from(&policy.name);
     }
@@ -333,13 +336,13 @@ fn create_retention_policy(
 }
 
 fn alter_retention_policy(
-    data: &mut ClusterMeta,
+    meta: &mut ClusterMeta,
     database: &str,
     name: &str,
     change: &RetentionPolicyChange,
 ) -> Result<Outcome, MetaError> {
     check_policy_duration(change.duration)?;
-    let policy = policy_mut(data, database, name)?;
+    let policy = policy_mut(meta, database, name)?;
     let duration = change.duration.unwrap_or(policy.duration);
     let group_duration = change.shard_group_duration.unwrap_or(policy.shard_group_duration);
     if (change.duration.is_some() || change.shard_group_duration.is_some())
@@ -358,16 +361,16 @@ fn alter_retention_policy(
     }
     if change.make_default {
         let name = policy.name.clone();
-        database_mut(data, database)?.default_retention_policy = name;
+        database_mut(meta, database)?.default_retention_policy = name;
     }
     Ok(Outcome::default())
 }
 
-fn drop_retention_policy(data: &mut ClusterMeta, database: &str, name: &str) -> Result<Outcome, MetaError> {
-    if data.database(database).is_none() {
+fn drop_retention_policy(meta: &mut ClusterMeta, database: &str, name: &str) -> Result<Outcome, MetaError> {
+    if meta.database(database).is_none() {
         return Ok(Outcome::default());
     }
-    let database = database_mut(data, database)?;
+    let database = database_mut(meta, database)?;
     let Some(at) = database.retention_policies.iter().position(|policy| policy.name == name) else {
         return Ok(Outcome::default());
     };
@@ -375,7 +378,7 @@ fn drop_retention_policy(data: &mut ClusterMeta, database: &str, name: &str) -> 
     if database.default_retention_policy == name {
         database.default_retention_policy.clear();
     }
-    Ok(Outcome { id: policy.id.0, dropped_shards: shards_of(&policy) })
+    Ok(Outcome { id: policy.id.0, dropped_shards: live_shard_ids(&policy) })
 }
 
 /// How the time range of a new shard group is chosen.
@@ -387,19 +390,19 @@ enum GroupRange {
 }
 
 fn create_shard_group(
-    data: &mut ClusterMeta,
+    meta: &mut ClusterMeta,
     database: &str,
     retention_policy: &str,
     range: GroupRange,
     shards_per_node: u32,
     unreachable: &[NodeId],
 ) -> Result<Outcome, MetaError> {
-    let epoch = data.index;
-    let nodes: Vec<_> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
-    let shards_per_node = if shards_per_node == 0 { data.cores_max() } else { shards_per_node };
-    let group_id = ShardGroupId(data.last_shard_group_id + 1);
-    let first_shard = data.last_shard_id + 1;
-    let policy = policy_mut(data, database, retention_policy)?;
+    let epoch = meta.index;
+    let nodes: Vec<_> = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+    let shards_per_node = if shards_per_node == 0 { meta.cores_max() } else { shards_per_node };
+    let group_id = ShardGroupId(meta.last_shard_group_id + 1);
+    let first_shard = meta.last_shard_id + 1;
+    let policy = policy_mut(meta, database, retention_policy)?;
     let timestamp = match range {
         GroupRange::Containing(timestamp) => timestamp,
         GroupRange::Explicit(time) => time.start,
@@ -435,24 +438,24 @@ fn create_shard_group(
     let group = ShardGroupInfo { id: group_id, start, end, deleted_at: None, type_authority, shards };
     policy.shard_groups.push(Arc::new(group));
     policy.shard_groups.sort_by_key(|group| (group.start, group.end));
-    data.last_shard_group_id = group_id.0;
-    data.last_shard_id = last_shard;
+    meta.last_shard_group_id = group_id.0;
+    meta.last_shard_id = last_shard;
     Ok(Outcome { id: group_id.0, ..Outcome::default() })
 }
 
-fn delete_shard_group(data: &mut ClusterMeta, id: ShardGroupId, now: i64) -> Outcome {
+fn delete_shard_group(meta: &mut ClusterMeta, id: ShardGroupId, now: i64) -> Outcome {
     let mut dropped_shards = Vec::new();
-    if let Some(group) = live_group_mut(data, |group| group.id == id) {
+    if let Some(group) = live_group_mut(meta, |group| group.id == id) {
         group.deleted_at = Some(now);
         dropped_shards.extend(group.shards.iter().map(|shard| (id, shard.id)));
     }
     Outcome { id: id.0, dropped_shards }
 }
 
-fn drop_shard(data: &mut ClusterMeta, id: ShardId, now: i64) -> Outcome {
-    let (epoch, next) = (data.index, ShardId(data.last_shard_id + 1));
+fn drop_shard(meta: &mut ClusterMeta, id: ShardId, now: i64) -> Outcome {
+    let (epoch, new_id) = (meta.index, ShardId(meta.last_shard_id + 1));
     let mut outcome = Outcome { id: id.0, ..Outcome::default() };
-    let Some(group) = live_group_mut(data, |group| group.shards.iter().any(|shard| shard.id == id)) else {
+    let Some(group) = live_group_mut(meta, |group| group.shards.iter().any(|shard| shard.id == id)) else {
         return outcome;
     };
     outcome.dropped_shards.push((group.id, id));
@@ -462,18 +465,18 @@ fn drop_shard(data: &mut ClusterMeta, id: ShardId, now: i64) -> Outcome {
     }
     // Keep the position so that other series still hash to the same shards. New writes go to a new shard id.
     for shard in group.shards.iter_mut().filter(|shard| shard.id == id) {
-        (shard.id, shard.epoch) = (next, epoch);
+        (shard.id, shard.epoch) = (new_id, epoch);
     }
-    data.last_shard_id = next.0;
+    meta.last_shard_id = new_id.0;
     outcome
 }
 
-fn prune_shard_groups(data: &mut ClusterMeta, before: i64) {
+fn prune_shard_groups(meta: &mut ClusterMeta, before: i64) {
     let is_pruned = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_some_and(|at| at < before);
     let has_pruned = |policy: &Arc<RetentionPolicyInfo>| policy.shard_groups.iter().any(is_pruned);
     // Copy only the databases and policies that change. The others stay shared.
     for database in
-        data.databases.iter_mut().filter(|candidate| candidate.retention_policies.iter().any(has_pruned))
+        meta.databases.iter_mut().filter(|candidate| candidate.retention_policies.iter().any(has_pruned))
     {
         let policies = &mut Arc::make_mut(database).retention_policies;
         for policy in policies.iter_mut().filter(|policy| has_pruned(policy)) {
@@ -482,26 +485,26 @@ fn prune_shard_groups(data: &mut ClusterMeta, before: i64) {
     }
 }
 
-fn create_user(data: &mut ClusterMeta, name: &str, hash: &str, admin: bool) -> Result<Outcome, MetaError> {
+fn create_user(meta: &mut ClusterMeta, name: &str, hash: &str, admin: bool) -> Result<Outcome, MetaError> {
     if name.is_empty() {
         return Err(MetaError::UsernameRequired);
     }
-    if data.user(name).is_some() {
+    if meta.user(name).is_some() {
         return Err(MetaError::UserExists);
     }
-    data.users.push(UserInfo { name: name.to_owned(), hash: hash.to_owned(), admin, privileges: Vec::new() });
+    meta.users.push(UserInfo { name: name.to_owned(), hash: hash.to_owned(), admin, privileges: Vec::new() });
     Ok(Outcome::default())
 }
 
 fn start_delete(
-    data: &mut ClusterMeta,
+    meta: &mut ClusterMeta,
     version: Version,
     coordinator: NodeId,
     target: &DeleteTarget,
 ) -> Outcome {
-    let id = next_id(data);
-    let (target, remaining) = (target.clone(), affected_nodes(data, target));
-    data.pending_deletes.push(PendingDelete {
+    let id = next_id(meta);
+    let (target, remaining) = (target.clone(), affected_nodes(meta, target));
+    meta.pending_deletes.push(PendingDelete {
         id,
         version,
         coordinator,
@@ -513,16 +516,16 @@ fn start_delete(
 }
 
 /// Returns the nodes that own a shard that the delete may affect.
-fn affected_nodes(data: &ClusterMeta, target: &DeleteTarget) -> Vec<NodeId> {
-    let shards = target.groups(data).flat_map(|(_, group)| &group.shards);
+fn affected_nodes(meta: &ClusterMeta, target: &DeleteTarget) -> Vec<NodeId> {
+    let shards = target.groups(meta).flat_map(|(_, group)| &group.shards);
     let nodes: BTreeSet<NodeId> = shards.flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
     nodes.into_iter().collect()
 }
 
 /// Builds a retention policy from `spec`. The caller assigns its id.
-fn new_policy(data: &ClusterMeta, spec: &RetentionPolicySpec) -> RetentionPolicyInfo {
+fn new_policy(meta: &ClusterMeta, spec: &RetentionPolicySpec) -> RetentionPolicyInfo {
     let duration = spec.duration.unwrap_or(0);
-    let data_nodes = data.nodes.iter().filter(|node| node.is_data).count() as u32;
+    let data_nodes = meta.nodes.iter().filter(|node| node.is_data).count() as u32;
     RetentionPolicyInfo {
         id: RetentionPolicyId(0),
         name: if spec.name.is_empty() { DEFAULT_POLICY_NAME.to_owned() } else { spec.name.clone() },
@@ -579,13 +582,13 @@ fn check_name_or_empty(name: &str) -> Result<(), MetaError> {
     Ok(())
 }
 
-fn next_id(data: &mut ClusterMeta) -> u64 {
-    data.last_id += 1;
-    data.last_id
+fn next_id(meta: &mut ClusterMeta) -> u64 {
+    meta.last_id += 1;
+    meta.last_id
 }
 
-fn database_mut<'a>(data: &'a mut ClusterMeta, name: &str) -> Result<&'a mut DatabaseInfo, MetaError> {
-    data.databases
+fn database_mut<'a>(meta: &'a mut ClusterMeta, name: &str) -> Result<&'a mut DatabaseInfo, MetaError> {
+    meta.databases
         .iter_mut()
         .find(|database| database.name == name)
         .map(Arc::make_mut)
@@ -593,11 +596,11 @@ fn database_mut<'a>(data: &'a mut ClusterMeta, name: &str) -> Result<&'a mut Dat
 }
 
 fn policy_mut<'a>(
-    data: &'a mut ClusterMeta,
+    meta: &'a mut ClusterMeta,
     database: &str,
     name: &str,
 ) -> Result<&'a mut RetentionPolicyInfo, MetaError> {
-    let database = database_mut(data, database)?;
+    let database = database_mut(meta, database)?;
     let name = if name.is_empty() { database.default_retention_policy.clone() } else { name.to_owned() };
     database
         .retention_policies
@@ -607,16 +610,16 @@ fn policy_mut<'a>(
         .ok_or(MetaError::RetentionPolicyNotFound(name))
 }
 
-fn user_mut<'a>(data: &'a mut ClusterMeta, name: &str) -> Result<&'a mut UserInfo, MetaError> {
-    data.users.iter_mut().find(|user| user.name == name).ok_or(MetaError::UserNotFound)
+fn user_mut<'a>(meta: &'a mut ClusterMeta, name: &str) -> Result<&'a mut UserInfo, MetaError> {
+    meta.users.iter_mut().find(|user| user.name == name).ok_or(MetaError::UserNotFound)
 }
 
 /// Returns the first live shard group that matches, copying only the group, its policy and its database.
 fn live_group_mut(
-    data: &mut ClusterMeta,
+    meta: &mut ClusterMeta,
     predicate: impl Fn(&ShardGroupInfo) -> bool,
 ) -> Option<&mut ShardGroupInfo> {
-    for database in &mut data.databases {
+    for database in &mut meta.databases {
         for at in 0..database.retention_policies.len() {
             let groups = &database.retention_policies[at].shard_groups;
             let is_match = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_none() && predicate(group);
@@ -629,7 +632,7 @@ fn live_group_mut(
     None
 }
 
-fn shards_of(policy: &RetentionPolicyInfo) -> Vec<(ShardGroupId, ShardId)> {
+fn live_shard_ids(policy: &RetentionPolicyInfo) -> Vec<(ShardGroupId, ShardId)> {
     policy
         .live_groups()
         .flat_map(|group| group.shards.iter().map(move |shard| (group.id, shard.id)))

@@ -11,23 +11,24 @@ use crate::data::*;
 use crate::error::MetaError;
 use crate::shard_group;
 
-pub(crate) fn remove_node(data: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
-    if data.node(id).is_none() {
+pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
+    if meta.node(id).is_none() {
         return Err(MetaError::NodeNotFound);
     }
-    let is_only_replica = |shard: &&ShardInfo| shard.is_on(id) && !shard.serving().any(|owner| owner != id);
-    let sole_replicas = data.live_shards().map(|(_, shard)| shard).filter(is_only_replica);
+    let is_only_replica =
+        |shard: &&ShardInfo| shard.has_replica_on(id) && !shard.serving().any(|owner| owner != id);
+    let sole_replicas = meta.live_shards().map(|(_, shard)| shard).filter(is_only_replica);
     let sole_replicas: Vec<ShardId> = sole_replicas.map(|shard| shard.id).collect();
     if let Some(first) = sole_replicas.first() {
-        return Err(MetaError::OnlyReplica { node: id, shards: sole_replicas.len(), first: *first });
+        return Err(MetaError::OnlyReplica { node: id, shards: sole_replicas.len(), first_shard: *first });
     }
-    let epoch = data.index;
-    for_each_live_group(data, |_, group| {
-        if !group.shards.iter().any(|shard| shard.is_on(id)) {
+    let epoch = meta.index;
+    for_each_live_group(meta, |_, group| {
+        if !group.shards.iter().any(|shard| shard.has_replica_on(id)) {
             return;
         }
         let group = Arc::make_mut(group);
-        for shard in group.shards.iter_mut().filter(|shard| shard.is_on(id)) {
+        for shard in group.shards.iter_mut().filter(|shard| shard.has_replica_on(id)) {
             shard.owners.retain(|owner| owner.node != id);
             // A leaving owner still has a complete replica, so it stays.
             let leaving = shard.owners.iter_mut().filter(|owner| owner.state == OwnerState::Leaving);
@@ -40,21 +41,21 @@ pub(crate) fn remove_node(data: &mut ClusterMeta, id: NodeId) -> Result<Outcome,
             group.type_authority = next;
         }
     });
-    data.nodes.retain(|node| node.id != id);
-    data.members.retain(|member| member.node != id);
-    for delete in &mut data.pending_deletes {
+    meta.nodes.retain(|node| node.id != id);
+    meta.members.retain(|member| member.node != id);
+    for delete in &mut meta.pending_deletes {
         delete.remaining.retain(|node| *node != id);
     }
-    data.pending_deletes.retain(|delete| !delete.is_acknowledged || !delete.remaining.is_empty());
+    meta.pending_deletes.retain(|delete| !delete.is_acknowledged || !delete.remaining.is_empty());
     Ok(Outcome::default())
 }
 
 /// Adds owners to under-replicated shards. Picks the node with the fewest shards of the group, then the
 /// lowest id.
-pub(crate) fn add_owners(data: &mut ClusterMeta, unreachable: &[NodeId]) -> Outcome {
-    let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
-    let epoch = data.index;
-    for_each_live_group(data, |replicas, group| {
+pub(crate) fn add_owners(meta: &mut ClusterMeta, unreachable: &[NodeId]) -> Outcome {
+    let nodes: Vec<NodeId> = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+    let epoch = meta.index;
+    for_each_live_group(meta, |replicas, group| {
         let replicas = (replicas.max(1) as usize).min(nodes.len());
         if !is_under_replicated(group, replicas) {
             return;
@@ -69,8 +70,9 @@ pub(crate) fn add_owners(data: &mut ClusterMeta, unreachable: &[NodeId]) -> Outc
         }
         for shard in &mut group.shards {
             while shard.owners.len() < replicas {
-                let candidates =
-                    load.iter_mut().filter(|(node, _)| !unreachable.contains(node) && !shard.is_on(**node));
+                let candidates = load
+                    .iter_mut()
+                    .filter(|(node, _)| !unreachable.contains(node) && !shard.has_replica_on(**node));
                 let Some((node, (count, next_slot))) = candidates.min_by_key(|(_, (count, _))| *count) else {
                     break;
                 };
@@ -85,24 +87,24 @@ pub(crate) fn add_owners(data: &mut ClusterMeta, unreachable: &[NodeId]) -> Outc
 }
 
 /// Returns whether [`add_owners`] would change anything.
-pub fn needs_owners(data: &ClusterMeta, unreachable: &[NodeId]) -> bool {
-    let nodes: Vec<NodeId> = data.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
-    let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
+pub fn needs_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> bool {
+    let nodes: Vec<NodeId> = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+    let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
     policies.into_iter().any(|policy| {
         let replicas = (policy.replica_n.max(1) as usize).min(nodes.len());
         policy.live_groups().filter(|group| is_under_replicated(group, replicas)).any(|group| {
             let under_replicated = group.shards.iter().filter(|shard| shard.owners.len() < replicas);
-            under_replicated
-                .into_iter()
-                .any(|shard| nodes.iter().any(|node| !unreachable.contains(node) && !shard.is_on(*node)))
+            under_replicated.into_iter().any(|shard| {
+                nodes.iter().any(|node| !unreachable.contains(node) && !shard.has_replica_on(*node))
+            })
         })
     })
 }
 
 /// Marks a joining owner as serving. The shard's epoch changes only if writes now go to different nodes.
-pub(crate) fn finish_copy(data: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
-    let epoch = data.index;
-    for_each_live_group(data, |_, group| {
+pub(crate) fn finish_copy(meta: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
+    let epoch = meta.index;
+    for_each_live_group(meta, |_, group| {
         let is_joining_owner = |owner: &ShardOwner| owner.node == node && owner.state == OwnerState::Joining;
         let is_target_shard =
             |candidate: &ShardInfo| candidate.id == shard && candidate.owners.iter().any(is_joining_owner);
@@ -124,8 +126,8 @@ fn is_under_replicated(group: &ShardGroupInfo, replicas: usize) -> bool {
 }
 
 /// Calls `visit` with each live shard group and its replication factor. Copies only the policies that change.
-fn for_each_live_group(data: &mut ClusterMeta, mut visit: impl FnMut(u32, &mut Arc<ShardGroupInfo>)) {
-    for database in &mut data.databases {
+fn for_each_live_group(meta: &mut ClusterMeta, mut visit: impl FnMut(u32, &mut Arc<ShardGroupInfo>)) {
+    for database in &mut meta.databases {
         for at in 0..database.retention_policies.len() {
             let policy = &database.retention_policies[at];
             let mut groups = policy.shard_groups.clone();
@@ -147,7 +149,7 @@ pub(super) mod tests {
     use crate::Command;
     use crate::apply::apply;
 
-    pub(crate) fn add_node(data: &mut ClusterMeta, id: u64) {
+    pub(crate) fn add_node(meta: &mut ClusterMeta, id: u64) {
         let node = Command::SetNode {
             id: NodeId(id),
             http_address: String::new(),
@@ -156,13 +158,13 @@ pub(super) mod tests {
             is_data: true,
             cores: 2,
         };
-        apply(data, &node).expect("failed to add the node");
+        apply(meta, &node).expect("failed to add the node");
     }
 
     /// Builds a cluster of `nodes` nodes with one shard group and a replication factor of 2.
     pub(crate) fn cluster(nodes: u64) -> ClusterMeta {
-        let mut data = ClusterMeta::default();
-        (1..=nodes).for_each(|id| add_node(&mut data, id));
+        let mut meta = ClusterMeta::default();
+        (1..=nodes).for_each(|id| add_node(&mut meta, id));
         let spec = crate::RetentionPolicySpec { replica_n: Some(2), ..Default::default() };
         let database = Command::CreateDatabase { name: "db".to_owned(), spec: Some(spec), autocreate: true };
         let group = Command::CreateShardGroup {
@@ -174,58 +176,58 @@ pub(super) mod tests {
         };
         [database, group]
             .iter()
-            .for_each(|command| drop(apply(&mut data, command).expect("failed to apply the command")));
-        data
+            .for_each(|command| drop(apply(&mut meta, command).expect("failed to apply the command")));
+        meta
     }
 
-    pub(crate) fn owners(data: &ClusterMeta) -> Vec<Vec<(u64, OwnerState)>> {
+    pub(crate) fn owners(meta: &ClusterMeta) -> Vec<Vec<(u64, OwnerState)>> {
         let shard_owners =
             |shard: &ShardInfo| shard.owners.iter().map(|owner| (owner.node.0, owner.state)).collect();
-        data.live_shards().map(|(_, shard)| shard_owners(shard)).collect()
+        meta.live_shards().map(|(_, shard)| shard_owners(shard)).collect()
     }
 
     #[test]
     fn shards_of_removed_node_get_new_owners() {
-        let mut data = cluster(4);
-        assert!(!needs_owners(&data, &[]));
-        apply(&mut data, &Command::RemoveNode { id: NodeId(3) })
+        let mut meta = cluster(4);
+        assert!(!needs_owners(&meta, &[]));
+        apply(&mut meta, &Command::RemoveNode { id: NodeId(3) })
             .expect("failed to remove a node whose shards have other replicas");
-        assert!(data.node(NodeId(3)).is_none() && owners(&data).iter().any(|owners| owners.len() == 1));
+        assert!(meta.node(NodeId(3)).is_none() && owners(&meta).iter().any(|owners| owners.len() == 1));
         let remaining = [1, 2, 4].map(NodeId);
-        assert!(data.live_shards().all(|(group, _)| remaining.contains(&group.type_authority)));
-        assert!(needs_owners(&data, &[]) && needs_owners(&data, &[NodeId(4)]));
-        apply(&mut data, &Command::AddOwners { unreachable: vec![NodeId(4)] })
+        assert!(meta.live_shards().all(|(group, _)| remaining.contains(&group.type_authority)));
+        assert!(needs_owners(&meta, &[]) && needs_owners(&meta, &[NodeId(4)]));
+        apply(&mut meta, &Command::AddOwners { unreachable: vec![NodeId(4)] })
             .expect("failed to apply the command");
-        let joining: Vec<(ShardGroupId, ShardId, NodeId)> = data
+        let joining: Vec<(ShardGroupId, ShardId, NodeId)> = meta
             .live_shards()
             .flat_map(|(group, shard)| shard.owners.iter().map(move |owner| (group.id, shard.id, *owner)))
             .filter(|(.., owner)| owner.state == OwnerState::Joining)
             .map(|(group, shard, owner)| (group, shard, owner.node))
             .collect();
         assert!(!joining.is_empty() && joining.iter().all(|(.., node)| *node != NodeId(4)));
-        assert!(owners(&data).iter().all(|owners| owners.len() == 2 && owners[0].0 != owners[1].0));
+        assert!(owners(&meta).iter().all(|owners| owners.len() == 2 && owners[0].0 != owners[1].0));
         for (group, shard, node) in joining {
-            apply(&mut data, &Command::FinishCopy { group, shard, node })
+            apply(&mut meta, &Command::FinishCopy { group, shard, node })
                 .expect("failed to apply the command");
         }
-        assert!(owners(&data).iter().flatten().all(|(_, state)| *state == OwnerState::Serving));
-        assert!(!needs_owners(&data, &[]));
+        assert!(owners(&meta).iter().flatten().all(|(_, state)| *state == OwnerState::Serving));
+        assert!(!needs_owners(&meta, &[]));
         // Slots are distinct on each node, so its shards spread evenly over its cores.
         for node in remaining {
-            let mut slots: Vec<u64> = data.shards_of(node).map(|(.., owner)| owner.slot).collect();
+            let mut slots: Vec<u64> = meta.shards_on(node).map(|(.., owner)| owner.slot).collect();
             slots.sort_unstable();
             slots.dedup();
-            assert_eq!(slots.len(), data.shards_of(node).count());
+            assert_eq!(slots.len(), meta.shards_on(node).count());
         }
     }
 
     #[test]
     fn node_with_the_only_replica_cannot_be_removed() {
-        let mut data = cluster(2);
-        apply(&mut data, &Command::RemoveNode { id: NodeId(2) }).expect("failed to remove node 2");
-        let error = apply(&mut data, &Command::RemoveNode { id: NodeId(1) }).unwrap_err().to_string();
+        let mut meta = cluster(2);
+        apply(&mut meta, &Command::RemoveNode { id: NodeId(2) }).expect("failed to remove node 2");
+        let error = apply(&mut meta, &Command::RemoveNode { id: NodeId(1) }).unwrap_err().to_string();
         assert!(error.starts_with("node 1 has the only replica of 2 shards, "), "{error}");
-        assert!(apply(&mut data, &Command::RemoveNode { id: NodeId(7) }).is_err());
-        assert!(!needs_owners(&data, &[]), "a single node cannot hold more replicas");
+        assert!(apply(&mut meta, &Command::RemoveNode { id: NodeId(7) }).is_err());
+        assert!(!needs_owners(&meta, &[]), "a single node cannot hold more replicas");
     }
 }

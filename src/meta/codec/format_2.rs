@@ -164,7 +164,7 @@ mod tests {
 
     use super::super::super::apply::apply;
     use super::super::tests::commands;
-    use super::super::{decode_command, decode_data, encode_data};
+    use super::super::{decode_command, decode_meta, encode_meta};
     use super::*;
     use crate::Command;
 
@@ -189,9 +189,9 @@ mod tests {
 
     #[test]
     fn format_2_decodes_as_a_single_node_cluster() {
-        let data = decode_data(&format_2_bytes()).expect("failed to decode format 2");
+        let meta = decode_meta(&format_2_bytes()).expect("failed to decode format 2");
         let mut expected = ClusterMeta::default();
-        let is_newer = |one: &&Command| {
+        let is_newer_than_format_2 = |one: &&Command| {
             matches!(
                 one,
                 Command::DeleteShardGroup { .. }
@@ -200,7 +200,7 @@ mod tests {
                     | Command::CreateShardGroupWithRange { .. }
             )
         };
-        for command in commands().iter().filter(|one| !is_newer(one)) {
+        for command in commands().iter().filter(|one| !is_newer_than_format_2(one)) {
             apply(&mut expected, command).expect("failed to apply the command");
         }
         let group = Command::CreateShardGroup {
@@ -217,19 +217,19 @@ mod tests {
                 Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.epoch = 0);
             }
         }
-        assert_eq!(data, expected);
-        assert_eq!(data.shards_of(NodeId(1)).count(), 5);
-        assert_eq!(decode_data(&encode_data(&data)), Ok(data));
+        assert_eq!(meta, expected);
+        assert_eq!(meta.shards_on(NodeId(1)).count(), 5);
+        assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta));
     }
 
     #[test]
     fn format_1_has_no_continuous_query_runs() {
-        let mut data = ClusterMeta::default();
-        apply(&mut data, &Command::Bootstrap { cluster_id: 7 }).expect("failed to apply the command");
+        let mut meta = ClusterMeta::default();
+        apply(&mut meta, &Command::Bootstrap { cluster_id: 7 }).expect("failed to apply the command");
         // Format, index and cluster id; no nodes, databases, users or deletes; all id counters zero.
-        assert_eq!(decode_data(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0]), Ok(data.clone()));
-        assert_eq!(decode_data(&[2, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), Ok(data));
-        assert!(decode_data(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
+        assert_eq!(decode_meta(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0]), Ok(meta.clone()));
+        assert_eq!(decode_meta(&[2, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]), Ok(meta));
+        assert!(decode_meta(&[1, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0]).is_err());
     }
 
     #[test]
@@ -253,7 +253,7 @@ mod tests {
             measurements: None,
             series: None,
             time: TimeRange::new(0, 5),
-            whole_measurements: true,
+            drops_measurements: true,
         };
         let expected = Command::StartDelete { version: (0, 0), coordinator: NodeId(1), target };
         assert_eq!(decode_command(&[20, 2, 0, 0, 0, 0, 10, 1]), Ok(expected));
@@ -264,7 +264,7 @@ mod tests {
         let bytes = format_2_bytes();
         for length in 0..bytes.len() {
             assert!(
-                decode_data(&bytes[..length]).is_err(),
+                decode_meta(&bytes[..length]).is_err(),
                 "metadata truncated to {length} bytes was accepted"
             );
         }

@@ -28,13 +28,13 @@ pub fn decode_command(mut bytes: &[u8]) -> Result<Command, Malformed> {
     if bytes.is_empty() { Ok(command) } else { Err(Malformed("trailing bytes after a command")) }
 }
 
-pub fn encode_data(data: &ClusterMeta) -> Vec<u8> {
+pub fn encode_meta(meta: &ClusterMeta) -> Vec<u8> {
     let mut out = vec![FORMAT];
-    data.put(&mut out);
+    meta.put(&mut out);
     out
 }
 
-pub fn decode_data(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
+pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
     let (format, rest) = bytes.split_first().ok_or(Malformed("empty metadata"))?;
     match *format {
         FORMAT => binary::decode_exact(rest),
@@ -69,7 +69,7 @@ binary_struct!(ContinuousQueryRun { database, name, last_run, recompute, error }
 binary_struct!(SubscriptionInfo { name, mode, destinations });
 binary_struct!(UserInfo { name, hash, admin, privileges });
 binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_acknowledged });
-binary_struct!(DeleteTarget { database, retention_policy, measurements, series, time, whole_measurements });
+binary_struct!(DeleteTarget { database, retention_policy, measurements, series, time, drops_measurements });
 binary_struct!(RetentionPolicySpec { name, duration, replica_n, shard_group_duration });
 binary_struct!(RetentionPolicyChange { duration, replica_n, shard_group_duration, make_default });
 binary_struct!(ClusterMeta {
@@ -153,7 +153,7 @@ binary_command! {
     25 => CreateShardGroup { database, retention_policy, timestamp, shards_per_node, unreachable },
     26 => MoveTypeAuthority { group, unreachable },
     27 => StartDelete { version, coordinator, target },
-    28 => AcknowledgeDelete { id, done },
+    28 => AcknowledgeDelete { id, applied_by },
     29 => RemoveNode { id },
     30 => AddOwners { unreachable },
     31 => FinishCopy { group, shard, node },
@@ -245,7 +245,7 @@ pub(super) mod tests {
                     measurements: Some(vec![b"m".to_vec()]),
                     series: Some(filter),
                     time: TimeRange::ALL,
-                    whole_measurements: false,
+                    drops_measurements: false,
                 },
             },
             Command::MoveTypeAuthority { group: ShardGroupId(1), unreachable: vec![NodeId(300)] },
@@ -268,12 +268,12 @@ pub(super) mod tests {
 
     #[test]
     fn commands_and_metadata_round_trip() {
-        let mut data = ClusterMeta::default();
+        let mut meta = ClusterMeta::default();
         for command in commands() {
             assert_eq!(decode_command(&encode_command(&command)), Ok(command.clone()));
-            apply(&mut data, &command).expect("failed to apply the command");
+            apply(&mut meta, &command).expect("failed to apply the command");
         }
-        assert_eq!(decode_data(&encode_data(&data)), Ok(data));
+        assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta));
     }
 
     #[test]
@@ -290,7 +290,7 @@ pub(super) mod tests {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode_command(&bytes);
-            let _ = decode_data(&bytes);
+            let _ = decode_meta(&bytes);
         }
     }
 }

@@ -72,7 +72,7 @@ struct DeliveryReport {
 
 /// The Raft driver. Each process has one, on core 0.
 pub(crate) struct Driver<D: Disk> {
-    pub(super) raw: RawNode<Log>,
+    pub(super) raw_node: RawNode<Log>,
     store: Store<D>,
     pub(super) state_machine: StateMachine,
     /// The configuration as of the last applied entry.
@@ -89,10 +89,10 @@ pub(crate) struct Driver<D: Disk> {
     last_tick_ns: u64,
     pub(super) last_membership_check_ns: u64,
     /// The pending stop request and the time it arrived.
-    stop: Option<(flume::Sender<Result<()>>, u64)>,
+    stop_request: Option<(flume::Sender<Result<()>>, u64)>,
 }
 
-fn raw_node(member: u64, applied: u64, log: Log) -> Result<RawNode<Log>> {
+fn new_raw_node(member: u64, applied: u64, log: Log) -> Result<RawNode<Log>> {
     let config = Config {
         id: member,
         applied,
@@ -148,13 +148,13 @@ impl<D: Disk> Driver<D> {
         updates: flume::Sender<MetaUpdate>,
     ) -> Result<Self> {
         let SnapshotState { member, index, members, state_machine, .. } = state;
-        if is_only_voter(&members, member) && !log.all().iter().any(adds_voter) {
+        if is_only_voter(&members, member) && !log.all_entries().iter().any(adds_voter) {
             // Every entry that the only voter has persisted is committed.
             log.hard_state.commit = log.last();
         }
         let now_ns = shared.runtime.monotonic_ns();
         let mut driver = Self {
-            raw: raw_node(member, index, log)?,
+            raw_node: new_raw_node(member, index, log)?,
             store,
             state_machine,
             members,
@@ -167,16 +167,16 @@ impl<D: Disk> Driver<D> {
             last_contact_ns: HashMap::new(),
             last_tick_ns: now_ns,
             last_membership_check_ns: now_ns,
-            stop: None,
+            stop_request: None,
             shared,
         };
         driver.randomize_election_timeout();
-        if driver.raw.has_ready() {
-            let mut ready = driver.raw.ready();
+        if driver.raw_node.has_ready() {
+            let mut ready = driver.raw_node.ready();
             let committed = ready.take_committed_entries();
-            driver.raw.advance_append(ready);
+            driver.raw_node.advance_append(ready);
             driver.apply(committed)?;
-            driver.raw.advance_apply_to(driver.applied);
+            driver.raw_node.advance_apply_to(driver.applied);
         }
         driver.publish_status();
         Ok(driver)
@@ -186,7 +186,7 @@ impl<D: Disk> Driver<D> {
         while self.receive().await {
             self.tick();
             self.send_proposals();
-            while !self.has_failed() && self.raw.has_ready() {
+            while !self.has_failed() && self.raw_node.has_ready() {
                 if let Err(error) = self.process_ready().await {
                     self.handle_error(error);
                 }
@@ -195,7 +195,7 @@ impl<D: Disk> Driver<D> {
             self.publish_status();
             if self.may_stop() {
                 let result = self.store.close().await;
-                if let Some((reply, _)) = self.stop.take() {
+                if let Some((reply, _)) = self.stop_request.take() {
                     let _ = reply.send(result);
                 }
                 return;
@@ -208,7 +208,7 @@ impl<D: Disk> Driver<D> {
         let first = match self.needs_ticks() {
             false => Some(self.inbox.recv_async().await),
             true => {
-                let is_idle = self.proposals.is_empty() && self.stop.is_none();
+                let is_idle = self.proposals.is_empty() && self.stop_request.is_none();
                 let due_ns = self.last_tick_ns + nanos(TICK) * if is_idle { self.idle_ticks() } else { 1 };
                 let wait = Duration::from_nanos(due_ns.saturating_sub(self.now_ns()));
                 self.shared.runtime.timeout(wait, self.inbox.recv_async()).await
@@ -224,10 +224,10 @@ impl<D: Disk> Driver<D> {
         }
         while let Ok(DeliveryReport { member, is_snapshot, is_delivered }) = self.deliveries.1.try_recv() {
             match (is_snapshot, is_delivered) {
-                (true, true) => self.raw.report_snapshot(member, SnapshotStatus::Finish),
-                (true, false) => self.raw.report_snapshot(member, SnapshotStatus::Failure),
+                (true, true) => self.raw_node.report_snapshot(member, SnapshotStatus::Finish),
+                (true, false) => self.raw_node.report_snapshot(member, SnapshotStatus::Failure),
                 (false, true) => {}
-                (false, false) => self.raw.report_unreachable(member),
+                (false, false) => self.raw_node.report_unreachable(member),
             }
         }
         true
@@ -236,7 +236,7 @@ impl<D: Disk> Driver<D> {
     /// Returns how many ticks the driver may sleep through before a heartbeat is due (leader) or overdue
     /// (follower). Wakeups are the main cost of an idle node.
     fn idle_ticks(&self) -> u64 {
-        let raft = &self.raw.raft;
+        let raft = &self.raw_node.raft;
         let remaining = match raft.state {
             StateRole::Leader => HEARTBEAT_TICKS.saturating_sub(raft.heartbeat_elapsed()),
             _ if raft.leader_id != 0 => (HEARTBEAT_TICKS + 1).saturating_sub(raft.election_elapsed),
@@ -253,14 +253,14 @@ impl<D: Disk> Driver<D> {
     }
 
     fn needs_ticks(&self) -> bool {
-        !self.has_failed() && !self.is_alone() || self.stop.is_some()
+        !self.has_failed() && !self.is_single_node() || self.stop_request.is_some()
     }
 
     /// Returns whether this is the only node in the cluster.
-    fn is_alone(&self) -> bool {
+    fn is_single_node(&self) -> bool {
         is_only_voter(&self.members, self.shared.member)
             && self.members.learners.is_empty()
-            && self.state_machine.data.members.len() <= 1
+            && self.state_machine.meta.members.len() <= 1
     }
 
     fn has_failed(&self) -> bool {
@@ -272,7 +272,7 @@ impl<D: Disk> Driver<D> {
     }
 
     fn is_leader(&self) -> bool {
-        self.raw.raft.state == StateRole::Leader
+        self.raw_node.raft.state == StateRole::Leader
     }
 
     fn handle_input(&mut self, input: Input) {
@@ -289,11 +289,11 @@ impl<D: Disk> Driver<D> {
                 self.campaign_if_only_voter();
                 // If the proposal is dropped, its proposer retries it.
                 if self.is_leader() && binary::decode_exact::<Proposal>(&proposal).is_ok() {
-                    let _ = self.raw.propose(Vec::new(), proposal);
+                    let _ = self.raw_node.propose(Vec::new(), proposal);
                 }
             }
             Input::Messages { from, messages } => messages.iter().for_each(|bytes| self.step(from, bytes)),
-            Input::Stop(reply) => self.stop = Some((reply, self.now_ns())),
+            Input::Stop(reply) => self.stop_request = Some((reply, self.now_ns())),
         }
     }
 
@@ -309,8 +309,8 @@ impl<D: Disk> Driver<D> {
             return;
         }
         let is_leader_heartbeat =
-            message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.raw.raft.term;
-        if is_leader_heartbeat && message.commit > self.raw.raft.raft_log.last_index() {
+            message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.raw_node.raft.term;
+        if is_leader_heartbeat && message.commit > self.raw_node.raft.raft_log.last_index() {
             // This node has lost acknowledged state, so it could vote twice in a term. The library would also
             // panic.
             let reason = "the local Raft log is missing entries that this node already acknowledged; delete \
@@ -324,8 +324,8 @@ impl<D: Disk> Driver<D> {
         self.last_contact_ns.insert(message.from, self.now_ns());
         let sender = message.from;
         // An error only means that the message is stale.
-        let _ = self.raw.step(message);
-        if sender == self.raw.raft.leader_id && self.raw.raft.election_elapsed == 0 {
+        let _ = self.raw_node.step(message);
+        if sender == self.raw_node.raft.leader_id && self.raw_node.raft.election_elapsed == 0 {
             // Discard the ticks that elapsed before this message from the leader.
             self.take_ticks();
         }
@@ -335,16 +335,16 @@ impl<D: Disk> Driver<D> {
     /// Picks the election timeout with the runtime's random source, because the library's own is not
     /// reproducible.
     fn randomize_election_timeout(&mut self) {
-        if self.raw.raft.election_elapsed == 0 {
+        if self.raw_node.raft.election_elapsed == 0 {
             let jitter = self.shared.runtime.random() as usize % ELECTION_TICKS;
-            self.raw.raft.set_randomized_election_timeout(ELECTION_TICKS + jitter);
+            self.raw_node.raft.set_randomized_election_timeout(ELECTION_TICKS + jitter);
         }
     }
 
     /// Returns whether the whole log is on disk. The library panics if the only voter becomes leader before
     /// that.
     fn is_log_persisted(&self) -> bool {
-        let log = &self.raw.raft.raft_log;
+        let log = &self.raw_node.raft.raft_log;
         log.persisted == log.last_index()
     }
 
@@ -358,15 +358,16 @@ impl<D: Disk> Driver<D> {
             return;
         }
         self.proposals.expire(now_ns);
-        let missed = self.take_ticks();
-        if missed == 0 || self.has_failed() {
+        let elapsed_ticks = self.take_ticks();
+        if elapsed_ticks == 0 || self.has_failed() {
             return;
         }
         // A leader that stalled on its disk must notice that it lost contact with the followers. A follower
         // must not mistake its own stall for a leader failure.
-        let ticks = missed.min(if self.is_leader() { ELECTION_TICKS as u64 } else { self.idle_ticks() });
+        let ticks =
+            elapsed_ticks.min(if self.is_leader() { ELECTION_TICKS as u64 } else { self.idle_ticks() });
         for _ in 0..ticks {
-            self.raw.tick();
+            self.raw_node.tick();
             self.randomize_election_timeout();
         }
         if self.is_leader() {
@@ -378,7 +379,7 @@ impl<D: Disk> Driver<D> {
     fn campaign_if_only_voter(&mut self) {
         let is_sole_voter = is_only_voter(&self.members, self.shared.member);
         if is_sole_voter && !self.has_failed() && !self.is_leader() && self.is_log_persisted() {
-            let _ = self.raw.campaign();
+            let _ = self.raw_node.campaign();
             self.randomize_election_timeout();
         }
     }
@@ -388,8 +389,8 @@ impl<D: Disk> Driver<D> {
             return;
         }
         self.campaign_if_only_voter();
-        let (term, is_leader, now_ns) = (self.raw.raft.term, self.is_leader(), self.now_ns());
-        let (leader, shared, raw) = (self.leader_node(), &self.shared, &mut self.raw);
+        let (term, is_leader, now_ns) = (self.raw_node.raft.term, self.is_leader(), self.now_ns());
+        let (leader, shared, raw) = (self.leader_node(), &self.shared, &mut self.raw_node);
         self.proposals.send(term, is_leader, now_ns, |bytes| match leader {
             // This fails if too many entries are uncommitted or a leadership transfer is in progress.
             _ if is_leader => raw.propose(Vec::new(), bytes).is_ok(),
@@ -405,25 +406,25 @@ impl<D: Disk> Driver<D> {
     }
 
     fn leader_node(&self) -> Option<NodeId> {
-        match self.raw.raft.leader_id {
+        match self.raw_node.raft.leader_id {
             0 => None,
-            member => self.node_of(member),
+            member => self.node_for_member(member),
         }
     }
 
-    pub(super) fn node_of(&self, member: u64) -> Option<NodeId> {
-        self.state_machine.node_of(member).or_else(|| self.routes.get(&member).copied())
+    pub(super) fn node_for_member(&self, member: u64) -> Option<NodeId> {
+        self.state_machine.node_for_member(member).or_else(|| self.routes.get(&member).copied())
     }
 
     /// Persists and applies the library's current `Ready` (steps 2 and 3).
     async fn process_ready(&mut self) -> Result<()> {
-        let mut ready = self.raw.ready();
+        let mut ready = self.raw_node.ready();
         let committed = ready.take_committed_entries();
         self.shared.is_applying.set(!committed.is_empty());
         let (mut before_persist, mut after_persist) =
             (ready.take_messages(), ready.take_persisted_messages());
-        let mut hard_state = ready.hs().unwrap_or(&self.raw.store().hard_state).clone();
-        if hard_state.term > self.raw.store().hard_state.term {
+        let mut hard_state = ready.hs().unwrap_or(&self.raw_node.store().hard_state).clone();
+        if hard_state.term > self.raw_node.store().hard_state.term {
             // The only voter becomes leader without waiting for votes. If it crashed before persisting its
             // term, it would reuse that term, and learners would hold different entries with the same index
             // and term.
@@ -435,35 +436,35 @@ impl<D: Disk> Driver<D> {
             hard_state.commit = hard_state.commit.max(state.index);
             let log_base = (state.index, state.term);
             self.store.replace(&state, log_base, &hard_state, ready.entries()).await?;
-            *self.raw.mut_store() = Log::after(state.index, state.term, state.members.clone());
+            *self.raw_node.mut_store() = Log::after(state.index, state.term, state.members.clone());
             self.install_snapshot(state);
         } else if self.store.needs_snapshot {
-            let (log_base, state) = (self.raw.store().base(), self.state());
+            let (log_base, state) = (self.raw_node.store().base(), self.snapshot_state());
             self.store.replace(&state, log_base, &hard_state, ready.entries()).await?;
-        } else if ready.must_sync() || hard_state.commit > self.raw.store().hard_state.commit {
+        } else if ready.must_sync() || hard_state.commit > self.raw_node.store().hard_state.commit {
             // Persist even if only the commit index advanced, so that published metadata survives a crash.
             // Otherwise the next startup could find rows of unknown shards.
             self.store.append(&hard_state, ready.entries()).await?;
         }
-        let log = self.raw.mut_store();
+        let log = self.raw_node.mut_store();
         log.hard_state = hard_state;
         assert!(log.append(ready.entries()), "BUG: Raft produced a gap in its log");
 
         self.send(after_persist);
-        let mut light = self.raw.advance_append(ready);
-        if let Some(commit) = light.commit_index() {
-            self.raw.mut_store().hard_state.commit = commit;
+        let mut light_ready = self.raw_node.advance_append(ready);
+        if let Some(commit) = light_ready.commit_index() {
+            self.raw_node.mut_store().hard_state.commit = commit;
         }
-        self.send(light.take_messages());
+        self.send(light_ready.take_messages());
         self.apply(committed)?;
-        self.apply(light.take_committed_entries())?;
+        self.apply(light_ready.take_committed_entries())?;
         self.shared.is_applying.set(false);
-        self.raw.advance_apply_to(self.applied);
-        if self.is_leader() && self.raw.raft.prs().get(self.shared.member).is_none() {
+        self.raw_node.advance_apply_to(self.applied);
+        if self.is_leader() && self.raw_node.raft.prs().get(self.shared.member).is_none() {
             // The library lets a removed leader remain leader, but it can then commit nothing and panics on
             // the next response.
-            let term = self.raw.raft.term;
-            self.raw.raft.become_follower(term, 0);
+            let term = self.raw_node.raft.term;
+            self.raw_node.raft.become_follower(term, 0);
         }
         self.randomize_election_timeout();
         self.maintain_log().await;
@@ -487,7 +488,7 @@ impl<D: Disk> Driver<D> {
 
     fn send_bundle(&self, member: u64, messages: Vec<Vec<u8>>, is_snapshot: bool) {
         let deliveries = self.deliveries.0.clone();
-        let Some(node) = self.node_of(member) else {
+        let Some(node) = self.node_for_member(member) else {
             let _ = deliveries.send(DeliveryReport { member, is_snapshot, is_delivered: false });
             return;
         };
@@ -499,8 +500,8 @@ impl<D: Disk> Driver<D> {
     }
 
     /// Returns the state as of the last applied entry.
-    fn state(&self) -> SnapshotState {
-        let (index, log) = (self.applied, self.raw.store());
+    fn snapshot_state(&self) -> SnapshotState {
+        let (index, log) = (self.applied, self.raw_node.store());
         SnapshotState {
             member: self.shared.member,
             index,
@@ -527,19 +528,19 @@ impl<D: Disk> Driver<D> {
     fn install_snapshot(&mut self, state: SnapshotState) {
         let old = std::mem::replace(&mut self.state_machine, state.state_machine);
         (self.members, self.applied) = (state.members, state.index);
-        self.publish(old.data.shards_dropped_in(&self.state_machine.data));
+        self.publish(old.meta.shards_dropped_in(&self.state_machine.meta));
         self.proposals.resolve_from_snapshot(&self.state_machine);
     }
 
     fn publish(&self, dropped_shards: Vec<(ShardGroupId, ShardId)>) {
-        let data = Arc::clone(&self.state_machine.data);
-        *self.shared.data.borrow_mut() = Arc::clone(&data);
-        let _ = self.updates.send(MetaUpdate { data, dropped_shards });
+        let meta = Arc::clone(&self.state_machine.meta);
+        *self.shared.meta.borrow_mut() = Arc::clone(&meta);
+        let _ = self.updates.send(MetaUpdate { meta, dropped_shards });
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<()> {
         let (mut dropped_shards, mut results) = (Vec::new(), Vec::new());
-        let before = self.state_machine.data.index;
+        let before = self.state_machine.meta.index;
         for entry in entries {
             if entry.get_entry_type() != EntryType::EntryNormal {
                 self.apply_conf_change(&entry)?;
@@ -552,13 +553,13 @@ impl<D: Disk> Driver<D> {
                     }
                     results.push((
                         proposal.id,
-                        ProposalResult { outcome, index: self.state_machine.data.index },
+                        ProposalResult { outcome, index: self.state_machine.meta.index },
                     ));
                 }
             }
             self.applied = entry.index;
         }
-        if self.state_machine.data.index > before {
+        if self.state_machine.meta.index > before {
             self.publish(dropped_shards);
         }
         results.into_iter().for_each(|(id, result)| self.proposals.complete(id, result));
@@ -568,7 +569,7 @@ impl<D: Disk> Driver<D> {
     fn apply_conf_change(&mut self, entry: &Entry) -> Result<()> {
         let changes = decode_changes(&entry.context).map_err(|malformed| unsupported_format(malformed.0))?;
         // Every member rejects an invalid change in the same way, so it can be ignored.
-        if let Ok(members) = self.raw.apply_conf_change(&to_conf_change(&changes)) {
+        if let Ok(members) = self.raw_node.apply_conf_change(&to_conf_change(&changes)) {
             self.members = members;
             self.state_machine.update_members(&changes, &self.members);
         }
@@ -577,28 +578,28 @@ impl<D: Disk> Driver<D> {
 
     /// Builds a snapshot if a member needs one, and compacts the journal if it has grown too long.
     async fn maintain_log(&mut self) {
-        if self.raw.store().is_snapshot_requested.take() {
-            let state = self.state();
+        if self.raw_node.store().is_snapshot_requested.take() {
+            let state = self.snapshot_state();
             let mut snapshot = Snapshot::default();
             let meta = snapshot.mut_metadata();
             (meta.index, meta.term) = (state.index, state.term);
             *meta.mut_conf_state() = state.members;
             snapshot.data = state.state_machine.to_bytes().into();
-            self.raw.mut_store().snapshot = Some(snapshot);
+            self.raw_node.mut_store().snapshot = Some(snapshot);
         }
         if !self.store.should_snapshot() {
             return;
         }
-        let (state, log) = (self.state(), self.raw.store());
-        let retained = if self.is_alone() { 0 } else { RETAINED_ENTRIES_MAX };
+        let (state, log) = (self.snapshot_state(), self.raw_node.store());
+        let retained = if self.is_single_node() { 0 } else { RETAINED_ENTRIES_MAX };
         let compact_index = log.compaction_index(self.applied, retained, RETAINED_BYTES_MAX);
         let Ok(term) = log.term(compact_index) else { return };
         let rest: Vec<Entry> =
-            log.all().iter().filter(|entry| entry.index > compact_index).cloned().collect();
+            log.all_entries().iter().filter(|entry| entry.index > compact_index).cloned().collect();
         let hard_state = log.hard_state.clone();
         // The old records are durable, so a failed snapshot only costs disk space and a longer replay.
         if self.store.replace(&state, (compact_index, term), &hard_state, &rest).await.is_ok() {
-            let log = self.raw.mut_store();
+            let log = self.raw_node.mut_store();
             log.compact(compact_index);
             log.snapshot = None;
         }
@@ -609,16 +610,16 @@ impl<D: Disk> Driver<D> {
         let local = self.shared.member;
         let others = self.members.voters.iter().filter(|member| **member != local);
         let matched =
-            |member: &&u64| self.raw.raft.prs().get(**member).map_or(0, |progress| progress.matched);
+            |member: &&u64| self.raw_node.raft.prs().get(**member).map_or(0, |progress| progress.matched);
         let Some(next) = others.max_by_key(matched).copied() else { return false };
-        if self.raw.raft.lead_transferee.is_none() {
-            self.raw.transfer_leader(next);
+        if self.raw_node.raft.lead_transferee.is_none() {
+            self.raw_node.transfer_leader(next);
         }
         true
     }
 
     fn may_stop(&mut self) -> bool {
-        let Some(since_ns) = self.stop.as_ref().map(|(_, since_ns)| *since_ns) else { return false };
+        let Some(since_ns) = self.stop_request.as_ref().map(|(_, since_ns)| *since_ns) else { return false };
         let has_timed_out = self.now_ns() >= since_ns + nanos(TRANSFER_TIMEOUT);
         has_timed_out || self.has_failed() || !self.is_leader() || !self.transfer_leadership()
     }
@@ -629,10 +630,10 @@ impl<D: Disk> Driver<D> {
         if !matches!(error, Error::DiskFull { .. } | Error::Full { .. }) {
             return self.halt(error);
         }
-        let mut log = std::mem::take(self.raw.mut_store());
+        let mut log = std::mem::take(self.raw_node.mut_store());
         log.members = self.members.clone();
-        match raw_node(self.shared.member, self.applied, log) {
-            Ok(raw) => self.raw = raw,
+        match new_raw_node(self.shared.member, self.applied, log) {
+            Ok(raw) => self.raw_node = raw,
             Err(error) => return self.halt(error),
         }
         self.randomize_election_timeout();
@@ -651,13 +652,13 @@ impl<D: Disk> Driver<D> {
     fn publish_status(&self) {
         let leader = match self.leader_node() {
             // A new leader may not know all committed entries until it applies one from its own term.
-            _ if self.is_leader() && self.raw.raft.apply_to_current_term() => Leader::Local,
+            _ if self.is_leader() && self.raw_node.raft.apply_to_current_term() => Leader::Local,
             _ if self.is_leader() => Leader::Unknown,
             Some(node) => Leader::Remote(node),
             None => Leader::Unknown,
         };
         self.shared.leader.set(leader);
-        self.shared.is_alone.set(self.is_alone());
+        self.shared.is_single_node.set(self.is_single_node());
         self.shared.voters.set(stable_voters(&self.members));
     }
 }

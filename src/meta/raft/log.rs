@@ -40,7 +40,7 @@ impl Log {
         self.base
     }
 
-    pub(crate) fn all(&self) -> &[Entry] {
+    pub(crate) fn all_entries(&self) -> &[Entry] {
         &self.entries
     }
 

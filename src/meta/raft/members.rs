@@ -48,7 +48,7 @@ impl<D: Disk> Driver<D> {
     /// Proposes the next membership change if a check is due. Only the leader calls this.
     pub(crate) fn change_members(&mut self, now_ns: u64) {
         let is_due = now_ns >= self.last_membership_check_ns + CHECK_INTERVAL.as_nanos() as u64;
-        if !is_due || self.raw.raft.has_pending_conf() || self.raw.raft.lead_transferee.is_some() {
+        if !is_due || self.raw_node.raft.has_pending_conf() || self.raw_node.raft.lead_transferee.is_some() {
             return;
         }
         self.last_membership_check_ns = now_ns;
@@ -57,12 +57,12 @@ impl<D: Disk> Driver<D> {
         if !peers.iter().any(|peer| peer.member == local) {
             return;
         }
-        let node_of = |member| self.node_of(member).unwrap_or(NodeId(0));
-        match next_action(&self.members, &peers, local, node_of) {
+        let node_for_member = |member| self.node_for_member(member).unwrap_or(NodeId(0));
+        match next_action(&self.members, &peers, local, node_for_member) {
             MembershipAction::Nothing => {}
             MembershipAction::Change(changes) => {
                 // If the proposal is dropped, the next check computes the same change again.
-                let _ = self.raw.propose_conf_change(binary::encode(&changes), to_conf_change(&changes));
+                let _ = self.raw_node.propose_conf_change(binary::encode(&changes), to_conf_change(&changes));
             }
             MembershipAction::TransferLeadership => {
                 self.transfer_leadership();
@@ -71,16 +71,16 @@ impl<D: Disk> Driver<D> {
     }
 
     fn peers(&mut self, now_ns: u64) -> Vec<Peer> {
-        let data = Arc::clone(&self.state_machine.data);
-        let last_index = self.raw.raft.raft_log.last_index();
+        let meta = Arc::clone(&self.state_machine.meta);
+        let last_index = self.raw_node.raft.raft_log.last_index();
         let cutoff_ns = now_ns.saturating_sub(VOTER_TIMEOUT.as_nanos() as u64);
         let peer = |info: &crate::MemberInfo| {
             let member = info.member;
-            let matched = self.raw.raft.prs().get(member).map_or(0, |progress| progress.matched);
+            let matched = self.raw_node.raft.prs().get(member).map_or(0, |progress| progress.matched);
             Peer {
                 member,
                 node: info.node,
-                is_meta: data.node(info.node).is_some_and(|node| node.is_meta),
+                is_meta: meta.node(info.node).is_some_and(|node| node.is_meta),
                 // The timeout of a member that has never been in contact starts now.
                 is_reachable: *self.last_contact_ns.entry(member).or_insert(now_ns) >= cutoff_ns
                     || member == self.shared.member,
@@ -88,7 +88,7 @@ impl<D: Disk> Driver<D> {
                 is_caught_up: matched > 0 && matched + PROMOTION_LAG_MAX >= last_index,
             }
         };
-        data.members.iter().map(peer).collect()
+        meta.members.iter().map(peer).collect()
     }
 }
 
@@ -97,13 +97,13 @@ pub(crate) fn next_action(
     members: &ConfState,
     peers: &[Peer],
     leader: u64,
-    node_of: impl Fn(u64) -> NodeId,
+    node_for_member: impl Fn(u64) -> NodeId,
 ) -> MembershipAction {
     let (voters, learners) = (&members.voters, &members.learners);
     if !members.voters_outgoing.is_empty() {
         return MembershipAction::Nothing;
     }
-    let assign = |member: u64, role| MemberChange { member, node: node_of(member), role };
+    let assign = |member: u64, role| MemberChange { member, node: node_for_member(member), role };
     let newcomer =
         peers.iter().find(|peer| !voters.contains(&peer.member) && !learners.contains(&peer.member));
     if let Some(peer) = newcomer {
@@ -113,13 +113,13 @@ pub(crate) fn next_action(
             role: MemberRole::Learner,
         }]);
     }
-    let peer_of = |member: &u64| peers.iter().find(|peer| peer.member == *member);
-    if let Some(removed) = learners.iter().find(|member| peer_of(member).is_none()) {
+    let find_peer = |member: &u64| peers.iter().find(|peer| peer.member == *member);
+    if let Some(removed) = learners.iter().find(|member| find_peer(member).is_none()) {
         return MembershipAction::Change(vec![assign(*removed, MemberRole::Removed)]);
     }
-    let is_eligible = |member: &u64| peer_of(member).is_some_and(|peer| peer.is_meta && peer.is_reachable);
+    let is_eligible = |member: &u64| find_peer(member).is_some_and(|peer| peer.is_meta && peer.is_reachable);
     let demote = |member: u64| {
-        assign(member, if peer_of(&member).is_some() { MemberRole::Learner } else { MemberRole::Removed })
+        assign(member, if find_peer(&member).is_some() { MemberRole::Learner } else { MemberRole::Removed })
     };
     let candidates: Vec<u64> = peers
         .iter()
@@ -193,34 +193,37 @@ mod tests {
         assert_eq!(planned_changes(&members(&[11], &[]), &peers(2)), [(12, MemberRole::Learner)]);
         assert_eq!(planned_changes(&members(&[11], &[12]), &peers(2)), []);
         assert_eq!(planned_changes(&members(&[11], &[12]), &peers(3)), [(13, MemberRole::Learner)]);
-        let mut three = peers(3);
-        three[2].is_caught_up = false;
-        assert_eq!(planned_changes(&members(&[11], &[12, 13]), &three), []);
+        let mut three_peers = peers(3);
+        three_peers[2].is_caught_up = false;
+        assert_eq!(planned_changes(&members(&[11], &[12, 13]), &three_peers), []);
         assert_eq!(
             planned_changes(&members(&[11], &[12, 13]), &peers(3)),
             [(12, MemberRole::Voter), (13, MemberRole::Voter)]
         );
         assert_eq!(planned_changes(&members(&[11, 12, 13], &[14]), &peers(4)), []);
-        let five = planned_changes(&members(&[11, 12, 13], &[14, 15]), &peers(5));
-        assert_eq!(five, [(14, MemberRole::Voter), (15, MemberRole::Voter)]);
+        let changes = planned_changes(&members(&[11, 12, 13], &[14, 15]), &peers(5));
+        assert_eq!(changes, [(14, MemberRole::Voter), (15, MemberRole::Voter)]);
     }
 
     #[test]
     fn unreachable_voter_is_replaced_by_a_learner() {
-        let mut four = peers(4);
-        four[1].is_reachable = false;
-        let voting = members(&[11, 12, 13], &[14]);
-        assert_eq!(planned_changes(&voting, &four), [(14, MemberRole::Voter), (12, MemberRole::Learner)]);
-        four[3].is_reachable = false;
-        assert_eq!(planned_changes(&voting, &four), [], "no reachable learner can replace it");
+        let mut four_peers = peers(4);
+        four_peers[1].is_reachable = false;
+        let configuration = members(&[11, 12, 13], &[14]);
+        assert_eq!(
+            planned_changes(&configuration, &four_peers),
+            [(14, MemberRole::Voter), (12, MemberRole::Learner)]
+        );
+        four_peers[3].is_reachable = false;
+        assert_eq!(planned_changes(&configuration, &four_peers), [], "no reachable learner can replace it");
     }
 
     #[test]
     fn node_that_lost_its_log_votes_under_a_new_member_id() {
-        let mut three = peers(3);
-        three[1].member = 22;
-        let node_of = |member| NodeId(member % 10);
-        let next = |members: &ConfState| match next_action(members, &three, 11, node_of) {
+        let mut three_peers = peers(3);
+        three_peers[1].member = 22;
+        let node_for_member = |member| NodeId(member % 10);
+        let next = |members: &ConfState| match next_action(members, &three_peers, 11, node_for_member) {
             MembershipAction::Change(changes) => changes,
             other => panic!("{other:?}"),
         };
@@ -232,8 +235,8 @@ mod tests {
 
     #[test]
     fn leader_transfers_leadership_before_its_demotion() {
-        let mut four = peers(4);
-        four[0].is_meta = false;
-        assert_eq!(planned_changes(&members(&[11, 12, 13], &[14]), &four), [(0, MemberRole::Removed)]);
+        let mut four_peers = peers(4);
+        four_peers[0].is_meta = false;
+        assert_eq!(planned_changes(&members(&[11, 12, 13], &[14]), &four_peers), [(0, MemberRole::Removed)]);
     }
 }

@@ -38,7 +38,7 @@ pub trait RaftTransport: 'static {
 
     /// Implements [`MetaStore::wait_applied`]. The default returns immediately, for stores that have no cores
     /// to notify.
-    fn wait_applied(&self, _members: Vec<NodeId>, _index: u64, _known: u64) -> LocalFuture<()> {
+    fn wait_applied(&self, _members: Vec<NodeId>, _index: u64, _applied_index: u64) -> LocalFuture<()> {
         Box::pin(std::future::ready(()))
     }
 }
@@ -65,7 +65,7 @@ impl RaftTransport for NoTransport {
 
 /// A metadata update to distribute to the cores.
 pub struct MetaUpdate {
-    pub data: Arc<ClusterMeta>,
+    pub meta: Arc<ClusterMeta>,
     /// Shards that this update dropped.
     pub dropped_shards: Vec<(ShardGroupId, ShardId)>,
 }
@@ -105,10 +105,10 @@ pub struct MetaStore {
 
 /// State that the driver shares with the handles.
 struct Shared {
-    data: RefCell<Arc<ClusterMeta>>,
+    meta: RefCell<Arc<ClusterMeta>>,
     leader: Cell<Leader>,
     /// Whether this is the only node in the cluster.
-    is_alone: Cell<bool>,
+    is_single_node: Cell<bool>,
     /// See [`MetaStore::voters`].
     voters: Cell<usize>,
     /// Set while committed entries wait to be applied here. Other nodes may have applied them already.
@@ -131,9 +131,9 @@ impl MetaStore {
         let member = runtime.random() | 1;
         let (store, state, log, report) = Store::open(disk, dir, member, mode).await?;
         let shared = Rc::new(Shared {
-            data: RefCell::new(Arc::clone(&state.state_machine.data)),
+            meta: RefCell::new(Arc::clone(&state.state_machine.meta)),
             leader: Cell::new(Leader::Unknown),
-            is_alone: Cell::new(false),
+            is_single_node: Cell::new(false),
             voters: Cell::new(0),
             is_applying: Cell::new(false),
             fatal_error: RefCell::default(),
@@ -152,7 +152,7 @@ impl MetaStore {
 
     /// Returns the current metadata.
     pub fn current(&self) -> Arc<ClusterMeta> {
-        self.shared.data.borrow().clone()
+        self.shared.meta.borrow().clone()
     }
 
     /// Returns a receiver of all later metadata updates, in order.
@@ -173,7 +173,7 @@ impl MetaStore {
     /// has a proposal.
     pub fn leader_node(&self, local: NodeId) -> Option<NodeId> {
         match self.leader() {
-            _ if self.is_alone() => Some(local),
+            _ if self.is_single_node() => Some(local),
             Leader::Local => Some(local),
             Leader::Remote(node) => Some(node),
             Leader::Unknown => None,
@@ -181,8 +181,8 @@ impl MetaStore {
     }
 
     /// Returns whether this is the only node in the cluster.
-    pub fn is_alone(&self) -> bool {
-        self.shared.is_alone.get()
+    pub fn is_single_node(&self) -> bool {
+        self.shared.is_single_node.get()
     }
 
     /// Returns the number of Raft voters in the configuration that this node has applied. During a
@@ -201,15 +201,15 @@ impl MetaStore {
 
     /// Waits briefly until the other nodes have applied `index`. `applied_index` is an index that they have
     /// all applied already.
-    pub async fn wait_applied(&self, index: u64, known: u64) {
+    pub async fn wait_applied(&self, index: u64, applied_index: u64) {
         let members = self.current().nodes.iter().map(|node| node.id).collect();
-        self.shared.transport.wait_applied(members, index, known).await;
+        self.shared.transport.wait_applied(members, index, applied_index).await;
     }
 
     /// Returns the index of the leader's current state, or `None` if no leader responds within `timeout`.
     pub async fn read_index(&self, timeout: Duration) -> Option<u64> {
         let shared = &self.shared;
-        if self.is_alone() {
+        if self.is_single_node() {
             return Some(self.current().index);
         }
         let request = async {
@@ -265,9 +265,9 @@ impl MetaStore {
 
     /// Transfers leadership if this node is the leader, then stops the driver.
     pub async fn close(&self) -> Result<()> {
-        let (done, closed) = flume::bounded(1);
-        let _ = self.inbox.send(Input::Stop(done));
-        closed.recv_async().await.unwrap_or(Ok(()))
+        let (reply, result) = flume::bounded(1);
+        let _ = self.inbox.send(Input::Stop(reply));
+        result.recv_async().await.unwrap_or(Ok(()))
     }
 }
 

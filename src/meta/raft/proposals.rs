@@ -96,7 +96,7 @@ impl Proposals {
                 }
                 Some(Some(id)) => {
                     let outcome = Ok(Outcome { id, ..Outcome::default() });
-                    let _ = pending.reply.send(ProposalResult { outcome, index: state_machine.data.index });
+                    let _ = pending.reply.send(ProposalResult { outcome, index: state_machine.meta.index });
                 }
                 // The command was rejected, but the error is unknown. Propose it again under a new id to get
                 // one.

@@ -12,7 +12,7 @@ use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
 
 use crate::apply::apply;
-use crate::codec::{decode_data, encode_data};
+use crate::codec::{decode_meta, encode_meta};
 use crate::{ClusterMeta, Command, MetaError, Outcome};
 
 /// Number of committed proposals remembered for deduplication. A proposal is retried for some seconds, and it
@@ -48,29 +48,29 @@ binary_struct!(CommittedProposal { id, outcome });
 
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct StateMachine {
-    pub data: Arc<ClusterMeta>,
+    pub meta: Arc<ClusterMeta>,
     /// Pairs of Raft member id and node id.
     pub nodes: Vec<(u64, NodeId)>,
     committed: VecDeque<CommittedProposal>,
 }
 
 impl StateMachine {
-    pub(crate) fn new(data: ClusterMeta, nodes: Vec<(u64, NodeId)>) -> Self {
-        Self { data: Arc::new(data), nodes, committed: VecDeque::new() }
+    pub(crate) fn new(meta: ClusterMeta, nodes: Vec<(u64, NodeId)>) -> Self {
+        Self { meta: Arc::new(meta), nodes, committed: VecDeque::new() }
     }
 
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.nodes.put(&mut out);
         self.committed.iter().copied().collect::<Vec<_>>().put(&mut out);
-        out.extend_from_slice(&encode_data(&self.data));
+        out.extend_from_slice(&encode_meta(&self.meta));
         out
     }
 
     pub(crate) fn from_bytes(mut bytes: &[u8]) -> Result<Self, Malformed> {
         let nodes = BinaryCodec::take(&mut bytes)?;
         let committed: Vec<CommittedProposal> = BinaryCodec::take(&mut bytes)?;
-        Ok(Self { nodes, committed: committed.into(), data: Arc::new(decode_data(bytes)?) })
+        Ok(Self { nodes, committed: committed.into(), meta: Arc::new(decode_meta(bytes)?) })
     }
 
     /// Looks up a committed proposal that is still in the deduplication window.
@@ -87,11 +87,11 @@ impl StateMachine {
         if self.find_committed(proposal.id).is_some() {
             return None;
         }
-        let mut next = ClusterMeta::clone(&self.data);
+        let mut next = ClusterMeta::clone(&self.meta);
         let outcome = apply(&mut next, &proposal.command);
         if outcome.is_ok() {
             next.index = index;
-            self.data = Arc::new(next);
+            self.meta = Arc::new(next);
         }
         if self.committed.len() == DEDUP_WINDOW {
             self.committed.pop_front();
@@ -101,14 +101,14 @@ impl StateMachine {
         Some(outcome)
     }
 
-    pub(crate) fn node_of(&self, member: u64) -> Option<NodeId> {
+    pub(crate) fn node_for_member(&self, member: u64) -> Option<NodeId> {
         self.nodes.iter().find(|(id, _)| *id == member).map(|(_, node)| *node)
     }
 
     /// Records the node ids of new members and removes those of former members.
     pub(crate) fn update_members(&mut self, changes: &[MemberChange], members: &ConfState) {
         for change in changes {
-            if self.node_of(change.member).is_none() {
+            if self.node_for_member(change.member).is_none() {
                 self.nodes.push((change.member, change.node));
             }
         }

@@ -101,7 +101,7 @@ fn marked_command(marker: &str) -> Command {
         measurements: Some(vec![marker.as_bytes().to_vec()]),
         series: None,
         time: TimeRange::ALL,
-        whole_measurements: false,
+        drops_measurements: false,
     };
     Command::StartDelete { version: (1, 1), coordinator: NodeId(1), target }
 }
@@ -131,9 +131,9 @@ impl World {
         let incarnation = self.net.next_incarnation.replace(self.net.next_incarnation.get() + 1);
         let seed = self.net.runtime.random();
         let disk = self.disks.borrow_mut().entry(node).or_insert_with(|| SimDisk::new(seed)).clone();
-        let link = Rc::new(SimTransport { net: Rc::clone(&self.net), from: node, incarnation });
+        let transport = Rc::new(SimTransport { net: Rc::clone(&self.net), from: node, incarnation });
         let mode = if node == NodeId(1) { StartMode::Bootstrap } else { StartMode::Join };
-        let opened = MetaStore::open(disk, "meta", mode, link, self.runtime()).await;
+        let opened = MetaStore::open(disk, "meta", mode, transport, self.runtime()).await;
         let (store, _) = opened.expect("failed to open the journal after a fault");
         let updates = store.updates();
         record_state(&self.history, node, store.current());
@@ -141,7 +141,7 @@ impl World {
         let history = Rc::clone(&self.history);
         self.runtime().spawn(Priority::Control, async move {
             while let Ok(update) = updates.recv_async().await {
-                record_state(&history, node, update.data);
+                record_state(&history, node, update.meta);
             }
         });
     }
@@ -158,9 +158,9 @@ impl World {
         let Some(member) = self.node(node).map(|store| store.member()) else { return };
         loop {
             let count = self.disks.borrow().len() as u64;
-            let (contact, is_same) =
+            let (contact, is_same_member) =
                 (NodeId(1 + self.net.random_below(count)), |store: &MetaStore| store.member() == member);
-            if !self.node(node).as_ref().is_some_and(is_same) {
+            if !self.node(node).as_ref().is_some_and(is_same_member) {
                 return;
             }
             let info = NodeInfo {
@@ -218,8 +218,11 @@ impl World {
             0..=2 if self.node(node).is_some() => self.stop(node, self.net.random_below(2) == 0),
             3 => self.net.blocked_links.borrow_mut().push((node, other)),
             4 => {
-                let all = (1..=nodes).map(NodeId);
-                self.net.blocked_links.borrow_mut().extend(all.flat_map(|peer| [(node, peer), (peer, node)]));
+                let peers = (1..=nodes).map(NodeId);
+                self.net
+                    .blocked_links
+                    .borrow_mut()
+                    .extend(peers.flat_map(|peer| [(node, peer), (peer, node)]));
             }
             5 => self.net.blocked_links.borrow_mut().clear(),
             6 => {
@@ -290,9 +293,9 @@ impl World {
         if let Some(violation) = &history.violation {
             return Err(violation.clone());
         }
-        let data = self.node(NodeId(1)).expect("the node is down").current();
+        let meta = self.node(NodeId(1)).expect("the node is down").current();
         let mut counts: BTreeMap<String, u64> = BTreeMap::new();
-        for delete in &data.pending_deletes {
+        for delete in &meta.pending_deletes {
             let names = delete.target.measurements.as_ref();
             let marker = names.map(|names| String::from_utf8_lossy(&names[0]).into_owned());
             *counts.entry(marker.unwrap_or_default()).or_default() += 1;
@@ -309,11 +312,11 @@ impl World {
     }
 }
 
-fn record_state(history: &RefCell<History>, node: NodeId, data: Arc<ClusterMeta>) {
+fn record_state(history: &RefCell<History>, node: NodeId, meta: Arc<ClusterMeta>) {
     let mut history = history.borrow_mut();
-    let index = data.index;
-    let expected = history.states.entry(index).or_insert_with(|| Arc::clone(&data));
-    if **expected != *data {
+    let index = meta.index;
+    let expected = history.states.entry(index).or_insert_with(|| Arc::clone(&meta));
+    if **expected != *meta {
         let violation = format!("node {} diverged at index {index}", node.0);
         history.violation.get_or_insert(violation);
     }

@@ -25,7 +25,7 @@ use super::raft::state_machine::StateMachine;
 
 /// Record kinds from releases without clustering.
 const KIND_COMMAND: u8 = 1;
-const KIND_DATA: u8 = 2;
+const KIND_META: u8 = 2;
 
 const KIND_ENTRIES: u8 = 3;
 const KIND_SNAPSHOT: u8 = 4;
@@ -96,10 +96,10 @@ impl<D: Disk> Store<D> {
     ) -> Result<(Self, SnapshotState, Log, ReplayReport), Error> {
         let mut replayed = ReplayState::default();
         let (journal, report) = Journal::open(disk, dir, JournalOptions::growing(), |sequence, body| {
-            replayed.apply_record(body).map_err(|Malformed(what)| Error::Corrupted {
+            replayed.apply_record(body).map_err(|Malformed(reason)| Error::Corrupted {
                 file: dir.to_owned(),
                 offset: sequence,
-                what: what.to_owned(),
+                what: reason.to_owned(),
             })
         })
         .await?;
@@ -116,12 +116,12 @@ impl<D: Disk> Store<D> {
         let store = Self {
             journal,
             needs_snapshot: replayed.state.is_none(),
-            entries: replayed.log.all().len() as u64,
+            entries: replayed.log.all_entries().len() as u64,
             snapshot_bytes: replayed.snapshot_bytes,
         };
         let (state, log) = match replayed.state {
             Some(state) => (state, replayed.log),
-            None => initial_state(member, replayed.data, mode),
+            None => initial_state(member, replayed.meta, mode),
         };
         Ok((store, state, log, report))
     }
@@ -176,7 +176,7 @@ fn entries_record(hard_state: &HardState, entries: &[Entry]) -> Vec<u8> {
 #[derive(Default)]
 struct ReplayState {
     /// Metadata from records of releases without clustering.
-    data: ClusterMeta,
+    meta: ClusterMeta,
     state: Option<SnapshotState>,
     snapshot_bytes: u64,
     log: Log,
@@ -188,9 +188,9 @@ impl ReplayState {
         match (*kind, self.state.is_some()) {
             (KIND_COMMAND, false) => {
                 let command = codec::decode_command(rest)?;
-                apply(&mut self.data, &command).map_err(|_| Malformed("stored command failed to apply"))?;
+                apply(&mut self.meta, &command).map_err(|_| Malformed("stored command failed to apply"))?;
             }
-            (KIND_DATA, false) => self.data = codec::decode_data(rest)?,
+            (KIND_META, false) => self.meta = codec::decode_meta(rest)?,
             (KIND_SNAPSHOT, _) => {
                 let SnapshotHeader { member, index, term, log_index, log_term } =
                     BinaryCodec::take(&mut rest)?;
@@ -215,8 +215,8 @@ impl ReplayState {
 
 /// Builds the initial state for a journal without a snapshot, which is either new or from a release without
 /// clustering.
-fn initial_state(member: u64, data: ClusterMeta, mode: StartMode) -> (SnapshotState, Log) {
-    let is_new = data.index == 0;
+fn initial_state(member: u64, meta: ClusterMeta, mode: StartMode) -> (SnapshotState, Log) {
+    let is_new = meta.index == 0;
     if is_new && mode != StartMode::Bootstrap {
         let state_machine = StateMachine::default();
         let state = SnapshotState { member, index: 0, term: 0, members: ConfState::default(), state_machine };
@@ -224,8 +224,8 @@ fn initial_state(member: u64, data: ClusterMeta, mode: StartMode) -> (SnapshotSt
     }
     let members = ConfState { voters: vec![member], ..ConfState::default() };
     // The Raft library reserves index 0 for an empty log.
-    let (index, term) = (data.index.max(1), 1);
-    let state_machine = StateMachine::new(data, vec![(member, ONLY_NODE)]);
+    let (index, term) = (meta.index.max(1), 1);
+    let state_machine = StateMachine::new(meta, vec![(member, ONLY_NODE)]);
     let log = Log::after(index, term, members.clone());
     (SnapshotState { member, index, term, members, state_machine }, log)
 }

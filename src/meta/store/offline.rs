@@ -16,7 +16,7 @@ use crate::raft::state_machine::Proposal;
 #[derive(Debug, Default)]
 pub struct OfflineMeta {
     /// The metadata that this node knew to be committed.
-    pub data: Arc<ClusterMeta>,
+    pub meta: Arc<ClusterMeta>,
     pub report: ReplayReport,
     /// The error that ended the replay early, if any.
     pub error: Option<Error>,
@@ -26,18 +26,18 @@ pub struct OfflineMeta {
 pub async fn read<D: Disk>(disk: D, dir: &str) -> OfflineMeta {
     let (mut replayed, mut result) = (ReplayState::default(), OfflineMeta::default());
     result.error = replay_journal(disk, dir, &mut replayed, &mut result.report).await.err();
-    result.data = match replayed.state.take() {
-        None => Arc::new(replayed.data),
-        Some(state) => apply_committed(state, &replayed).unwrap_or_else(|(data, what)| {
-            result.error.get_or_insert(corrupted(dir, what));
-            data
+    result.meta = match replayed.state.take() {
+        None => Arc::new(replayed.meta),
+        Some(state) => apply_committed(state, &replayed).unwrap_or_else(|(meta, malformed)| {
+            result.error.get_or_insert(corrupted(dir, malformed));
+            meta
         }),
     };
     result
 }
 
-fn corrupted(dir: &str, Malformed(what): Malformed) -> Error {
-    Error::Corrupted { file: dir.to_owned(), offset: 0, what: what.to_owned() }
+fn corrupted(dir: &str, Malformed(reason): Malformed) -> Error {
+    Error::Corrupted { file: dir.to_owned(), offset: 0, what: reason.to_owned() }
 }
 
 async fn replay_journal<D: Disk>(
@@ -62,16 +62,19 @@ fn apply_committed(
     // Every entry that the only voter has persisted is committed.
     let is_only_voter = state.members.voters == [state.member] && state.members.voters_outgoing.is_empty();
     let commit_index = if is_only_voter { replayed.log.last() } else { replayed.log.hard_state.commit };
-    let entries =
-        replayed.log.all().iter().filter(|entry| (state.index + 1..=commit_index).contains(&entry.index));
+    let entries = replayed
+        .log
+        .all_entries()
+        .iter()
+        .filter(|entry| (state.index + 1..=commit_index).contains(&entry.index));
     for entry in entries {
         if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
             continue;
         }
         match binary::decode_exact::<Proposal>(&entry.data) {
             Ok(proposal) => _ = state.state_machine.apply_proposal(entry.index, &proposal),
-            Err(malformed) => return Err((state.state_machine.data, malformed)),
+            Err(malformed) => return Err((state.state_machine.meta, malformed)),
         }
     }
-    Ok(state.state_machine.data)
+    Ok(state.state_machine.meta)
 }

@@ -38,8 +38,8 @@ fn acknowledged_commands_survive_a_power_failure() {
             store.propose(create(&format!("db{at}"))).await.outcome.expect("the proposal failed");
         }
     });
-    let (data, _) = reopen(&simulation, disk.crash()).expect("failed to open the meta store");
-    assert_eq!(data.databases.len(), 40);
+    let (meta, _) = reopen(&simulation, disk.crash()).expect("failed to open the meta store");
+    assert_eq!(meta.databases.len(), 40);
 }
 
 #[test]
@@ -55,8 +55,8 @@ fn snapshot_replaces_earlier_entries() {
         }
         store.propose(create("last")).await.outcome.expect("the proposal failed");
     });
-    let (data, report) = reopen(&simulation, disk.crash()).expect("failed to open the meta store");
-    assert_eq!(data.databases.len(), 1);
+    let (meta, report) = reopen(&simulation, disk.crash()).expect("failed to open the meta store");
+    assert_eq!(meta.databases.len(), 1);
     assert!(report.records < 20, "the snapshot did not replace earlier records: {report:?}");
 }
 
@@ -85,8 +85,8 @@ fn commands_rejected_on_a_full_disk_are_never_applied() {
         store.propose(create("first")).await.outcome.expect("the proposal failed");
         store_disk.set_capacity(Some(store_disk.used_bytes()));
         for at in 0..3 {
-            let full = store.propose(create(&format!("refused{at}"))).await;
-            assert!(matches!(full.outcome, Err(MetaError::Unavailable(_))), "{full:?}");
+            let result = store.propose(create(&format!("refused{at}"))).await;
+            assert!(matches!(result.outcome, Err(MetaError::Unavailable(_))), "{result:?}");
         }
         store_disk.set_capacity(None);
         store.propose(create("last")).await.outcome.expect("the proposal failed");
@@ -101,26 +101,26 @@ fn commands_rejected_on_a_full_disk_are_never_applied() {
 #[test]
 fn legacy_journal_opens_and_accepts_new_commands() {
     let (simulation, disk) = (Simulation::new(5), SimDisk::new(5));
-    let mut data = ClusterMeta::default();
+    let mut meta = ClusterMeta::default();
     let journal = Journal::open(disk.clone(), "meta", JournalOptions::growing(), |_, _| Ok(()));
     let (journal, _) = futures_lite::future::block_on(journal).unwrap();
     for (at, command) in commands().iter().enumerate() {
-        apply(&mut data, command).unwrap();
+        apply(&mut meta, command).unwrap();
         let record = match at {
-            5 => [&[KIND_DATA], &codec::encode_data(&data)[..]].concat(),
+            5 => [&[KIND_META], &codec::encode_meta(&meta)[..]].concat(),
             _ => [&[KIND_COMMAND], &codec::encode_command(command)[..]].concat(),
         };
         futures_lite::future::block_on(journal.append(&record)).unwrap();
     }
     let disk = disk.kill();
     let files = disk.files();
-    assert_eq!(reopen(&simulation, disk.clone()).expect("failed to open the meta store").0, data);
+    assert_eq!(reopen(&simulation, disk.clone()).expect("failed to open the meta store").0, meta);
     assert_eq!(disk.files(), files, "opening must not write");
     let (runtime, store_disk) = (simulation.runtime(), disk.clone());
     simulation.block_on(async move {
         let (store, _) = open(store_disk, &runtime).await.expect("failed to open the meta store");
         let result = store.propose(create("new")).await;
-        assert!(result.outcome.is_ok() && result.index > data.index);
+        assert!(result.outcome.is_ok() && result.index > meta.index);
     });
     let (reopened, report) = reopen(&simulation, disk.crash()).expect("failed to open the meta store");
     assert_eq!((reopened.database("new").is_some(), report.records), (true, 2));
@@ -210,11 +210,11 @@ fn bit_flips_are_reported_as_corruption_or_a_torn_tail() {
                 for at in 0..(used_len(block) + 1).min(block.len()) {
                     // Flip every bit of the headers, and one bit per byte of the checksummed body.
                     for bit in if at < 48 { 0..8 } else { at % 8..at % 8 + 1 } {
-                        let mut changed = bytes.clone();
-                        changed[number * BLOCK_BYTES + at] ^= 1 << bit;
+                        let mut corrupted = bytes.clone();
+                        corrupted[number * BLOCK_BYTES + at] ^= 1 << bit;
                         let case =
                             format!("closed {is_closed}, {path}, block {number}, byte {at}, bit {bit}");
-                        match recover_with_file(&simulation, &files, path, changed, &states, &case) {
+                        match recover_with_file(&simulation, &files, path, corrupted, &states, &case) {
                             Recovery::Complete => assert!(
                                 at == used_len(block) || number + 1 == bytes.len() / BLOCK_BYTES,
                                 "{case}: not detected"

@@ -59,12 +59,12 @@ impl CsvEncoder {
             tags.push(b'=');
             escape_tag_into(&mut tags, value);
         }
-        let mut head = Vec::new();
-        put_text(&mut head, &escape_for_spreadsheet(self.options, &series.name));
-        head.push(b',');
-        put_text(&mut head, &escape_for_spreadsheet(self.options, &tags));
+        let mut row_prefix = Vec::new();
+        put_text(&mut row_prefix, &escape_for_spreadsheet(self.options, &series.name));
+        row_prefix.push(b',');
+        put_text(&mut row_prefix, &escape_for_spreadsheet(self.options, &tags));
         for row in 0..series.rows() {
-            self.out.extend_from_slice(&head);
+            self.out.extend_from_slice(&row_prefix);
             for cells in &series.values {
                 self.out.push(b',');
                 match cells {
@@ -163,10 +163,10 @@ fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
 
 /// Appends a field, quoting it as Go's CSV writer does.
 pub(super) fn put_text(out: &mut Vec<u8>, text: &[u8]) {
-    let quoted = text == b"\\."
+    let needs_quotes = text == b"\\."
         || matches!(text.first(), Some(b' ' | b'\t'))
         || text.iter().any(|byte| matches!(byte, b',' | b'"' | b'\r' | b'\n'));
-    if !quoted {
+    if !needs_quotes {
         out.extend_from_slice(text);
         return;
     }

@@ -15,11 +15,11 @@ pub struct JsonEncoder {
     indenter: Option<Indenter>,
     /// The ID of the statement in progress.
     statement: Option<u64>,
-    statements: usize,
+    results_written: usize,
     /// The statement's offset in `out`, as long as none of its output has been sent.
-    statement_at: Option<usize>,
+    statement_offset: Option<usize>,
     /// The series being written, with its row count in the current document.
-    open: Option<OpenSeries>,
+    current_series: Option<OpenSeries>,
     /// Series written in the current result object.
     series_written: usize,
     messages: Vec<(String, String)>,
@@ -27,7 +27,7 @@ pub struct JsonEncoder {
 
 #[derive(Debug)]
 struct OpenSeries {
-    head: Series,
+    header: Series,
     rows: usize,
     truncated: bool,
 }
@@ -39,9 +39,9 @@ impl JsonEncoder {
             out: Vec::new(),
             indenter: pretty.then(Indenter::default),
             statement: None,
-            statements: 0,
-            statement_at: None,
-            open: None,
+            results_written: 0,
+            statement_offset: None,
+            current_series: None,
             series_written: 0,
             messages: Vec::new(),
         }
@@ -52,19 +52,19 @@ impl JsonEncoder {
     }
 
     pub(crate) fn begin_statement(&mut self, id: u64) {
-        self.statement_at = Some(self.out.len());
+        self.statement_offset = Some(self.out.len());
         self.statement = Some(id);
         self.begin_result(id);
     }
 
     /// Opens a result object, and also a document if this is the first result or the response is chunked.
     fn begin_result(&mut self, id: u64) {
-        if self.is_chunked() || self.statements == 0 {
+        if self.is_chunked() || self.results_written == 0 {
             self.out.extend_from_slice(b"{\"results\":[");
         } else {
             self.out.push(b',');
         }
-        self.statements += 1;
+        self.results_written += 1;
         self.out.extend_from_slice(b"{\"statement_id\":");
         put_integer(&mut self.out, id as i64);
         self.series_written = 0;
@@ -110,18 +110,18 @@ impl JsonEncoder {
         let Some(id) = self.statement else { return };
         let mut at = 0;
         let rows = series.rows();
-        if self.open.as_ref().is_some_and(|open| !open.head.is_same_series(series)) {
+        if self.current_series.as_ref().is_some_and(|open| !open.header.is_same_series(series)) {
             self.close_series(false);
             if self.is_chunked() && series.split != ChunkSplit::Never {
                 self.end_result(series.split == ChunkSplit::Rows, None);
                 self.begin_result(id);
             }
         }
-        if self.open.is_none() {
+        if self.current_series.is_none() {
             self.open_series(series);
         }
         while at < rows {
-            let rows_written = self.open.as_ref().map_or(0, |open| open.rows);
+            let rows_written = self.current_series.as_ref().map_or(0, |open| open.rows);
             let chunk_size = self.options.chunk_size.filter(|_| series.split == ChunkSplit::Rows);
             if let Some(size) = chunk_size
                 && rows_written >= size.max(1)
@@ -132,21 +132,21 @@ impl JsonEncoder {
                 self.open_series(series);
                 continue;
             }
-            let mut take = rows - at;
+            let mut row_count = rows - at;
             if let Some(size) = chunk_size {
-                take = take.min(size.max(1) - rows_written);
+                row_count = row_count.min(size.max(1) - rows_written);
             }
-            self.rows(series, at, at + take);
-            if let Some(open) = &mut self.open {
-                open.rows += take;
+            self.rows(series, at, at + row_count);
+            if let Some(open) = &mut self.current_series {
+                open.rows += row_count;
             }
-            at += take;
+            at += row_count;
         }
     }
 
     /// Marks the current series as truncated.
     pub(crate) fn mark_truncated(&mut self) {
-        if let Some(open) = &mut self.open {
+        if let Some(open) = &mut self.current_series {
             open.truncated = true;
         }
     }
@@ -189,16 +189,16 @@ impl JsonEncoder {
             }
             self.out.push(b']');
         }
-        let head = Series { name: series.name.clone(), tags: series.tags.clone(), ..Series::default() };
-        self.open = Some(OpenSeries { head, rows: 0, truncated: false });
+        let header = Series { name: series.name.clone(), tags: series.tags.clone(), ..Series::default() };
+        self.current_series = Some(OpenSeries { header, rows: 0, truncated: false });
     }
 
     fn rows(&mut self, series: &Series, from: usize, to: usize) {
-        let mut begun = self.open.as_ref().is_some_and(|open| open.rows > 0);
+        let mut has_rows = self.current_series.as_ref().is_some_and(|open| open.rows > 0);
         // Columns are typed, so each cell needs only one match on its column.
         for row in from..to {
-            self.out.extend_from_slice(if begun { b",[" } else { b",\"values\":[[" });
-            begun = true;
+            self.out.extend_from_slice(if has_rows { b",[" } else { b",\"values\":[[" });
+            has_rows = true;
             for (at, cells) in series.values.iter().enumerate() {
                 if at > 0 {
                     self.out.push(b',');
@@ -247,7 +247,7 @@ impl JsonEncoder {
     }
 
     fn close_series(&mut self, partial: bool) {
-        let Some(open) = self.open.take() else { return };
+        let Some(open) = self.current_series.take() else { return };
         if open.rows > 0 {
             self.out.push(b']');
         }
@@ -261,13 +261,13 @@ impl JsonEncoder {
         let Some(id) = self.statement.take() else { return };
         if error.is_some()
             && !self.is_chunked()
-            && let Some(at) = self.statement_at
+            && let Some(at) = self.statement_offset
         {
             // A failed statement returns only its error, unless some of its output was already sent.
             self.out.truncate(at);
-            self.open = None;
+            self.current_series = None;
             self.messages.clear();
-            self.statements -= 1;
+            self.results_written -= 1;
             self.begin_result(id);
         }
         self.close_series(false);
@@ -276,14 +276,14 @@ impl JsonEncoder {
             self.begin_result(id);
         }
         self.end_result(false, error);
-        self.statement_at = None;
+        self.statement_offset = None;
     }
 
     pub(crate) fn finish(&mut self) {
         if self.is_chunked() {
             return;
         }
-        if self.statements == 0 {
+        if self.results_written == 0 {
             self.out.extend_from_slice(b"{}\n");
         } else {
             self.out.extend_from_slice(b"]}\n");
@@ -292,7 +292,7 @@ impl JsonEncoder {
 
     pub fn take(&mut self) -> Vec<u8> {
         // Output that has been sent can no longer be replaced by an error.
-        self.statement_at = None;
+        self.statement_offset = None;
         let bytes = std::mem::take(&mut self.out);
         match &mut self.indenter {
             None => bytes,
@@ -363,12 +363,12 @@ pub(crate) fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
         Some((mantissa, exponent)) => (mantissa, exponent.parse::<i32>().unwrap_or(0)),
         None => (text, 0),
     };
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let (integer_part, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
     let mut digits: Vec<u8> = Vec::with_capacity(24);
-    digits.extend_from_slice(whole.as_bytes());
+    digits.extend_from_slice(integer_part.as_bytes());
     digits.extend_from_slice(fraction.as_bytes());
     // The decimal point follows the first `point` digits.
-    let mut point = whole.len() as i32 + exponent;
+    let mut point = integer_part.len() as i32 + exponent;
     let zeros = digits.iter().take_while(|digit| **digit == b'0').count();
     digits.drain(..zeros);
     point -= zeros as i32;
@@ -488,7 +488,7 @@ struct Indenter {
     in_string: bool,
     escaped: bool,
     /// An opening bracket has been written and nothing after it yet.
-    pending: bool,
+    is_after_open_bracket: bool,
 }
 
 impl Indenter {
@@ -506,28 +506,28 @@ impl Indenter {
                 }
                 continue;
             }
-            if self.pending && !matches!(byte, b']' | b'}') {
-                self.pending = false;
+            if self.is_after_open_bracket && !matches!(byte, b']' | b'}') {
+                self.is_after_open_bracket = false;
                 self.depth += 1;
-                self.line(&mut out);
+                self.put_newline(&mut out);
             }
             match byte {
                 b'{' | b'[' => {
                     out.push(byte);
-                    self.pending = true;
+                    self.is_after_open_bracket = true;
                 }
                 b'}' | b']' => {
-                    if self.pending {
-                        self.pending = false;
+                    if self.is_after_open_bracket {
+                        self.is_after_open_bracket = false;
                     } else {
                         self.depth = self.depth.saturating_sub(1);
-                        self.line(&mut out);
+                        self.put_newline(&mut out);
                     }
                     out.push(byte);
                 }
                 b',' => {
                     out.push(byte);
-                    self.line(&mut out);
+                    self.put_newline(&mut out);
                 }
                 b':' => out.extend_from_slice(b": "),
                 b'"' => {
@@ -540,7 +540,7 @@ impl Indenter {
         out
     }
 
-    fn line(&self, out: &mut Vec<u8>) {
+    fn put_newline(&self, out: &mut Vec<u8>) {
         out.push(b'\n');
         out.resize(out.len() + self.depth * 4, b' ');
     }
@@ -559,7 +559,7 @@ mod tests {
 
     #[test]
     fn floats_use_the_shortest_form_like_go() {
-        for (value, want) in [
+        for (value, expected) in [
             (0.0, "0"),
             (-0.0, "-0"),
             (1.0, "1"),
@@ -578,7 +578,7 @@ mod tests {
             (f64::NAN, "null"),
             (f64::INFINITY, "null"),
         ] {
-            assert_eq!(float(value), want, "{value:?}");
+            assert_eq!(float(value), expected, "{value:?}");
         }
     }
 
@@ -635,13 +635,18 @@ mod tests {
     fn chunks_are_marked_partial_if_more_follow() {
         let options =
             Options { epoch: Epoch::from_parameter("ns"), chunk_size: Some(2), ..Options::default() };
-        let head = "{\"results\":[{\"statement_id\":0,\
+        let prefix = "{\"results\":[{\"statement_id\":0,\
                     \"series\":[{\"name\":\"m\",\"columns\":[\"time\",\"v\"],\"values\":";
         assert_eq!(
             encode(options, &[series("m", &[1, 2, 3])], None),
-            format!("{head}[[1,1],[2,2]],\"partial\":true}}],\"partial\":true}}]}}\n{head}[[3,3]]}}]}}]}}\n")
+            format!(
+                "{prefix}[[1,1],[2,2]],\"partial\":true}}],\"partial\":true}}]}}\n{prefix}[[3,3]]}}]}}]}}\n"
+            )
         );
-        assert_eq!(encode(options, &[series("m", &[1, 2])], None), format!("{head}[[1,1],[2,2]]}}]}}]}}\n"));
+        assert_eq!(
+            encode(options, &[series("m", &[1, 2])], None),
+            format!("{prefix}[[1,1],[2,2]]}}]}}]}}\n")
+        );
     }
 
     #[test]

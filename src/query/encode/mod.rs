@@ -113,11 +113,11 @@ impl Encoder {
     }
 
     /// Returns the number of bytes that are ready to send.
-    pub fn ready(&self) -> usize {
+    pub fn ready_bytes(&self) -> usize {
         match &self.writer {
             Writer::Json(encoder) => encoder.out.len(),
             Writer::Csv(encoder) => encoder.out.len(),
-            Writer::MessagePack(encoder) => encoder.ready(),
+            Writer::MessagePack(encoder) => encoder.ready_bytes(),
         }
     }
 

@@ -25,7 +25,7 @@ pub struct MessagePackEncoder {
 /// A buffered series of the current result, with its encoded rows.
 #[derive(Debug)]
 struct PendingSeries {
-    head: Series,
+    header: Series,
     rows: u32,
     bytes: Vec<u8>,
     partial: bool,
@@ -48,7 +48,7 @@ impl MessagePackEncoder {
         self.pending_bytes
     }
 
-    pub(crate) fn ready(&self) -> usize {
+    pub(crate) fn ready_bytes(&self) -> usize {
         self.out.len()
     }
 
@@ -65,30 +65,31 @@ impl MessagePackEncoder {
     }
 
     pub(crate) fn series(&mut self, series: &Series) {
-        let chunk = self.options.chunk_size.filter(|_| series.split != ChunkSplit::Never);
+        let chunk_size = self.options.chunk_size.filter(|_| series.split != ChunkSplit::Never);
         for row in 0..series.rows().max(1) {
-            let same = self.series.last().is_some_and(|pending| pending.head.is_same_series(series));
-            let is_chunk_full = same
+            let is_same_series =
+                self.series.last().is_some_and(|pending| pending.header.is_same_series(series));
+            let is_chunk_full = is_same_series
                 && series.split == ChunkSplit::Rows
-                && chunk.is_some_and(|size| {
+                && chunk_size.is_some_and(|size| {
                     self.series.last().is_some_and(|pending| pending.rows as usize >= size.max(1))
                 });
-            if !same || is_chunk_full {
-                if chunk.is_some() && !self.series.is_empty() {
+            if !is_same_series || is_chunk_full {
+                if chunk_size.is_some() && !self.series.is_empty() {
                     if let Some(last) = self.series.last_mut() {
                         last.partial = is_chunk_full;
                     }
                     self.end_result(series.split == ChunkSplit::Rows, None);
                     self.end_document();
                 }
-                let head = Series {
+                let header = Series {
                     name: series.name.clone(),
                     tags: series.tags.clone(),
                     columns: series.columns.clone(),
                     ..Series::default()
                 };
-                self.pending_bytes += head_bytes(&head);
-                self.series.push(PendingSeries { head, rows: 0, bytes: Vec::new(), partial: false });
+                self.pending_bytes += header_bytes(&header);
+                self.series.push(PendingSeries { header, rows: 0, bytes: Vec::new(), partial: false });
             }
             if row >= series.rows() {
                 break;
@@ -187,32 +188,32 @@ impl MessagePackEncoder {
 }
 
 /// Estimates the bytes that [`put_series`] writes before the rows.
-fn head_bytes(head: &Series) -> u64 {
-    let tags = head.tags.iter().map(|(key, value)| key.len() + value.len() + 4);
-    let columns = head.columns.iter().map(|column| column.len() + 2);
-    (64 + head.name.len() + tags.sum::<usize>() + columns.sum::<usize>()) as u64
+fn header_bytes(header: &Series) -> u64 {
+    let tags = header.tags.iter().map(|(key, value)| key.len() + value.len() + 4);
+    let columns = header.columns.iter().map(|column| column.len() + 2);
+    (64 + header.name.len() + tags.sum::<usize>() + columns.sum::<usize>()) as u64
 }
 
 fn put_series(out: &mut Vec<u8>, pending: &PendingSeries) {
-    let head = &pending.head;
+    let header = &pending.header;
     let members =
-        2 + u8::from(!head.name.is_empty()) + u8::from(!head.tags.is_empty()) + u8::from(pending.partial);
+        2 + u8::from(!header.name.is_empty()) + u8::from(!header.tags.is_empty()) + u8::from(pending.partial);
     out.push(0x80 | members);
-    if !head.name.is_empty() {
+    if !header.name.is_empty() {
         put_str(out, b"name");
-        put_str(out, &head.name);
+        put_str(out, &header.name);
     }
-    if !head.tags.is_empty() {
+    if !header.tags.is_empty() {
         put_str(out, b"tags");
-        put_map(out, head.tags.len() as u32);
-        for (key, value) in &head.tags {
+        put_map(out, header.tags.len() as u32);
+        for (key, value) in &header.tags {
             put_str(out, key);
             put_str(out, value);
         }
     }
     put_str(out, b"columns");
-    put_array(out, head.columns.len() as u32);
-    for column in &*head.columns {
+    put_array(out, header.columns.len() as u32);
+    for column in &*header.columns {
         put_str(out, column);
     }
     put_str(out, b"values");

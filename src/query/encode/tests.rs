@@ -72,7 +72,7 @@ fn sample_response(encoder: &mut Encoder) {
     encoder.finish();
 }
 
-fn encoded(options: Options, write: impl FnOnce(&mut Encoder)) -> Vec<u8> {
+fn encode(options: Options, write: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     let mut encoder = Encoder::new(options);
     write(&mut encoder);
     encoder.take()
@@ -85,11 +85,11 @@ fn decode_value(bytes: &mut &[u8]) -> Json {
         *bytes = rest;
         *head
     }
-    fn length(bytes: &mut &[u8], first: u8, [two, four]: [u8; 2]) -> usize {
-        match first {
-            _ if first == two => u16::from_be_bytes(number(bytes)).into(),
-            _ if first == four => u32::from_be_bytes(number(bytes)) as usize,
-            _ => usize::from(first & 0x0f),
+    fn length(bytes: &mut &[u8], marker: u8, [marker16, marker32]: [u8; 2]) -> usize {
+        match marker {
+            _ if marker == marker16 => u16::from_be_bytes(number(bytes)).into(),
+            _ if marker == marker32 => u32::from_be_bytes(number(bytes)) as usize,
+            _ => usize::from(marker & 0x0f),
         }
     }
     let text = |bytes: &mut &[u8], length: usize| {
@@ -97,20 +97,20 @@ fn decode_value(bytes: &mut &[u8]) -> Json {
         *bytes = rest;
         json!(String::from_utf8(text.to_vec()).expect("MessagePack string is not valid UTF-8"))
     };
-    let [first] = number(bytes);
-    match first {
-        0..=0x7f => json!(first),
+    let [marker] = number(bytes);
+    match marker {
+        0..=0x7f => json!(marker),
         0x80..=0x8f | 0xde | 0xdf => {
-            let pairs = (0..length(bytes, first, [0xde, 0xdf])).map(|_| {
+            let pairs = (0..length(bytes, marker, [0xde, 0xdf])).map(|_| {
                 let name = decode_value(bytes).as_str().expect("map key is not a string").to_owned();
                 (name, decode_value(bytes))
             });
             Json::Object(pairs.collect())
         }
         0x90..=0x9f | 0xdc | 0xdd => {
-            (0..length(bytes, first, [0xdc, 0xdd])).map(|_| decode_value(bytes)).collect()
+            (0..length(bytes, marker, [0xdc, 0xdd])).map(|_| decode_value(bytes)).collect()
         }
-        0xa0..=0xbf => text(bytes, usize::from(first & 0x1f)),
+        0xa0..=0xbf => text(bytes, usize::from(marker & 0x1f)),
         0xc0 => Json::Null,
         0xc2 => json!(false),
         0xc3 => json!(true),
@@ -145,7 +145,7 @@ fn decode_value(bytes: &mut &[u8]) -> Json {
     }
 }
 
-fn unpacked(mut bytes: &[u8]) -> Vec<Json> {
+fn decode_documents(mut bytes: &[u8]) -> Vec<Json> {
     let mut documents = Vec::new();
     while !bytes.is_empty() {
         documents.push(decode_value(&mut bytes));
@@ -154,7 +154,7 @@ fn unpacked(mut bytes: &[u8]) -> Vec<Json> {
 }
 
 /// Converts JSON to the MessagePack structure, where a result has either `series` or only `error`.
-fn as_in_message_pack(text: &str) -> Vec<Json> {
+fn json_to_message_pack_structure(text: &str) -> Vec<Json> {
     let mut documents: Vec<Json> = text
         .lines()
         .map(|line| serde_json::from_str(line).expect("failed to parse the JSON response"))
@@ -177,10 +177,10 @@ fn message_pack_has_the_same_structure_as_json() {
     for chunk_size in [None, Some(1), Some(2), Some(3), Some(4), Some(100)] {
         let options = Options { epoch: Epoch::from_parameter("u"), chunk_size, ..Options::default() };
         let text =
-            String::from_utf8(encoded(options, sample_response)).expect("JSON output is not valid UTF-8");
-        let packed = encoded(Options { format: Format::MessagePack, ..options }, sample_response);
-        let documents = unpacked(&packed);
-        assert_eq!(documents, as_in_message_pack(&text), "chunks of {chunk_size:?}");
+            String::from_utf8(encode(options, sample_response)).expect("JSON output is not valid UTF-8");
+        let packed = encode(Options { format: Format::MessagePack, ..options }, sample_response);
+        let documents = decode_documents(&packed);
+        assert_eq!(documents, json_to_message_pack_structure(&text), "chunks of {chunk_size:?}");
         assert_eq!(documents.len() > 1, chunk_size.is_some());
     }
 }
@@ -188,13 +188,13 @@ fn message_pack_has_the_same_structure_as_json() {
 #[test]
 fn message_pack_times_use_extension_type_5() {
     let times = |times: &[i64]| {
-        let packed = encoded(Options { format: Format::MessagePack, ..Options::default() }, |encoder| {
+        let packed = encode(Options { format: Format::MessagePack, ..Options::default() }, |encoder| {
             encoder.begin_statement(0);
             encoder.series(&Series { values: vec![Cells::Times(times.to_vec())], ..series("", &[]) });
             encoder.end_statement(None);
             encoder.finish();
         });
-        let documents = unpacked(&packed);
+        let documents = decode_documents(&packed);
         documents[0]["results"][0]["series"][0]["values"].clone()
     };
     assert_eq!(
@@ -209,7 +209,7 @@ fn message_pack_times_use_extension_type_5() {
 #[test]
 fn message_pack_uses_the_shortest_encoding() {
     let cell = |cell: Cell| {
-        let packed = encoded(Options { format: Format::MessagePack, ..Options::default() }, |encoder| {
+        let packed = encode(Options { format: Format::MessagePack, ..Options::default() }, |encoder| {
             encoder.begin_statement(0);
             encoder.series(&Series::from_rows(b"", &["c"], vec![vec![cell]]));
             encoder.end_statement(None);
@@ -219,7 +219,7 @@ fn message_pack_uses_the_shortest_encoding() {
                       \xa6series\x91\x82\xa7columns\x91\xa1c\xa6values\x91\x91";
         packed.strip_prefix(start).expect("unexpected bytes before the cell").to_vec()
     };
-    for (integer, form) in [
+    for (integer, expected) in [
         (0, &[0x00][..]),
         (127, &[0x7f]),
         (128, &[0xd1, 0, 0x80]),
@@ -237,9 +237,9 @@ fn message_pack_uses_the_shortest_encoding() {
         (-0x8000_0000, &[0xd2, 0x80, 0, 0, 0]),
         (-0x8000_0001, &[0xd3, 0xff, 0xff, 0xff, 0xff, 0x7f, 0xff, 0xff, 0xff]),
     ] {
-        assert_eq!(cell(Cell::Integer(integer)), form, "{integer}");
+        assert_eq!(cell(Cell::Integer(integer)), expected, "{integer}");
     }
-    for (unsigned, form) in [
+    for (unsigned, expected) in [
         (0x7f, &[0x7f][..]),
         (0x80, &[0xcc, 0x80]),
         (0xff, &[0xcc, 0xff]),
@@ -249,9 +249,9 @@ fn message_pack_uses_the_shortest_encoding() {
         (0xffff_ffff, &[0xce, 0xff, 0xff, 0xff, 0xff]),
         (0x1_0000_0000, &[0xcf, 0, 0, 0, 1, 0, 0, 0, 0]),
     ] {
-        assert_eq!(cell(Cell::Unsigned(unsigned)), form, "{unsigned}");
+        assert_eq!(cell(Cell::Unsigned(unsigned)), expected, "{unsigned}");
     }
-    for (length, form) in [
+    for (length, expected) in [
         (31, &[0xbf][..]),
         (32, &[0xd9, 32]),
         (255, &[0xd9, 255]),
@@ -260,16 +260,16 @@ fn message_pack_uses_the_shortest_encoding() {
         (0x1_0000, &[0xdb, 0, 1, 0, 0]),
     ] {
         let packed = cell(Cell::String(vec![b'x'; length]));
-        assert_eq!((&packed[..form.len()], packed.len()), (form, form.len() + length));
+        assert_eq!((&packed[..expected.len()], packed.len()), (expected, expected.len() + length));
     }
-    for (length, form) in [
+    for (length, expected) in [
         (15, &[0x9f][..]),
         (16, &[0xdc, 0, 16]),
         (0xffff, &[0xdc, 0xff, 0xff]),
         (0x1_0000, &[0xdd, 0, 1, 0, 0]),
     ] {
         let packed = cell(Cell::List(vec![Vec::new(); length]));
-        assert_eq!((&packed[..form.len()], packed.len()), (form, form.len() + length));
+        assert_eq!((&packed[..expected.len()], packed.len()), (expected, expected.len() + length));
     }
     assert_eq!(cell(Cell::Float(-0.5)), [0xcb, 0xbf, 0xe0, 0, 0, 0, 0, 0, 0]);
     assert_eq!(cell(Cell::Float(f64::NAN)), [0xc0]);
@@ -278,7 +278,7 @@ fn message_pack_uses_the_shortest_encoding() {
 #[test]
 fn row_limit_truncates_the_response_in_every_format() {
     // Columns: row limit, rows written, whether the last series is partial, whether the limit is reached.
-    for (limit, rows, is_cut, is_full) in [
+    for (limit, rows, is_truncated, is_full) in [
         (0, 7, false, false),
         (8, 7, false, false),
         (7, 7, false, true),
@@ -304,18 +304,22 @@ fn row_limit_truncates_the_response_in_every_format() {
                     assert_eq!(lines, rows, "{text}");
                     continue;
                 }
-                Format::Json { .. } => as_in_message_pack(&text),
-                Format::MessagePack => unpacked(&bytes),
+                Format::Json { .. } => json_to_message_pack_structure(&text),
+                Format::MessagePack => decode_documents(&bytes),
             };
             let series =
                 series[0]["results"][0]["series"].as_array().expect("`series` is not an array").clone();
-            let values = |one: &Json| one["values"].as_array().expect("`values` is not an array").len();
-            assert_eq!(series.iter().map(values).sum::<usize>(), rows, "{format:?} {limit}");
-            let cut: Vec<bool> = series.iter().map(|one| one["partial"] == true).collect();
-            let last = cut.len() - 1;
+            let row_count =
+                |entry: &Json| entry["values"].as_array().expect("`values` is not an array").len();
+            assert_eq!(series.iter().map(row_count).sum::<usize>(), rows, "{format:?} {limit}");
+            let is_partial: Vec<bool> = series.iter().map(|entry| entry["partial"] == true).collect();
+            let last = is_partial.len() - 1;
             assert!(
-                cut.iter().enumerate().all(|(at, cut)| *cut == (is_cut && at == last)),
-                "{format:?} {cut:?}"
+                is_partial
+                    .iter()
+                    .enumerate()
+                    .all(|(at, is_partial)| *is_partial == (is_truncated && at == last)),
+                "{format:?} {is_partial:?}"
             );
             assert_eq!(series.len(), if rows > 3 { 2 } else { 1 });
         }
@@ -326,7 +330,7 @@ fn row_limit_truncates_the_response_in_every_format() {
 fn chunked_response_ignores_the_row_limit() {
     for format in FORMATS {
         let options = |row_max| Options { format, chunk_size: Some(2), row_max, ..Options::default() };
-        assert_eq!(encoded(options(3), sample_response), encoded(options(0), sample_response), "{format:?}");
+        assert_eq!(encode(options(3), sample_response), encode(options(0), sample_response), "{format:?}");
     }
 }
 
@@ -343,19 +347,19 @@ fn pending_bytes_are_reported_until_the_document_ends() {
         };
         let (first, second) = (rows(&mut encoder, "a"), rows(&mut encoder, "b"));
         encoder.end_statement(None);
-        let held = encoder.pending_bytes();
+        let pending_bytes = encoder.pending_bytes();
         encoder.finish();
         let length = encoder.take().len() as u64;
         match format {
             Format::MessagePack => {
                 assert_eq!(first, second);
-                assert_eq!(held, first + second);
+                assert_eq!(pending_bytes, first + second);
                 assert!(
-                    length / 2 < held && held <= length + 256,
-                    "{held} bytes were pending for a response of {length} bytes"
+                    length / 2 < pending_bytes && pending_bytes <= length + 256,
+                    "{pending_bytes} bytes were pending for a response of {length} bytes"
                 );
             }
-            _ => assert_eq!((first, second, held), (0, 0, 0), "{format:?}"),
+            _ => assert_eq!((first, second, pending_bytes), (0, 0, 0), "{format:?}"),
         }
         assert_eq!(encoder.pending_bytes(), 0);
     }
@@ -364,30 +368,30 @@ fn pending_bytes_are_reported_until_the_document_ends() {
 #[test]
 fn a_series_without_rows_shows_its_columns() {
     let empty = Series::from_rows(b"m", &["name"], Vec::new());
-    let packed = encoded(Options { format: Format::MessagePack, ..Options::default() }, |encoder| {
+    let packed = encode(Options { format: Format::MessagePack, ..Options::default() }, |encoder| {
         encoder.begin_statement(0);
         encoder.series(&empty);
         encoder.series(&Series { columns: [].into(), values: Vec::new(), ..empty.clone() });
         encoder.end_statement(None);
         encoder.finish();
     });
-    let series = &unpacked(&packed)[0]["results"][0]["series"];
+    let series = &decode_documents(&packed)[0]["results"][0]["series"];
     assert_eq!(*series, json!([{ "name": "m", "columns": ["name"], "values": [] }]));
 }
 
 #[test]
 fn first_rows_keeps_name_tags_and_columns() {
-    let whole = series("a", &[1, 2, 3]);
-    let part = whole.first_rows(2);
+    let original = series("a", &[1, 2, 3]);
+    let truncated = original.first_rows(2);
     assert_eq!(
-        (part.rows(), &part.name, &part.tags, &part.columns),
-        (2, &whole.name, &whole.tags, &whole.columns)
+        (truncated.rows(), &truncated.name, &truncated.tags, &truncated.columns),
+        (2, &original.name, &original.tags, &original.columns)
     );
-    for (part, whole) in part.values.iter().zip(&whole.values) {
-        assert_eq!((part.get(0), part.get(1)), (whole.get(0), whole.get(1)));
+    for (truncated, original) in truncated.values.iter().zip(&original.values) {
+        assert_eq!((truncated.get(0), truncated.get(1)), (original.get(0), original.get(1)));
     }
     assert!(matches!(
-        &part.values[2],
+        &truncated.values[2],
         Cells::Typed(Column { data: ColumnData::Integer(values), .. }) if values.len() == 2
     ));
     assert_eq!(mixed_series().first_rows(1).rows(), 1);
@@ -399,7 +403,7 @@ fn csv_omits_tags_without_a_value() {
         let tags =
             ["a", "b"].into_iter().zip(values).map(|(key, value)| (key.into(), value.into())).collect();
         let series = Series { tags, ..Series::from_rows(b"m", &["v"], vec![vec![Cell::Integer(1)]]) };
-        let csv = encoded(Options { format: Format::Csv, ..Options::default() }, |encoder| {
+        let csv = encode(Options { format: Format::Csv, ..Options::default() }, |encoder| {
             encoder.begin_statement(0);
             encoder.series(&series);
             encoder.end_statement(None);

@@ -74,10 +74,10 @@ fn civil_from_days(days: i64) -> (i64, u32, u32) {
 mod tests {
     use super::*;
 
-    fn check(time: i64, zone: Option<Zone>, want: &str) {
+    fn check(time: i64, zone: Option<Zone>, expected: &str) {
         let mut out = Vec::new();
         put_rfc3339(&mut out, time, zone);
-        assert_eq!(String::from_utf8_lossy(&out), want);
+        assert_eq!(String::from_utf8_lossy(&out), expected);
     }
 
     #[test]

@@ -71,15 +71,15 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
                 stream.ended = stream.head.is_none();
             }
         }
-        let mut least: Option<(usize, &SeriesId)> = None;
+        let mut earliest: Option<(usize, &SeriesId)> = None;
         for (at, stream) in self.streams.iter().enumerate() {
             let Some(series) = stream.head.as_ref().map(|head| &**head.series()) else { continue };
             let earlier = if self.plan.ascending { Ordering::Less } else { Ordering::Greater };
-            if least.is_none_or(|(_, least)| series.cmp(least) == earlier) {
-                least = Some((at, series));
+            if earliest.is_none_or(|(_, earliest)| series.cmp(earliest) == earlier) {
+                earliest = Some((at, series));
             }
         }
-        let Some((at, _)) = least else { return Ok(None) };
+        let Some((at, _)) = earliest else { return Ok(None) };
         let stream = &mut self.streams[at];
         Ok(stream.head.take().map(|batch| (stream.calls.clone(), batch)))
     }
@@ -88,7 +88,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         let mut modes: Vec<(ReadMode, Vec<usize>)> = Vec::new();
         for (at, call) in self.plan.calls.iter().enumerate() {
             let mode = ReadMode::for_call(self.plan, &call.node);
-            match modes.iter_mut().find(|(known, _)| *known == mode) {
+            match modes.iter_mut().find(|(existing, _)| *existing == mode) {
                 Some((_, calls)) => calls.push(at),
                 None => modes.push((mode, vec![at])),
             }

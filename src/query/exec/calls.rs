@@ -51,26 +51,30 @@ enum Stage<'a> {
 
 impl<'a> CallState<'a> {
     pub(crate) fn new(call: &'a CallPlan, plan: &Plan, aux_types: &[FieldType], seed: u64) -> Self {
-        let (stage, from) = match &call.node {
-            CallNode::Reduce { input: from, .. } => (
+        let (stage, call_input) = match &call.node {
+            CallNode::Reduce { input: call_input, .. } => (
                 Stage::Reduce {
-                    column: column_of(from),
+                    column: input_column(call_input),
                     reducers: BTreeMap::new(),
-                    aux_types: if column_of(from).is_some() { aux_types.to_vec() } else { Vec::new() },
+                    aux_types: if input_column(call_input).is_some() {
+                        aux_types.to_vec()
+                    } else {
+                        Vec::new()
+                    },
                     seed,
                 },
-                from,
+                call_input,
             ),
-            CallNode::Transform { transform, input: from, windows } => {
-                let input = input_type(from, plan);
+            CallNode::Transform { transform, input: call_input, windows } => {
+                let input = input_type(call_input, plan);
                 let transformer = Transformer::new(transform.clone(), *windows, plan.ascending, input);
-                (Stage::Transform { column: column_of(from), transformer }, from)
+                (Stage::Transform { column: input_column(call_input), transformer }, call_input)
             }
-            CallNode::HoltWinters { params: wanted, input: from } => {
-                (Stage::HoltWinters { options: *wanted }, from)
+            CallNode::HoltWinters { params, input: call_input } => {
+                (Stage::HoltWinters { options: *params }, call_input)
             }
         };
-        let stage = match from {
+        let stage = match call_input {
             CallInput::Column(_) => stage,
             CallInput::Call(inner) => {
                 Stage::Nested(Box::new(CallState::new(inner, plan, aux_types, seed)), Box::new(stage))
@@ -132,7 +136,7 @@ impl<'a> CallState<'a> {
             (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
             // The later windows of a percentile affect the next series; see `EarlyTermination`.
             (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) => None,
-            (Stage::Reduce { reducers, .. }, CallNode::Reduce { group_by: per, .. }) if per.is_empty() => {
+            (Stage::Reduce { reducers, .. }, CallNode::Reduce { group_by, .. }) if group_by.is_empty() => {
                 reducers.values().next().map(|reducer| &reducer.out)
             }
             _ => None,
@@ -160,7 +164,7 @@ impl<'a> CallState<'a> {
                     function,
                     input: CallInput::Column(column),
                     windows: range,
-                    uses_window_time: at_window,
+                    uses_window_time,
                     ..
                 } = &self.plan.node
                 {
@@ -168,7 +172,7 @@ impl<'a> CallState<'a> {
                         function,
                         self.plan.output,
                         *column,
-                        *at_window || range.interval.is_some(),
+                        *uses_window_time || range.interval.is_some(),
                         calls,
                         windows,
                         partials,
@@ -184,7 +188,7 @@ impl<'a> CallState<'a> {
     pub(crate) fn finish<'c>(
         self,
         apply_fill: bool,
-        rows_wanted: u64,
+        rows_needed: u64,
         buckets_max: u64,
         termination: &'c mut EarlyTermination,
         control: &'c Control,
@@ -195,12 +199,12 @@ impl<'a> CallState<'a> {
         Box::pin(async move {
             let (plan, ascending) = (self.plan, self.ascending);
             let points =
-                self.finish_unfilled(apply_fill, rows_wanted, buckets_max, termination, control).await?;
+                self.finish_unfilled(apply_fill, rows_needed, buckets_max, termination, control).await?;
             match &plan.node {
                 CallNode::Reduce { fill: Some(fill), windows, .. } if apply_fill => {
                     let mut filler =
-                        Filler::new(points, *fill, *windows, ascending, buckets_max, rows_wanted)?;
-                    filler.next(rows_wanted, control).await
+                        Filler::new(points, *fill, *windows, ascending, buckets_max, rows_needed)?;
+                    filler.next(rows_needed, control).await
                 }
                 _ => Ok(points),
             }
@@ -210,7 +214,7 @@ impl<'a> CallState<'a> {
     /// Finishes the series of a call that is the argument of another call, which needs `rows_needed` results.
     async fn finish_argument(
         self,
-        rows_wanted: u64,
+        rows_needed: u64,
         buckets_max: u64,
         termination: &mut EarlyTermination,
         control: &Control,
@@ -221,7 +225,7 @@ impl<'a> CallState<'a> {
             Box::pin(self.finish_unfilled(true, u64::MAX, buckets_max, termination, control)).await?;
         match &plan.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } => {
-                Filler::without_nulls(points, *fill, *windows, ascending, buckets_max, rows_wanted)
+                Filler::without_nulls(points, *fill, *windows, ascending, buckets_max, rows_needed)
             }
             _ => Ok(Filler::unfilled(points)),
         }
@@ -232,14 +236,14 @@ impl<'a> CallState<'a> {
     async fn finish_unfilled(
         self,
         apply_fill: bool,
-        rows_wanted: u64,
+        rows_needed: u64,
         buckets_max: u64,
         termination: &mut EarlyTermination,
         control: &Control,
     ) -> Result<Points> {
         let Self { plan, ascending, stage } = self;
         let (mut points, holes) =
-            finish_stage(stage, plan, ascending, rows_wanted, buckets_max, termination, control).await?;
+            finish_stage(stage, plan, ascending, rows_needed, buckets_max, termination, control).await?;
         if let CallNode::Reduce { fill, windows, .. } = &plan.node {
             let windows = (apply_fill && fill.is_some()).then_some(windows);
             if termination.has_siblings && !termination.is_inner {
@@ -363,15 +367,15 @@ async fn push_in_batches(
     Ok(())
 }
 
-fn column_of(from: &CallInput) -> Option<usize> {
-    match from {
+fn input_column(input: &CallInput) -> Option<usize> {
+    match input {
         CallInput::Column(column) => Some(*column),
         CallInput::Call(_) => None,
     }
 }
 
-fn input_type(from: &CallInput, plan: &Plan) -> FieldType {
-    match from {
+fn input_type(input: &CallInput, plan: &Plan) -> FieldType {
+    match input {
         CallInput::Column(column) => plan.inputs[*column].kind.field_type().unwrap_or(FieldType::Float),
         CallInput::Call(inner) => inner.output,
     }
@@ -407,15 +411,13 @@ fn push_stage(
         Stage::Reduce { column: Some(column), reducers, aux_types, seed } => {
             let is_full_batch = rows == (0..times.len());
             let aux_columns: Vec<&Column> = aux.iter().map(|at| &columns[*at]).collect();
-            let CallNode::Reduce { function, windows, uses_window_time: at_window, group_by: per, .. } =
-                &call.node
-            else {
+            let CallNode::Reduce { function, windows, uses_window_time, group_by, .. } = &call.node else {
                 return;
             };
             let input = plan.inputs[*column].kind.field_type().unwrap_or(FieldType::Float);
             let new_reducer =
-                || Reducer::new(function.clone(), *windows, *at_window, input, aux_types, *seed);
-            if per.is_empty() {
+                || Reducer::new(function.clone(), *windows, *uses_window_time, input, aux_types, *seed);
+            if group_by.is_empty() {
                 let reducer = reducers.entry(Vec::new()).or_insert_with(new_reducer);
                 if is_full_batch {
                     reducer.push(times, &columns[*column], &aux_columns);
@@ -430,7 +432,7 @@ fn push_stage(
             // Keep the best point per tag combination and window. `finish_stage` selects among them.
             let best = if matches!(function, Reduce::Top(_)) { Reduce::Max } else { Reduce::Min };
             for row in rows {
-                let key: Vec<Vec<u8>> = per
+                let key: Vec<Vec<u8>> = group_by
                     .iter()
                     .map(|at| match columns[*at].get(row) {
                         Some(Value::String(text)) => text,
@@ -464,7 +466,7 @@ async fn finish_stage(
     stage: Stage<'_>,
     plan: &CallPlan,
     ascending: bool,
-    rows_wanted: u64,
+    rows_needed: u64,
     buckets_max: u64,
     termination: &mut EarlyTermination,
     control: &Control,
@@ -472,12 +474,10 @@ async fn finish_stage(
     let points = match stage {
         Stage::Precomputed(points) => points,
         Stage::Reduce { reducers, aux_types, .. } => {
-            let CallNode::Reduce { function, windows, uses_window_time: at_window, group_by: per, .. } =
-                &plan.node
-            else {
+            let CallNode::Reduce { function, windows, uses_window_time, group_by, .. } = &plan.node else {
                 return Ok((Points::empty(plan.output, &[]), Vec::new()));
             };
-            if per.is_empty() {
+            if group_by.is_empty() {
                 let mut reducers = reducers;
                 return Ok(match reducers.pop_first() {
                     None => (Points::empty(plan.output, &aux_types), Vec::new()),
@@ -507,7 +507,7 @@ async fn finish_stage(
             let values = rows::take(&candidates.values, &order);
             let aux: Vec<Column> = candidates.aux.iter().map(|column| rows::take(column, &order)).collect();
             let mut reducer =
-                Reducer::new(function.clone(), *windows, *at_window, plan.output, &aux_types, 1);
+                Reducer::new(function.clone(), *windows, *uses_window_time, plan.output, &aux_types, 1);
             reducer.push(&times, &values, &aux.iter().collect::<Vec<_>>());
             reducer.finish();
             reducer.out
@@ -520,14 +520,14 @@ async fn finish_stage(
         Stage::Nested(inner, outer) => {
             if let Stage::Transform { transformer, .. } = *outer {
                 let points =
-                    transform_call(*inner, transformer, rows_wanted, buckets_max, termination, control)
+                    transform_call(*inner, transformer, rows_needed, buckets_max, termination, control)
                         .await?;
                 return Ok((points, Vec::new()));
             }
             let mut argument = inner.finish_argument(u64::MAX, buckets_max, termination, control).await?;
             let points = argument.next(u64::MAX, control).await?;
             match *outer {
-                Stage::HoltWinters { options: wanted } => {
+                Stage::HoltWinters { options } => {
                     let mut times = Vec::new();
                     let mut values = Vec::new();
                     for (row, time) in points.times.iter().enumerate() {
@@ -537,18 +537,18 @@ async fn finish_stage(
                         }
                     }
                     let mut out = Points::empty(FieldType::Float, &[]);
-                    for (time, value) in forecast(wanted, &times, &values, control).await? {
+                    for (time, value) in forecast(options, &times, &values, control).await? {
                         out.push(time, Some(Value::Float(value)));
                     }
                     out
                 }
                 Stage::Reduce { .. } => {
-                    let CallNode::Reduce { function, windows, uses_window_time: at_window, .. } = &plan.node
-                    else {
+                    let CallNode::Reduce { function, windows, uses_window_time, .. } = &plan.node else {
                         return Ok((points, Vec::new()));
                     };
                     let input = points.values.field_type();
-                    let mut reducer = Reducer::new(function.clone(), *windows, *at_window, input, &[], 1);
+                    let mut reducer =
+                        Reducer::new(function.clone(), *windows, *uses_window_time, input, &[], 1);
                     push_in_batches(&points, control, |times, values| reducer.push(times, values, &[]))
                         .await?;
                     reducer.finish();
@@ -556,7 +556,7 @@ async fn finish_stage(
                 }
                 other => {
                     let other =
-                        finish_stage(other, plan, ascending, rows_wanted, buckets_max, termination, control);
+                        finish_stage(other, plan, ascending, rows_needed, buckets_max, termination, control);
                     Box::pin(other).await?.0
                 }
             }
@@ -571,7 +571,7 @@ async fn finish_stage(
 async fn transform_call(
     mut argument: CallState<'_>,
     mut outermost: Transformer,
-    rows_wanted: u64,
+    rows_needed: u64,
     buckets_max: u64,
     termination: &mut EarlyTermination,
     control: &Control,
@@ -586,9 +586,9 @@ async fn transform_call(
         pipeline.insert(0, transformer);
         argument = *inner;
     }
-    let mut windows = argument.finish_argument(rows_wanted, buckets_max, termination, control).await?;
-    while let missing @ 1.. = rows_wanted.saturating_sub(outermost.out.times.len() as u64) {
-        let mut points = windows.next(missing.min(STEP_POINTS as u64), control).await?;
+    let mut windows = argument.finish_argument(rows_needed, buckets_max, termination, control).await?;
+    while let rows_left @ 1.. = rows_needed.saturating_sub(outermost.out.times.len() as u64) {
+        let mut points = windows.next(rows_left.min(STEP_POINTS as u64), control).await?;
         let is_end = points.times.is_empty();
         for transformer in &mut pipeline {
             push_in_batches(&points, control, |times, values| transformer.push(times, values)).await?;
@@ -611,7 +611,7 @@ fn from_partials(
     function: &Reduce,
     output: FieldType,
     column: usize,
-    at_window: bool,
+    uses_window_time: bool,
     calls: &Partials,
     windows: &[i64],
     partials: &[PartialColumn],
@@ -666,7 +666,7 @@ fn from_partials(
             out.times = rows
                 .iter()
                 .map(|row| match partial.times.get(*row) {
-                    Some(time) if !at_window => *time,
+                    Some(time) if !uses_window_time => *time,
                     _ => window_time(windows[*row]),
                 })
                 .collect();

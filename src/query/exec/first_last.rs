@@ -79,8 +79,8 @@ async fn read<D: DataSource>(
     while let Some(chunk) = first_rows.next().await? {
         let MergedChunk::Rows { group, times, columns } = chunk else { continue };
         let ([first, ..], [column, ..]) = (times.as_slice(), columns.as_slice()) else { continue };
-        let is_second = times.get(1) == Some(first) && rows::compare(column, 1, column, 0).is_gt();
-        let at = usize::from(is_second);
+        let second_row_wins = times.get(1) == Some(first) && rows::compare(column, 1, column, 0).is_gt();
+        let at = usize::from(second_row_wins);
         results.insert(group, (*first, rows::slice(column, at..at + 1)));
     }
     control.record_scan_peak(first_rows.peak_bytes());

@@ -13,14 +13,14 @@ use tidemark_engine::scan::request::{PartialColumn, PartialKind, ScanChunk, Scan
 use tidemark_engine::task::yield_budget::YieldBudget;
 
 use super::series_limit::TagSets;
-use super::tie_order::{Step, TieMerger, TieOrder};
+use super::tie_order::{MergeStep, TieMerger, TieOrder};
 use crate::error::Result;
 use crate::rows;
 use crate::source::ChunkStream;
 
 /// Merges the per-core streams of one scan.
 pub(crate) struct MergedScan<S> {
-    heads: Vec<Head<S>>,
+    heads: Vec<StreamCursor<S>>,
     descending: bool,
     kinds: Vec<PartialKind>,
     /// If the query has a single window, its start. Replaces the start that each sub-range's stream reports.
@@ -28,10 +28,10 @@ pub(crate) struct MergedScan<S> {
     /// Set if the cores send lookahead rows and ties must follow InfluxDB's order.
     tie_order: Option<TieOrder>,
     /// The tag set that is being merged in tie order.
-    ties: Option<(ScanGroup, TieMerger)>,
+    tie_merger: Option<(ScanGroup, TieMerger)>,
 }
 
-struct Head<S> {
+struct StreamCursor<S> {
     stream: S,
     /// The tag sets to return, matched against a prefix of the group's values. `None` returns all.
     allowed_tag_sets: Option<Rc<TagSets>>,
@@ -48,7 +48,7 @@ pub(crate) enum MergedChunk {
     Partials { group: ScanGroup, windows: Vec<i64>, partials: Vec<PartialColumn> },
 }
 
-impl<S: ChunkStream> Head<S> {
+impl<S: ChunkStream> StreamCursor<S> {
     async fn fill(&mut self, descending: bool) -> Result<()> {
         while self.chunk.is_none() && !self.ended {
             match self.stream.next().await? {
@@ -58,7 +58,8 @@ impl<S: ChunkStream> Head<S> {
                         ScanChunk::Rows { group, times, .. } => (group, times.is_empty()),
                         ScanChunk::Partials { group, windows, .. } => (group, windows.is_empty()),
                     };
-                    if !empty && self.allowed_tag_sets.as_ref().is_none_or(|only| contains_group(only, group))
+                    if !empty
+                        && self.allowed_tag_sets.as_ref().is_none_or(|allowed| contains_group(allowed, group))
                     {
                         self.chunk = Some(if descending { reverse_ties(chunk) } else { chunk });
                         self.at = 0;
@@ -97,38 +98,44 @@ impl<S: ChunkStream> Head<S> {
 impl<S: ChunkStream> MergedScan<S> {
     /// Creates a merge of `streams`. `kinds` lists the request's partial aggregates.
     pub(crate) fn new(streams: Vec<S>, descending: bool, kinds: Vec<PartialKind>) -> Self {
-        let head = |stream| Head { stream, allowed_tag_sets: None, chunk: None, at: 0, ended: false };
+        let head = |stream| StreamCursor { stream, allowed_tag_sets: None, chunk: None, at: 0, ended: false };
         Self {
             heads: streams.into_iter().map(head).collect(),
             descending,
             kinds,
             single_window_start: None,
             tie_order: None,
-            ties: None,
+            tie_merger: None,
         }
     }
 
     /// Creates a merge of streams that each cover part of the time range and may be restricted to some tag
     /// sets. `single_window_start` is the start of the range if the query has no interval.
-    pub(crate) fn limited(
+    pub(crate) fn for_sub_ranges(
         streams: Vec<(S, Option<Rc<TagSets>>)>,
         descending: bool,
         kinds: Vec<PartialKind>,
         single_window_start: Option<i64>,
     ) -> Self {
-        let head = |(stream, only)| Head { stream, allowed_tag_sets: only, chunk: None, at: 0, ended: false };
+        let head = |(stream, allowed)| StreamCursor {
+            stream,
+            allowed_tag_sets: allowed,
+            chunk: None,
+            at: 0,
+            ended: false,
+        };
         Self {
             heads: streams.into_iter().map(head).collect(),
             descending,
             kinds,
             single_window_start,
             tie_order: None,
-            ties: None,
+            tie_merger: None,
         }
     }
 
     /// Orders ties as InfluxDB does. The streams must send lookahead rows.
-    pub(crate) fn with_ties(mut self, order: TieOrder) -> Self {
+    pub(crate) fn with_tie_order(mut self, order: TieOrder) -> Self {
         self.tie_order = Some(order);
         self
     }
@@ -140,7 +147,7 @@ impl<S: ChunkStream> MergedScan<S> {
 
     /// Returns the next chunk. Groups are ordered, as are the rows within a group.
     pub(crate) async fn next(&mut self) -> Result<Option<MergedChunk>> {
-        if self.ties.is_some()
+        if self.tie_merger.is_some()
             && let Some(rows) = self.tied_rows().await?
         {
             return Ok(Some(rows));
@@ -150,19 +157,19 @@ impl<S: ChunkStream> MergedScan<S> {
         for head in &mut self.heads {
             head.fill(reverses_ties).await?;
         }
-        let mut least: Option<&ScanGroup> = None;
+        let mut next_group: Option<&ScanGroup> = None;
         for head in &self.heads {
             if let Some(group) = head.group()
-                && least.is_none_or(|least| {
-                    group.cmp(least) == if self.descending { Ordering::Greater } else { Ordering::Less }
+                && next_group.is_none_or(|next_group| {
+                    group.cmp(next_group) == if self.descending { Ordering::Greater } else { Ordering::Less }
                 })
             {
-                least = Some(group);
+                next_group = Some(group);
             }
         }
-        let Some(group) = least.cloned() else { return Ok(None) };
+        let Some(group) = next_group.cloned() else { return Ok(None) };
         if let Some(order) = &self.tie_order {
-            self.ties = Some((group, TieMerger::new(order.clone(), self.heads.len())));
+            self.tie_merger = Some((group, TieMerger::new(order.clone(), self.heads.len())));
             return self.tied_rows().await;
         }
         let mut group_heads = Vec::new();
@@ -179,8 +186,8 @@ impl<S: ChunkStream> MergedScan<S> {
 
     /// Returns the next rows of the current tag set, or `None` at its end.
     async fn tied_rows(&mut self) -> Result<Option<MergedChunk>> {
-        let Some((group, ties)) = &mut self.ties else { return Ok(None) };
-        while let Step::Chunk(stream) = ties.step() {
+        let Some((group, ties)) = &mut self.tie_merger else { return Ok(None) };
+        while let MergeStep::NeedsChunk(stream) = ties.step() {
             let head = &mut self.heads[stream];
             head.fill(false).await?;
             if head.group() == Some(&*group)
@@ -194,7 +201,7 @@ impl<S: ChunkStream> MergedScan<S> {
         match ties.rows() {
             Some((times, columns)) => Ok(Some(MergedChunk::Rows { group: group.clone(), times, columns })),
             None => {
-                let Some((group, ties)) = self.ties.take() else { return Ok(None) };
+                let Some((group, ties)) = self.tie_merger.take() else { return Ok(None) };
                 // `first` and `last` do not need the remaining rows of the tag set.
                 for head in self.heads.iter_mut().filter(|_| ties.is_first_last()) {
                     while head.group() == Some(&group) {
@@ -285,7 +292,7 @@ impl<S: ChunkStream> MergedScan<S> {
         }
         let times =
             order.iter().map(|(head, row)| self.heads[*head as usize].times()[*row as usize]).collect();
-        let chunks: Vec<&[Column]> = self.heads.iter().map(Head::columns).collect();
+        let chunks: Vec<&[Column]> = self.heads.iter().map(StreamCursor::columns).collect();
         let columns = gather(&chunks, &order);
         for (head, at) in self.heads.iter_mut().zip(at) {
             head.at = at;
@@ -299,8 +306,10 @@ impl<S: ChunkStream> MergedScan<S> {
 
 /// Returns whether a prefix of the group's values is one of the tag sets.
 #[inline]
-fn contains_group(only: &TagSets, group: &ScanGroup) -> bool {
-    only.first().is_some_and(|any| only.contains(&group.values[..any.len().min(group.values.len())]))
+fn contains_group(allowed: &TagSets, group: &ScanGroup) -> bool {
+    allowed
+        .first()
+        .is_some_and(|tag_set| allowed.contains(&group.values[..tag_set.len().min(group.values.len())]))
 }
 
 /// Reverses each run of equal timestamps. Cores send ties in ascending series order, but descending queries
@@ -324,7 +333,7 @@ fn reverse_ties(chunk: ScanChunk) -> ScanChunk {
 
 /// Returns whether row `a` sorts before row `b` by time and series key, in the query's direction. Rows are
 /// `(head, row)` pairs.
-fn precedes<S>(heads: &[Head<S>], a: (usize, usize), b: (usize, usize), descending: bool) -> bool {
+fn precedes<S>(heads: &[StreamCursor<S>], a: (usize, usize), b: (usize, usize), descending: bool) -> bool {
     let (
         Some(ScanChunk::Rows { times, series, series_keys, .. }),
         Some(ScanChunk::Rows { times: b_times, series: b_series, series_keys: b_keys, .. }),

@@ -22,7 +22,7 @@ pub(crate) fn project<'a>(
     times: &[i64],
     columns: Vec<Column>,
 ) -> Vec<Column> {
-    let calls = plan.calls.len();
+    let call_count = plan.calls.len();
     let mut outputs: Vec<Option<Column>> = plan.outputs.iter().map(|_| None).collect();
     for (output, slot) in plan.outputs.iter().zip(&mut outputs) {
         *slot = match output {
@@ -34,7 +34,7 @@ pub(crate) fn project<'a>(
                 }
                 Some(column)
             }
-            Output::Tag(at) => Some(nulls_to_empty_strings(&columns[calls + *at])),
+            Output::Tag(at) => Some(nulls_to_empty_strings(&columns[call_count + *at])),
             Output::Absent => Some(rows::absent(None, times.len())),
             Output::Call(_) | Output::Aux(_) => None,
         };
@@ -43,7 +43,7 @@ pub(crate) fn project<'a>(
     let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
     let position = |output: &Output| match output {
         Output::Call(at) => Some(*at),
-        Output::Aux(at) => Some(calls + *at),
+        Output::Aux(at) => Some(call_count + *at),
         _ => None,
     };
     let mut uses = vec![0u32; columns.len()];
@@ -52,11 +52,11 @@ pub(crate) fn project<'a>(
     }
     for at in 0..plan.outputs.len() {
         let Some(from) = position(&plan.outputs[at]) else { continue };
-        let left = uses.get_mut(from).map_or(0, |uses| {
+        let uses_left = uses.get_mut(from).map_or(0, |uses| {
             *uses -= 1;
             *uses
         });
-        let column = if left > 0 {
+        let column = if uses_left > 0 {
             columns.get(from).cloned().flatten()
         } else {
             columns.get_mut(from).and_then(Option::take)

@@ -52,8 +52,8 @@ impl ReadMode {
                 function,
                 input: CallInput::Column(column),
                 windows,
-                uses_window_time: at_window,
-                group_by: per,
+                uses_window_time,
+                group_by,
                 ..
             } => match function {
                 Reduce::First | Reduce::Last if windows.interval.is_none() => {
@@ -65,8 +65,10 @@ impl ReadMode {
                     }
                 }
                 Reduce::Mode => Self::ordered(plan, *column),
-                Reduce::Top(_) | Reduce::Bottom(_) if per.is_empty() => Self::ordered(plan, *column),
-                Reduce::Percentile(_) if !at_window || !plan.aux.is_empty() => Self::ordered(plan, *column),
+                Reduce::Top(_) | Reduce::Bottom(_) if group_by.is_empty() => Self::ordered(plan, *column),
+                Reduce::Percentile(_) if !uses_window_time || !plan.aux.is_empty() => {
+                    Self::ordered(plan, *column)
+                }
                 _ => Self::Shared,
             },
             _ => Self::Shared,
@@ -92,13 +94,13 @@ impl ReadMode {
         plan: &Plan,
         scan: &'a MeasurementScan,
     ) -> Option<Cow<'a, MeasurementScan>> {
-        let (Self::Ordered(driver) | Self::FirstLast { column: driver, .. }) = self else {
+        let (Self::Ordered(value_input) | Self::FirstLast { column: value_input, .. }) = self else {
             return Some(Cow::Borrowed(scan));
         };
-        let ScanColumn::Field { name, .. } = &scan.columns[scan.positions[driver]?] else { return None };
+        let ScanColumn::Field { name, .. } = &scan.columns[scan.positions[value_input]?] else { return None };
         let mut narrowed = scan.clone();
         narrowed.columns.clear();
-        let is_read = |input: usize| input == driver || plan.aux.contains(&input);
+        let is_read = |input: usize| input == value_input || plan.aux.contains(&input);
         for (input, position) in narrowed.positions.iter_mut().enumerate() {
             *position = position.filter(|_| is_read(input)).map(|at| {
                 narrowed.columns.push(scan.columns[at].clone());
@@ -138,7 +140,10 @@ impl ReadMode {
         }
         let time = time_range(plan.read_range.0, plan.read_range.1);
         Ok(Some(TieOrder {
-            tie_columns: plan.aux[..plan.own_aux].iter().map_while(|at| scan.positions[*at]).collect(),
+            tie_columns: plan.aux[..plan.selected_aux_count]
+                .iter()
+                .map_while(|at| scan.positions[*at])
+                .collect(),
             ranges: source.group_ranges(&scan.measurement.policy, time),
             descending: self.is_descending(plan),
             is_first_last: matches!(self, Self::FirstLast { .. }),
@@ -162,9 +167,9 @@ pub(crate) async fn series_overlap<D: DataSource>(
     plan: &Plan,
     budget_bytes: u64,
 ) -> Result<SeriesOverlap> {
-    let grouped =
+    let is_grouped =
         |tag: &Vec<u8>| plan.dimensions.iter().any(|dimension| dimension.as_bytes() == tag.as_slice());
-    if scan.measurement.schema.tag_keys.iter().all(grouped) {
+    if scan.measurement.schema.tag_keys.iter().all(is_grouped) {
         return Ok(SeriesOverlap::None);
     }
     let time = time_range(plan.read_range.0, plan.read_range.1);

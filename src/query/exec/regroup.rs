@@ -32,13 +32,13 @@ const CELL_NS: u64 = 20;
 const MERGE_ROW_NS: u64 = 60;
 
 /// Rows of one inner series. The call results precede the auxiliary columns.
-struct Part {
+struct InnerRows {
     series: Rc<SeriesId>,
     times: Vec<i64>,
     columns: Vec<Column>,
 }
 
-impl Part {
+impl InnerRows {
     fn bytes(&self) -> u64 {
         self.times.len() as u64 * 8 + self.columns.iter().map(rows::column_bytes).sum::<u64>()
     }
@@ -47,7 +47,7 @@ impl Part {
 /// Buffers the rows of one outer series.
 #[derive(Default)]
 pub(crate) struct Regrouper {
-    parts: Vec<Part>,
+    parts: Vec<InnerRows>,
     bytes: u64,
 }
 
@@ -72,7 +72,7 @@ impl Regrouper {
     #[inline]
     pub(crate) fn continues(&self, plan: &Plan, series: &SeriesId) -> bool {
         self.parts.first().is_none_or(|first| {
-            let outer = ..plan.outer_dimensions;
+            let outer = ..plan.outer_dimension_count;
             first.series.name == series.name && first.series.tags[outer] == series.tags[outer]
         })
     }
@@ -82,7 +82,7 @@ impl Regrouper {
         if times.is_empty() {
             return 0;
         }
-        let part = Part { series: series.clone(), times, columns };
+        let part = InnerRows { series: series.clone(), times, columns };
         let bytes = part.bytes();
         self.bytes += bytes;
         self.parts.push(part);
@@ -103,7 +103,7 @@ impl Regrouper {
         let Some(first) = self.parts.first() else { return Ok(None) };
         let series = Rc::new(SeriesId {
             name: first.series.name.clone(),
-            tags: first.series.tags[..plan.outer_dimensions].to_vec(),
+            tags: first.series.tags[..plan.outer_dimension_count].to_vec(),
         });
         let mut sequence = self.sequence(plan, control).await?;
         if !plan.calls.is_empty() {
@@ -212,8 +212,8 @@ impl Regrouper {
         if plan.calls.is_empty() {
             return vec![0; self.parts.len()];
         }
-        let all: BTreeSet<&[Vec<u8>]> = self.parts.iter().map(|part| &part.series.tags[..]).collect();
-        let ranks: HashMap<&[Vec<u8>], usize> = all.into_iter().zip(0..).collect();
+        let tag_sets: BTreeSet<&[Vec<u8>]> = self.parts.iter().map(|part| &part.series.tags[..]).collect();
+        let ranks: HashMap<&[Vec<u8>], usize> = tag_sets.into_iter().zip(0..).collect();
         self.parts.iter().map(|part| ranks.get(&part.series.tags[..]).copied().unwrap_or(0)).collect()
     }
 
@@ -271,7 +271,10 @@ impl Regrouper {
                 }
                 _ => {
                     if out.len() as u64 >= rows_max {
-                        return Err(QueryError::BucketsMax { wanted: out.len() as u64 + 1, max: rows_max });
+                        return Err(QueryError::TooManyBuckets {
+                            requested: out.len() as u64 + 1,
+                            max: rows_max,
+                        });
                     }
                     let value = match fill {
                         Fill::Null | Fill::None => None,

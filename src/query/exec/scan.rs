@@ -18,7 +18,7 @@ pub(crate) async fn open<D: DataSource>(
     plan: &Plan,
     source: &D,
     control: &Control,
-    read: (i64, i64),
+    read_range: (i64, i64),
     mode: ReadMode,
 ) -> Result<MergedScan<D::Stream>> {
     let limits = control.limits();
@@ -49,7 +49,7 @@ pub(crate) async fn open<D: DataSource>(
     let request = ScanRequest {
         shards: Vec::new(),
         measurement: scan.measurement.schema.measurement.clone(),
-        time: time_range(read.0, read.1),
+        time: time_range(read_range.0, read_range.1),
         series: scan.series.clone(),
         rows: scan.rows.clone(),
         columns: scan.columns.clone(),
@@ -62,7 +62,7 @@ pub(crate) async fn open<D: DataSource>(
     series_limit::check_series(source, scan, plan, &limits).await?;
     let kinds = plan.partials.iter().flat_map(|partials| &partials.calls).map(|call| call.kind).collect();
     let with_tie_order = |merged: MergedScan<D::Stream>| match tie_order {
-        Some(order) => merged.with_ties(order),
+        Some(order) => merged.with_tie_order(order),
         None => merged,
     };
     let parts = if let ReadMode::Selected { column, kind } = mode {
@@ -71,8 +71,8 @@ pub(crate) async fn open<D: DataSource>(
         let streams = source.scan(&scan.measurement.policy, &request).await?;
         return Ok(with_tie_order(MergedScan::new(streams, descending, kinds)));
     } else {
-        let chosen = series_limit::select_tag_sets(source, scan, plan, limits.budget_bytes).await?;
-        chosen.into_iter().map(|part| (part.narrowed(&request, plan), Some(part.tag_sets))).collect()
+        let selections = series_limit::select_tag_sets(source, scan, plan, limits.budget_bytes).await?;
+        selections.into_iter().map(|part| (part.narrowed(&request, plan), Some(part.tag_sets))).collect()
     };
     let mut streams = Vec::new();
     for (request, tag_sets) in parts {
@@ -81,5 +81,5 @@ pub(crate) async fn open<D: DataSource>(
         }
     }
     let single_window_start = plan.windows.interval.is_none().then_some(plan.read_range.0);
-    Ok(with_tie_order(MergedScan::limited(streams, descending, kinds, single_window_start)))
+    Ok(with_tie_order(MergedScan::for_sub_ranges(streams, descending, kinds, single_window_start)))
 }

@@ -14,7 +14,7 @@ use super::calls::{CallState, EarlyTermination, join};
 use super::project::project;
 use super::regroup::{self, Regrouper};
 use super::sources::InputBatch;
-use crate::control::{Control, FILLED_BYTES, Limits};
+use crate::control::{Control, FILLED_WINDOW_BYTES, Limits};
 use crate::error::{QueryError, Result};
 use crate::functions::fill;
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
@@ -37,8 +37,8 @@ pub(crate) struct SelectStream<'a, D: DataSource> {
     control: Control,
     seed: u64,
     streams: CallStreams<'a, D>,
-    group: Option<SeriesState<'a>>,
-    ready: VecDeque<RowBatch>,
+    current_series: Option<SeriesState<'a>>,
+    ready_batches: VecDeque<RowBatch>,
     regrouper: Regrouper,
     /// Early termination state per call; see [`CallState::first_outside`] and [`CallState::finish`].
     terminations: Vec<EarlyTermination>,
@@ -66,8 +66,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             control,
             seed,
             streams,
-            group: None,
-            ready: VecDeque::new(),
+            current_series: None,
+            ready_batches: VecDeque::new(),
             regrouper: Regrouper::default(),
             terminations: vec![EarlyTermination::new(plan.calls.len() > 1); plan.calls.len()],
             ended: false,
@@ -91,7 +91,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     async fn find_next(&mut self) -> Result<Option<RowBatch>> {
         loop {
-            if let Some(batch) = self.ready.pop_front() {
+            if let Some(batch) = self.ready_batches.pop_front() {
                 return Ok(Some(batch));
             }
             if self.ended {
@@ -104,7 +104,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     self.skip_beyond_limit();
                 }
                 None => {
-                    self.finish_group().await?;
+                    self.finish_series().await?;
                     self.flush_regrouped().await?;
                     self.ended = true;
                 }
@@ -114,13 +114,13 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     /// Processes a batch for the calls listed in `call_indexes`.
     async fn process_batch(&mut self, call_indexes: &[usize], batch: InputBatch) -> Result<()> {
-        if self.group.as_ref().is_none_or(|group| group.series != *batch.series()) {
-            self.finish_group().await?;
-            self.begin_group(batch.series().clone())?;
+        if self.current_series.as_ref().is_none_or(|state| state.series != *batch.series()) {
+            self.finish_series().await?;
+            self.begin_series(batch.series().clone())?;
             self.control.charge(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
         }
-        let Some(group) = &mut self.group else { return Ok(()) };
-        if group.skipped {
+        let Some(state) = &mut self.current_series else { return Ok(()) };
+        if state.skipped {
             return Ok(());
         }
         let plan = self.plan;
@@ -129,7 +129,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 self.control.count_points(windows.len() as u64)?;
                 if let Some(calls) = &plan.partials {
                     for &at in call_indexes {
-                        group.calls[at].push_partials(calls, &windows, &partials);
+                        state.calls[at].push_partials(calls, &windows, &partials);
                         self.control.charge(CALL_SETUP_NS + CALL_NS * windows.len() as u64).await?;
                     }
                 }
@@ -138,7 +138,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 let limits = self.control.limits();
                 let max = limits.windows_max();
                 return Err(window_limit_error(
-                    QueryError::BucketsMax { wanted: windows, max },
+                    QueryError::TooManyBuckets { requested: windows, max },
                     max,
                     &limits,
                 ));
@@ -150,7 +150,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 }
                 self.control.charge(CALL_NS * (batch.times.len() * call_indexes.len()) as u64).await?;
                 for &at in call_indexes {
-                    let (call, termination) = (&mut group.calls[at], &mut self.terminations[at]);
+                    let (call, termination) = (&mut state.calls[at], &mut self.terminations[at]);
                     if termination.is_ended || call.has_results(plan.rows_needed()) {
                         continue;
                     }
@@ -166,11 +166,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                         }
                     }
                 }
-                let used_bytes: u64 = group.calls.iter().map(CallState::bytes).sum();
-                let change = used_bytes as i64 - group.tracked_bytes;
-                group.tracked_bytes = used_bytes as i64;
+                let used_bytes: u64 = state.calls.iter().map(CallState::bytes).sum();
+                let change = used_bytes as i64 - state.tracked_bytes;
+                state.tracked_bytes = used_bytes as i64;
                 self.control.track_memory(change)?;
-                if let [call] = group.calls.as_mut_slice()
+                if let [call] = state.calls.as_mut_slice()
                     && let Some(points) = call.take_ready()
                 {
                     return match plan.is_regrouped() {
@@ -185,10 +185,10 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     /// Skips the remaining rows of the current series once its LIMIT is reached.
     fn skip_beyond_limit(&mut self) {
-        let Some(group) = self.group.as_mut().filter(|group| !group.skipped) else { return };
+        let Some(state) = self.current_series.as_mut().filter(|state| !state.skipped) else { return };
         let has_results = |call: &CallState<'_>| call.has_results(self.plan.rows_needed());
-        if group.limit_left == Some(0) || (!group.calls.is_empty() && group.calls.iter().all(has_results)) {
-            group.skipped = true;
+        if state.limit_left == Some(0) || (!state.calls.is_empty() && state.calls.iter().all(has_results)) {
+            state.skipped = true;
             // Without GROUP BY tags the measurement has only one series, so the scan can stop.
             if self.plan.dimensions.is_empty() && self.streams.can_skip_source() {
                 self.streams.skip_source();
@@ -196,7 +196,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
     }
 
-    fn begin_group(&mut self, series: Rc<SeriesId>) -> Result<()> {
+    fn begin_series(&mut self, series: Rc<SeriesId>) -> Result<()> {
         let plan = self.plan;
         let aux_types: Vec<FieldType> = plan
             .aux
@@ -204,7 +204,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             .map(|at| plan.inputs[*at].kind.field_type().unwrap_or(FieldType::Float))
             .collect();
         let calls = plan.calls.iter().map(|call| CallState::new(call, plan, &aux_types, self.seed)).collect();
-        self.group = Some(SeriesState {
+        self.current_series = Some(SeriesState {
             series,
             skipped: false,
             calls,
@@ -232,9 +232,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     aux_columns.into_iter().map(|column| fill::fill_absent(column, plan.fill)).collect();
             }
             Fill::Previous => {
-                if let Some(group) = &mut self.group {
+                if let Some(state) = &mut self.current_series {
                     for (column, previous) in
-                        aux_columns.iter_mut().zip(&mut group.previous).take(plan.own_aux)
+                        aux_columns.iter_mut().zip(&mut state.previous).take(plan.selected_aux_count)
                     {
                         *column = carry_forward(column, previous);
                     }
@@ -245,22 +245,22 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         self.emit(times, aux_columns).await
     }
 
-    async fn finish_group(&mut self) -> Result<()> {
-        let Some(group) = &mut self.group else { return Ok(()) };
-        let calls = std::mem::take(&mut group.calls);
-        let tracked_bytes = std::mem::take(&mut group.tracked_bytes);
+    async fn finish_series(&mut self) -> Result<()> {
+        let Some(state) = &mut self.current_series else { return Ok(()) };
+        let calls = std::mem::take(&mut state.calls);
+        let tracked_bytes = std::mem::take(&mut state.tracked_bytes);
         if calls.is_empty() {
-            self.group = None;
+            self.current_series = None;
             return Ok(());
         }
         let limits = self.control.limits();
         let windows_max = limits.windows_max();
         let apply_fill = regroup::pending_fill(self.plan).is_none();
-        let rows_wanted = self.plan.rows_needed();
-        let mut finished = Vec::with_capacity(calls.len());
+        let rows_needed = self.plan.rows_needed();
+        let mut call_results = Vec::with_capacity(calls.len());
         for (call, termination) in calls.into_iter().zip(&mut self.terminations) {
-            let result = call.finish(apply_fill, rows_wanted, windows_max, termination, &self.control).await;
-            finished.push(result.map_err(|error| window_limit_error(error, windows_max, &limits))?);
+            let result = call.finish(apply_fill, rows_needed, windows_max, termination, &self.control).await;
+            call_results.push(result.map_err(|error| window_limit_error(error, windows_max, &limits))?);
             self.control.charge(CALL_SETUP_NS).await?;
         }
         self.control.track_memory(-tracked_bytes)?;
@@ -271,20 +271,20 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             [CallPlan { node: CallNode::Transform { input: CallInput::Column(_), .. }, .. }]
         );
         if !is_streamed && !self.plan.is_regrouped() {
-            for points in &mut finished {
+            for points in &mut call_results {
                 points.retain_range(regroup::limit_range(self.plan, points.times.len()));
             }
         }
         let mut aux = Vec::new();
-        if finished.len() == 1 && !self.plan.aux.is_empty() {
-            aux = std::mem::take(&mut finished[0].aux);
+        if call_results.len() == 1 && !self.plan.aux.is_empty() {
+            aux = std::mem::take(&mut call_results[0].aux);
             if aux.len() < self.plan.aux.len() {
-                aux = self.plan.aux.iter().map(|_| rows::absent(None, finished[0].times.len())).collect();
+                aux = self.plan.aux.iter().map(|_| rows::absent(None, call_results[0].times.len())).collect();
             }
             aux = aux.into_iter().map(|column| fill::fill_absent(column, self.plan.fill)).collect();
         }
         let (times, mut columns) =
-            join(finished, &mut self.terminations, self.plan.ascending, self.plan.fill, &self.control)
+            join(call_results, &mut self.terminations, self.plan.ascending, self.plan.fill, &self.control)
                 .await?;
         columns.extend(aux);
         if self.plan.fill == Fill::Previous {
@@ -295,20 +295,20 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         } else {
             self.emit_unlimited(times, columns).await?;
         }
-        self.group = None;
+        self.current_series = None;
         Ok(())
     }
 
     /// Emits rows of the current series, applying OFFSET and LIMIT.
     async fn emit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
-        let Some(group) = &mut self.group else { return Ok(()) };
-        let skip = (times.len() as u64).min(group.offset_left) as usize;
-        group.offset_left -= skip as u64;
-        let count = match group.limit_left {
+        let Some(state) = &mut self.current_series else { return Ok(()) };
+        let skip = (times.len() as u64).min(state.offset_left) as usize;
+        state.offset_left -= skip as u64;
+        let count = match state.limit_left {
             None => times.len() - skip,
             Some(left) => (times.len() - skip).min(usize::try_from(left).unwrap_or(usize::MAX)),
         };
-        if let Some(left) = &mut group.limit_left {
+        if let Some(left) = &mut state.limit_left {
             *left -= count as u64;
         }
         if count == 0 {
@@ -325,7 +325,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Passes rows of the current series to the regrouper, or queues them in chunks. OFFSET and LIMIT are not
     /// applied here.
     async fn emit_unlimited(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
-        let Some(series) = self.group.as_ref().map(|state| state.series.clone()) else { return Ok(()) };
+        let Some(series) = self.current_series.as_ref().map(|state| state.series.clone()) else {
+            return Ok(());
+        };
         if times.is_empty() {
             return Ok(());
         }
@@ -358,7 +360,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         self.control.charge(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
         let tag = |dimension: usize, _row: usize| series.tags.get(dimension).map_or(&[][..], Vec::as_slice);
         let columns = project(self.plan, &tag, &times, columns);
-        self.ready.push_back(RowBatch { series: series.clone(), times, columns });
+        self.ready_batches.push_back(RowBatch { series: series.clone(), times, columns });
         Ok(())
     }
 
@@ -371,7 +373,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let rows_max = limits.windows_max();
         let finished = regrouper.finish(self.plan, rows_max, &self.control).await;
         self.control.track_memory(-buffered_bytes - sort_bytes)?;
-        self.ready.extend(finished.map_err(|error| window_limit_error(error, rows_max, &limits))?);
+        self.ready_batches.extend(finished.map_err(|error| window_limit_error(error, rows_max, &limits))?);
         Ok(())
     }
 }
@@ -379,8 +381,13 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 /// Converts a bucket limit error to a memory error if the memory budget determined the limit.
 fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
     match error {
-        QueryError::BucketsMax { wanted, max } if max == windows_max && max != limits.buckets_max => {
-            QueryError::Memory { wanted: wanted.saturating_mul(FILLED_BYTES), max: limits.budget_bytes }
+        QueryError::TooManyBuckets { requested: wanted, max }
+            if max == windows_max && max != limits.buckets_max =>
+        {
+            QueryError::MemoryLimitExceeded {
+                requested: wanted.saturating_mul(FILLED_WINDOW_BYTES),
+                max: limits.budget_bytes,
+            }
         }
         other => other,
     }

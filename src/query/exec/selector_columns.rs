@@ -91,11 +91,12 @@ pub(crate) async fn split_request<D: DataSource>(
             vec![(ScanRequest { time: time_range(first, last), ..request.clone() }, None)]
         }
         _ => {
-            let chosen = coalesce_times(by_time).into_iter().map(|((first, last), tag_sets)| {
-                let chosen = TagSetSelection { time: time_range(first, last), tag_sets: Rc::new(tag_sets) };
-                (chosen.narrowed(request, plan), Some(chosen.tag_sets))
+            let selection = coalesce_times(by_time).into_iter().map(|((first, last), tag_sets)| {
+                let selection =
+                    TagSetSelection { time: time_range(first, last), tag_sets: Rc::new(tag_sets) };
+                (selection.narrowed(request, plan), Some(selection.tag_sets))
             });
-            chosen.collect()
+            selection.collect()
         }
     })
 }

@@ -74,17 +74,17 @@ pub(crate) async fn select_tag_sets<D: DataSource>(
     if plan.slimit == 0 {
         return Ok(Vec::new());
     }
-    let dimensions = &plan.dimensions[..plan.final_dimensions];
+    let dimensions = &plan.dimensions[..plan.outermost_dimension_count];
     let names = TagNames::new(dimensions.iter().map(String::as_bytes));
     let order = SeriesOrder::TagSets(dimensions.iter().map(|name| name.clone().into_bytes()).collect());
     // One series per tag set is enough, and only the first SOFFSET + SLIMIT tag sets are needed.
-    let first = SchemaQueryKind::TopSeries { order, rows: scan.rows.clone() };
+    let kind = SchemaQueryKind::TopSeries { order, rows: scan.rows.clone() };
     let count_max = plan.soffset.saturating_add(plan.slimit);
     let mut selections: Vec<TagSetSelection> = Vec::new();
     for time in
         source.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
     {
-        let keys = fetch_series_keys(source, scan, time, first.clone(), count_max, budget_bytes).await?;
+        let keys = fetch_series_keys(source, scan, time, kind.clone(), count_max, budget_bytes).await?;
         let mut sorted_tag_sets: BTreeMap<Vec<u8>, Vec<Vec<u8>>> = BTreeMap::new();
         for key in &keys {
             let values = names.values(key);
@@ -119,7 +119,7 @@ async fn fetch_series_keys<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     time: TimeRange,
-    what: SchemaQueryKind,
+    kind: SchemaQueryKind,
     limit: u64,
     budget_bytes: u64,
 ) -> Result<Vec<Vec<u8>>> {
@@ -128,7 +128,7 @@ async fn fetch_series_keys<D: DataSource>(
         measurements: Some(vec![scan.measurement.schema.measurement.clone()]),
         time,
         series: scan.series.clone(),
-        kind: what,
+        kind,
         limit,
         budget_bytes,
     };
@@ -161,7 +161,7 @@ pub(crate) async fn check_series<D: DataSource>(
     {
         let keys = series_keys(source, scan, time, max.saturating_add(1), limits.budget_bytes).await?;
         if keys.len() as u64 > max {
-            return Err(QueryError::SeriesMax { wanted: max.saturating_add(1), max });
+            return Err(QueryError::TooManySeries { requested: max.saturating_add(1), max });
         }
     }
     Ok(())
@@ -178,18 +178,17 @@ pub(crate) struct RowCap {
     series: Option<Rc<SeriesId>>,
     /// The current shard group's range. `values_seen` counts the values in it.
     range: Option<TimeRange>,
-    seen: u64,
+    values_seen: u64,
 }
 
 impl RowCap {
     /// Returns `None` if the plan needs no cap.
     pub(crate) fn for_plan<D: DataSource>(plan: &Plan, scan: &MeasurementScan, source: &D) -> Option<Self> {
         let [call] = plan.calls.as_slice() else { return None };
-        let CallNode::Reduce { function, input: CallInput::Column(column), group_by: per, .. } = &call.node
-        else {
+        let CallNode::Reduce { function, input: CallInput::Column(column), group_by, .. } = &call.node else {
             return None;
         };
-        let is_capped = matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && per.is_empty();
+        let is_capped = matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && group_by.is_empty();
         if !is_capped || (plan.limit == 0 && plan.offset == 0) {
             return None;
         }
@@ -200,7 +199,7 @@ impl RowCap {
                 .group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1)),
             series: None,
             range: None,
-            seen: 0,
+            values_seen: 0,
         })
     }
 
@@ -208,18 +207,18 @@ impl RowCap {
     pub(crate) fn apply(&mut self, batch: &mut RowBatch) {
         if self.series.as_ref() != Some(&batch.series) {
             self.series = Some(batch.series.clone());
-            (self.range, self.seen) = (None, 0);
+            (self.range, self.values_seen) = (None, 0);
         }
         let mut retained = Vec::with_capacity(batch.times.len());
         for (row, &time) in batch.times.iter().enumerate() {
             if self.range.is_none_or(|range| !range.contains(time)) {
                 let at = self.ranges.partition_point(|range| range.end <= time);
                 self.range = self.ranges.get(at).copied();
-                self.seen = 0;
+                self.values_seen = 0;
             }
             if batch.columns[self.column].is_present(row) {
-                self.seen += 1;
-                if self.seen <= self.rows_max {
+                self.values_seen += 1;
+                if self.values_seen <= self.rows_max {
                     retained.push(row);
                 }
             }

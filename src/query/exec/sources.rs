@@ -44,7 +44,7 @@ pub(crate) struct SourceMerger<'a, D: DataSource> {
     /// True if several sources may return the same series, which requires a row-by-row merge.
     interleaved: bool,
     /// A heap of the indexes of streams that have rows. `None` until the first read.
-    pending: Option<Vec<usize>>,
+    heap: Option<Vec<usize>>,
 }
 
 impl<'a, D: DataSource> SourceMerger<'a, D> {
@@ -52,16 +52,24 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
         let mut streams: Vec<SourceStream<'a, D>> = Vec::with_capacity(plan.sources.len());
         let mut names: HashSet<&[u8]> = HashSet::new();
         let mut interleaved = false;
-        let planned = if plan.is_null { &[][..] } else { &plan.sources[..] };
+        let planned = if plan.has_empty_result { &[][..] } else { &plan.sources[..] };
         for planned in planned {
             let state = match planned {
                 PlannedSource::Measurement(scan) => {
                     interleaved |= !names.insert(&scan.measurement.schema.measurement);
                     let cap = RowCap::for_plan(plan, scan, source);
-                    let first = LimitPrefix::for_plan(plan).filter(|_| mode == ReadMode::Shared);
+                    let limit_prefix = LimitPrefix::for_plan(plan).filter(|_| mode == ReadMode::Shared);
                     let Some(scan) = mode.narrowed(plan, scan) else { continue };
                     let first_last = FirstLastResolver::default();
-                    SourceState::Scan { scan, mode, merged: None, reversed: None, first_last, cap, first }
+                    SourceState::Scan {
+                        scan,
+                        mode,
+                        merged: None,
+                        reversed: None,
+                        first_last,
+                        cap,
+                        limit_prefix,
+                    }
                 }
                 PlannedSource::Subquery(read) => {
                     interleaved |= plan.sources.len() > 1;
@@ -79,7 +87,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             }
             _ => Ordering::Equal,
         });
-        Self { plan, source, control: control.clone(), streams: streams.into(), interleaved, pending: None }
+        Self { plan, source, control: control.clone(), streams: streams.into(), interleaved, heap: None }
     }
 
     /// Returns whether another source may have rows of the current series.
@@ -96,7 +104,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 
     /// Closes all sources, yielding between them. No rows follow.
     pub(crate) async fn close(&mut self) {
-        self.pending = Some(Vec::new());
+        self.heap = Some(Vec::new());
         while let Some(input) = self.streams.pop_front() {
             drop(input);
             // Ignore cancellation, because the cleanup must finish.
@@ -121,8 +129,9 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 
     /// Returns the next run of rows that come from a single source.
     async fn next_merged(&mut self) -> Result<Option<InputBatch>> {
-        let Self { plan, source, control, streams, pending, .. } = self;
-        let tie_columns: &[usize] = if plan.calls.is_empty() { &plan.aux[..plan.own_aux] } else { &[] };
+        let Self { plan, source, control, streams, heap: pending, .. } = self;
+        let tie_columns: &[usize] =
+            if plan.calls.is_empty() { &plan.aux[..plan.selected_aux_count] } else { &[] };
         let pending = match pending {
             Some(pending) => pending,
             None => {
@@ -231,7 +240,7 @@ enum SourceState<'a, D: DataSource> {
         first_last: FirstLastResolver,
         cap: Option<RowCap>,
         /// A prefix of the time range that is tried first because it may satisfy the LIMIT.
-        first: Option<LimitPrefix>,
+        limit_prefix: Option<LimitPrefix>,
     },
     Subquery {
         read: &'a SubqueryRead,
@@ -303,16 +312,18 @@ impl<D: DataSource> SourceStream<'_, D> {
     async fn fill(&mut self, plan: &Plan, source: &D, control: &Control) -> Result<()> {
         while self.head.is_none() && !self.ended {
             self.head = match &mut self.state {
-                SourceState::Scan { scan, mode: way, merged, reversed, first_last: edges, cap, first } => {
+                SourceState::Scan { scan, mode, merged, reversed, first_last, cap, limit_prefix } => {
                     if merged.is_none() {
-                        let read = first.as_ref().map_or(plan.read_range, |first| first.read);
-                        *merged = Some(open(scan, plan, source, control, read, *way).await?);
+                        let read = limit_prefix
+                            .as_ref()
+                            .map_or(plan.read_range, |limit_prefix| limit_prefix.read_range);
+                        *merged = Some(open(scan, plan, source, control, read, *mode).await?);
                     }
                     let Some(open) = merged else { return Ok(()) };
-                    if reversed.is_none() && way.is_descending(plan) == plan.ascending {
+                    if reversed.is_none() && mode.is_descending(plan) == plan.ascending {
                         let mut fetched = Vec::new();
-                        while let Some(edge) = open.next().await? {
-                            fetched.push(edge);
+                        while let Some(chunk) = open.next().await? {
+                            fetched.push(chunk);
                         }
                         fetched.reverse();
                         *reversed = Some(fetched.into_iter());
@@ -322,10 +333,10 @@ impl<D: DataSource> SourceStream<'_, D> {
                         None => open.next().await?,
                     };
                     if let Some(fetched) = &mut fetched {
-                        edges.resolve(scan, plan, source, control, fetched).await?;
+                        first_last.resolve(scan, plan, source, control, fetched).await?;
                     }
-                    if let Some(tried) = first.take()
-                        && !tried.is_enough(fetched.as_ref())
+                    if let Some(attempted_prefix) = limit_prefix.take()
+                        && !attempted_prefix.is_enough(fetched.as_ref())
                     {
                         // The prefix was not enough. Scan the whole range.
                         control.record_scan_peak(open.peak_bytes());
@@ -341,7 +352,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                         }
                         Some(fetched) => {
                             control.charge(INPUT_NS * plan.inputs.len() as u64).await?;
-                            let mut fetched = input_of_scan(scan, plan, fetched);
+                            let mut fetched = scan_chunk_to_input(scan, plan, fetched);
                             if let (Some(cap), InputBatch::Rows(batch)) = (cap, &mut fetched) {
                                 cap.apply(batch);
                             }
@@ -369,7 +380,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                         batch.slice(0..rows as usize);
                         *current = Some((batch.series.clone(), rows_left - rows));
                     }
-                    input_of_subquery(read, plan, batch).map(InputBatch::Rows)
+                    subquery_rows_to_input(read, plan, batch).map(InputBatch::Rows)
                 }
             };
         }
@@ -381,7 +392,7 @@ impl<D: DataSource> SourceStream<'_, D> {
 /// aggregation, whose windows do not depend on later data.
 struct LimitPrefix {
     /// Inclusive bounds.
-    read: (i64, i64),
+    read_range: (i64, i64),
     /// The number of windows in which each call needs a value: all of them with `fill(none)`, otherwise one,
     /// to prove that the call has data.
     windows_min: usize,
@@ -420,11 +431,11 @@ impl LimitPrefix {
             Fill::None => usize::try_from(windows).ok()?,
             _ => 1,
         };
-        Some(Self { read: read?, windows_min })
+        Some(Self { read_range: read?, windows_min })
     }
 
-    fn is_enough(&self, found: Option<&MergedChunk>) -> bool {
-        let Some(MergedChunk::Partials { windows, partials, .. }) = found else { return false };
+    fn is_enough(&self, chunk: Option<&MergedChunk>) -> bool {
+        let Some(MergedChunk::Partials { windows, partials, .. }) = chunk else { return false };
         partials.iter().all(|partial| {
             let values = partial.values.present.as_ref().map_or(windows.len(), |present| present.count());
             values >= self.windows_min
@@ -432,14 +443,14 @@ impl LimitPrefix {
     }
 }
 
-fn series_of(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {
+fn series_id(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {
     Rc::new(SeriesId { name: scan.measurement.schema.measurement.clone(), tags: group.values })
 }
 
-fn input_of_scan(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> InputBatch {
+fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> InputBatch {
     match merged {
         MergedChunk::Partials { group, windows, partials } => {
-            InputBatch::Partials { series: series_of(scan, group), windows, partials }
+            InputBatch::Partials { series: series_id(scan, group), windows, partials }
         }
         MergedChunk::Rows { group, times, columns } => {
             let mut columns: Vec<Option<Column>> = columns.into_iter().map(Some).collect();
@@ -453,13 +464,13 @@ fn input_of_scan(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> In
                         .unwrap_or_else(|| rows::absent(input.kind.field_type(), times.len()))
                 })
                 .collect();
-            InputBatch::Rows(RowBatch { series: series_of(scan, group), times, columns })
+            InputBatch::Rows(RowBatch { series: series_id(scan, group), times, columns })
         }
     }
 }
 
 /// Converts a subquery's rows to inputs. Returns `None` if no row matches the condition.
-fn input_of_subquery(read: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
+fn subquery_rows_to_input(read: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
     if let Some(filter) = &read.filter {
         let selected = filter.select(&batch.times, &batch.columns);
         if selected.count() < batch.times.len() {

@@ -86,7 +86,7 @@ pub(crate) struct TieMerger {
     ended: Vec<bool>,
     heap: Vec<Row>,
     /// The shard group of the heap's rows.
-    group: usize,
+    shard_group: usize,
     /// The first rows of later shard groups, keyed by the group's index in the query's direction.
     later_groups: BTreeMap<usize, Vec<Row>>,
     has_begun: bool,
@@ -95,11 +95,11 @@ pub(crate) struct TieMerger {
 
 /// The action that the caller must take next.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Step {
+pub(crate) enum MergeStep {
     /// Supply this stream's next chunk with [`TieMerger::push_chunk`], or call [`TieMerger::end_stream`].
-    Chunk(usize),
+    NeedsChunk(usize),
     /// Call [`TieMerger::rows`], because the output chunk is full or the merge is complete.
-    Rows,
+    RowsReady,
 }
 
 impl TieMerger {
@@ -111,7 +111,7 @@ impl TieMerger {
             cursors: (0..streams).map(|_| None).collect(),
             ended: vec![false; streams],
             heap: Vec::new(),
-            group: 0,
+            shard_group: 0,
             later_groups: BTreeMap::new(),
             has_begun: false,
             out: Vec::new(),
@@ -145,11 +145,11 @@ impl TieMerger {
     }
 
     /// Merges until an input chunk is needed or the output chunk is full.
-    pub(crate) fn step(&mut self) -> Step {
+    pub(crate) fn step(&mut self) -> MergeStep {
         if !self.has_begun {
             for stream in 0..self.cursors.len() {
                 if !self.receive(stream, i64::MIN) {
-                    return Step::Chunk(stream);
+                    return MergeStep::NeedsChunk(stream);
                 }
             }
             self.has_begun = true;
@@ -159,11 +159,11 @@ impl TieMerger {
                 // The same series' next row has a different timestamp, so it cannot come between tied rows.
                 self.out.extend(first);
                 self.out.extend(self.heap.first().cloned());
-                return Step::Rows;
+                return MergeStep::RowsReady;
             }
         }
         if self.order.is_first_last {
-            return Step::Rows;
+            return MergeStep::RowsReady;
         }
         while self.out.len() < CHUNK_ROWS {
             if self.heap.is_empty() && !self.begin_group() {
@@ -173,14 +173,14 @@ impl TieMerger {
             // The series' next row must be known before this one is popped.
             let stream = self.series[series].stream;
             if !self.receive(stream, time) {
-                return Step::Chunk(stream);
+                return MergeStep::NeedsChunk(stream);
             }
             let Some(row) = go_heap::pop(&mut self.heap, &|a, b| Self::precedes(&self.order, a, b)) else {
                 break;
             };
             if let Some(next) = self.series[series].next.take() {
-                match self.group_of(&next) {
-                    group if group == self.group => {
+                match self.shard_group_index(&next) {
+                    group if group == self.shard_group => {
                         go_heap::push(&mut self.heap, next, &|a, b| Self::precedes(&self.order, a, b));
                     }
                     group => self.later_groups.entry(group).or_default().push(next),
@@ -188,7 +188,7 @@ impl TieMerger {
             }
             self.out.push(row);
         }
-        Step::Rows
+        MergeStep::RowsReady
     }
 
     /// Takes the rows merged since the last call, or returns `None` if there are none.
@@ -228,7 +228,7 @@ impl TieMerger {
                 let row = Row { time: row_time, series: index, chunk: cursor.chunk.clone(), at };
                 cursor.at += 1;
                 if std::mem::replace(&mut series.last_received, row_time) == i64::MIN {
-                    let group = group_of(&self.order, &row);
+                    let group = shard_group_index(&self.order, &row);
                     self.later_groups.entry(group).or_default().push(row);
                 } else {
                     series.next = Some(row);
@@ -241,7 +241,7 @@ impl TieMerger {
     /// Builds the heap from the first rows of the next shard group. Returns `false` if there is none.
     fn begin_group(&mut self) -> bool {
         let Some((group, mut rows)) = self.later_groups.pop_first() else { return false };
-        self.group = group;
+        self.shard_group = group;
         rows.sort_by(|a, b| {
             let by_key = self.series[a.series].key.cmp(&self.series[b.series].key);
             if self.order.descending { by_key.reverse() } else { by_key }
@@ -252,8 +252,8 @@ impl TieMerger {
     }
 
     #[inline]
-    fn group_of(&self, row: &Row) -> usize {
-        group_of(&self.order, row)
+    fn shard_group_index(&self, row: &Row) -> usize {
+        shard_group_index(&self.order, row)
     }
 
     #[inline]
@@ -275,7 +275,7 @@ impl TieMerger {
 
 /// Returns the index of a row's shard group in the query's direction.
 #[inline]
-fn group_of(order: &TieOrder, row: &Row) -> usize {
+fn shard_group_index(order: &TieOrder, row: &Row) -> usize {
     let time = row.chunk.times[row.at];
     let at = order.ranges.partition_point(|range| range.end <= time);
     if order.descending { order.ranges.len() - at.min(order.ranges.len()) } else { at }
@@ -331,23 +331,27 @@ mod tests {
             series: sent.iter().map(|row| row.1 as u32).collect(),
             series_keys: series.iter().map(|(key, _)| key.as_bytes().to_vec()).collect(),
         };
-        assert_eq!(ties.step(), Step::Chunk(0));
+        assert_eq!(ties.step(), MergeStep::NeedsChunk(0));
         ties.push_chunk(0, chunk);
-        let (mut all, mut out) = (Vec::new(), Vec::new());
+        let (mut all_times, mut out) = (Vec::new(), Vec::new());
         loop {
-            while ties.step() == Step::Chunk(0) {
+            while ties.step() == MergeStep::NeedsChunk(0) {
                 ties.end_stream(0);
             }
             let Some((times, columns)) = ties.rows() else { break };
             assert!(times.len() <= CHUNK_ROWS, "chunk has too many rows: {}", times.len());
-            all.extend(times);
+            all_times.extend(times);
             out.extend((0..columns[0].len()).map(|row| match columns[0].get(row) {
                 Some(Value::Integer(index)) => series[index as usize].0.to_owned(),
                 _ => String::new(),
             }));
         }
-        assert!(all.windows(2).all(|pair| if descending { pair[0] >= pair[1] } else { pair[0] <= pair[1] }));
-        assert_eq!(all.len(), series.iter().map(|one| one.1.len()).sum::<usize>());
+        assert!(all_times.windows(2).all(|pair| if descending {
+            pair[0] >= pair[1]
+        } else {
+            pair[0] <= pair[1]
+        }));
+        assert_eq!(all_times.len(), series.iter().map(|entry| entry.1.len()).sum::<usize>());
         out
     }
 
@@ -357,7 +361,7 @@ mod tests {
         predicate: impl Fn(i64) -> bool,
     ) -> Vec<(&'a str, Vec<i64>)> {
         let times = |times: &Vec<i64>| times.iter().copied().filter(|time| predicate(*time)).collect();
-        series.iter().map(|(key, all)| (*key, times(all))).collect()
+        series.iter().map(|(key, series_times)| (*key, times(series_times))).collect()
     }
 
     fn order_of(series: &[(&str, Vec<i64>)], order: TieOrder) -> String {
@@ -382,15 +386,15 @@ mod tests {
                 ("e", times(&[11, 12])),
             ];
             let ranges = vec![TimeRange::new(0, 10), TimeRange::new(10, 20)];
-            let both = order_of(&series, TieOrder { ranges, ..default_order(descending) });
-            let alone = |predicate: &dyn Fn(i64) -> bool| {
+            let two_groups = order_of(&series, TieOrder { ranges, ..default_order(descending) });
+            let single_group = |predicate: &dyn Fn(i64) -> bool| {
                 order_of(&filter_times(&series, predicate), default_order(descending))
             };
-            let (early, late) = (alone(&|time| time < 10), alone(&|time| time >= 10));
-            let want = if descending { format!("{late}{early}") } else { format!("{early}{late}") };
-            assert_eq!(both, want);
+            let (early, late) = (single_group(&|time| time < 10), single_group(&|time| time >= 10));
+            let expected = if descending { format!("{late}{early}") } else { format!("{early}{late}") };
+            assert_eq!(two_groups, expected);
             assert_ne!(
-                both,
+                two_groups,
                 order_of(&series, default_order(descending)),
                 "the test data must distinguish one heap from two"
             );
@@ -423,11 +427,17 @@ mod tests {
     /// Recorded from influxd 1.6.7.
     #[test]
     fn tie_order_matches_influxdb() {
-        let all: &[i64] = &[1, 2, 3];
-        let aligned = [("a", all), ("b", all), ("c", all), ("d", all)];
+        let ascending_times: &[i64] = &[1, 2, 3];
+        let aligned =
+            [("a", ascending_times), ("b", ascending_times), ("c", ascending_times), ("d", ascending_times)];
         assert_eq!(merged(&aligned, false).concat(), "adbcbcadadcb");
-        let back: &[i64] = &[3, 2, 1];
-        let aligned = [("a", back), ("b", back), ("c", back), ("d", back)];
+        let descending_times: &[i64] = &[3, 2, 1];
+        let aligned = [
+            ("a", descending_times),
+            ("b", descending_times),
+            ("c", descending_times),
+            ("d", descending_times),
+        ];
         assert_eq!(merged(&aligned, true).concat(), "dacbcbdadabc");
         let mixed: [(&str, &[i64]); 4] =
             [("a", &[1, 2, 5]), ("b", &[2, 3, 5]), ("c", &[1, 2, 3, 5]), ("d", &[2, 5])];

@@ -48,14 +48,14 @@ pub(crate) struct Filler {
     /// The length of a window in ns; `None` if `points` need no filling.
     every: Option<i64>,
     /// The start of the next window, and the offset of the time zone there.
-    expected: i64,
+    next_start: i64,
     offset: i64,
     /// The start of the last window.
     end: i64,
     /// The next row of `points`.
     row: usize,
     /// The number of windows added so far.
-    added: u64,
+    windows_added: u64,
 }
 
 impl Filler {
@@ -69,11 +69,11 @@ impl Filler {
             ascending: true,
             buckets_max: 0,
             every: None,
-            expected: 0,
+            next_start: 0,
             offset: 0,
             end: 0,
             row: 0,
-            added: 0,
+            windows_added: 0,
         }
     }
 
@@ -85,7 +85,7 @@ impl Filler {
         windows: Windows,
         ascending: bool,
         buckets_max: u64,
-        rows_wanted: u64,
+        rows_needed: u64,
     ) -> Result<Self> {
         let mut filler = Self { fill, windows, ascending, buckets_max, ..Self::unfilled(points) };
         let times = &filler.points.times;
@@ -100,9 +100,9 @@ impl Filler {
         let expected = if unbounded_begin { windows.start_of(first) } else { begin };
         if !unbounded_end && windows.zone.is_none() {
             let count = (end as i128 - expected as i128).unsigned_abs() / interval.every as u128 + 1;
-            if buckets_max > 0 && count.min(rows_wanted.into()) > u128::from(buckets_max) {
-                return Err(QueryError::BucketsMax {
-                    wanted: u64::try_from(count).unwrap_or(u64::MAX),
+            if buckets_max > 0 && count.min(rows_needed.into()) > u128::from(buckets_max) {
+                return Err(QueryError::TooManyBuckets {
+                    requested: u64::try_from(count).unwrap_or(u64::MAX),
                     max: buckets_max,
                 });
             }
@@ -112,7 +112,7 @@ impl Filler {
             }
         }
         (filler.every, filler.end) = (Some(interval.every), end);
-        (filler.expected, filler.offset) = (expected, windows.zone_offset(expected));
+        (filler.next_start, filler.offset) = (expected, windows.zone_offset(expected));
         Ok(filler)
     }
 
@@ -124,7 +124,7 @@ impl Filler {
         mut windows: Windows,
         ascending: bool,
         buckets_max: u64,
-        rows_wanted: u64,
+        rows_needed: u64,
     ) -> Result<Self> {
         if let (Some(&first), Some(&last)) = (points.times.first(), points.times.last()) {
             let (from, to) = match ascending {
@@ -138,7 +138,7 @@ impl Filler {
                 Fill::None | Fill::Integer(_) | Fill::Number(_) => {}
             }
         }
-        Self::new(points, fill, windows, ascending, buckets_max, rows_wanted)
+        Self::new(points, fill, windows, ascending, buckets_max, rows_needed)
     }
 
     /// Returns the next `count` rows, or all points at once if they need no filling. Returns no rows at the
@@ -152,7 +152,7 @@ impl Filler {
             if rows % STEP_ROWS == 0 {
                 control.charge(STEP_ROWS * ROW_NS).await?;
             }
-            let (expected, end) = (self.expected, self.end);
+            let (expected, end) = (self.next_start, self.end);
             let inside = if self.ascending { expected <= end } else { expected >= end && end > MIN_TIME };
             match points.times.get(self.row) {
                 None if !inside => break,
@@ -161,14 +161,17 @@ impl Filler {
                     self.row += 1;
                 }
                 _ => {
-                    self.added += 1;
-                    if self.buckets_max > 0 && self.added > self.buckets_max {
-                        return Err(QueryError::BucketsMax { wanted: self.added, max: self.buckets_max });
+                    self.windows_added += 1;
+                    if self.buckets_max > 0 && self.windows_added > self.buckets_max {
+                        return Err(QueryError::TooManyBuckets {
+                            requested: self.windows_added,
+                            max: self.buckets_max,
+                        });
                     }
                     out.push(expected, self.missing_value(every));
                 }
             }
-            self.windows.step(&mut self.expected, &mut self.offset, self.ascending);
+            self.windows.step(&mut self.next_start, &mut self.offset, self.ascending);
         }
         Ok(out)
     }
@@ -183,7 +186,7 @@ impl Filler {
             Fill::Linear => {
                 let before = self.row.checked_sub(1)?;
                 let right = (times.get(self.row)? / every, &values.get(self.row)?);
-                interpolate(self.expected / every, (times[before] / every, &values.get(before)?), right)
+                interpolate(self.next_start / every, (times[before] / every, &values.get(before)?), right)
             }
         }
     }

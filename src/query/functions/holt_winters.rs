@@ -78,7 +78,7 @@ pub(crate) async fn forecast(
                 for phi in guesses() {
                     guess[..4].copy_from_slice(&[alpha, beta, gamma, phi]);
                     let (error, parameters) = minimize(&model, &guess, control).await?;
-                    if best.as_ref().is_none_or(|(least, _)| error < *least) {
+                    if best.as_ref().is_none_or(|(best_error, _)| error < *best_error) {
                         best = Some((error, parameters));
                     }
                 }
@@ -127,23 +127,24 @@ struct Model {
 impl Model {
     fn first_guess(&self) -> Vec<f64> {
         let (season, series) = (self.season, &self.series);
-        let known = |value: &f64| !value.is_nan();
+        let is_present = |value: &f64| !value.is_nan();
         let mut guess = vec![0.0; 4];
         if season == 0 {
-            let step = Some(series[1] - series[0]).filter(known);
+            let step = Some(series[1] - series[0]).filter(is_present);
             guess.extend([INITIAL_WEIGHT * series[0], INITIAL_WEIGHT * step.unwrap_or(0.0)]);
             return guess;
         }
         let first = &series[..season.min(series.len())];
         let level = first
             .iter()
-            .filter(|value| known(value))
+            .filter(|value| is_present(value))
             .fold(0.0, |sum, value| sum + 1.0 / season as f64 * value);
-        let steps = series.iter().skip(season).zip(first).map(|(later, value)| later - value).filter(known);
+        let steps =
+            series.iter().skip(season).zip(first).map(|(later, value)| later - value).filter(is_present);
         let trend = steps.fold(0.0, |sum, step| sum + 1.0 / (season * season) as f64 * step);
         guess.extend([level, trend]);
-        let factors =
-            (0..season).map(|at| first.get(at).copied().filter(known).map_or(0.0, |value| value / level));
+        let factors = (0..season)
+            .map(|at| first.get(at).copied().filter(is_present).map_or(0.0, |value| value / level));
         guess.extend(factors);
         guess
     }

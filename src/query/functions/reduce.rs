@@ -68,13 +68,13 @@ pub(crate) struct Reducer {
     function: Reduce,
     windows: Windows,
     /// True if results use the window's start as their timestamp instead of the selected point's.
-    at_window: bool,
+    uses_window_time: bool,
     window: Option<(i64, i64)>,
     accumulator: Accumulator,
     times: Vec<i64>,
     values: Column,
     aux: Vec<Column>,
-    random: u64,
+    rng_state: u64,
     /// For each window that had points but no result, the number of results before it.
     pub holes: Vec<usize>,
     pub out: Points,
@@ -94,7 +94,7 @@ impl Reducer {
     pub(crate) fn new(
         function: Reduce,
         windows: Windows,
-        at_window: bool,
+        uses_window_time: bool,
         input: FieldType,
         aux: &[FieldType],
         seed: u64,
@@ -103,13 +103,13 @@ impl Reducer {
             out: Points::empty(function.output(input), aux),
             function,
             windows,
-            at_window,
+            uses_window_time,
             window: None,
             accumulator: Accumulator::default(),
             times: Vec::new(),
             values: Column::empty(input),
             aux: aux.iter().map(|field_type| Column::empty(*field_type)).collect(),
-            random: seed | 1,
+            rng_state: seed | 1,
             holes: Vec::new(),
         }
     }
@@ -200,7 +200,7 @@ impl Reducer {
         if self.times.is_empty() {
             return;
         }
-        let result_time = |row: usize| if self.at_window { start } else { self.times[row] };
+        let result_time = |row: usize| if self.uses_window_time { start } else { self.times[row] };
         match &self.function {
             Reduce::Min | Reduce::Max | Reduce::First | Reduce::Last => {
                 let best = self.best();
@@ -231,7 +231,7 @@ impl Reducer {
                 }
             }
             Reduce::Sample(size) => {
-                for row in sample(self.times.len(), *size, &mut self.random) {
+                for row in sample(self.times.len(), *size, &mut self.rng_state) {
                     let time = self.times[row];
                     self.out.push_row(time, &self.values, &self.aux, row);
                 }
@@ -280,7 +280,7 @@ impl Reducer {
 
 impl Accumulator {
     fn add(&mut self, values: &Column, rows: Range<usize>) {
-        macro_rules! each {
+        macro_rules! add_present_values {
             ($slice:expr, $add:expr) => {
                 for row in rows {
                     if values.is_present(row) {
@@ -291,12 +291,12 @@ impl Accumulator {
             };
         }
         match &values.data {
-            ColumnData::Float(slice) => each!(slice, |value: f64| self.float += value),
+            ColumnData::Float(slice) => add_present_values!(slice, |value: f64| self.float += value),
             ColumnData::Integer(slice) => {
-                each!(slice, |value: i64| self.integer = self.integer.wrapping_add(value))
+                add_present_values!(slice, |value: i64| self.integer = self.integer.wrapping_add(value))
             }
             ColumnData::Unsigned(slice) => {
-                each!(slice, |value: u64| self.unsigned = self.unsigned.wrapping_add(value))
+                add_present_values!(slice, |value: u64| self.unsigned = self.unsigned.wrapping_add(value))
             }
             _ => {}
         }
@@ -479,20 +479,20 @@ fn distinct(times: &[i64], values: &Column) -> Vec<usize> {
 }
 
 /// Picks `size` of `length` rows by reservoir sampling and returns them in order.
-fn sample(length: usize, size: usize, random: &mut u64) -> Vec<usize> {
-    let mut chosen: Vec<usize> = (0..length.min(size)).collect();
+fn sample(length: usize, size: usize, rng_state: &mut u64) -> Vec<usize> {
+    let mut reservoir: Vec<usize> = (0..length.min(size)).collect();
     for row in size..length {
         // xorshift64* is uniform enough for sampling and is reproducible from its seed.
-        *random ^= *random >> 12;
-        *random ^= *random << 25;
-        *random ^= *random >> 27;
-        let draw = (random.wrapping_mul(0x2545_f491_4f6c_dd1d) % (row as u64 + 1)) as usize;
+        *rng_state ^= *rng_state >> 12;
+        *rng_state ^= *rng_state << 25;
+        *rng_state ^= *rng_state >> 27;
+        let draw = (rng_state.wrapping_mul(0x2545_f491_4f6c_dd1d) % (row as u64 + 1)) as usize;
         if draw < size {
-            chosen[draw] = row;
+            reservoir[draw] = row;
         }
     }
-    chosen.sort_unstable();
-    chosen
+    reservoir.sort_unstable();
+    reservoir
 }
 
 /// Returns the `n` best rows by value, preferring earlier rows on ties. The result is in ascending time

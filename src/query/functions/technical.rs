@@ -178,10 +178,11 @@ impl Technical {
         hold: Option<usize>,
         warmup: Option<Warmup>,
     ) -> Option<Self> {
-        let smooth = warmup.unwrap_or(Warmup::Exponential);
-        let averages = |count| vec![Average::new(period, smooth); count];
+        let average_warmup = warmup.unwrap_or(Warmup::Exponential);
+        let averages = |count| vec![Average::new(period, average_warmup); count];
         // With simple warmup, each nested average starts only after the previous one is warm.
-        let default_hold = |count| if smooth == Warmup::Simple { count * (period - 1) } else { period - 1 };
+        let default_hold =
+            |count| if average_warmup == Warmup::Simple { count * (period - 1) } else { period - 1 };
         let (kind, default_hold) = match name {
             "exponential_moving_average" => (Kind::Nested(averages(1)), default_hold(1)),
             "double_exponential_moving_average" => (Kind::Nested(averages(2)), default_hold(2)),
@@ -189,7 +190,7 @@ impl Technical {
             "triple_exponential_derivative" => {
                 (Kind::Trix { averages: averages(3), last: 0.0 }, default_hold(3) + 1)
             }
-            "relative_strength_index" => (Kind::Rsi(GainsAndLosses::new(period, smooth)), period),
+            "relative_strength_index" => (Kind::Rsi(GainsAndLosses::new(period, average_warmup)), period),
             "chande_momentum_oscillator" => match warmup.unwrap_or(Warmup::None) {
                 Warmup::None => (Kind::Momentum(Momentum::new(period)), period - 1),
                 warmup => (Kind::SmoothMomentum(GainsAndLosses::new(period, warmup)), period),

@@ -211,8 +211,8 @@ impl Transformer {
         }
     }
 
-    fn total(&self, like: &Value) -> f64 {
-        match like {
+    fn total(&self, sample_value: &Value) -> f64 {
+        match sample_value {
             Value::Integer(_) => self.integer_sum as f64,
             Value::Unsigned(_) => self.unsigned_sum as f64,
             _ => self.sum,

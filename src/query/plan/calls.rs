@@ -75,7 +75,7 @@ impl Planner<'_> {
                     widened.end = widened.end.saturating_add(every).min(MAX_TIME);
                 }
             }
-            let Some((from, input_type)) = self.plan_argument(argument, widened, inputs)? else {
+            let Some((input, input_type)) = self.plan_argument(argument, widened, inputs)? else {
                 return Ok(None);
             };
             if !transform.accepts(input_type) {
@@ -83,12 +83,12 @@ impl Planner<'_> {
             }
             let output = transform.output(input_type);
             return Ok(Some(CallPlan {
-                node: CallNode::Transform { transform, input: from, windows: widened },
+                node: CallNode::Transform { transform, input, windows: widened },
                 output,
             }));
         }
         if name.starts_with("holt_winters") {
-            let Some((from, input_type)) = self.plan_argument(argument, windows, inputs)? else {
+            let Some((input, input_type)) = self.plan_argument(argument, windows, inputs)? else {
                 return Ok(None);
             };
             if !matches!(input_type, FieldType::Float | FieldType::Integer | FieldType::Unsigned) {
@@ -101,7 +101,7 @@ impl Planner<'_> {
                 interval: every.unwrap_or(1),
             };
             return Ok(Some(CallPlan {
-                node: CallNode::HoltWinters { params, input: from },
+                node: CallNode::HoltWinters { params, input },
                 output: FieldType::Float,
             }));
         }
@@ -128,7 +128,7 @@ impl Planner<'_> {
             "bottom" => Reduce::Bottom(integer(call.args.len() - 1).clamp(1, 1 << 24) as usize),
             _ => return Err(QueryError::statement(format!("undefined function {name}()"))),
         };
-        let Some((from, input_type)) = self.plan_argument(argument, windows, inputs)? else {
+        let Some((input, input_type)) = self.plan_argument(argument, windows, inputs)? else {
             return Ok(None);
         };
         if !function.accepts(input_type) {
@@ -154,7 +154,7 @@ impl Planner<'_> {
         };
         let output = function.output(input_type);
         Ok(Some(CallPlan {
-            node: CallNode::Reduce { function, input: from, windows, uses_window_time, fill, group_by },
+            node: CallNode::Reduce { function, input, windows, uses_window_time, fill, group_by },
             output,
         }))
     }
@@ -201,17 +201,17 @@ impl Planner<'_> {
 
 /// Extends `read_range` to cover the windows of a call and its nested calls.
 pub(super) fn widen_read_range(node: &CallNode, read_range: &mut (i64, i64)) {
-    let (windows, from) = match node {
-        CallNode::Reduce { windows, input: from, .. } | CallNode::Transform { windows, input: from, .. } => {
-            (Some(windows), from)
+    let (windows, input) = match node {
+        CallNode::Reduce { windows, input, .. } | CallNode::Transform { windows, input, .. } => {
+            (Some(windows), input)
         }
-        CallNode::HoltWinters { input: from, .. } => (None, from),
+        CallNode::HoltWinters { input, .. } => (None, input),
     };
     if let Some(windows) = windows {
         read_range.0 = read_range.0.min(windows.start);
         read_range.1 = read_range.1.max(windows.end);
     }
-    if let CallInput::Call(inner) = from {
+    if let CallInput::Call(inner) = input {
         widen_read_range(&inner.node, read_range);
     }
 }

@@ -110,12 +110,12 @@ pub(crate) fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<Str
 mod tests {
     use super::*;
 
-    fn check(fields: &[(&str, Option<&str>)], want: &[&str]) {
+    fn check(fields: &[(&str, Option<&str>)], expected: &[&str]) {
         let fields: Vec<Field> = fields
             .iter()
             .map(|(name, alias)| Field { expr: Expr::var(*name), alias: alias.map(str::to_string) })
             .collect();
-        assert_eq!(column_names(&fields, Some("time")), want);
+        assert_eq!(column_names(&fields, Some("time")), expected);
     }
 
     #[test]

@@ -84,17 +84,17 @@ impl Compiler {
                 None => return fail(format!("unable to find time zone {name}")),
             },
         };
-        let clock = TimeContext { now, zone };
+        let time_context = TimeContext { now, zone };
         let (condition, bounds) = match &statement.condition {
             // Avoids copying a long list of OR terms.
             Some(clause) if condition::is_simple(clause) => (Some(Arc::clone(clause)), Bounds::default()),
             clause => {
-                let (condition, bounds) = condition::split(clause.as_deref(), clock)?;
+                let (condition, bounds) = condition::split(clause.as_deref(), time_context)?;
                 condition.iter().try_for_each(condition::validate)?;
                 (condition.map(Arc::new), bounds)
             }
         };
-        let (dimensions, interval) = compile_dimensions(statement, clock)?;
+        let (dimensions, interval) = compile_dimensions(statement, time_context)?;
         // Windowed aggregates end at `now` by default. Otherwise they would produce empty windows forever.
         let end_default = if interval.is_some() { now } else { MAX_TIME };
         Ok(Self {
@@ -241,7 +241,7 @@ impl Compiler {
         Ok(())
     }
 
-    fn check_expr(&mut self, expr: &Expr, wildcard: &mut bool) -> Result<()> {
+    fn check_expr(&mut self, expr: &Expr, wildcard_allowed: &mut bool) -> Result<()> {
         match expr {
             Expr::VarRef(_) => {
                 self.has_auxiliary = true;
@@ -249,10 +249,10 @@ impl Compiler {
             }
             Expr::Wildcard(_) => {
                 self.has_auxiliary = true;
-                if *wildcard { Ok(()) } else { fail("unable to use wildcard in a binary expression") }
+                if *wildcard_allowed { Ok(()) } else { fail("unable to use wildcard in a binary expression") }
             }
             Expr::Regex(_) => {
-                if !*wildcard {
+                if !*wildcard_allowed {
                     return fail("unable to use regex in a binary expression");
                 }
                 self.has_auxiliary = true;
@@ -267,13 +267,13 @@ impl Compiler {
                     ));
                 }
                 for argument in call.args.iter().filter(|argument| !is_literal(argument)) {
-                    self.check_expr(argument, wildcard)?;
+                    self.check_expr(argument, wildcard_allowed)?;
                 }
                 Ok(())
             }
             Expr::Call(call) => {
                 self.calls.push(call.clone());
-                self.check_call(call, *wildcard)
+                self.check_call(call, *wildcard_allowed)
             }
             Expr::Distinct(name) => {
                 let call = Call { name: "distinct".to_string(), args: vec![Expr::var(name.clone())] };
@@ -281,44 +281,44 @@ impl Compiler {
                 self.check_distinct(&call.args, false)
             }
             Expr::Binary(binary) => {
-                *wildcard = false;
+                *wildcard_allowed = false;
                 debug_assert!(binary.op != BinaryOp::And || !binary.op.is_comparison());
                 match (is_literal(&binary.left), is_literal(&binary.right)) {
                     (true, true) => fail("cannot perform a binary expression on two literals"),
-                    (true, false) => self.check_expr(&binary.right, wildcard),
-                    (false, true) => self.check_expr(&binary.left, wildcard),
+                    (true, false) => self.check_expr(&binary.right, wildcard_allowed),
+                    (false, true) => self.check_expr(&binary.left, wildcard_allowed),
                     (false, false) => {
-                        self.check_expr(&binary.left, wildcard)?;
-                        self.check_expr(&binary.right, wildcard)
+                        self.check_expr(&binary.left, wildcard_allowed)?;
+                        self.check_expr(&binary.right, wildcard_allowed)
                     }
                 }
             }
-            Expr::Paren(inner) => self.check_expr(inner, wildcard),
+            Expr::Paren(inner) => self.check_expr(inner, wildcard_allowed),
             _ => fail("field must contain at least one variable"),
         }
     }
 
     /// Checks a nested call, where `distinct` is allowed.
-    fn check_nested(&mut self, expr: &Expr, wildcard: bool) -> Result<()> {
+    fn check_nested(&mut self, expr: &Expr, wildcard_allowed: bool) -> Result<()> {
         match expr {
             Expr::Call(call) if call.name == "distinct" => self.check_distinct(&call.args, true),
             Expr::Distinct(name) => self.check_distinct(&[Expr::var(name.clone())], true),
-            other => self.check_expr(other, &mut wildcard.clone()),
+            other => self.check_expr(other, &mut wildcard_allowed.clone()),
         }
     }
 
-    fn check_field_argument(&mut self, name: &str, field: &Expr, wildcard: bool) -> Result<()> {
+    fn check_field_argument(&mut self, name: &str, field: &Expr, wildcard_allowed: bool) -> Result<()> {
         match field {
             Expr::VarRef(_) => Ok(()),
             Expr::Wildcard(_) => {
-                if !wildcard {
+                if !wildcard_allowed {
                     return fail(format!("unsupported expression with wildcard: {name}()"));
                 }
                 self.only_selectors = false;
                 Ok(())
             }
             Expr::Regex(_) => {
-                if !wildcard {
+                if !wildcard_allowed {
                     return fail(format!("unsupported expression with regex field: {name}()"));
                 }
                 self.only_selectors = false;
@@ -328,7 +328,7 @@ impl Compiler {
         }
     }
 
-    fn check_call(&mut self, call: &Call, wildcard: bool) -> Result<()> {
+    fn check_call(&mut self, call: &Call, wildcard_allowed: bool) -> Result<()> {
         let (name, args) = (call.name.as_str(), call.args.as_slice());
         match name {
             "percentile" => {
@@ -336,7 +336,7 @@ impl Compiler {
                 if !matches!(args[1], Expr::Integer(_) | Expr::Number(_)) {
                     return fail("expected float argument in percentile()");
                 }
-                self.check_field_argument(name, &args[0], wildcard)
+                self.check_field_argument(name, &args[0], wildcard_allowed)
             }
             "sample" => {
                 check_arg_count(name, args, 2)?;
@@ -347,7 +347,7 @@ impl Compiler {
                     Expr::Integer(_) => {}
                     _ => return fail("expected integer argument in sample()"),
                 }
-                self.check_field_argument(name, &args[0], wildcard)
+                self.check_field_argument(name, &args[0], wildcard_allowed)
             }
             "distinct" => self.check_distinct(args, false),
             "top" | "bottom" => self.check_top_bottom(call),
@@ -359,11 +359,11 @@ impl Compiler {
                         &format!("second argument to {name} must be a duration, got {}", go_type(unit)),
                     )?;
                 }
-                self.check_transform_argument(name, args, wildcard)
+                self.check_transform_argument(name, args, wildcard_allowed)
             }
             "difference" | "non_negative_difference" | "cumulative_sum" => {
                 check_arg_count(name, args, 1)?;
-                self.check_transform_argument(name, args, wildcard)
+                self.check_transform_argument(name, args, wildcard_allowed)
             }
             "moving_average" => {
                 check_arg_count(name, args, 2)?;
@@ -379,7 +379,7 @@ impl Compiler {
                         ));
                     }
                 }
-                self.check_transform_argument(name, args, wildcard)
+                self.check_transform_argument(name, args, wildcard_allowed)
             }
             "exponential_moving_average"
             | "double_exponential_moving_average"
@@ -389,17 +389,17 @@ impl Compiler {
                 check_arg_count_range(name, args, 2, 4)?;
                 let hold_min = if name == "triple_exponential_derivative" { 1 } else { 0 };
                 check_technical_args(name, args, hold_min, &["exponential", "simple"])?;
-                self.check_transform_argument(name, args, wildcard)
+                self.check_transform_argument(name, args, wildcard_allowed)
             }
             "kaufmans_efficiency_ratio" | "kaufmans_adaptive_moving_average" => {
                 check_arg_count_range(name, args, 2, 3)?;
                 check_technical_args(name, args, 0, &[])?;
-                self.check_transform_argument(name, args, wildcard)
+                self.check_transform_argument(name, args, wildcard_allowed)
             }
             "chande_momentum_oscillator" => {
                 check_arg_count_range(name, args, 2, 4)?;
                 check_technical_args(name, args, 0, &["none", "exponential", "simple"])?;
-                self.check_transform_argument(name, args, wildcard)
+                self.check_transform_argument(name, args, wildcard_allowed)
             }
             "integral" => {
                 check_arg_count_range(name, args, 1, 2)?;
@@ -407,7 +407,7 @@ impl Compiler {
                     check_positive_duration(unit, "second argument must be a duration")?;
                 }
                 self.only_selectors = false;
-                self.check_field_argument(name, &args[0], wildcard)
+                self.check_field_argument(name, &args[0], wildcard_allowed)
             }
             "holt_winters" | "holt_winters_with_fit" => {
                 check_arg_count(name, args, 3)?;
@@ -432,7 +432,7 @@ impl Compiler {
                 if self.interval.is_none() {
                     return fail(format!("{name} aggregate requires a GROUP BY interval"));
                 }
-                self.check_nested(&args[0], wildcard)
+                self.check_nested(&args[0], wildcard_allowed)
             }
             "max" | "min" | "first" | "last" | "count" | "sum" | "mean" | "median" | "mode" | "stddev"
             | "spread" => {
@@ -451,7 +451,7 @@ impl Compiler {
                         _ => {}
                     }
                 }
-                self.check_field_argument(name, &args[0], wildcard)
+                self.check_field_argument(name, &args[0], wildcard_allowed)
             }
             _ => fail(format!("undefined function {name}()")),
         }
@@ -459,20 +459,20 @@ impl Compiler {
 
     /// Checks the argument of a transformation. It must be an aggregate call if the query has GROUP BY
     /// time(), and a field otherwise.
-    fn check_transform_argument(&mut self, name: &str, args: &[Expr], wildcard: bool) -> Result<()> {
+    fn check_transform_argument(&mut self, name: &str, args: &[Expr], wildcard_allowed: bool) -> Result<()> {
         self.only_selectors = false;
         match &args[0] {
             call @ Expr::Call(_) => {
                 if self.interval.is_none() {
                     return fail(format!("{name} aggregate requires a GROUP BY interval"));
                 }
-                self.check_nested(call, wildcard)
+                self.check_nested(call, wildcard_allowed)
             }
             field => {
                 if self.interval.is_some() && !self.inherited_interval {
                     return fail(format!("aggregate function required inside the call to {name}"));
                 }
-                self.check_field_argument(name, field, wildcard)
+                self.check_field_argument(name, field, wildcard_allowed)
             }
         }
     }
@@ -605,8 +605,8 @@ fn check_technical_args(name: &str, args: &[Expr], hold_min: i64, warmups: &[&st
         None => Ok(()),
         Some(Expr::String(warmup)) if warmups.contains(&warmup.as_str()) => Ok(()),
         Some(Expr::String(_)) => {
-            let known: Vec<String> = warmups.iter().map(|warmup| format!("'{warmup}'")).collect();
-            fail(format!("{name} warmup type must be one of: {}", known.join(" ")))
+            let quoted_names: Vec<String> = warmups.iter().map(|warmup| format!("'{warmup}'")).collect();
+            fail(format!("{name} warmup type must be one of: {}", quoted_names.join(" ")))
         }
         Some(_) => fail(format!("{name} warmup type must be a string")),
     }
@@ -615,7 +615,7 @@ fn check_technical_args(name: &str, args: &[Expr], hold_min: i64, warmups: &[&st
 /// Returns the GROUP BY tags and the time interval, if any.
 fn compile_dimensions(
     statement: &SelectStatement,
-    clock: TimeContext,
+    time_context: TimeContext,
 ) -> Result<(Vec<tidemark_influxql::ast::Dimension>, Option<Interval>)> {
     let mut interval = None;
     let mut dimensions = Vec::with_capacity(statement.dimensions.len());
@@ -641,7 +641,7 @@ fn compile_dimensions(
                 }
                 let offset = match call.args.get(1) {
                     None => 0,
-                    Some(offset) => window_offset(offset, every, clock)?,
+                    Some(offset) => window_offset(offset, every, time_context)?,
                 };
                 // A zero-length interval disables windowing.
                 interval = (every > 0).then_some(Interval { every, offset });
@@ -658,7 +658,7 @@ fn reduce_dimension(expr: &Expr) -> Result<Expr> {
     reduce(expr, None)
 }
 
-fn window_offset(offset: &Expr, every: i64, clock: TimeContext) -> Result<i64> {
+fn window_offset(offset: &Expr, every: i64, time_context: TimeContext) -> Result<i64> {
     let every = every.max(1);
     Ok(match offset {
         Expr::Duration(offset) => offset % every,
@@ -670,9 +670,11 @@ fn window_offset(offset: &Expr, every: i64, clock: TimeContext) -> Result<i64> {
             if !call.args.is_empty() {
                 return fail("time dimension offset now() function requires no arguments");
             }
-            clock.now.rem_euclid(every)
+            time_context.now.rem_euclid(every)
         }
-        Expr::String(text) if is_time_literal(text) => time_literal(text, clock.zone)?.rem_euclid(every),
+        Expr::String(text) if is_time_literal(text) => {
+            time_literal(text, time_context.zone)?.rem_euclid(every)
+        }
         _ => return fail("time dimension offset must be duration or now()"),
     })
 }

@@ -36,10 +36,10 @@ pub struct TimeContext {
 }
 
 /// Splits a condition into its non-time part and its time range.
-pub fn split(condition: Option<&Expr>, clock: TimeContext) -> Result<(Option<Expr>, Bounds)> {
+pub fn split(condition: Option<&Expr>, time_context: TimeContext) -> Result<(Option<Expr>, Bounds)> {
     match condition {
         None => Ok((None, Bounds::default())),
-        Some(condition) => split_expr(condition, clock),
+        Some(condition) => split_expr(condition, time_context),
     }
 }
 
@@ -67,11 +67,11 @@ pub(crate) fn is_simple(condition: &Expr) -> bool {
     }
 }
 
-fn split_expr(condition: &Expr, clock: TimeContext) -> Result<(Option<Expr>, Bounds)> {
+fn split_expr(condition: &Expr, time_context: TimeContext) -> Result<(Option<Expr>, Bounds)> {
     match condition {
         Expr::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Or) => {
-            let (left, left_time) = split_expr(&binary.left, clock)?;
-            let (right, right_time) = split_expr(&binary.right, clock)?;
+            let (left, left_time) = split_expr(&binary.left, time_context)?;
+            let (right, right_time) = split_expr(&binary.right, time_context)?;
             let time = left_time.intersect(right_time);
             Ok((
                 match (left, right) {
@@ -83,7 +83,7 @@ fn split_expr(condition: &Expr, clock: TimeContext) -> Result<(Option<Expr>, Bou
         }
         Expr::Binary(binary) => {
             if matches!(&binary.left, Expr::VarRef(var) if var.is_time()) {
-                return Ok((None, time_range(binary.op, &binary.right, clock)?));
+                return Ok((None, time_range(binary.op, &binary.right, time_context)?));
             }
             if matches!(&binary.right, Expr::VarRef(var) if var.is_time()) {
                 let op = match binary.op {
@@ -93,12 +93,12 @@ fn split_expr(condition: &Expr, clock: TimeContext) -> Result<(Option<Expr>, Bou
                     BinaryOp::LessEqual => BinaryOp::GreaterEqual,
                     op => op,
                 };
-                return Ok((None, time_range(op, &binary.left, clock)?));
+                return Ok((None, time_range(op, &binary.left, time_context)?));
             }
-            Ok((Some(reduce(condition, Some(clock))?), Bounds::default()))
+            Ok((Some(reduce(condition, Some(time_context))?), Bounds::default()))
         }
         Expr::Paren(inner) => {
-            let (expr, time) = split_expr(inner, clock)?;
+            let (expr, time) = split_expr(inner, time_context)?;
             Ok((expr.map(|expr| Expr::Paren(Box::new(expr))), time))
         }
         Expr::Boolean(_) => Ok((Some(condition.clone()), Bounds::default())),
@@ -106,14 +106,14 @@ fn split_expr(condition: &Expr, clock: TimeContext) -> Result<(Option<Expr>, Bou
     }
 }
 
-fn time_range(op: BinaryOp, value: &Expr, clock: TimeContext) -> Result<Bounds> {
+fn time_range(op: BinaryOp, value: &Expr, time_context: TimeContext) -> Result<Bounds> {
     let mut value = value.clone();
     if let Expr::String(text) = &value
         && is_time_literal(text)
     {
-        value = time_literal_expr(text, clock.zone)?;
+        value = time_literal_expr(text, time_context.zone)?;
     }
-    let time = match reduce(&value, Some(clock))? {
+    let time = match reduce(&value, Some(time_context))? {
         Expr::Time(time) | Expr::Duration(time) | Expr::Integer(time) => time,
         Expr::Number(number) => number as i64,
         other => {
@@ -191,18 +191,18 @@ fn time_literal_expr(text: &str, zone: Option<Zone>) -> Result<Expr> {
 }
 
 /// Folds constant expressions. Also evaluates `now()` if `time_context` is set.
-pub(crate) fn reduce(expr: &Expr, clock: Option<TimeContext>) -> Result<Expr> {
+pub(crate) fn reduce(expr: &Expr, time_context: Option<TimeContext>) -> Result<Expr> {
     Ok(match expr {
         Expr::Call(call) => {
-            if let Some(clock) = clock
+            if let Some(time_context) = time_context
                 && call.name == "now"
                 && call.args.is_empty()
             {
-                return Ok(Expr::Time(clock.now));
+                return Ok(Expr::Time(time_context.now));
             }
             let mut args = Vec::with_capacity(call.args.len());
             for argument in &call.args {
-                args.push(reduce(argument, clock)?);
+                args.push(reduce(argument, time_context)?);
             }
             let all_numbers = !args.is_empty()
                 && args.iter().all(|a| matches!(a, Expr::Number(_) | Expr::Integer(_) | Expr::Unsigned(_)));
@@ -212,14 +212,14 @@ pub(crate) fn reduce(expr: &Expr, clock: Option<TimeContext>) -> Result<Expr> {
             }
             call
         }
-        Expr::Paren(inner) => match reduce(inner, clock)? {
+        Expr::Paren(inner) => match reduce(inner, time_context)? {
             inner @ Expr::Binary(_) => Expr::Paren(Box::new(inner)),
             inner => inner,
         },
         Expr::Binary(binary) => {
-            let left = reduce(&binary.left, clock)?;
-            let right = reduce(&binary.right, clock)?;
-            match fold(binary.op, &left, &right, clock.and_then(|clock| clock.zone))? {
+            let left = reduce(&binary.left, time_context)?;
+            let right = reduce(&binary.right, time_context)?;
+            match fold(binary.op, &left, &right, time_context.and_then(|time_context| time_context.zone))? {
                 Some(folded) => folded,
                 None => Expr::binary(binary.op, left, right),
             }
@@ -332,7 +332,7 @@ mod tests {
 
     #[test]
     fn simple_conditions_are_unchanged_by_split() {
-        let clock = TimeContext { now: 1, zone: None };
+        let time_context = TimeContext { now: 1, zone: None };
         for (text, expect_simple) in [
             ("a = 'x' OR b != 'y' AND c =~ /z/ OR v > 1 AND v <= 2.5", true),
             ("host = 'h' OR day = '2016-01-01'", true),
@@ -350,7 +350,7 @@ mod tests {
             if expect_simple {
                 assert_eq!(validate(&condition), Ok(()));
                 assert_eq!(
-                    split(Some(&condition), clock),
+                    split(Some(&condition), time_context),
                     Ok((Some(condition), Bounds::default())),
                     "{text}"
                 );

@@ -56,8 +56,8 @@ impl ColumnExpr {
 
 /// Converts an expression to the engine's form. `leaf` translates references and non-math calls.
 pub(crate) fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Result<ScanExpr> {
-    if let Some(found) = leaf(expr) {
-        return Ok(found);
+    if let Some(translated) = leaf(expr) {
+        return Ok(translated);
     }
     let unsupported =
         || QueryError::statement(format!("unsupported expression: {}", super::columns::expr_text(expr)));

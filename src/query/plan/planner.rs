@@ -34,7 +34,7 @@ pub(crate) async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan>
     dimensions.dedup();
     let count = dimensions.len();
     let mut plan =
-        Planner { resolved, final_dimensions: count, control }.plan(dimensions, count, &[]).await?;
+        Planner { resolved, outermost_dimension_count: count, control }.plan(dimensions, count, &[]).await?;
     push_down_limit(&mut plan, control.limits().windows_max());
     Ok(plan)
 }
@@ -45,7 +45,7 @@ const FIELD_NS: u64 = 300;
 
 pub(super) struct Planner<'a> {
     pub(super) resolved: &'a Resolved,
-    final_dimensions: usize,
+    outermost_dimension_count: usize,
     control: &'a Control,
 }
 
@@ -60,7 +60,7 @@ impl Planner<'_> {
     async fn plan(
         &self,
         dimensions: Vec<String>,
-        outer_dimensions: usize,
+        outer_dimension_count: usize,
         outer_tags: &[String],
     ) -> Result<Plan> {
         let resolved = self.resolved;
@@ -83,17 +83,17 @@ impl Planner<'_> {
             end: compiled.end,
         };
 
-        let mut found_calls: Vec<&Expr> = Vec::new();
+        let mut all_calls: Vec<&Expr> = Vec::new();
         let mut refs: Vec<&VarRef> = Vec::new();
         for field in &fields {
-            collect_calls(&field.expr, &mut found_calls);
+            collect_calls(&field.expr, &mut all_calls);
             collect_refs(&field.expr, &mut refs);
         }
         let point_tags = self.point_tags(&dimensions);
         refs.extend(&point_tags);
         let mut call_exprs: Vec<&Expr> = Vec::new();
         let mut calls_by_text: HashMap<String, Vec<usize>> = HashMap::new();
-        for expr in found_calls {
+        for expr in all_calls {
             let same_text = calls_by_text.entry(expr_text(expr)).or_default();
             if !same_text.iter().any(|at| call_exprs[*at] == expr) {
                 same_text.push(call_exprs.len());
@@ -111,7 +111,7 @@ impl Planner<'_> {
             self.charge(1).await?;
         }
         let mut aux: Vec<usize> = (0..inputs.list.len()).collect();
-        let own_aux = aux.len();
+        let selected_aux_count = aux.len();
         let is_sole_selector =
             call_exprs.len() == 1 && matches!(call_exprs[0], Expr::Call(call) if is_selector(&call.name));
         let mut calls = Vec::new();
@@ -127,7 +127,7 @@ impl Planner<'_> {
             call_positions.push(planned.is_some().then_some(calls.len()));
             calls.extend(planned);
         }
-        let is_null = if call_exprs.is_empty() {
+        let has_empty_result = if call_exprs.is_empty() {
             !refs.iter().any(|var| self.var_type(var) != Type::Unknown)
         } else {
             calls.is_empty()
@@ -144,7 +144,7 @@ impl Planner<'_> {
             }
             if let Expr::VarRef(var) = expr {
                 let kind = self.var_type(var);
-                let at = inputs.get(&var.name, kind).filter(|at| *at < own_aux)?;
+                let at = inputs.get(&var.name, kind).filter(|at| *at < selected_aux_count)?;
                 return Some((kind != Type::Unknown || is_filled).then_some(calls.len() + at));
             }
             None
@@ -208,12 +208,12 @@ impl Planner<'_> {
             partials: Partials::for_calls(&calls, &aux, &inputs.list, &sources, read_range, windows),
             inputs: inputs.list,
             dimensions,
-            outer_dimensions,
-            final_dimensions: self.final_dimensions,
+            outer_dimension_count,
+            outermost_dimension_count: self.outermost_dimension_count,
             sources,
             calls,
             aux,
-            own_aux,
+            selected_aux_count,
             outputs,
             names,
             point_tags: point_tags.into_iter().map(|tag| tag.name.clone()).collect(),
@@ -226,7 +226,7 @@ impl Planner<'_> {
             soffset: statement.soffset,
             regrouped_rows_max: u64::MAX,
             read_range,
-            is_null,
+            has_empty_result,
         })
     }
 

@@ -28,15 +28,15 @@ pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
     for source in &mut plan.sources {
         let PlannedSource::Subquery(read) = source else { continue };
         let inner = &mut read.plan;
-        if rows_needed < u64::MAX && can_bound(inner) {
+        if rows_needed < u64::MAX && can_apply_row_limit(inner) {
             if is_raw && read.filter.is_none() {
-                bound(inner, rows_needed);
+                apply_row_limit(inner, rows_needed);
             } else if has_one_source
                 && let Some(windows) = filled_windows(inner).filter(|windows| *windows > windows_max)
             {
                 let spare = if inner.is_regrouped() { REGROUPED_SPARE_ROWS } else { SPARE_ROWS };
                 let rows = rows_needed.saturating_add(spare).min(windows_max.div_ceil(PREFIX_DIVISOR));
-                bound(inner, rows);
+                apply_row_limit(inner, rows);
                 read.prefix = Some(Prefix { rows, windows });
             }
         }
@@ -45,7 +45,7 @@ pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
 }
 
 /// Lets a subquery stop after `rows` rows of each series of the outer query.
-fn bound(plan: &mut Plan, rows: u64) {
+fn apply_row_limit(plan: &mut Plan, rows: u64) {
     if plan.is_regrouped() && !plan.calls.is_empty() {
         plan.regrouped_rows_max = rows;
     } else if plan.limit == 0 || rows < plan.limit {
@@ -54,11 +54,11 @@ fn bound(plan: &mut Plan, rows: u64) {
 }
 
 /// Returns whether [`apply_row_limit`] leaves the first rows of every series unchanged.
-fn can_bound(plan: &Plan) -> bool {
+fn can_apply_row_limit(plan: &Plan) -> bool {
     // OFFSET and LIMIT of regrouped rows restart whenever the inner tags change, and the rows are sorted if
     // they arrive out of order.
-    let is_paged = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
-    if plan.is_regrouped() && (is_paged || plan.reads_subquery()) {
+    let has_limit_or_offset = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
+    if plan.is_regrouped() && (has_limit_or_offset || plan.reads_subquery()) {
         return false;
     }
     plan.calls.iter().all(|call| match &call.node {

@@ -50,7 +50,7 @@ pub(crate) struct ResolvedMeasurement {
     pub schema: MeasurementSchema,
     /// Names in the condition that are unknown in `schema` but are fields of this measurement elsewhere in
     /// the database.
-    pub fields_elsewhere: Vec<String>,
+    pub database_wide_fields: Vec<String>,
 }
 
 /// Converts inclusive bounds to a half-open range.
@@ -72,9 +72,9 @@ pub(crate) fn resolve<'a, D: DataSource>(
     compiled: Compiled,
 ) -> Pin<Box<dyn Future<Output = Result<Resolved>> + 'a>> {
     Box::pin(async move {
-        let (mut sources, budget) = (Vec::new(), YieldBudget::new());
+        let (mut sources, yield_budget) = (Vec::new(), YieldBudget::new());
         for query_source in compiled.sources.clone() {
-            budget.consume_at_least(SOURCE_NS).await;
+            yield_budget.consume_at_least(SOURCE_NS).await;
             match query_source {
                 CompiledSource::Subquery(inner) => {
                     let inner = resolve(source, limits, *inner).await?;
@@ -99,23 +99,26 @@ pub(crate) fn resolve<'a, D: DataSource>(
                         .await?;
                     }
                     let unknown = unknown_names(compiled.condition.as_deref(), &source_schemas);
-                    let mut elsewhere = match unknown.is_empty() {
+                    let mut fields_by_measurement = match unknown.is_empty() {
                         true => HashMap::new(),
-                        false => fields_elsewhere(source, &policy, &source_schemas, &unknown, limits).await?,
+                        false => {
+                            database_wide_fields(source, &policy, &source_schemas, &unknown, limits).await?
+                        }
                     };
                     for schema in source_schemas {
-                        let fields_elsewhere = elsewhere.remove(&schema.measurement).unwrap_or_default();
+                        let database_wide_fields =
+                            fields_by_measurement.remove(&schema.measurement).unwrap_or_default();
                         let policy = policy.clone();
                         sources.push(ResolvedSource::Measurement(ResolvedMeasurement {
                             policy,
                             schema,
-                            fields_elsewhere,
+                            database_wide_fields,
                         }));
                     }
                 }
             }
         }
-        expand(compiled, sources, &budget).await
+        expand(compiled, sources, &yield_budget).await
     })
 }
 
@@ -124,12 +127,12 @@ fn is_wildcard_or_regex(expr: &Expr) -> bool {
 }
 
 fn has_wildcard(compiled: &Compiled) -> bool {
-    let mut found =
+    let mut has_wildcard =
         compiled.statement.dimensions.iter().any(|dimension| is_wildcard_or_regex(&dimension.expr));
     for field in &compiled.statement.fields {
-        field.expr.walk(&mut |expr| found |= is_wildcard_or_regex(expr));
+        field.expr.walk(&mut |expr| has_wildcard |= is_wildcard_or_regex(expr));
     }
-    found
+    has_wildcard
 }
 
 /// Adds the tag keys and matching measurements from the whole database to `schemas`.
@@ -144,10 +147,10 @@ async fn add_database_wide_tags<D: DataSource>(
     limits: &Limits,
 ) -> Result<()> {
     let matcher = MeasurementMatcher::new(name)?;
-    let mut all = database_schemas(source, policy, &matcher, limits).await?;
-    all.retain(|schema| matcher.matches(schema));
-    all.iter_mut().for_each(|schema| schema.fields.clear());
-    merge_schemas(schemas, all);
+    let mut database_wide_schemas = database_schemas(source, policy, &matcher, limits).await?;
+    database_wide_schemas.retain(|schema| matcher.matches(schema));
+    database_wide_schemas.iter_mut().for_each(|schema| schema.fields.clear());
+    merge_schemas(schemas, database_wide_schemas);
     Ok(())
 }
 
@@ -198,16 +201,16 @@ async fn database_schemas<D: DataSource>(
         limit: 0,
         budget_bytes: limits.budget_bytes,
     };
-    let mut found = Vec::new();
+    let mut all_schemas = Vec::new();
     for policy in source.policies(&policy.database)? {
         let replies = source.query_schema(&policy, &request).await?;
         if let Some(SchemaQueryReply::Schema(schemas)) =
             merge_schema_replies(replies, &YieldBudget::new()).await
         {
-            found.extend(schemas);
+            all_schemas.extend(schemas);
         }
     }
-    Ok(found)
+    Ok(all_schemas)
 }
 
 /// Returns the untyped names in a condition that at least one of the measurements has as neither a field nor
@@ -231,7 +234,7 @@ fn unknown_names(condition: Option<&Expr>, schemas: &[MeasurementSchema]) -> Vec
 
 /// Returns, per measurement, the `unknown` names that are fields in any retention policy at any time.
 /// InfluxDB's index treats such a name as a field rather than as a missing tag.
-async fn fields_elsewhere<D: DataSource>(
+async fn database_wide_fields<D: DataSource>(
     source: &D,
     policy: &PolicyName,
     schemas: &[MeasurementSchema],
@@ -240,13 +243,13 @@ async fn fields_elsewhere<D: DataSource>(
 ) -> Result<HashMap<Vec<u8>, Vec<String>>> {
     let names = schemas.iter().map(|schema| schema.measurement.clone()).collect();
     let names = MeasurementMatcher { measurements: Some(names), ..MeasurementMatcher::default() };
-    let mut elsewhere: HashMap<Vec<u8>, Vec<String>> = HashMap::new();
+    let mut fields_by_measurement: HashMap<Vec<u8>, Vec<String>> = HashMap::new();
     for schema in database_schemas(source, policy, &names, limits).await? {
         let is_field = |name: &&String| schema.fields.iter().any(|(field, _)| field == name.as_bytes());
         let fields: Vec<String> = unknown.iter().filter(is_field).cloned().collect();
-        elsewhere.entry(schema.measurement).or_default().extend(fields);
+        fields_by_measurement.entry(schema.measurement).or_default().extend(fields);
     }
-    Ok(elsewhere)
+    Ok(fields_by_measurement)
 }
 
 /// Returns the schemas of the measurements that match one source.
@@ -271,7 +274,7 @@ pub(crate) async fn schemas<D: DataSource>(
         budget_bytes: limits.budget_bytes,
     };
     let replies = source.query_schema(policy, &request).await?;
-    let mut found = match merge_schema_replies(replies, &YieldBudget::new()).await {
+    let mut matching_schemas = match merge_schema_replies(replies, &YieldBudget::new()).await {
         Some(SchemaQueryReply::Schema(schemas)) => {
             // Removes duplicate measurements, which a reply may contain.
             let mut merged = Vec::new();
@@ -280,8 +283,8 @@ pub(crate) async fn schemas<D: DataSource>(
         }
         _ => Vec::new(),
     };
-    found.retain(|schema| matcher.matches(schema));
-    Ok(found)
+    matching_schemas.retain(|schema| matcher.matches(schema));
+    Ok(matching_schemas)
 }
 
 /// Returns the type of a reference across all `sources`.
@@ -343,7 +346,7 @@ impl Resolved {
 /// Returns the typed fields and the tag keys of all sources.
 async fn fields_and_tags(
     sources: &[ResolvedSource],
-    budget: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) -> Result<(BTreeMap<String, Type>, BTreeSet<String>)> {
     let mut fields: BTreeMap<String, Type> = BTreeMap::new();
     let mut tags = BTreeSet::new();
@@ -356,7 +359,7 @@ async fn fields_and_tags(
             ResolvedSource::Measurement(measurement) => {
                 for (name, field_type) in &measurement.schema.fields {
                     add(String::from_utf8_lossy(name).into_owned(), (*field_type).into());
-                    budget.consume(NAME_NS).await;
+                    yield_budget.consume(NAME_NS).await;
                 }
                 for key in &measurement.schema.tag_keys {
                     tags.insert(String::from_utf8_lossy(key).into_owned());
@@ -389,7 +392,11 @@ fn typed_ref(name: &str, var_type: Type) -> Expr {
 }
 
 /// Expands wildcards and regexes in the fields and the GROUP BY clause.
-async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, budget: &YieldBudget) -> Result<Resolved> {
+async fn expand(
+    compiled: Compiled,
+    sources: Vec<ResolvedSource>,
+    yield_budget: &YieldBudget,
+) -> Result<Resolved> {
     let mut field_wildcard = false;
     for field in &compiled.statement.fields {
         field.expr.walk(&mut |expr| field_wildcard |= is_wildcard_or_regex(expr));
@@ -400,7 +407,7 @@ async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, budget: &Yield
     let mut dimensions: Vec<String> = Vec::new();
     let (mut field_types, mut tags) = Default::default();
     if field_wildcard || dimension_wildcard {
-        (field_types, tags) = fields_and_tags(&sources, budget).await?;
+        (field_types, tags) = fields_and_tags(&sources, yield_budget).await?;
     }
     // GROUP BY tags do not become columns.
     let mut candidates: Vec<(String, Type)> = Vec::new();
@@ -422,11 +429,11 @@ async fn expand(compiled: Compiled, sources: Vec<ResolvedSource>, budget: &Yield
         }
         candidates.sort_by(|a, b| a.0.cmp(&b.0));
     }
-    budget.consume(NAME_NS * candidates.len() as u64).await;
+    yield_budget.consume(NAME_NS * candidates.len() as u64).await;
     if field_wildcard {
         let mut expanded = Vec::with_capacity(fields.len() + candidates.len());
         for field in fields {
-            expand_field(field, &candidates, &mut expanded, budget).await?;
+            expand_field(field, &candidates, &mut expanded, yield_budget).await?;
         }
         fields = expanded;
     }
@@ -448,7 +455,7 @@ async fn expand_field(
     field: Field,
     candidates: &[(String, Type)],
     out: &mut Vec<Field>,
-    budget: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) -> Result<()> {
     match &field.expr {
         Expr::Wildcard(kind) => {
@@ -460,7 +467,7 @@ async fn expand_field(
                 };
                 if is_selected {
                     out.push(Field { expr: typed_ref(name, *var_type), alias: None });
-                    budget.consume(NAME_NS).await;
+                    yield_budget.consume(NAME_NS).await;
                 }
             }
         }
@@ -471,7 +478,7 @@ async fn expand_field(
             }
         }
         Expr::Call(_) => {
-            let Some((name, argument)) = innermost(&field.expr) else {
+            let Some((name, argument)) = innermost_call(&field.expr) else {
                 out.push(field);
                 return Ok(());
             };
@@ -496,7 +503,7 @@ async fn expand_field(
                 let mut expr = field.expr.clone();
                 replace_innermost(&mut expr, typed_ref(candidate, *var_type));
                 out.push(Field { expr, alias: Some(format!("{prefix}_{candidate}")) });
-                budget.consume(EXPAND_CALL_NS).await;
+                yield_budget.consume(EXPAND_CALL_NS).await;
             }
         }
         Expr::Binary(_) | Expr::Paren(_) => {
@@ -525,11 +532,11 @@ async fn expand_field(
 }
 
 /// Returns the name and first argument of the innermost nested call.
-fn innermost(expr: &Expr) -> Option<(&str, &Expr)> {
+fn innermost_call(expr: &Expr) -> Option<(&str, &Expr)> {
     let Expr::Call(call) = expr else { return None };
     let first = call.args.first()?;
     match first {
-        Expr::Call(_) => innermost(first),
+        Expr::Call(_) => innermost_call(first),
         other => Some((&call.name, other)),
     }
 }

@@ -21,16 +21,16 @@ pub(crate) struct Plan {
     /// The GROUP BY tags, starting with those of the outer query.
     pub dimensions: Vec<String>,
     /// The number of leading `dimensions` that group the output rows.
-    pub outer_dimensions: usize,
+    pub outer_dimension_count: usize,
     /// The number of leading `dimensions` that the outermost query groups by. SLIMIT counts those tag sets.
-    pub final_dimensions: usize,
+    pub outermost_dimension_count: usize,
     pub sources: Vec<PlannedSource>,
     pub calls: Vec<CallPlan>,
     /// Indexes into `inputs` of the auxiliary columns, which accompany selected points or are returned
     /// unchanged.
     pub aux: Vec<usize>,
     /// The number of `aux` columns that the statement itself names. The rest are tags for the outer query.
-    pub own_aux: usize,
+    pub selected_aux_count: usize,
     pub outputs: Vec<Output>,
     pub names: Vec<String>,
     /// For SELECT INTO, the tags of each written point. Their outputs follow the named columns.
@@ -50,7 +50,7 @@ pub(crate) struct Plan {
     /// The partial aggregates that the cores compute. Set only if every call can be pushed down.
     pub partials: Option<Partials>,
     /// Whether no selected field has a known type, in which case the result is empty.
-    pub is_null: bool,
+    pub has_empty_result: bool,
 }
 
 #[derive(Debug)]
@@ -102,7 +102,7 @@ impl Plan {
     /// Returns whether this subquery's series are merged into the coarser groups of the outer query.
     #[inline]
     pub(crate) fn is_regrouped(&self) -> bool {
-        self.outer_dimensions < self.dimensions.len()
+        self.outer_dimension_count < self.dimensions.len()
     }
 
     /// Returns how many rows of each call, or of the sources, a series needs for its OFFSET and LIMIT. Filled

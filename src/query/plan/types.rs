@@ -273,9 +273,9 @@ fn type_error(
     let mut annotated = Expr::binary(binary.op, binary.left.clone(), binary.right.clone());
     annotated.walk_mut(&mut |expr| {
         if let Expr::VarRef(var) = expr
-            && let Some(known) = data_type(resolve(var))
+            && let Some(resolved_type) = data_type(resolve(var))
         {
-            var.data_type = Some(known);
+            var.data_type = Some(resolved_type);
         }
     });
     QueryError::statement(format!("type error: {annotated}: {text}"))

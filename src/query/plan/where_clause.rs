@@ -92,7 +92,7 @@ fn is_tag(var: &VarRef, measurement: &ResolvedMeasurement) -> bool {
                 .schema
                 .fields
                 .binary_search_by(|(name, _)| name.as_slice().cmp(var.name.as_bytes()));
-            is_field.is_err() && !measurement.fields_elsewhere.contains(&var.name)
+            is_field.is_err() && !measurement.database_wide_fields.contains(&var.name)
         }
         Some(_) => false,
     }
@@ -210,8 +210,8 @@ mod tests {
             fields: vec![(b"v".to_vec(), FieldType::Integer)],
             tag_keys: vec![b"a".to_vec(), b"b".to_vec()],
         };
-        let place = PolicyName { database: "db".to_owned(), retention_policy: "autogen".to_owned() };
-        ResolvedMeasurement { policy: place, schema, fields_elsewhere: Vec::new() }
+        let policy = PolicyName { database: "db".to_owned(), retention_policy: "autogen".to_owned() };
+        ResolvedMeasurement { policy, schema, database_wide_fields: Vec::new() }
     }
 
     #[test]
@@ -240,11 +240,15 @@ mod tests {
             filter("a = '1' OR a = '2' OR a = '3' OR (a = '4' OR a = '5')"),
             Some(or(&["1", "2", "3", "4", "5"]))
         );
-        let binary_expr = TagFilter::And(vec![equal("b", "0"), or(&["1", "2"])]);
-        assert_eq!(filter("b = '0' AND (a = '1' OR a = '2')"), Some(binary_expr));
+        let expected = TagFilter::And(vec![equal("b", "0"), or(&["1", "2"])]);
+        assert_eq!(filter("b = '0' AND (a = '1' OR a = '2')"), Some(expected));
         assert_eq!(filter("a = '1' OR v = 2"), None);
         assert_eq!(filter("a =~ /^(1|2)$/"), Some(or(&["1", "2"])));
-        let like = TagFilter::Matches { name: b"a".to_vec(), pattern: "x\\{y".to_owned() };
-        assert_eq!(filter("a =~ /x{y/"), Some(like), "the pattern is translated to Rust's regex syntax");
+        let regex_match = TagFilter::Matches { name: b"a".to_vec(), pattern: "x\\{y".to_owned() };
+        assert_eq!(
+            filter("a =~ /x{y/"),
+            Some(regex_match),
+            "the pattern is translated to Rust's regex syntax"
+        );
     }
 }

@@ -19,7 +19,7 @@ use crate::tag_filter::reject_compared_names;
 
 pub async fn cardinality(
     statement: &ShowCardinality,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
@@ -42,10 +42,10 @@ pub async fn cardinality(
         return Err(QueryError::statement(format!("{statement_name} doesn't support time in WHERE clause")));
     }
     if is_estimate {
-        let count = estimate(statement, request, source).await?;
+        let count = estimate(statement, context, source).await?;
         return sink.series(count_series(b"", Vec::new(), "cardinality estimation", count)).await;
     }
-    let groups = distinct_by_group(statement, request, source).await?;
+    let groups = distinct_by_group(statement, context, source).await?;
     // Every series has one row, and OFFSET skips rows.
     if statement.offset > 0 {
         return Ok(());
@@ -54,7 +54,7 @@ pub async fn cardinality(
         if !items.is_empty() {
             sink.series(count_series(&measurement, tags, "count", items.len() as u64)).await?;
         }
-        drop_gradually(items, request.budget).await;
+        drop_gradually(items, context.yield_budget).await;
     }
     Ok(())
 }
@@ -68,33 +68,33 @@ fn count_series(name: &[u8], tags: Vec<(Vec<u8>, Vec<u8>)>, column: &str, count:
 /// shards.
 async fn estimate(
     statement: &ShowCardinality,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     source: &impl DataSource,
 ) -> Result<u64> {
     // A database that does not exist has nothing to count.
-    let Ok(policies) = source.policies(request.required_database()?) else { return Ok(0) };
+    let Ok(policies) = source.policies(context.required_database()?) else { return Ok(0) };
     let mut distinct = Vec::new();
     let mut estimated = 0;
     for policy in policies {
         if statement.subject == CardinalitySubject::Measurement {
-            let names = schema::measurements(source, &policy, &MeasurementFilter::all(), request).await?;
-            distinct = union(distinct, names, request.budget).await;
+            let names = schema::measurements(source, &policy, &MeasurementFilter::all(), context).await?;
+            distinct = union(distinct, names, context.yield_budget).await;
             continue;
         }
-        match schema::series(source, &policy, &MeasurementFilter::all(), &Condition::default(), 0, request)
+        match schema::series(source, &policy, &MeasurementFilter::all(), &Condition::default(), 0, context)
             .await
         {
             Ok(keys) => {
-                distinct = union(distinct, keys, request.budget).await;
+                distinct = union(distinct, keys, context.yield_budget).await;
             }
-            Err(QueryError::Memory { .. }) => {
-                estimated += schema::cost(source, &policy, request).await?.series;
+            Err(QueryError::MemoryLimitExceeded { .. }) => {
+                estimated += schema::cost(source, &policy, context).await?.series;
             }
             Err(error) => return Err(error),
         }
     }
     let count = distinct.len() as u64;
-    drop_gradually(distinct, request.budget).await;
+    drop_gradually(distinct, context.yield_budget).await;
     Ok(count + estimated)
 }
 
@@ -104,29 +104,29 @@ type Group = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 /// Returns the distinct items in each group.
 async fn distinct_by_group(
     statement: &ShowCardinality,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     source: &impl DataSource,
 ) -> Result<BTreeMap<Group, BTreeSet<Vec<u8>>>> {
-    let condition = Condition::new(statement.condition.as_ref(), request)?;
+    let condition = Condition::new(statement.condition.as_ref(), context)?;
     condition.expr.iter().try_for_each(reject_compared_names)?;
     let mut groups: BTreeMap<Group, BTreeSet<Vec<u8>>> = BTreeMap::new();
-    for (policy, names) in MeasurementFilter::by_policy(&statement.sources, request, source)? {
+    for (policy, names) in MeasurementFilter::by_policy(&statement.sources, context, source)? {
         let selected_keys = match &statement.subject {
             CardinalitySubject::TagValues(keys) => {
-                keys_matching(keys, source, &policy, &names, request).await?
+                keys_matching(keys, source, &policy, &names, context).await?
             }
             _ => Vec::new(),
         };
         let needs_schema =
             statement.subject == CardinalitySubject::FieldKey || !statement.dimensions.is_empty();
         let schemas = match needs_schema {
-            true => schema::schema(source, &policy, &names, TimeRange::ALL, request).await?,
+            true => schema::schema(source, &policy, &names, TimeRange::ALL, context).await?,
             false => Vec::new(),
         };
         let all_tags: BTreeSet<&[u8]> =
             schemas.iter().flat_map(|schema| &schema.tag_keys).map(Vec::as_slice).collect();
         let grouping = dimensions(&statement.dimensions, &all_tags)?;
-        for key in schema::series(source, &policy, &names, &condition, 0, request).await? {
+        for key in schema::series(source, &policy, &names, &condition, 0, context).await? {
             let measurement = series_key::measurement(&key).into_owned();
             let tags = grouping
                 .iter()
@@ -137,7 +137,7 @@ async fn distinct_by_group(
             } else {
                 measurement.clone()
             };
-            request.budget.consume(ROW_NS).await;
+            context.yield_budget.consume(ROW_NS).await;
             let items = groups.entry((name, tags)).or_default();
             match &statement.subject {
                 CardinalitySubject::Series => {
@@ -151,7 +151,7 @@ async fn distinct_by_group(
                 }
                 CardinalitySubject::TagValues(_) => items.extend(
                     series_key::tags(&key)
-                        .filter(|(tag, _)| selected_keys.iter().any(|wanted| wanted == tag.as_ref()))
+                        .filter(|(tag, _)| selected_keys.iter().any(|key| key == tag.as_ref()))
                         .map(|(_, value)| value.into_owned()),
                 ),
                 CardinalitySubject::FieldKey => {

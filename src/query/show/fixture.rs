@@ -98,8 +98,8 @@ impl DataSource for FakeSource {
     }
 
     async fn query_schema(&self, _: &PolicyName, request: &SchemaQuery) -> Result<Vec<SchemaQueryReply>> {
-        let all = self.series.borrow();
-        let chosen = all.iter().filter(|(key, _, time)| {
+        let all_series = self.series.borrow();
+        let matching_series = all_series.iter().filter(|(key, _, time)| {
             let measurement = series_key::measurement(key.as_bytes());
             request.time.contains(*time)
                 && request
@@ -111,7 +111,8 @@ impl DataSource for FakeSource {
         // Simulates two cores so that replies must be merged.
         let mut replies = Vec::new();
         for core in 0..2 {
-            let core_series: Vec<_> = chosen.clone().filter(|(key, ..)| key.len() % 2 == core).collect();
+            let core_series: Vec<_> =
+                matching_series.clone().filter(|(key, ..)| key.len() % 2 == core).collect();
             let measurement = |key: &str| series_key::measurement(key.as_bytes()).into_owned();
             let mut names: Vec<_> = core_series.iter().map(|(key, ..)| measurement(key)).collect();
             names.sort();
@@ -128,7 +129,7 @@ impl DataSource for FakeSource {
                     let mut values = Vec::new();
                     for (key, ..) in core_series {
                         for (tag, value) in series_key::tags(key.as_bytes()) {
-                            if keys.iter().any(|wanted| *wanted == *tag) {
+                            if keys.iter().any(|requested| *requested == *tag) {
                                 values.push((measurement(key), tag.into_owned(), value.into_owned()));
                             }
                         }
@@ -172,7 +173,7 @@ impl DataSource for FakeSource {
 }
 
 /// Formats a result on one line: `name{tags}: a b, c d`.
-pub fn print(result: &CollectingSink) -> String {
+pub fn format_result(result: &CollectingSink) -> String {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut out = Vec::new();
     for series in &result.series {
@@ -186,7 +187,7 @@ pub fn print(result: &CollectingSink) -> String {
             Cell::String(bytes) => text(&bytes),
             Cell::Integer(integer) => integer.to_string(),
             Cell::Boolean(boolean) => boolean.to_string(),
-            Cell::List(all) => all.iter().map(|bytes| text(bytes)).collect::<Vec<_>>().join("|"),
+            Cell::List(items) => items.iter().map(|bytes| text(bytes)).collect::<Vec<_>>().join("|"),
             other => format!("{other:?}"),
         };
         let row =

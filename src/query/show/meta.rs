@@ -214,7 +214,7 @@ pub async fn shard_groups(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Res
 pub struct ClusterStatus {
     pub leader: Option<NodeId>,
     /// The nodes that are missing writes.
-    pub behind: Vec<NodeId>,
+    pub lagging: Vec<NodeId>,
     /// Lagging nodes with the age of their oldest missing write in nanoseconds, if known.
     pub lag_ns: Vec<(NodeId, u64)>,
     /// Unreachable nodes with the time since last contact in nanoseconds.
@@ -227,13 +227,13 @@ fn format_whole_seconds(ns: u64) -> String {
 
 impl ClusterStatus {
     fn is_healthy(&self, node: NodeId) -> bool {
-        !self.behind.contains(&node) && self.unreachable.iter().all(|(unreachable, _)| *unreachable != node)
+        !self.lagging.contains(&node) && self.unreachable.iter().all(|(unreachable, _)| *unreachable != node)
     }
 
     fn state(&self, node: NodeId) -> String {
         match self.unreachable.iter().find(|(unreachable, _)| *unreachable == node) {
             Some((_, ns)) => format!("silent for {}", format_whole_seconds(*ns)),
-            None if self.behind.contains(&node) => "catching up".to_owned(),
+            None if self.lagging.contains(&node) => "catching up".to_owned(),
             None => "up".to_owned(),
         }
     }
@@ -252,8 +252,8 @@ pub async fn servers(meta: &ClusterMeta, status: &ClusterStatus, sink: &mut impl
         ]
     };
     let columns = ["id", "http_addr", "tcp_addr", "role", "state", "version"];
-    let data = meta.nodes.iter().filter(|node| node.is_data).map(|node| row(node, "data"));
-    send(sink, "data_nodes", &columns, data.collect()).await?;
+    let data_nodes = meta.nodes.iter().filter(|node| node.is_data).map(|node| row(node, "data"));
+    send(sink, "data_nodes", &columns, data_nodes.collect()).await?;
     let role = |node: &NodeInfo| if status.leader == Some(node.id) { "leader" } else { "follower" };
     let meta = meta.nodes.iter().filter(|node| node.is_meta).map(|node| row(node, role(node)));
     send(sink, "meta_nodes", &columns, meta.collect()).await
@@ -278,7 +278,8 @@ pub async fn replication(
             for (group, shard) in shards {
                 let target = u64::from(policy.replica_n.max(1));
                 let current = shard.serving().filter(|node| status.is_healthy(*node)).count() as u64;
-                let lags_ns = status.lag_ns.iter().filter(|(node, _)| shard.is_on(*node)).map(|(_, ns)| *ns);
+                let lags_ns =
+                    status.lag_ns.iter().filter(|(node, _)| shard.has_replica_on(*node)).map(|(_, ns)| *ns);
                 let row = vec![
                     integer(shard.id.0),
                     Cell::text(database.name.as_str()),

@@ -40,7 +40,7 @@ pub struct ShowContext<'a> {
     pub now: i64,
     /// The memory limit per core for one schema query.
     pub budget_bytes: u64,
-    pub budget: &'a YieldBudget,
+    pub yield_budget: &'a YieldBudget,
 }
 
 impl<'a> ShowContext<'a> {
@@ -71,8 +71,8 @@ impl Page {
 /// Sends the rows that fall within `page`, in chunks. Sends nothing if there are none.
 async fn send_page(
     sink: &mut impl ResultSink,
-    budget: &YieldBudget,
-    cut: ChunkSplit,
+    yield_budget: &YieldBudget,
+    split: ChunkSplit,
     name: &[u8],
     columns: &[&str],
     rows: impl Iterator<Item = Vec<Cell>>,
@@ -88,16 +88,16 @@ async fn send_page(
             chunk.push(row);
         }
         at += 1;
-        budget.consume(ROW_NS).await;
+        yield_budget.consume(ROW_NS).await;
         if chunk.len() == CHUNK_ROWS {
             let chunk = std::mem::take(&mut chunk);
-            sink.series(Series { split: cut, ..Series::from_rows(name, columns, chunk) }).await?;
+            sink.series(Series { split, ..Series::from_rows(name, columns, chunk) }).await?;
         }
     }
     if !chunk.is_empty() {
-        sink.series(Series { split: cut, ..Series::from_rows(name, columns, chunk) }).await?;
+        sink.series(Series { split, ..Series::from_rows(name, columns, chunk) }).await?;
     }
-    drop_gradually(rows, budget).await;
+    drop_gradually(rows, yield_budget).await;
     Ok(())
 }
 
@@ -111,16 +111,16 @@ fn parse_key(key: &[u8]) -> ParsedKey {
 
 pub async fn series(
     statement: &ShowSeries,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let condition = Condition::new(statement.condition.as_ref(), request)?;
+    let condition = Condition::new(statement.condition.as_ref(), context)?;
     let page = Page { limit: statement.limit, offset: statement.offset };
     // Series are sorted by unescaped measurement and tags. With a time range, InfluxDB queries the shards
     // instead, so they are sorted by escaped key.
     let mut keys: Vec<(ParsedKey, Vec<u8>)> = Vec::new();
-    for (policy, names) in MeasurementFilter::by_policy(&statement.sources, request, source)? {
+    for (policy, names) in MeasurementFilter::by_policy(&statement.sources, context, source)? {
         // InfluxDB's index is per database, so it lists all series if the retention policy has any shard.
         let policies = match condition.time {
             Some(_) => vec![policy],
@@ -128,30 +128,30 @@ pub async fn series(
             None => source.policies(&policy.database)?,
         };
         for policy in policies {
-            let found =
-                schema::series(source, &policy, &names, &condition, page.rows_needed(), request).await?;
+            let series_keys =
+                schema::series(source, &policy, &names, &condition, page.rows_needed(), context).await?;
             let by_key = condition.time.is_some();
-            keys.reserve(found.len());
-            for key in found {
+            keys.reserve(series_keys.len());
+            for key in series_keys {
                 keys.push((if by_key { (key.clone(), Vec::new()) } else { parse_key(&key) }, key));
-                request.budget.consume(ROW_NS).await;
+                context.yield_budget.consume(ROW_NS).await;
             }
         }
     }
-    let keys = sorted(keys, request.budget).await;
+    let keys = sorted(keys, context.yield_budget).await;
     let rows = keys.into_iter().map(|(_, key)| vec![Cell::String(key)]);
-    send_page(sink, request.budget, ChunkSplit::Rows, b"", &["key"], rows, page).await
+    send_page(sink, context.yield_budget, ChunkSplit::Rows, b"", &["key"], rows, page).await
 }
 
 pub async fn field_keys(
     statement: &ShowFieldKeys,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
     let mut fields: BTreeMap<Vec<u8>, BTreeSet<_>> = BTreeMap::new();
-    for (place, names) in MeasurementFilter::by_policy(&statement.sources, request, source)? {
-        for schema in schema::schema(source, &place, &names, TimeRange::ALL, request).await? {
+    for (policy, names) in MeasurementFilter::by_policy(&statement.sources, context, source)? {
+        for schema in schema::schema(source, &policy, &names, TimeRange::ALL, context).await? {
             // A field with several types is listed once per type, sorted by type name.
             let named = schema.fields.into_iter().map(|(field, kind)| (field, kind.name()));
             fields.entry(schema.measurement).or_default().extend(named);
@@ -162,7 +162,7 @@ pub async fn field_keys(
         let columns = ["fieldKey", "fieldType"];
         let page = Page { limit: statement.limit, offset: statement.offset };
         let rows = fields.into_iter().map(row);
-        send_page(sink, request.budget, ChunkSplit::Rows, &measurement, &columns, rows, page).await?;
+        send_page(sink, context.yield_budget, ChunkSplit::Rows, &measurement, &columns, rows, page).await?;
     }
     Ok(())
 }
@@ -170,7 +170,7 @@ pub async fn field_keys(
 /// Executes SHOW MEASUREMENTS. `meta` and `user` restrict `ON *.*` to the databases that the user may read.
 pub async fn measurements(
     statement: &ShowMeasurements,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     source: &impl DataSource,
     meta: &ClusterMeta,
     user: Option<&UserInfo>,
@@ -179,7 +179,7 @@ pub async fn measurements(
     if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
         return Err(QueryError::statement("SHOW MEASUREMENTS doesn't support time in WHERE clause"));
     }
-    let (scope, qualified) = scope(statement, request, meta, user)?;
+    let (scope, qualified) = scope(statement, context, meta, user)?;
     let sources: Vec<Source> = statement.source.iter().cloned().map(Source::Measurement).collect();
     let names = MeasurementFilter::new(&sources)?;
     let mut rows = BTreeSet::new();
@@ -189,17 +189,17 @@ pub async fn measurements(
             None => source.policies(&database)?,
         };
         let matching = match &statement.condition {
-            Some(condition) => Some(measurements_where(condition, source, &policies, request).await?),
+            Some(condition) => Some(measurements_where(condition, source, &policies, context).await?),
             None => None,
         };
-        for place in policies {
-            let mut found = schema::measurements(source, &place, &names, request).await?;
+        for policy in policies {
+            let mut measurement_names = schema::measurements(source, &policy, &names, context).await?;
             if let Some(matching) = &matching {
-                found.retain(|name| matching.contains(name));
+                measurement_names.retain(|name| matching.contains(name));
             }
-            rows.extend(found.into_iter().map(|name| match qualified {
+            rows.extend(measurement_names.into_iter().map(|name| match qualified {
                 true => {
-                    vec![name, database.clone().into_bytes(), place.retention_policy.clone().into_bytes()]
+                    vec![name, database.clone().into_bytes(), policy.retention_policy.clone().into_bytes()]
                 }
                 false => vec![name],
             }));
@@ -208,29 +208,29 @@ pub async fn measurements(
     let rows = rows.into_iter().map(|row| row.into_iter().map(Cell::String).collect());
     let page = Page { limit: statement.limit, offset: statement.offset };
     let columns: &[&str] = if qualified { &["name", "database", "retention policy"] } else { &["name"] };
-    send_page(sink, request.budget, ChunkSplit::Never, b"measurements", columns, rows, page).await
+    send_page(sink, context.yield_budget, ChunkSplit::Never, b"measurements", columns, rows, page).await
 }
 
 /// Returns the databases and retention policies to list (`None` means all policies), and whether the rows
 /// include those names. A nonexistent database yields an empty list.
 fn scope(
     statement: &ShowMeasurements,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     meta: &ClusterMeta,
     user: Option<&UserInfo>,
 ) -> Result<(Vec<(String, Option<String>)>, bool)> {
     let name = match &statement.on {
         Some(ShowOn { database: NameOrAll::All, retention_policy: Some(NameOrAll::All) }) => {
             let readable = |name: &str| user.is_none_or(|user| user.is_authorized(Privilege::Read, name));
-            let all = meta.databases.iter().filter(|database| readable(&database.name));
-            return Ok((all.map(|database| (database.name.clone(), None)).collect(), true));
+            let databases = meta.databases.iter().filter(|database| readable(&database.name));
+            return Ok((databases.map(|database| (database.name.clone(), None)).collect(), true));
         }
         Some(ShowOn { database: NameOrAll::All, .. }) => {
             return Err(QueryError::statement(
                 "query 'SHOW MEASUREMENTS ON *' not supported. use 'ON *.*' or specify a database",
             ));
         }
-        _ => request.required_database()?,
+        _ => context.required_database()?,
     };
     if meta.database(name).is_none() {
         return Ok((Vec::new(), false));
@@ -250,20 +250,20 @@ async fn measurements_where(
     condition: &Expr,
     source: &impl DataSource,
     policies: &[super::PolicyName],
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<BTreeSet<Vec<u8>>> {
     let tags = super::tag_filter::names(condition).into_iter().filter(|name| *name != "_name");
     let tags = tags.map(|name| name.as_bytes().to_vec()).collect::<Vec<_>>();
     let mut values: TagValues = BTreeMap::new();
     let mut names = BTreeSet::new();
     for policy in policies {
-        names.extend(schema::measurements(source, policy, &MeasurementFilter::all(), request).await?);
+        names.extend(schema::measurements(source, policy, &MeasurementFilter::all(), context).await?);
         if tags.is_empty() {
             continue;
         }
-        for (measurement, tag, value) in schema::tag_values(source, policy, tags.clone(), request).await? {
+        for (measurement, tag, value) in schema::tag_values(source, policy, tags.clone(), context).await? {
             values.entry(tag).or_default().entry(measurement).or_default().push(value);
-            request.budget.consume(ROW_NS).await;
+            context.yield_budget.consume(ROW_NS).await;
         }
     }
     let names: Vec<Vec<u8>> = names.into_iter().collect();

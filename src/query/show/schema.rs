@@ -20,14 +20,14 @@ use crate::tag_filter::{self, tag_filter};
 #[derive(Debug, Default)]
 pub struct MeasurementFilter {
     /// Set if there is no FROM clause.
-    all: bool,
+    matches_all: bool,
     exact: Vec<Vec<u8>>,
     patterns: Vec<Pattern>,
 }
 
 impl MeasurementFilter {
     pub fn all() -> Self {
-        Self { all: true, ..Self::default() }
+        Self { matches_all: true, ..Self::default() }
     }
 
     /// Builds a filter from `sources`, ignoring their database and retention policy qualifiers.
@@ -48,11 +48,11 @@ impl MeasurementFilter {
     /// Groups the sources of a resolved statement by database and retention policy.
     pub(crate) fn by_policy(
         sources: &[Source],
-        request: &ShowContext<'_>,
+        context: &ShowContext<'_>,
         source: &impl DataSource,
     ) -> Result<Vec<(PolicyName, Self)>> {
         if sources.is_empty() {
-            let policy = source.resolve_policy(request.required_database()?, request.retention_policy)?;
+            let policy = source.resolve_policy(context.required_database()?, context.retention_policy)?;
             return Ok(vec![(policy, Self::all())]);
         }
         let mut groups: Vec<(PolicyName, Self)> = Vec::new();
@@ -61,7 +61,7 @@ impl MeasurementFilter {
                 return Err(QueryError::statement("invalid measurement"));
             };
             let policy = resolve_policy(source, measurement)?;
-            let at = match groups.iter().position(|(known, _)| *known == policy) {
+            let at = match groups.iter().position(|(existing, _)| *existing == policy) {
                 Some(at) => at,
                 None => {
                     groups.push((policy, Self::default()));
@@ -86,7 +86,7 @@ impl MeasurementFilter {
 
     #[inline]
     pub(crate) fn contains(&self, name: &[u8]) -> bool {
-        self.all
+        self.matches_all
             || self.exact.iter().any(|exact| exact == name)
             || self.patterns.iter().any(|pattern| pattern.is_match(name))
     }
@@ -96,9 +96,9 @@ impl MeasurementFilter {
         &self,
         source: &impl DataSource,
         policy: &PolicyName,
-        request: &ShowContext<'_>,
+        context: &ShowContext<'_>,
     ) -> Result<Option<Vec<Vec<u8>>>> {
-        if self.all {
+        if self.matches_all {
             return Ok(None);
         }
         if self.patterns.is_empty() {
@@ -107,7 +107,7 @@ impl MeasurementFilter {
             exact.dedup();
             return Ok(Some(exact));
         }
-        let mut names = all_measurements(source, policy, request).await?;
+        let mut names = all_measurements(source, policy, context).await?;
         names.retain(|name| self.contains(name));
         Ok(Some(names))
     }
@@ -122,8 +122,8 @@ pub struct Condition {
 }
 
 impl Condition {
-    pub(crate) fn new(condition: Option<&Expr>, request: &ShowContext<'_>) -> Result<Self> {
-        let condition = Self::split(condition, request)?;
+    pub(crate) fn new(condition: Option<&Expr>, context: &ShowContext<'_>) -> Result<Self> {
+        let condition = Self::split(condition, context)?;
         // An invalid series filter is rejected even if there are no series.
         if let Some(expr) = &condition.expr {
             tag_filter(expr, &|_| false)?;
@@ -131,8 +131,8 @@ impl Condition {
         Ok(condition)
     }
 
-    fn split(condition: Option<&Expr>, request: &ShowContext<'_>) -> Result<Self> {
-        let (expr, bounds) = condition::split(condition, TimeContext { now: request.now, zone: None })?;
+    fn split(condition: Option<&Expr>, context: &ShowContext<'_>) -> Result<Self> {
+        let (expr, bounds) = condition::split(condition, TimeContext { now: context.now, zone: None })?;
         let time = (bounds.min.is_some() || bounds.max.is_some()).then(|| {
             let all = TimeRange::ALL;
             TimeRange::new(
@@ -145,8 +145,8 @@ impl Condition {
 
     /// Splits a clause without validating it. It may name fields, which the caller rejects later with a
     /// clearer error.
-    pub fn for_delete(condition: Option<&Expr>, request: &ShowContext<'_>) -> Result<Self> {
-        Self::split(condition, request)
+    pub fn for_delete(condition: Option<&Expr>, context: &ShowContext<'_>) -> Result<Self> {
+        Self::split(condition, context)
     }
 
     pub fn time(&self) -> TimeRange {
@@ -157,7 +157,7 @@ impl Condition {
 async fn query_schema(
     source: &impl DataSource,
     policy: &PolicyName,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     measurements: Option<Vec<Vec<u8>>>,
     time: TimeRange,
     series: Option<TagFilter>,
@@ -167,9 +167,9 @@ async fn query_schema(
     if measurements.as_ref().is_some_and(Vec::is_empty) || time.is_empty() {
         return Ok(None);
     }
-    let budget_bytes = request.budget_bytes;
+    let budget_bytes = context.budget_bytes;
     let query = SchemaQuery { shards: Vec::new(), measurements, time, series, kind, limit, budget_bytes };
-    Ok(merge_schema_replies(source.query_schema(policy, &query).await?, request.budget).await)
+    Ok(merge_schema_replies(source.query_schema(policy, &query).await?, context.yield_budget).await)
 }
 
 fn unexpected_reply<T>() -> Result<T> {
@@ -180,9 +180,9 @@ fn unexpected_reply<T>() -> Result<T> {
 async fn all_measurements(
     source: &impl DataSource,
     policy: &PolicyName,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
-    match query_schema(source, policy, request, None, TimeRange::ALL, None, SchemaQueryKind::Measurements, 0)
+    match query_schema(source, policy, context, None, TimeRange::ALL, None, SchemaQueryKind::Measurements, 0)
         .await?
     {
         None => Ok(Vec::new()),
@@ -195,11 +195,11 @@ pub async fn measurements(
     source: &impl DataSource,
     policy: &PolicyName,
     names: &MeasurementFilter,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
-    let mut found = all_measurements(source, policy, request).await?;
-    found.retain(|name| names.contains(name));
-    Ok(found)
+    let mut measurements = all_measurements(source, policy, context).await?;
+    measurements.retain(|name| names.contains(name));
+    Ok(measurements)
 }
 
 pub async fn schema(
@@ -207,10 +207,10 @@ pub async fn schema(
     policy: &PolicyName,
     names: &MeasurementFilter,
     time: TimeRange,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<Vec<MeasurementSchema>> {
-    let measurements = names.resolve(source, policy, request).await?;
-    match query_schema(source, policy, request, measurements, time, None, SchemaQueryKind::Schema, 0).await? {
+    let measurements = names.resolve(source, policy, context).await?;
+    match query_schema(source, policy, context, measurements, time, None, SchemaQueryKind::Schema, 0).await? {
         None => Ok(Vec::new()),
         Some(SchemaQueryReply::Schema(schemas)) => Ok(schemas),
         Some(_) => unexpected_reply(),
@@ -224,21 +224,21 @@ async fn series_filters(
     policy: &PolicyName,
     names: &MeasurementFilter,
     condition: &Condition,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<Vec<(Option<TagFilter>, Option<Vec<Vec<u8>>>)>> {
     let Some(expr) = &condition.expr else {
-        return Ok(vec![(None, names.resolve(source, policy, request).await?)]);
+        return Ok(vec![(None, names.resolve(source, policy, context).await?)]);
     };
     let compared = tag_filter::names(expr);
     let mut groups: Vec<(Option<TagFilter>, Option<Vec<Vec<u8>>>)> = Vec::new();
-    for schema in schema(source, policy, names, TimeRange::ALL, request).await? {
+    for schema in schema(source, policy, names, TimeRange::ALL, context).await? {
         let is_field = |name: &str| {
             compared.contains(&name)
                 && schema.fields.iter().any(|(field, _)| field == name.as_bytes())
                 && !schema.tag_keys.iter().any(|tag| tag == name.as_bytes())
         };
         let filter = Some(tag_filter(expr, &is_field)?);
-        match groups.iter_mut().find(|(known, _)| *known == filter) {
+        match groups.iter_mut().find(|(existing, _)| *existing == filter) {
             Some((_, measurements)) => measurements.get_or_insert_default().push(schema.measurement),
             None => groups.push((filter, Some(vec![schema.measurement]))),
         }
@@ -264,23 +264,23 @@ pub(crate) async fn series(
     names: &MeasurementFilter,
     condition: &Condition,
     count_max: u64,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
-    for (filter, measurements) in series_filters(source, policy, names, condition, request).await? {
+    for (filter, measurements) in series_filters(source, policy, names, condition, context).await? {
         let kind = match count_max > 0 && condition.time.is_none() {
             true => SchemaQueryKind::TopSeries { order: SeriesOrder::Tags, rows: None },
             false => SchemaQueryKind::Series,
         };
-        match query_schema(source, policy, request, measurements, condition.time(), filter, kind, count_max)
+        match query_schema(source, policy, context, measurements, condition.time(), filter, kind, count_max)
             .await?
         {
             None => {}
-            Some(SchemaQueryReply::Series(found)) => keys.push(found),
+            Some(SchemaQueryReply::Series(series_keys)) => keys.push(series_keys),
             Some(_) => return unexpected_reply(),
         }
     }
-    Ok(sorted(concat(keys), request.budget).await)
+    Ok(sorted(concat(keys), context.yield_budget).await)
 }
 
 /// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, only
@@ -292,16 +292,16 @@ pub(crate) async fn tag_values_where(
     keys: &[Vec<u8>],
     condition: &Condition,
     count_max: u64,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
     let mut values: Vec<Vec<_>> = Vec::new();
-    for (filter, measurements) in series_filters(source, policy, names, condition, request).await? {
+    for (filter, measurements) in series_filters(source, policy, names, condition, context).await? {
         let kind = SchemaQueryKind::TagValues { keys: keys.to_vec() };
-        match query_schema(source, policy, request, measurements, condition.time(), filter, kind, count_max)
+        match query_schema(source, policy, context, measurements, condition.time(), filter, kind, count_max)
             .await?
         {
             None => {}
-            Some(SchemaQueryReply::TagValues(found)) => values.push(found),
+            Some(SchemaQueryReply::TagValues(tag_values)) => values.push(tag_values),
             Some(_) => return unexpected_reply(),
         }
     }
@@ -313,9 +313,9 @@ pub(crate) async fn tag_values(
     source: &impl DataSource,
     policy: &PolicyName,
     keys: Vec<Vec<u8>>,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<Vec<(Vec<u8>, Vec<u8>, Vec<u8>)>> {
-    tag_values_where(source, policy, &MeasurementFilter::all(), &keys, &Condition::default(), 0, request)
+    tag_values_where(source, policy, &MeasurementFilter::all(), &keys, &Condition::default(), 0, context)
         .await
 }
 
@@ -323,9 +323,9 @@ pub(crate) async fn tag_values(
 pub(crate) async fn cost(
     source: &impl DataSource,
     policy: &PolicyName,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<ScanCost> {
-    match query_schema(source, policy, request, None, TimeRange::ALL, None, SchemaQueryKind::Cost, 0).await? {
+    match query_schema(source, policy, context, None, TimeRange::ALL, None, SchemaQueryKind::Cost, 0).await? {
         None => Ok(ScanCost::default()),
         Some(SchemaQueryReply::Cost(cost)) => Ok(cost),
         Some(_) => unexpected_reply(),

@@ -17,43 +17,44 @@ use crate::source::DataSource;
 
 pub async fn tag_keys(
     statement: &ShowTagKeys,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let policies = source.policies(request.required_database()?)?;
-    let condition = Condition::new(statement.condition.as_ref(), request)?;
+    let policies = source.policies(context.required_database()?)?;
+    let condition = Condition::new(statement.condition.as_ref(), context)?;
     let names = MeasurementFilter::new(&statement.sources)?;
     let mut keys: BTreeMap<Vec<u8>, BTreeSet<Vec<u8>>> = BTreeMap::new();
     for policy in policies {
         if condition.expr.is_none() {
-            for schema in schema::schema(source, &policy, &names, condition.time(), request).await? {
+            for schema in schema::schema(source, &policy, &names, condition.time(), context).await? {
                 keys.entry(schema.measurement).or_default().extend(schema.tag_keys);
             }
         } else {
-            for key in schema::series(source, &policy, &names, &condition, 0, request).await? {
+            for key in schema::series(source, &policy, &names, &condition, 0, context).await? {
                 let tag_keys = keys.entry(series_key::measurement(&key).into_owned()).or_default();
                 tag_keys.extend(series_key::tags(&key).map(|(tag, _)| tag.into_owned()));
-                request.budget.consume(ROW_NS).await;
+                context.yield_budget.consume(ROW_NS).await;
             }
         }
     }
     for (measurement, keys) in keys {
         let rows = keys.into_iter().map(|key| vec![Cell::String(key)]);
         let page = Page { limit: statement.limit, offset: statement.offset };
-        send_page(sink, request.budget, ChunkSplit::Series, &measurement, &["tagKey"], rows, page).await?;
+        send_page(sink, context.yield_budget, ChunkSplit::Series, &measurement, &["tagKey"], rows, page)
+            .await?;
     }
     Ok(())
 }
 
 pub async fn tag_values(
     statement: &ShowTagValues,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
     source: &impl DataSource,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let policies = source.policies(request.required_database()?)?;
-    let mut condition = Condition::new(statement.condition.as_ref(), request)?;
+    let policies = source.policies(context.required_database()?)?;
+    let mut condition = Condition::new(statement.condition.as_ref(), context)?;
     // `value` refers to the result column, not to a tag.
     let value_condition = condition.expr.as_ref().and_then(|expr| extract_terms(expr, true));
     condition.expr = condition.expr.as_ref().and_then(|expr| extract_terms(expr, false));
@@ -63,26 +64,34 @@ pub async fn tag_values(
     let count_max = if value_condition.is_none() { page.rows_needed() } else { 0 };
     let mut values: BTreeMap<Vec<u8>, BTreeSet<(Vec<u8>, Vec<u8>)>> = BTreeMap::new();
     for policy in policies {
-        let keys = keys_matching(&statement.keys, source, &policy, &names, request).await?;
+        let keys = keys_matching(&statement.keys, source, &policy, &names, context).await?;
         if keys.is_empty() {
             continue;
         }
-        let found =
-            schema::tag_values_where(source, &policy, &names, &keys, &condition, count_max, request).await?;
-        for (measurement, key, value) in found {
+        let matching_values =
+            schema::tag_values_where(source, &policy, &names, &keys, &condition, count_max, context).await?;
+        for (measurement, key, value) in matching_values {
             if match &value_condition {
                 Some(expr) => value_matches(expr, &patterns, &value),
                 None => true,
             } {
                 values.entry(measurement).or_default().insert((key, value));
             }
-            request.budget.consume(ROW_NS).await;
+            context.yield_budget.consume(ROW_NS).await;
         }
     }
     for (measurement, pairs) in values {
         let rows = pairs.into_iter().map(|(key, value)| vec![Cell::String(key), Cell::String(value)]);
-        send_page(sink, request.budget, ChunkSplit::Series, &measurement, &["key", "value"], rows, page)
-            .await?;
+        send_page(
+            sink,
+            context.yield_budget,
+            ChunkSplit::Series,
+            &measurement,
+            &["key", "value"],
+            rows,
+            page,
+        )
+        .await?;
     }
     Ok(())
 }
@@ -93,7 +102,7 @@ pub(super) async fn keys_matching(
     source: &impl DataSource,
     policy: &crate::PolicyName,
     names: &MeasurementFilter,
-    request: &ShowContext<'_>,
+    context: &ShowContext<'_>,
 ) -> Result<Vec<Vec<u8>>> {
     let pattern;
     let matches: &dyn Fn(&[u8]) -> bool = match key_match {
@@ -114,7 +123,7 @@ pub(super) async fn keys_matching(
             &|tag| !pattern.is_match(tag)
         }
     };
-    let schemas = schema::schema(source, policy, names, TimeRange::ALL, request).await?;
+    let schemas = schema::schema(source, policy, names, TimeRange::ALL, context).await?;
     let keys: BTreeSet<Vec<u8>> = schemas.into_iter().flat_map(|schema| schema.tag_keys).collect();
     Ok(keys.into_iter().filter(|key| matches(key)).collect())
 }

@@ -5,44 +5,49 @@ use tidemark_engine::model::FieldType;
 use tidemark_influxql::ast::Statement;
 use tidemark_influxql::parse_statement;
 
-use super::fixture::{FakeSource, print};
+use super::fixture::{FakeSource, format_result};
 use super::*;
 use crate::result::CollectingSink;
 
 fn run_show(text: &str, database: &str) -> std::string::String {
-    let catalog = FakeSource::recorded();
-    let pace = YieldBudget::new();
+    let source = FakeSource::recorded();
+    let yield_budget = YieldBudget::new();
     let (now, budget_bytes) = (1_000_000, 1 << 20);
-    let meta = catalog.meta.borrow().clone();
+    let meta = source.meta.borrow().clone();
     let mut sink = CollectingSink::default();
     let statement = parse_statement(text).unwrap_or_else(|error| panic!("{text}: {error}"));
     let resolved = tidemark_influxql::ResolvedStatement::new(statement, database, "");
-    let request =
-        ShowContext { database: resolved.database(), retention_policy: "", now, budget_bytes, budget: &pace };
+    let context = ShowContext {
+        database: resolved.database(),
+        retention_policy: "",
+        now,
+        budget_bytes,
+        yield_budget: &yield_budget,
+    };
     let result = block_on(async {
         match resolved.statement() {
             Statement::ShowMeasurements(show) => {
-                measurements(show, &request, &catalog, &meta, None, &mut sink).await
+                measurements(show, &context, &source, &meta, None, &mut sink).await
             }
-            Statement::ShowSeries(show) => series(show, &request, &catalog, &mut sink).await,
-            Statement::ShowFieldKeys(show) => field_keys(show, &request, &catalog, &mut sink).await,
-            Statement::ShowTagKeys(show) => tags::tag_keys(show, &request, &catalog, &mut sink).await,
-            Statement::ShowTagValues(show) => tags::tag_values(show, &request, &catalog, &mut sink).await,
+            Statement::ShowSeries(show) => series(show, &context, &source, &mut sink).await,
+            Statement::ShowFieldKeys(show) => field_keys(show, &context, &source, &mut sink).await,
+            Statement::ShowTagKeys(show) => tags::tag_keys(show, &context, &source, &mut sink).await,
+            Statement::ShowTagValues(show) => tags::tag_values(show, &context, &source, &mut sink).await,
             Statement::ShowCardinality(show) => {
-                cardinality::cardinality(show, &request, &catalog, &mut sink).await
+                cardinality::cardinality(show, &context, &source, &mut sink).await
             }
             other => panic!("not a schema SHOW statement: {other}"),
         }
     });
     match result {
-        Ok(()) => print(&sink),
+        Ok(()) => format_result(&sink),
         Err(error) => format!("error: {error}"),
     }
 }
 
 fn check(cases: &[(&str, &str)]) {
-    for (text, want) in cases {
-        assert_eq!(run_show(text, "db0"), *want, "{text}");
+    for (text, expected) in cases {
+        assert_eq!(run_show(text, "db0"), *expected, "{text}");
     }
 }
 
@@ -215,22 +220,27 @@ fn cardinality_is_counted_per_measurement_and_tag_set() {
 
 #[test]
 fn large_results_are_chunked_and_yield() {
-    let catalog = FakeSource::recorded();
+    let source = FakeSource::recorded();
     let keys: Vec<&'static str> = (0..5_000).map(|at| &*format!("m,host=h{at:04}").leak()).collect();
-    *catalog.series.borrow_mut() = keys.iter().map(|key| (*key, vec![("v", FieldType::Float)], 1)).collect();
+    *source.series.borrow_mut() = keys.iter().map(|key| (*key, vec![("v", FieldType::Float)], 1)).collect();
     let run_show = |statement: &str| {
-        let pace = YieldBudget::new();
-        let request =
-            ShowContext { database: "db0", retention_policy: "", now: 1, budget_bytes: 0, budget: &pace };
+        let yield_budget = YieldBudget::new();
+        let context = ShowContext {
+            database: "db0",
+            retention_policy: "",
+            now: 1,
+            budget_bytes: 0,
+            yield_budget: &yield_budget,
+        };
         let Statement::ShowSeries(show) = parse_statement(statement).expect("failed to parse the statement")
         else {
             panic!()
         };
         let mut sink = CollectingSink::default();
         let is_ready_without_yield =
-            block_on(poll_once(series(&show, &request, &catalog, &mut sink))).is_some();
+            block_on(poll_once(series(&show, &context, &source, &mut sink))).is_some();
         sink.series.clear();
-        block_on(series(&show, &request, &catalog, &mut sink)).expect("SHOW SERIES failed");
+        block_on(series(&show, &context, &source, &mut sink)).expect("SHOW SERIES failed");
         let cells =
             sink.series.iter().flat_map(|chunk| (0..chunk.rows()).map(|row| chunk.values[0].get(row)));
         let listed: Vec<_> = cells.collect();
@@ -246,6 +256,6 @@ fn large_results_are_chunked_and_yield() {
     );
     assert_eq!(run_show("SHOW SERIES LIMIT 10 OFFSET 4995"), (expected(4_995..5_000), vec![5], false));
     assert_eq!(run_show("SHOW SERIES OFFSET 5000"), (Vec::new(), Vec::new(), false));
-    catalog.series.borrow_mut().truncate(3);
+    source.series.borrow_mut().truncate(3);
     assert_eq!(run_show("SHOW SERIES"), (expected(0..3), vec![3], true));
 }

@@ -26,7 +26,7 @@ pub(crate) struct MemorySource {
     databases: BTreeMap<String, (String, Vec<String>)>,
     rows: BTreeMap<PolicyName, BTreeMap<Vec<u8>, BTreeMap<i64, Fields>>>,
     /// The base cost reported for a scan. Series and value counts are added to it.
-    pub files: ScanCost,
+    pub base_cost: ScanCost,
     /// The number of chunks that scans may still return before they block forever. `None` means unlimited.
     pub chunks_left: Rc<Cell<Option<usize>>>,
 }
@@ -36,7 +36,7 @@ const CORES: u64 = 2;
 /// The rows per chunk. It is small so that tests cross chunk boundaries.
 const CHUNK_ROWS: usize = 7;
 /// The simulated shard group duration. Field types are tracked per group.
-const GROUP_SPAN: i64 = 7 * 86_400_000_000_000;
+const SHARD_GROUP_DURATION_NS: i64 = 7 * 86_400_000_000_000;
 
 impl MemorySource {
     pub(crate) fn create_database(&mut self, name: &str) {
@@ -76,17 +76,17 @@ impl MemorySource {
     }
 
     fn schemas(&self, policy: &PolicyName, time: TimeRange) -> Vec<MeasurementSchema> {
-        let mut found: BTreeMap<Vec<u8>, MeasurementSchema> = BTreeMap::new();
+        let mut schemas: BTreeMap<Vec<u8>, MeasurementSchema> = BTreeMap::new();
         for (key, rows) in self.rows.get(policy).into_iter().flatten() {
             let measurement = series_key::measurement(key).into_owned();
             let is_in_overlapping_group = |at: i64| {
-                let start = at.div_euclid(GROUP_SPAN) * GROUP_SPAN;
-                TimeRange::new(start, start.saturating_add(GROUP_SPAN)).overlaps(&time)
+                let start = at.div_euclid(SHARD_GROUP_DURATION_NS) * SHARD_GROUP_DURATION_NS;
+                TimeRange::new(start, start.saturating_add(SHARD_GROUP_DURATION_NS)).overlaps(&time)
             };
             if !rows.keys().any(|at| is_in_overlapping_group(*at)) {
                 continue;
             }
-            let schema = found.entry(measurement.clone()).or_default();
+            let schema = schemas.entry(measurement.clone()).or_default();
             schema.measurement = measurement;
             for (name, _) in series_key::tags(key) {
                 schema.tag_keys.push(name.into_owned());
@@ -97,7 +97,7 @@ impl MemorySource {
                 }
             }
         }
-        found
+        schemas
             .into_values()
             .map(|mut schema| {
                 schema.fields.sort();
@@ -134,31 +134,31 @@ impl DataSource for MemorySource {
     type Stream = MemoryStream;
 
     fn resolve_policy(&self, database: &str, retention_policy: &str) -> Result<PolicyName> {
-        let Some((default, all)) = self.databases.get(database) else {
+        let Some((default, policies)) = self.databases.get(database) else {
             return Err(QueryError::statement(format!("database not found: {database}")));
         };
         let name = if retention_policy.is_empty() { default } else { retention_policy };
-        if !all.iter().any(|existing| existing == name) {
+        if !policies.iter().any(|existing| existing == name) {
             return Err(QueryError::statement(format!("retention policy not found: {name}")));
         }
         Ok(PolicyName { database: database.to_string(), retention_policy: name.to_string() })
     }
 
     fn policies(&self, database: &str) -> Result<Vec<PolicyName>> {
-        let Some((_, all)) = self.databases.get(database) else {
+        let Some((_, policies)) = self.databases.get(database) else {
             return Err(QueryError::statement(format!("database not found: {database}")));
         };
-        Ok(all
+        Ok(policies
             .iter()
             .map(|name| PolicyName { database: database.to_string(), retention_policy: name.clone() })
             .collect())
     }
 
-    fn group_ranges(&self, _place: &PolicyName, _time: TimeRange) -> Vec<TimeRange> {
+    fn group_ranges(&self, _policy: &PolicyName, _time: TimeRange) -> Vec<TimeRange> {
         vec![TimeRange::ALL]
     }
 
-    fn shard_count(&self, _place: &PolicyName, _time: TimeRange) -> u64 {
+    fn shard_count(&self, _policy: &PolicyName, _time: TimeRange) -> u64 {
         1
     }
 
@@ -179,8 +179,9 @@ impl DataSource for MemorySource {
             // Returning more series than requested is allowed.
             SchemaQueryKind::Series | SchemaQueryKind::TopSeries { .. } => {
                 let is_selected = |key: &[u8]| {
-                    let wanted = request.measurements.as_ref();
-                    wanted.is_none_or(|names| names.iter().any(|name| *name == *series_key::measurement(key)))
+                    let requested = request.measurements.as_ref();
+                    requested
+                        .is_none_or(|names| names.iter().any(|name| *name == *series_key::measurement(key)))
                 };
                 let keys = self.rows.get(policy).into_iter().flatten().map(|(key, _)| key);
                 let is_match =
@@ -193,7 +194,7 @@ impl DataSource for MemorySource {
                 let mut values = Vec::new();
                 for key in self.rows.get(policy).into_iter().flatten().map(|(key, _)| key) {
                     for (name, value) in series_key::tags(key) {
-                        if keys.iter().any(|wanted| wanted == name.as_ref()) {
+                        if keys.iter().any(|requested| requested == name.as_ref()) {
                             values.push((
                                 series_key::measurement(key).into_owned(),
                                 name.into_owned(),
@@ -207,12 +208,12 @@ impl DataSource for MemorySource {
                 SchemaQueryReply::TagValues(values)
             }
             SchemaQueryKind::Cost => {
-                let wanted = request.measurements.as_deref().unwrap_or_default();
-                let chosen =
+                let requested = request.measurements.as_deref().unwrap_or_default();
+                let is_match =
                     |key: &&Vec<u8>| request.series.as_ref().is_none_or(|filter| matches_filter(filter, key));
-                let mut cost = self.files;
+                let mut cost = self.base_cost;
                 for (_, rows) in
-                    wanted.iter().flat_map(|name| self.series(policy, name)).filter(|row| chosen(&row.0))
+                    requested.iter().flat_map(|name| self.series(policy, name)).filter(|row| is_match(&row.0))
                 {
                     let rows = rows.range(request.time.start..request.time.end.max(request.time.start));
                     cost.series += 1;
@@ -254,7 +255,7 @@ impl MemorySource {
             }
             let tag =
                 |name: &[u8]| series_key::tag_value(key, name).map(|value| Cow::Owned(value.into_owned()));
-            let verdict = program.as_ref().map(|program| program.match_series(&tag));
+            let series_match = program.as_ref().map(|program| program.match_series(&tag));
             let group = ScanGroup {
                 values: request
                     .dimensions
@@ -263,7 +264,7 @@ impl MemorySource {
                     .collect(),
             };
             for (time, fields) in rows.range(request.time.start..request.time.end.max(request.time.start)) {
-                let pass = match (&program, &verdict) {
+                let is_match = match (&program, &series_match) {
                     (Some(program), Some(SeriesMatch::Rows(series))) => {
                         let columns: Vec<Option<Column>> = program
                             .fields()
@@ -282,7 +283,7 @@ impl MemorySource {
                     (_, Some(SeriesMatch::None)) => false,
                     _ => true,
                 };
-                if !pass {
+                if !is_match {
                     continue;
                 }
                 let mut has_field_value = false;
@@ -320,11 +321,11 @@ impl MemorySource {
                     let (windows, partials) = table.finish(request.descending);
                     chunks.push_back(ScanChunk::Partials { group, windows, partials });
                 }
-                ScanOutput::Rows { lookahead: ahead, .. } => {
+                ScanOutput::Rows { lookahead, .. } => {
                     if request.descending {
                         rows.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
                     }
-                    if *ahead {
+                    if *lookahead {
                         sort_for_lookahead(&mut rows);
                     }
                     for rows in rows.chunks(CHUNK_ROWS) {
@@ -361,11 +362,11 @@ impl MemorySource {
 
 /// Reorders rows for lookahead, so that each row takes the position of the previous row in its series.
 fn sort_for_lookahead(rows: &mut Vec<(i64, Vec<u8>, Vec<Option<Value>>)>) {
-    let mut last: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
+    let mut last_row_by_series: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     // Rows are ordered by time, then by key. A series' first row has no predecessor and sorts first.
     let mut order: Vec<(Option<usize>, usize)> = Vec::new();
     for (at, (_, key, _)) in rows.iter().enumerate() {
-        order.push((last.insert(key.clone(), at), at));
+        order.push((last_row_by_series.insert(key.clone(), at), at));
     }
     order.sort();
     let reordered: Vec<_> = order.iter().map(|(_, at)| rows[*at].clone()).collect();
@@ -415,8 +416,8 @@ fn matches_filter(filter: &TagFilter, key: &[u8]) -> bool {
         regex::bytes::Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(&value(name)))
     };
     match filter {
-        TagFilter::Equal { name, value: wanted } => value(name) == *wanted,
-        TagFilter::NotEqual { name, value: wanted } => value(name) != *wanted,
+        TagFilter::Equal { name, value: expected } => value(name) == *expected,
+        TagFilter::NotEqual { name, value: expected } => value(name) != *expected,
         TagFilter::Matches { name, pattern } => matches(name, pattern),
         TagFilter::NotMatches { name, pattern } => !matches(name, pattern),
         TagFilter::And(all) => all.iter().all(|filter| matches_filter(filter, key)),

@@ -8,20 +8,20 @@ use tidemark_engine::task::yield_budget::YieldBudget;
 /// replies.
 pub async fn merge_schema_replies(
     replies: Vec<SchemaQueryReply>,
-    budget: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) -> Option<SchemaQueryReply> {
     let mut replies = replies.into_iter();
     let mut merged = replies.next()?;
     for reply in replies {
         match (&mut merged, reply) {
             (SchemaQueryReply::Measurements(into), SchemaQueryReply::Measurements(from)) => {
-                *into = union(std::mem::take(into), from, budget).await;
+                *into = union(std::mem::take(into), from, yield_budget).await;
             }
             (SchemaQueryReply::Series(into), SchemaQueryReply::Series(from)) => {
-                *into = union(std::mem::take(into), from, budget).await;
+                *into = union(std::mem::take(into), from, yield_budget).await;
             }
             (SchemaQueryReply::TagValues(into), SchemaQueryReply::TagValues(from)) => {
-                *into = union(std::mem::take(into), from, budget).await;
+                *into = union(std::mem::take(into), from, yield_budget).await;
             }
             (SchemaQueryReply::Schema(into), SchemaQueryReply::Schema(from)) => merge_schemas(into, from),
             (SchemaQueryReply::Cost(into), SchemaQueryReply::Cost(from)) => add_costs(into, &from),
@@ -78,11 +78,14 @@ mod tests {
             fields: vec![(field.into(), FieldType::Float)],
             tag_keys: vec![tag.into()],
         };
-        let mut all = vec![schema("b", "v", "h"), schema("d", "v", "h")];
-        merge_schemas(&mut all, vec![schema("e", "v", "h"), schema("a", "v", "h"), schema("b", "u", "h")]);
-        merge_schemas(&mut all, vec![schema("d", "v", "g"), schema("d", "w", "h")]);
+        let mut schemas = vec![schema("b", "v", "h"), schema("d", "v", "h")];
+        merge_schemas(
+            &mut schemas,
+            vec![schema("e", "v", "h"), schema("a", "v", "h"), schema("b", "u", "h")],
+        );
+        merge_schemas(&mut schemas, vec![schema("d", "v", "g"), schema("d", "w", "h")]);
         let text = |bytes: &Vec<u8>| String::from_utf8_lossy(bytes).into_owned();
-        let formatted = all.iter().map(|schema| {
+        let formatted = schemas.iter().map(|schema| {
             let fields: Vec<String> = schema.fields.iter().map(|field| text(&field.0)).collect();
             let tags: Vec<String> = schema.tag_keys.iter().map(text).collect();
             format!("{}:{}/{}", text(&schema.measurement), fields.concat(), tags.concat())

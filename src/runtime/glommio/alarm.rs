@@ -52,14 +52,17 @@ mod tests {
     fn alarm_wakes_the_executor_without_waking_a_task() {
         LocalExecutor::default().run(async {
             // Take the minimum of several runs, because unrelated wakeups are counted too.
-            let (mut woken, mut undisturbed) = (u64::MAX, u64::MAX);
+            let (mut with_alarm, mut without_alarm) = (u64::MAX, u64::MAX);
             for _ in 0..3 {
-                undisturbed = undisturbed.min(scheduler_runs_while_asleep().await);
+                without_alarm = without_alarm.min(scheduler_runs_while_asleep().await);
                 let alarm = Alarm::new(3);
                 alarm.set(Duration::from_millis(2));
-                woken = woken.min(scheduler_runs_while_asleep().await);
+                with_alarm = with_alarm.min(scheduler_runs_while_asleep().await);
             }
-            assert!(woken > undisturbed, "{woken} scheduler runs with an alarm, {undisturbed} without");
+            assert!(
+                with_alarm > without_alarm,
+                "{with_alarm} scheduler runs with an alarm, {without_alarm} without"
+            );
         });
     }
 }

@@ -26,32 +26,32 @@ pub(crate) struct Heartbeat {
     /// Heartbeats since the last work.
     idle_beats: Cell<u32>,
     /// Tasks waiting for a tick. They are woken early when an idle core gets work.
-    waiting: RefCell<Vec<Waker>>,
-    wakes: Cell<u64>,
+    waiters: RefCell<Vec<Waker>>,
+    wake_count: Cell<u64>,
 }
 
 impl Heartbeat {
     pub(crate) fn new() -> Rc<Self> {
         let (idle_beats, waiting, wakes) = Default::default();
-        Rc::new(Self { started: Instant::now(), idle_beats, waiting, wakes })
+        Rc::new(Self { started: Instant::now(), idle_beats, waiters: waiting, wake_count: wakes })
     }
 
     /// Records that the core has work again after a pause.
     pub(crate) fn record_work(&self) {
-        self.set_idle(0);
+        self.set_idle_beats(0);
     }
 
     /// Records traffic with other nodes, which expect a message every [`HOUSEKEEPING_INTERVAL`].
     pub(crate) fn record_peer_traffic(&self) {
-        self.set_idle(self.idle_beats.get().min(FAST_BEATS));
+        self.set_idle_beats(self.idle_beats.get().min(FAST_BEATS));
     }
 
-    fn set_idle(&self, beats: u32) {
+    fn set_idle_beats(&self, beats: u32) {
         if self.idle_beats.replace(beats) < BEATS_UNTIL_IDLE {
             return;
         }
-        self.wakes.set(self.wakes.get() + 1);
-        for waker in self.waiting.take() {
+        self.wake_count.set(self.wake_count.get() + 1);
+        for waker in self.waiters.take() {
             waker.wake();
         }
     }
@@ -77,17 +77,17 @@ impl Heartbeat {
 
     /// Waits until the core's uptime is a multiple of `interval`, or until an idle core gets work.
     async fn wait_aligned(&self, interval: Duration) {
-        let pause = until_multiple(self.started.elapsed(), interval);
-        futures_lite::future::or(self.first_work(), glommio::timer::sleep(pause)).await;
+        let delay = until_multiple(self.started.elapsed(), interval);
+        futures_lite::future::or(self.wait_for_work(), glommio::timer::sleep(delay)).await;
     }
 
-    fn first_work(&self) -> impl Future<Output = ()> {
-        let wakes = self.wakes.get();
+    fn wait_for_work(&self) -> impl Future<Output = ()> {
+        let wakes = self.wake_count.get();
         poll_fn(move |cx| {
-            if self.wakes.get() != wakes {
+            if self.wake_count.get() != wakes {
                 return Poll::Ready(());
             }
-            let mut waiting = self.waiting.borrow_mut();
+            let mut waiting = self.waiters.borrow_mut();
             if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
                 waiting.push(cx.waker().clone());
             }
@@ -133,7 +133,7 @@ mod tests {
             }
             // Without the wakeup, they would wait for almost the whole interval.
             assert!(start.elapsed() < IDLE_INTERVAL * 3 / 4, "the waiters were not woken");
-            assert!(heartbeat.waiting.borrow().is_empty());
+            assert!(heartbeat.waiters.borrow().is_empty());
             assert_eq!((heartbeat.interval(), heartbeat.idle_beats.get()), (HOUSEKEEPING_INTERVAL, 0));
         });
     }
@@ -155,7 +155,7 @@ mod tests {
             for _ in 0..3 {
                 heartbeat.wait_aligned(Duration::from_millis(2)).await;
             }
-            assert_eq!(heartbeat.waiting.borrow().len(), 1);
+            assert_eq!(heartbeat.waiters.borrow().len(), 1);
         });
     }
 }

@@ -114,9 +114,9 @@ impl Core {
         });
         let queue = queues[Priority::Control as usize];
         let heartbeat = Heartbeat::new();
-        let others = Ticker::for_other_work(queue, &heartbeat);
-        let spinner = Spinner::new(queues[Priority::Interactive as usize], Rc::clone(&others));
-        let tickers = [Ticker::for_queries(queue, &others), others];
+        let other_work_ticker = Ticker::for_other_work(queue, &heartbeat);
+        let spinner = Spinner::new(queues[Priority::Interactive as usize], Rc::clone(&other_work_ticker));
+        let tickers = [Ticker::for_queries(queue, &other_work_ticker), other_work_ticker];
         let (random, is_marked_long) = (Cell::new(seed), Rc::default());
         Self { spinner, heartbeat, queues, random, tickers, is_marked_long }
     }
@@ -306,12 +306,12 @@ where
             let _ = started_sender.send(());
             set_preemption_check(|| glommio::executor().need_preempt());
             let core = Rc::new(Core::new(seed));
-            let working = Rc::clone(&core);
+            let heartbeat_core = Rc::clone(&core);
             let alarm = Alarm::new(HEARTBEAT_BACKUP_TIMERS);
             // Set the alarm before anything waits, because the heartbeat task itself may miss its first
             // wakeup.
             alarm.set(FAST_INTERVAL);
-            let heartbeat_task = Rc::clone(&core.heartbeat).run(alarm, move || working.is_working());
+            let heartbeat_task = Rc::clone(&core.heartbeat).run(alarm, move || heartbeat_core.is_working());
             let control = core.queue(Priority::Control);
             spawn_into(control, heartbeat_task);
             let main_task = async move {
@@ -387,11 +387,11 @@ mod tests {
     #[test]
     #[ignore = "starves concurrent tests of CPU time"]
     fn core_starts_on_a_cpu_that_is_busy_with_other_threads() {
-        let is_over = AtomicBool::new(false);
+        let should_stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for _ in 0..16 {
                 scope.spawn(|| {
-                    while !is_over.load(Ordering::Relaxed) {
+                    while !should_stop.load(Ordering::Relaxed) {
                         std::hint::spin_loop();
                     }
                 });
@@ -406,7 +406,7 @@ mod tests {
                 }
                 (0..20).any(|_| all_started.recv_timeout(Duration::from_secs(20)).is_err())
             });
-            is_over.store(true, Ordering::Relaxed);
+            should_stop.store(true, Ordering::Relaxed);
             assert_eq!(failed, None, "a core failed to start");
         });
     }
@@ -418,29 +418,29 @@ mod tests {
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
             loop {
                 let (request_sender, responses) = (request_sender.clone(), responses.clone());
-                let found = runtime.run(Priority::Query, async move {
+                let result = runtime.run(Priority::Query, async move {
                     let queue = || glommio::executor().current_task_queue();
-                    let first = queue();
-                    let is_disturbed = work_briefly().await;
-                    let still = queue();
+                    let initial_queue = queue();
+                    let was_descheduled = work_briefly().await;
+                    let later_queue = queue();
                     work(SHORT_QUERY_MAX * 2).await;
                     request_sender.send_async(20).await.expect("the responder thread has exited");
                     let response =
                         responses.recv_async().await.expect("the responder thread sent no response");
-                    (is_disturbed, (first == still, first == queue(), response))
+                    (was_descheduled, (initial_queue == later_queue, initial_queue == queue(), response))
                 });
-                let (is_disturbed, found) = found.await.expect("the query task was dropped");
-                if !is_disturbed {
-                    return found;
+                let (was_descheduled, result) = result.await.expect("the query task was dropped");
+                if !was_descheduled {
+                    return result;
                 }
             }
         });
-        let other = std::thread::spawn(move || {
+        let responder = std::thread::spawn(move || {
             requests.iter().try_for_each(|number| response_sender.send(number + 1))
         });
-        let found = core.expect("failed to start the core").join().expect("the core panicked");
-        assert_eq!(found, (true, false, 21));
-        assert!(other.join().expect("the responder thread panicked").is_ok());
+        let result = core.expect("failed to start the core").join().expect("the core panicked");
+        assert_eq!(result, (true, false, 21));
+        assert!(responder.join().expect("the responder thread panicked").is_ok());
     }
 
     #[test]
@@ -484,7 +484,7 @@ mod tests {
     fn query_marked_as_long_is_demoted_immediately() {
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
             let core = runtime.clone();
-            let found = runtime.run(Priority::Query, async move {
+            let result = runtime.run(Priority::Query, async move {
                 let before = core.is_long_query();
                 core.mark_long_query().await;
                 let after = core.is_long_query();
@@ -496,21 +496,21 @@ mod tests {
                 });
                 (before, after, next.await)
             });
-            found.await
+            result.await
         });
-        let found = core.expect("failed to start the core").join().expect("the core panicked");
-        assert_eq!(found, Some((false, true, Some(false))));
+        let result = core.expect("failed to start the core").join().expect("the core panicked");
+        assert_eq!(result, Some((false, true, Some(false))));
     }
 
     #[test]
     fn query_starts_inline_and_detaches_on_request() {
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
             let core = runtime.clone();
-            let (result_sender, found) = flume::unbounded();
+            let (result_sender, result) = flume::unbounded();
             let connection = Rc::new(Cell::new(Priority::Interactive));
             runtime.spawn_with_dynamic_priority(connection, async move {
                 let queue = || glommio::executor().current_task_queue();
-                let own = queue();
+                let connection_queue = queue();
                 let done = Rc::new(Cell::new(false));
                 let is_done = Rc::clone(&done);
                 core.begin_query(async move { is_done.set(true) }, || false).await;
@@ -519,10 +519,10 @@ mod tests {
                     let (chunks, received) = flume::unbounded();
                     let first = received.clone();
                     let query = async move {
-                        let is_disturbed = work_briefly().await;
-                        let _ = chunks.send((queue() == own, is_disturbed));
+                        let was_descheduled = work_briefly().await;
+                        let _ = chunks.send((queue() == connection_queue, was_descheduled));
                         work(SHORT_QUERY_MAX * 2).await;
-                        let _ = chunks.send((queue() == own, is_disturbed));
+                        let _ = chunks.send((queue() == connection_queue, was_descheduled));
                     };
                     core.begin_query(query, move || !first.is_empty()).await;
                     let chunks = [
@@ -530,16 +530,19 @@ mod tests {
                         received.try_recv().ok(),
                         received.recv_async().await.ok(),
                     ];
-                    if !chunks.iter().flatten().any(|(_, is_disturbed)| *is_disturbed) {
-                        let _ = result_sender.send(chunks.map(|chunk| chunk.map(|(is_own, _)| is_own)));
+                    if !chunks.iter().flatten().any(|(_, was_descheduled)| *was_descheduled) {
+                        let _ = result_sender
+                            .send(chunks.map(|chunk| {
+                                chunk.map(|(is_on_connection_queue, _)| is_on_connection_queue)
+                            }));
                         return;
                     }
                 }
             });
-            found.recv_async().await.ok()
+            result.recv_async().await.ok()
         });
-        let found = core.expect("failed to start the core").join().expect("the core panicked");
-        assert_eq!(found, Some([Some(true), None, Some(false)]));
+        let result = core.expect("failed to start the core").join().expect("the core panicked");
+        assert_eq!(result, Some([Some(true), None, Some(false)]));
     }
 
     #[test]
@@ -556,21 +559,21 @@ mod tests {
             received.push(runtime.recv_spinning(&responses).await);
             received
         });
-        let other = std::thread::spawn(move || {
+        let responder = std::thread::spawn(move || {
             for wait in requests {
                 std::thread::sleep(wait);
                 let _ = response_sender.send(wait);
             }
         });
-        let found = core.expect("failed to start the core").join().expect("the core panicked");
-        assert_eq!(found, [Some(Duration::ZERO), Some(SPIN_WAIT_MAX / 2), Some(SPIN_WAIT_MAX * 20), None]);
-        other.join().expect("the responder thread panicked");
+        let result = core.expect("failed to start the core").join().expect("the core panicked");
+        assert_eq!(result, [Some(Duration::ZERO), Some(SPIN_WAIT_MAX / 2), Some(SPIN_WAIT_MAX * 20), None]);
+        responder.join().expect("the responder thread panicked");
     }
 
     #[test]
     fn long_query_keeps_short_slices_after_using_them_up() {
         let core = start_core(0, None, IO_MEMORY_BYTES, 1, move |runtime| async move {
-            let found = runtime.run(Priority::Query, async move {
+            let result = runtime.run(Priority::Query, async move {
                 work(SHORT_QUERY_MAX * 2).await;
                 let mut slices = Vec::new();
                 while slices.len() < 200 {
@@ -585,7 +588,7 @@ mod tests {
                 // Check the 75th percentile, which catches every second slice being too long.
                 slices[slices.len() * 3 / 4]
             });
-            found.await
+            result.await
         });
         let slice = core
             .expect("failed to start the core")

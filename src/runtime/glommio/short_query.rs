@@ -55,13 +55,13 @@ impl ShortQuery {
 
     /// Polls the query. Returns `Ready` when it has finished or moved to the queue for long queries.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let (woken, waker) = self.wake_tracker.get_or_insert_with(|| WakeTracker::wrap(cx.waker()));
+        let (tracker, waker) = self.wake_tracker.get_or_insert_with(|| WakeTracker::wrap(cx.waker()));
         let mut start = Instant::now();
         self.ticker.before_poll();
         let deadline = start + SHORT_QUERY_SLICE;
         loop {
             let Some(running) = &mut self.task else { return Poll::Ready(()) };
-            woken.is_woken.store(false, Ordering::Relaxed);
+            tracker.is_woken.store(false, Ordering::Relaxed);
             self.is_marked_long.set(false);
             let polled = running.as_mut().poll(&mut Context::from_waker(waker));
             let now = Instant::now();
@@ -74,7 +74,7 @@ impl ShortQuery {
                 return Poll::Ready(());
             }
             // If the query only yielded and has time left in its slice, poll it again.
-            if polled.is_ready() || now > deadline || !woken.is_woken.load(Ordering::Relaxed) {
+            if polled.is_ready() || now > deadline || !tracker.is_woken.load(Ordering::Relaxed) {
                 return polled;
             }
         }

@@ -27,18 +27,23 @@ pub(crate) struct Spinner {
     until: Cell<Instant>,
     is_ticking: Cell<bool>,
     /// The ticker for non-query work.
-    others: Rc<Ticker>,
+    other_work_ticker: Rc<Ticker>,
 }
 
 impl Spinner {
-    pub(crate) fn new(queue: TaskQueueHandle, others: Rc<Ticker>) -> Rc<Self> {
-        Rc::new(Self { queue, until: Cell::new(Instant::now()), is_ticking: Cell::new(false), others })
+    pub(crate) fn new(queue: TaskQueueHandle, other_work_ticker: Rc<Ticker>) -> Rc<Self> {
+        Rc::new(Self {
+            queue,
+            until: Cell::new(Instant::now()),
+            is_ticking: Cell::new(false),
+            other_work_ticker,
+        })
     }
 
     /// Keeps the core awake for the next [`SPIN_TIME`]. Does nothing while there is other work, which keeps
     /// the core awake anyway and whose sender may need the CPU.
     pub(crate) fn keep_awake(self: &Rc<Self>) {
-        if self.others.is_active.get() {
+        if self.other_work_ticker.is_active.get() {
             return;
         }
         self.until.set(Instant::now() + SPIN_TIME);
@@ -47,7 +52,7 @@ impl Spinner {
         }
         let spinner = Rc::clone(self);
         spawn_into(self.queue, async move {
-            while Instant::now() < spinner.until.get() && !spinner.others.is_active.get() {
+            while Instant::now() < spinner.until.get() && !spinner.other_work_ticker.is_active.get() {
                 glommio::timer::sleep(TICK).await;
             }
             spinner.is_ticking.set(false);
@@ -73,20 +78,20 @@ mod tests {
     fn core_spins_briefly_and_only_without_other_work() {
         LocalExecutor::default().run(async {
             let queue = glommio::executor().current_task_queue();
-            let others = Ticker::for_other_work(queue, &Heartbeat::new());
-            let spinner = Spinner::new(queue, Rc::clone(&others));
+            let other_work_ticker = Ticker::for_other_work(queue, &Heartbeat::new());
+            let spinner = Spinner::new(queue, Rc::clone(&other_work_ticker));
             spinner.keep_awake();
             spinner.keep_awake();
             assert!(spinner.is_ticking.get());
             wait_until_stopped(&spinner).await;
             spinner.keep_awake();
             assert!(spinner.is_ticking.get());
-            others.before_poll();
+            other_work_ticker.before_poll();
             spinner.until.set(Instant::now() + Duration::from_secs(3_600));
             // Other work stops the spinning before the deadline.
             wait_until_stopped(&spinner).await;
             // On a busy machine, the ticker may already have gone idle again.
-            others.before_poll();
+            other_work_ticker.before_poll();
             spinner.keep_awake();
             assert!(!spinner.is_ticking.get());
         });

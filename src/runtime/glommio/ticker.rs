@@ -21,7 +21,7 @@ const QUERY_TICK: Duration = Duration::from_micros(250);
 const QUERY_TICK_IDLE_MAX: Duration = Duration::from_millis(10);
 
 /// Delay of the one-shot timer that follows a fully used time slice.
-const GUARD: Duration = Duration::from_micros(200);
+const POST_SLICE_DELAY: Duration = Duration::from_micros(200);
 
 /// After yielding the CPU, a core does not yield again for this multiple of the time that the yield took.
 /// This limits the cost to about a quarter of the time for queries and a tenth for other work.
@@ -47,10 +47,10 @@ pub(crate) struct Ticker {
     /// Another ticker. While it is active, this one does not slow down.
     linked: Option<Rc<Self>>,
     /// Number of times that the timer task was started. A task exits once a newer one has started.
-    starts: Cell<u64>,
+    generation: Cell<u64>,
     heartbeat: Rc<Heartbeat>,
     /// True while the one-shot timer that follows a fully used time slice is pending.
-    is_guarded: Cell<bool>,
+    is_post_slice_timer_armed: Cell<bool>,
     yielder: CpuYielder,
     /// Whether to yield the CPU even if this core has no disk write in flight.
     always_yields: bool,
@@ -78,10 +78,15 @@ impl CpuYielder {
 
 impl Ticker {
     /// Creates the ticker for queries, linked to the ticker for other work.
-    pub(crate) fn for_queries(queue: TaskQueueHandle, others: &Rc<Self>) -> Rc<Self> {
-        let linked = Some(Rc::clone(others));
-        let ticker =
-            Self::new(queue, &others.heartbeat, QUERY_TICK, QUERY_TICK_IDLE_MAX, QUERY_YIELD_BACKOFF);
+    pub(crate) fn for_queries(queue: TaskQueueHandle, other_work_ticker: &Rc<Self>) -> Rc<Self> {
+        let linked = Some(Rc::clone(other_work_ticker));
+        let ticker = Self::new(
+            queue,
+            &other_work_ticker.heartbeat,
+            QUERY_TICK,
+            QUERY_TICK_IDLE_MAX,
+            QUERY_YIELD_BACKOFF,
+        );
         Rc::new(Self { linked, always_yields: true, ..ticker })
     }
 
@@ -108,9 +113,9 @@ impl Ticker {
             tasks,
             is_active,
             linked,
-            starts,
+            generation: starts,
             heartbeat,
-            is_guarded,
+            is_post_slice_timer_armed: is_guarded,
             yielder,
             always_yields,
         }
@@ -124,16 +129,16 @@ impl Ticker {
             return;
         }
         self.heartbeat.record_work();
-        let start = self.starts.get() + 1;
-        self.starts.set(start);
+        let generation = self.generation.get() + 1;
+        self.generation.set(generation);
         let ticker = Rc::clone(self);
         spawn_into(self.queue, async move {
             let alarm = Alarm::new(1);
-            while ticker.starts.get() == start
-                && let Some(pause) = ticker.next_delay()
+            while ticker.generation.get() == generation
+                && let Some(delay) = ticker.next_delay()
             {
-                alarm.set(pause * 2);
-                glommio::timer::sleep(pause).await;
+                alarm.set(delay * 2);
+                glommio::timer::sleep(delay).await;
             }
         });
     }
@@ -150,10 +155,10 @@ impl Ticker {
     fn next_delay(&self) -> Option<Duration> {
         let idle = self.idle.get();
         let is_linked_active = self.linked.as_ref().is_some_and(|linked| linked.is_active.get());
-        let pause = if is_linked_active { self.interval } else { self.interval.max(idle / 2) };
-        self.is_active.set(idle < self.idle_max && pause == self.interval);
-        self.idle.set(idle + pause);
-        (idle < self.idle_max).then_some(pause)
+        let delay = if is_linked_active { self.interval } else { self.interval.max(idle / 2) };
+        self.is_active.set(idle < self.idle_max && delay == self.interval);
+        self.idle.set(idle + delay);
+        (idle < self.idle_max).then_some(delay)
     }
 
     /// If the time slice has expired, yields the CPU when needed and arms a one-shot timer. Call this after
@@ -167,14 +172,14 @@ impl Ticker {
         if self.always_yields || is_writing() {
             self.yielder.maybe_yield();
         }
-        if self.is_guarded.replace(true) {
+        if self.is_post_slice_timer_armed.replace(true) {
             return;
         }
         let ticker = Rc::clone(self);
         // Use the current queue, because activating another queue now would lengthen this one's next slice.
         spawn_into(glommio::executor().current_task_queue(), async move {
-            glommio::timer::sleep(GUARD).await;
-            ticker.is_guarded.set(false);
+            glommio::timer::sleep(POST_SLICE_DELAY).await;
+            ticker.is_post_slice_timer_armed.set(false);
         });
     }
 }
@@ -232,18 +237,21 @@ mod tests {
 
     #[test]
     fn idle_timer_slows_down_unless_other_work_is_active() {
-        let others = Ticker::for_other_work(TaskQueueHandle::default(), &Heartbeat::new());
-        let queries = Ticker::for_queries(TaskQueueHandle::default(), &others);
-        let pauses = || {
+        let other_work_ticker = Ticker::for_other_work(TaskQueueHandle::default(), &Heartbeat::new());
+        let queries = Ticker::for_queries(TaskQueueHandle::default(), &other_work_ticker);
+        let delays = || {
             queries.idle.set(Duration::ZERO);
             std::iter::from_fn(|| queries.next_delay()).collect::<Vec<_>>()
         };
-        let alone = pauses();
-        assert!(alone.is_sorted() && alone.starts_with(&[QUERY_TICK; 3]), "{alone:?}");
-        assert!(alone.len() < 12 && alone.iter().sum::<Duration>() >= QUERY_TICK_IDLE_MAX, "{alone:?}");
-        others.is_active.set(true);
-        assert_eq!(pauses(), vec![QUERY_TICK; 40]);
-        assert_eq!(std::iter::from_fn(|| others.next_delay()).collect::<Vec<_>>(), [TICK; 2]);
-        assert!(!others.is_active.get() && !queries.is_active.get());
+        let idle_delays = delays();
+        assert!(idle_delays.is_sorted() && idle_delays.starts_with(&[QUERY_TICK; 3]), "{idle_delays:?}");
+        assert!(
+            idle_delays.len() < 12 && idle_delays.iter().sum::<Duration>() >= QUERY_TICK_IDLE_MAX,
+            "{idle_delays:?}"
+        );
+        other_work_ticker.is_active.set(true);
+        assert_eq!(delays(), vec![QUERY_TICK; 40]);
+        assert_eq!(std::iter::from_fn(|| other_work_ticker.next_delay()).collect::<Vec<_>>(), [TICK; 2]);
+        assert!(!other_work_ticker.is_active.get() && !queries.is_active.get());
     }
 }

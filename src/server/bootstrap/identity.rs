@@ -26,16 +26,16 @@ binary_struct!(Identity { token, cluster, node });
 impl Identity {
     /// Loads the identity. Returns `None` if the directory is new or predates cluster support.
     pub(crate) async fn load<D: Disk>(disk: &D) -> Result<Option<Self>> {
-        let mut found = None;
+        let mut identity = None;
         let on_record = |offset, body: &[u8]| {
             let malformed =
                 |Malformed(what)| Error::Corrupted { file: DIR.into(), offset, what: what.into() };
-            found = Some(binary::decode_exact(body).map_err(malformed)?);
+            identity = Some(binary::decode_exact(body).map_err(malformed)?);
             Ok(())
         };
         let (journal, _) = Journal::open(disk.clone(), DIR, JournalOptions::growing(), on_record).await?;
         journal.close().await?;
-        Ok(found)
+        Ok(identity)
     }
 
     /// Saves the identity. It is durable when this returns.

@@ -41,15 +41,18 @@ pub async fn start<D: Disk>(
     services: Rc<dyn NodeServices>,
 ) -> Result<Started<D>, String> {
     let error_text = |error: tidemark_engine::Error| error.to_string();
-    let others = peers.as_ref().map(|others| (Rc::clone(&others.nodes), Rc::clone(&others.meta_service)));
-    let first = match setup.endpoint.core() {
+    let cluster_handles = peers
+        .as_ref()
+        .map(|cluster_handles| (Rc::clone(&cluster_handles.nodes), Rc::clone(&cluster_handles.meta_service)));
+    let bootstrap = match setup.endpoint.core() {
         0 => Some(open_meta(runtime, disks.meta, &disks.data, descriptor, peers).await?),
         _ => None,
     };
-    let meta = first.as_ref().map(|(meta, _)| meta.clone());
-    let core =
-        start::open(runtime.clone(), disks.data.clone(), setup, first, services).await.map_err(error_text)?;
-    if let Some((nodes, meta_service)) = &others
+    let meta = bootstrap.as_ref().map(|(meta, _)| meta.clone());
+    let core = start::open(runtime.clone(), disks.data.clone(), setup, bootstrap, services)
+        .await
+        .map_err(error_text)?;
+    if let Some((nodes, meta_service)) = &cluster_handles
         && let Some(meta_service) = meta_service.get()
     {
         clock_sync::initialize(&core.cores, &**nodes, meta_service, &disks.data).await.map_err(error_text)?;
@@ -59,7 +62,7 @@ pub async fn start<D: Disk>(
         core.cores.record_start();
     }
     // In a cluster this needs a quorum, so it is deferred.
-    if meta.as_ref().is_some_and(MetaStore::is_alone)
+    if meta.as_ref().is_some_and(MetaStore::is_single_node)
         && let Err(error) = coordinator::catch_up(&core.cores).await
     {
         tracing::warn!(%error, "failed to clean up interrupted deletes; will retry at the next startup");

@@ -70,7 +70,7 @@ impl Resources {
         // one.
         let is_pinned = cores <= host.cpus.len();
         let cpus = (0..cores).map(|core| host.cpus.get(core).copied().filter(|_| is_pinned)).collect();
-        let files_open_max = (host.files as usize / 4 / cores).max(FILES_OPEN_MIN);
+        let files_open_max = (host.open_files_max as usize / 4 / cores).max(FILES_OPEN_MIN);
         Ok(Self { cores, core_bytes, files_open_max, cpus })
     }
 }
@@ -149,13 +149,13 @@ fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), String> {
         return Ok(());
     }
     let meta_db = meta.join("meta.db");
-    let found = if meta_db.is_file() { Some(meta_db) } else { influxdb_shard(data) };
-    let Some(found) = found else { return Ok(()) };
+    let influxdb_path = if meta_db.is_file() { Some(meta_db) } else { influxdb_shard(data) };
+    let Some(influxdb_path) = influxdb_path else { return Ok(()) };
     Err(format!(
         "{} belongs to an InfluxDB installation, whose files Tidemark cannot use in place. Set \
          meta.dir and data.dir to new directories, stop influxd, and import the data with \
          `tidemarkd import-influxdb DIR`",
-        found.display()
+        influxdb_path.display()
     ))
 }
 
@@ -197,7 +197,7 @@ fn enclosing_backup(directory: &Path) -> Option<PathBuf> {
 fn resolve(path: &Path) -> Option<PathBuf> {
     let path = std::path::absolute(path).ok()?;
     path.ancestors()
-        .find_map(|known| Some(fs::canonicalize(known).ok()?.join(path.strip_prefix(known).ok()?)))
+        .find_map(|ancestor| Some(fs::canonicalize(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?)))
 }
 
 /// Finds an InfluxDB shard: a `database/policy/id` directory that contains TSM files.
@@ -212,7 +212,7 @@ fn influxdb_shard(data: &Path) -> Option<PathBuf> {
     let shards = databases.flat_map(|dir| dirs(&dir)).flat_map(|dir| dirs(&dir));
     shards.into_iter().find(|shard| {
         let files = fs::read_dir(shard).into_iter().flatten().flatten();
-        files.map(|file| file.path()).any(|path| path.extension().is_some_and(|ending| ending == "tsm"))
+        files.map(|file| file.path()).any(|path| path.extension().is_some_and(|extension| extension == "tsm"))
     })
 }
 
@@ -248,10 +248,10 @@ pub(crate) fn group_id(group: &str) -> Result<Option<u32>, String> {
 }
 
 /// Returns the WALs that a core replays: its own, and its share of those left by a run with more cores.
-pub fn wals_replayed(core: usize, cores: usize, found: &[u64]) -> Vec<u64> {
-    let own = core as u64;
-    let orphaned = found.iter().filter(|&&id| id >= cores as u64 && id as usize % cores == core);
-    std::iter::once(own).chain(orphaned.copied()).collect()
+pub fn wals_replayed(core: usize, cores: usize, existing_ids: &[u64]) -> Vec<u64> {
+    let own_id = core as u64;
+    let orphaned = existing_ids.iter().filter(|&&id| id >= cores as u64 && id as usize % cores == core);
+    std::iter::once(own_id).chain(orphaned.copied()).collect()
 }
 
 #[cfg(test)]
@@ -261,7 +261,13 @@ mod tests {
     use super::*;
 
     fn host(cpus: usize, memory_bytes: u64) -> Host {
-        Host { cpus: (0..cpus).collect(), cpu_quota: cpus, memory_bytes, memlock_bytes: 8 << 20, files: 0 }
+        Host {
+            cpus: (0..cpus).collect(),
+            cpu_quota: cpus,
+            memory_bytes,
+            memlock_bytes: 8 << 20,
+            open_files_max: 0,
+        }
     }
 
     fn config(text: &str) -> Config {
@@ -281,23 +287,24 @@ mod tests {
 
     #[test]
     fn cores_follow_cpus_and_memory() {
-        let divided = Resources::divide(&config(""), &host(8, 16 << 30)).unwrap();
-        assert_eq!((divided.cores, divided.core_bytes), (8, 1 << 30));
-        let divided = Resources::divide(&config(""), &host(8, 512 << 20)).unwrap();
-        assert_eq!((divided.cores, divided.core_bytes), (4, 64 << 20));
-        let divided = Resources::divide(&config(""), &host(64, 64 << 30)).unwrap();
-        assert_eq!(divided.cores, 32, "limited by 8 MiB of locked memory");
-        let refusal =
+        let resources = Resources::divide(&config(""), &host(8, 16 << 30)).unwrap();
+        assert_eq!((resources.cores, resources.core_bytes), (8, 1 << 30));
+        let resources = Resources::divide(&config(""), &host(8, 512 << 20)).unwrap();
+        assert_eq!((resources.cores, resources.core_bytes), (4, 64 << 20));
+        let resources = Resources::divide(&config(""), &host(64, 64 << 30)).unwrap();
+        assert_eq!(resources.cores, 32, "limited by 8 MiB of locked memory");
+        let result =
             Resources::divide(&config("[engine]\ncores = 8\nmemory = \"256m\"\n"), &host(8, 16 << 30));
-        assert!(refusal.unwrap_err().contains("[engine] cores"));
+        assert!(result.unwrap_err().contains("[engine] cores"));
     }
 
     #[test]
     fn every_wal_is_replayed_by_exactly_one_core() {
-        let found = [0, 1, 2, 3, 4, 7];
-        let mut all: Vec<u64> = (0..2).flat_map(|core| wals_replayed(core, 2, &found)).collect();
-        all.sort_unstable();
-        assert_eq!(all, found);
+        let existing_ids = [0, 1, 2, 3, 4, 7];
+        let mut replayed_ids: Vec<u64> =
+            (0..2).flat_map(|core| wals_replayed(core, 2, &existing_ids)).collect();
+        replayed_ids.sort_unstable();
+        assert_eq!(replayed_ids, existing_ids);
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
     let with_path = |error: io::Error| format!("{}: {error}", link.display());
     let wal = fs::canonicalize(wal).map_err(|error| format!("{}: {error}", wal.display()))?;
     let is_empty = wal_ids(&wal).is_empty() && !is_new;
-    if fs::canonicalize(link).is_ok_and(|known| known == wal) {
+    if fs::canonicalize(link).is_ok_and(|target| target == wal) {
         if is_empty {
             return Err(format!(
                 "the WAL directory {} is unexpectedly empty: is its disk mounted? To start anyway \
@@ -47,13 +47,13 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
         }
         return Ok(());
     }
-    let before = match fs::symlink_metadata(link) {
+    let previous_wal = match fs::symlink_metadata(link) {
         Err(_) => None,
         Ok(metadata) if metadata.is_symlink() => Some(fs::read_link(link).map_err(with_path)?),
         Ok(_) => Some(link.to_owned()),
     };
-    if let Some(before) = before {
-        let is_link = before != link;
+    if let Some(previous_wal) = previous_wal {
+        let is_link = previous_wal != link;
         if is_empty || !(wal_ids(link).is_empty() || is_link && is_copy(link, &wal)) {
             let advice = match is_link {
                 true => format!(
@@ -68,7 +68,7 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
                 "data.wal-dir is {}, but the existing WAL is in {}: move its contents, or restore \
                  the previous setting{advice}",
                 wal.display(),
-                before.display()
+                previous_wal.display()
             ));
         }
         if is_link { fs::remove_file(link) } else { fs::remove_dir(link) }.map_err(with_path)?;

@@ -136,7 +136,7 @@ pub(crate) fn start(config: &Logging, recent: RecentWarnings) -> std::io::Result
     let events = Events(writer.sender());
     let layer = match config.format.as_str() {
         "json" => tracing_subscriber::fmt::layer().json().with_writer(events).with_filter(targets).boxed(),
-        form if form == "console" || form == "auto" && std::io::stderr().is_terminal() => {
+        log_format if log_format == "console" || log_format == "auto" && std::io::stderr().is_terminal() => {
             tracing_subscriber::fmt::layer()
                 .with_writer(events)
                 .with_target(false)

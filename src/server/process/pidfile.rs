@@ -12,7 +12,7 @@ const PID_BYTES_MAX: u64 = 16;
 /// A PID file that stays locked while the server runs and is removed on drop.
 pub(crate) struct Pidfile {
     path: PathBuf,
-    locked: File,
+    locked_file: File,
 }
 
 impl Pidfile {
@@ -23,9 +23,10 @@ impl Pidfile {
         if let Some(parent) = path.parent() {
             fs::create_dir_all(parent).map_err(with_path)?;
         }
-        let foreign = || format!("{} exists and is not a pid file; choose another path", path.display());
+        let not_pidfile_error =
+            || format!("{} exists and is not a pid file; choose another path", path.display());
         if fs::symlink_metadata(path).is_ok_and(|metadata| !metadata.is_file()) {
-            return Err(foreign());
+            return Err(not_pidfile_error());
         }
         let mut options = OpenOptions::new();
         options.create(true).truncate(false).read(true).write(true).custom_flags(libc::O_NOFOLLOW);
@@ -39,11 +40,11 @@ impl Pidfile {
         // The file is not synced, so a power failure can leave zeros in place of the digits.
         let is_pid = content.trim_ascii().iter().all(|&byte| byte.is_ascii_digit() || byte == 0);
         if length as u64 == PID_BYTES_MAX || !is_pid {
-            return Err(foreign());
+            return Err(not_pidfile_error());
         }
         file.set_len(0).and_then(|()| file.rewind()).map_err(with_path)?;
         file.write_all(std::process::id().to_string().as_bytes()).map_err(with_path)?;
-        Ok(Self { path: path.to_owned(), locked: file })
+        Ok(Self { path: path.to_owned(), locked_file: file })
     }
 }
 
@@ -51,7 +52,7 @@ impl Drop for Pidfile {
     fn drop(&mut self) {
         // Another process may have replaced the file.
         let inode = |metadata: fs::Metadata| (metadata.dev(), metadata.ino());
-        if fs::symlink_metadata(&self.path).map(inode).ok() == self.locked.metadata().map(inode).ok() {
+        if fs::symlink_metadata(&self.path).map(inode).ok() == self.locked_file.metadata().map(inode).ok() {
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -78,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_a_power_failure_zeroed_is_replaced() {
+    fn zero_filled_pid_file_is_replaced() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), [0; 5]).unwrap();
         let _pidfile = Pidfile::write(file.path()).unwrap();

@@ -66,12 +66,12 @@ fn draw(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
 }
 
 fn bar(read: u64, total: u64) -> String {
-    let done = (read.min(total) * BAR_WIDTH as u64 / total.max(1)) as usize;
+    let filled = (read.min(total) * BAR_WIDTH as u64 / total.max(1)) as usize;
     let percent = read.min(total) * 100 / total.max(1);
     format!(
         "reading the WAL [{}{}] {percent:3} % of {} MiB",
-        "#".repeat(done),
-        "-".repeat(BAR_WIDTH - done),
+        "#".repeat(filled),
+        "-".repeat(BAR_WIDTH - filled),
         total >> 20
     )
 }

@@ -29,9 +29,9 @@ impl Default for RecentWarnings {
 
 impl RecentWarnings {
     fn add(&self, mut line: Warning) {
-        while let Err(flume::TrySendError::Full(back)) = self.sender.try_send(line) {
+        while let Err(flume::TrySendError::Full(unsent)) = self.sender.try_send(line) {
             let _ = self.receiver.try_recv();
-            line = back;
+            line = unsent;
         }
     }
 
@@ -45,7 +45,7 @@ impl RecentWarnings {
 
 impl<S: Subscriber> Layer<S> for RecentWarnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut parts = Parts::default();
+        let mut parts = EventFields::default();
         event.record(&mut parts);
         let time_ms =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
@@ -56,12 +56,12 @@ impl<S: Subscriber> Layer<S> for RecentWarnings {
 
 /// A log event's message and fields.
 #[derive(Default)]
-struct Parts {
+struct EventFields {
     text: String,
     fields: Vec<(&'static str, String)>,
 }
 
-impl Visit for Parts {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         match field.name() {
             "message" => _ = write!(self.text, "{value:?}"),

@@ -38,8 +38,8 @@ mod tests {
         let name = format!("tidemark-{}", path.display());
         let by_path = UnixDatagram::bind(&path).unwrap();
         let by_name = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        for (socket, given) in [(by_path, path.into_os_string()), (by_name, format!("@{name}").into())] {
-            send(&given, READY).unwrap();
+        for (socket, address) in [(by_path, path.into_os_string()), (by_name, format!("@{name}").into())] {
+            send(&address, READY).unwrap();
             let mut received = [0; 64];
             let bytes = socket.recv(&mut received).unwrap();
             assert_eq!(&received[..bytes], READY.as_bytes());

@@ -38,23 +38,25 @@ pub(crate) fn validate_config(tls: &Tls) -> Result<(), String> {
 
 /// Returns the HTTP listener's TLS configuration, if HTTPS is enabled.
 pub(crate) fn for_http(config: &Config) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
-    let rules = TlsPolicy::new(&config.tls)?;
+    let policy = TlsPolicy::new(&config.tls)?;
     let http = &config.http;
-    let server = || rules.server("http.https-certificate", &http.https_certificate, &http.https_private_key);
+    let server = || policy.server("http.https-certificate", &http.https_certificate, &http.https_private_key);
     http.https_enabled.then(server).transpose()
 }
 
 /// Returns the TLS configurations of the TCP and OpenTSDB listeners.
 pub(crate) fn for_inputs(config: &Config) -> Result<InputTls, String> {
-    let rules = TlsPolicy::new(&config.tls)?;
+    let policy = TlsPolicy::new(&config.tls)?;
     let tcp = config.tcp.iter().map(|section| {
-        let is_on = section.enabled && section.tls_enabled;
-        is_on.then(|| rules.server("tcp.certificate", &section.certificate, &section.private_key)).transpose()
+        let is_enabled = section.enabled && section.tls_enabled;
+        is_enabled
+            .then(|| policy.server("tcp.certificate", &section.certificate, &section.private_key))
+            .transpose()
     });
     let opentsdb = config.opentsdb.iter().map(|section| {
-        let is_on = section.enabled && section.tls_enabled;
-        is_on
-            .then(|| rules.server("opentsdb.certificate", &section.certificate, &section.private_key))
+        let is_enabled = section.enabled && section.tls_enabled;
+        is_enabled
+            .then(|| policy.server("opentsdb.certificate", &section.certificate, &section.private_key))
             .transpose()
     });
     Ok(InputTls {
@@ -75,8 +77,8 @@ pub(crate) fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::Clien
 /// Returns the TLS configuration for connections between nodes, if a certificate is configured.
 pub(crate) fn for_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
     let section = &config.nodes;
-    let is_on = !section.certificate.as_os_str().is_empty();
-    is_on
+    let is_enabled = !section.certificate.as_os_str().is_empty();
+    is_enabled
         .then(|| TlsPolicy::new(&config.tls)?.nodes(&section.certificate, &section.private_key, &section.ca))
         .transpose()
 }
@@ -96,20 +98,20 @@ impl TlsPolicy {
         }
         let mut provider = rustls::crypto::ring::default_provider();
         if !tls.ciphers.is_empty() {
-            let known: Vec<String> =
+            let supported: Vec<String> =
                 provider.cipher_suites.iter().map(|suite| format!("{:?}", suite.suite())).collect();
             for cipher in &tls.ciphers {
-                if !known.iter().any(|known| is_named(known, cipher)) {
+                if !supported.iter().any(|supported| is_same_cipher(supported, cipher)) {
                     return Err(format!(
                         "tls.ciphers: {cipher} is not supported; supported ciphers are {}",
-                        known.join(", ")
+                        supported.join(", ")
                     ));
                 }
             }
             // TLS 1.3 suites are not configurable, as in InfluxDB.
             provider.cipher_suites.retain(|suite| {
                 let name = format!("{:?}", suite.suite());
-                suite.tls13().is_some() || tls.ciphers.iter().any(|cipher| is_named(&name, cipher))
+                suite.tls13().is_some() || tls.ciphers.iter().any(|cipher| is_same_cipher(&name, cipher))
             });
         }
         Ok(Self { provider: Arc::new(provider), versions })
@@ -134,8 +136,8 @@ impl TlsPolicy {
             trusted.add_parsable_certificates(CertificateDer::pem_slice_iter(&system_bundle).flatten());
         } else {
             let with_key = |message: String| format!("subscriber.ca-certs {message}");
-            let given = pem::certificates(Path::new(ca_certs)).map_err(with_key)?;
-            if trusted.add_parsable_certificates(given).0 == 0 {
+            let ca_certificates = pem::certificates(Path::new(ca_certs)).map_err(with_key)?;
+            if trusted.add_parsable_certificates(ca_certificates).0 == 0 {
                 return Err(with_key(format!("{ca_certs}: no valid X.509 v3 certificate found")));
             }
         }
@@ -245,29 +247,31 @@ fn version(text: &str, key: &str) -> Result<Option<u8>, String> {
 }
 
 /// Compares cipher suite names. Configurations write TLS 1.3 suites as `TLS_…`, and rustls as `TLS13_…`.
-fn is_named(known: &str, wanted: &str) -> bool {
-    known.eq_ignore_ascii_case(wanted)
-        || known.strip_prefix("TLS13_").is_some_and(|known| wanted.strip_prefix("TLS_") == Some(known))
+fn is_same_cipher(supported: &str, configured: &str) -> bool {
+    supported.eq_ignore_ascii_case(configured)
+        || supported
+            .strip_prefix("TLS13_")
+            .is_some_and(|supported| configured.strip_prefix("TLS_") == Some(supported))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn rules(ciphers: &[&str], min: &str, max: &str) -> Result<TlsPolicy, String> {
+    fn policy(ciphers: &[&str], min: &str, max: &str) -> Result<TlsPolicy, String> {
         let ciphers = ciphers.iter().map(|&cipher| cipher.to_owned()).collect();
         TlsPolicy::new(&Tls { ciphers, min_version: min.to_owned(), max_version: max.to_owned() })
     }
 
     #[test]
     fn versions_and_ciphers_are_applied_or_rejected() {
-        assert_eq!(rules(&[], "", "").unwrap().versions.len(), 2);
-        assert_eq!(rules(&[], "tls1.3", "").unwrap().versions, [&TLS13]);
-        assert_eq!(rules(&[], "", "TLS1.2").unwrap().versions, [&TLS12]);
-        assert!(rules(&[], "tls1.0", "").is_err());
-        assert!(rules(&[], "tls1.3", "tls1.2").is_err());
-        assert!(rules(&["TLS_RSA_WITH_RC4_128_SHA"], "", "").is_err());
-        let chosen = rules(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"], "", "").unwrap();
+        assert_eq!(policy(&[], "", "").unwrap().versions.len(), 2);
+        assert_eq!(policy(&[], "tls1.3", "").unwrap().versions, [&TLS13]);
+        assert_eq!(policy(&[], "", "TLS1.2").unwrap().versions, [&TLS12]);
+        assert!(policy(&[], "tls1.0", "").is_err());
+        assert!(policy(&[], "tls1.3", "tls1.2").is_err());
+        assert!(policy(&["TLS_RSA_WITH_RC4_128_SHA"], "", "").is_err());
+        let chosen = policy(&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"], "", "").unwrap();
         assert_eq!(chosen.provider.cipher_suites.iter().filter(|suite| suite.tls13().is_none()).count(), 1);
     }
 }

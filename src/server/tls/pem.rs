@@ -33,7 +33,7 @@ pub(crate) fn read(
 
 /// Returns the first private key in a PEM file.
 pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let text = bytes(file)?;
+    let text = read_file(file)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
         let cause = match error {
             _ if contains(&text, b"ENCRYPTED") => {
@@ -58,18 +58,18 @@ fn describe(error: &pem::Error) -> String {
 /// Returns all certificates in a PEM file. Fails if there are none.
 pub(crate) fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let with_path = |message: &str| format!("{}: {message}", file.display());
-    let text = bytes(file)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-    match found {
-        Ok(found) if found.is_empty() => {
+    let text = read_file(file)?;
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    match parsed {
+        Ok(parsed) if parsed.is_empty() => {
             Err(with_path("no certificate found; expected PEM format (-----BEGIN CERTIFICATE-----)"))
         }
-        Ok(found) => Ok(found),
+        Ok(parsed) => Ok(parsed),
         Err(error) => Err(with_path(&describe(&error))),
     }
 }
 
-fn bytes(file: &Path) -> Result<Vec<u8>, String> {
+fn read_file(file: &Path) -> Result<Vec<u8>, String> {
     match file.as_os_str().is_empty() {
         true => Err("TLS is enabled but no certificate is configured".to_owned()),
         false => fs::read(file).map_err(|error| format!("{}: {error}", file.display())),
@@ -118,17 +118,17 @@ VA==
     const ENCRYPTED: &str =
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
 
-    fn check(certificate: &str, key: &str, want: Result<(), &str>) {
+    fn check(certificate: &str, key: &str, expected: Result<(), &str>) {
         let dir = tempfile::tempdir().unwrap();
-        let (first, second) = (dir.path().join("certificate"), dir.path().join("key"));
-        fs::write(&first, certificate).unwrap();
-        fs::write(&second, key).unwrap();
-        let second = if key.is_empty() { Path::new("") } else { &second };
-        let got = read(&rustls::crypto::ring::default_provider(), &first, second);
-        match (got, want) {
+        let (certificate_path, key_path) = (dir.path().join("certificate"), dir.path().join("key"));
+        fs::write(&certificate_path, certificate).unwrap();
+        fs::write(&key_path, key).unwrap();
+        let key_path = if key.is_empty() { Path::new("") } else { &key_path };
+        let actual = read(&rustls::crypto::ring::default_provider(), &certificate_path, key_path);
+        match (actual, expected) {
             (Ok(_), Ok(())) => {}
-            (Err(error), Err(want)) => assert!(error.contains(want), "{error}"),
-            (got, want) => panic!("got error {:?}, expected {want:?}", got.err()),
+            (Err(error), Err(expected)) => assert!(error.contains(expected), "{error}"),
+            (actual, expected) => panic!("got error {:?}, expected {expected:?}", actual.err()),
         }
     }
 

@@ -61,7 +61,7 @@ pub(crate) struct RunRequest {
     pub name: String,
     /// The time to use as the current time, in nanoseconds.
     pub time: i64,
-    pub done: flume::Sender<Result<(), String>>,
+    pub reply: flume::Sender<Result<(), String>>,
 }
 
 /// The `[continuous_queries]` configuration.
@@ -76,21 +76,21 @@ pub(crate) struct Settings {
 /// Rejects all run requests. Used while this node is not the leader.
 pub(crate) async fn reject_requests(requests: flume::Receiver<RunRequest>) {
     while let Ok(request) = requests.recv_async().await {
-        let _ = request.done.send(Err("continuous queries run only on the leader".to_owned()));
+        let _ = request.reply.send(Err("continuous queries run only on the leader".to_owned()));
     }
 }
 
-type Key = (DatabaseId, String);
+type QueryKey = (DatabaseId, String);
 
 /// The progress of one continuous query.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Progress {
     last_run: Option<i64>,
-    pending: TimeRangeSet,
+    pending_ranges: TimeRangeSet,
     /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
     /// data has expired, because otherwise a window as long as the retention period would never be computed.
     /// Not persisted.
-    scheduled: TimeRangeSet,
+    scheduled_ranges: TimeRangeSet,
     error: String,
     /// Whether the last round left work unfinished.
     has_backlog: bool,
@@ -98,7 +98,7 @@ struct Progress {
 
 /// One continuous query within a round.
 struct Job {
-    key: Key,
+    key: QueryKey,
     database: String,
     definition: Definition,
     is_due: bool,
@@ -109,9 +109,9 @@ pub(crate) struct Service {
     pub executor: Executor,
     pub writer: std::rc::Rc<Writer<WriteBackend>>,
     pub settings: Settings,
-    progress: BTreeMap<Key, Progress>,
+    progress: BTreeMap<QueryKey, Progress>,
     /// Each query's text and its parsed definition.
-    definitions: BTreeMap<Key, (String, Definition)>,
+    definitions: BTreeMap<QueryKey, (String, Definition)>,
     /// Whether any core may have watches installed, including those of a former leader.
     is_watching: bool,
     other_nodes: OtherNodes,
@@ -126,12 +126,12 @@ impl Service {
         writer: std::rc::Rc<Writer<WriteBackend>>,
         settings: Settings,
     ) -> Self {
-        let data = cores.view().current();
-        let progress = data.continuous_query_runs.iter().map(|run| {
+        let meta = cores.view().current();
+        let progress = meta.continuous_query_runs.iter().map(|run| {
             let progress = Progress {
                 last_run: (run.last_run != NEVER).then_some(run.last_run),
-                pending: TimeRangeSet::new(&run.recompute),
-                scheduled: TimeRangeSet::default(),
+                pending_ranges: TimeRangeSet::new(&run.recompute),
+                scheduled_ranges: TimeRangeSet::default(),
                 error: run.error.clone(),
                 has_backlog: false,
             };
@@ -180,8 +180,8 @@ impl Service {
 
     /// Returns whether there are no continuous queries and no leftover state to clean up.
     fn is_idle(&self) -> bool {
-        let data = self.cores.view().current();
-        data.databases.iter().all(|database| database.continuous_queries.is_empty())
+        let meta = self.cores.view().current();
+        meta.databases.iter().all(|database| database.continuous_queries.is_empty())
             && self.progress.is_empty()
             && self.definitions.is_empty()
             && !self.is_watching
@@ -192,20 +192,20 @@ impl Service {
         match run_request {
             Some(request) => {
                 let result = self.run_now(&request).await;
-                let _ = request.done.send(result);
+                let _ = request.reply.send(result);
             }
-            None => self.round(self.cores.runtime().wall_ns()).await,
+            None => self.run_scheduled_round(self.cores.runtime().wall_ns()).await,
         }
         self
     }
 
     /// Runs the queries that match `request`, even if they are not due.
     async fn run_now(&mut self, request: &RunRequest) -> Result<(), String> {
-        let data = self.cores.view().current();
-        if !request.database.is_empty() && data.database(&request.database).is_none() {
+        let meta = self.cores.view().current();
+        if !request.database.is_empty() && meta.database(&request.database).is_none() {
             return Err(format!("database not found: {}", request.database));
         }
-        for database in &data.databases {
+        for database in &meta.databases {
             for query in &database.continuous_queries {
                 let is_selected = (request.database.is_empty() || request.database == database.name)
                     && (request.name.is_empty() || request.name == query.name);
@@ -216,38 +216,38 @@ impl Service {
                 }
             }
         }
-        self.compute(request.time).await;
+        self.run_round(request.time).await;
         Ok(())
     }
 
     /// Runs a scheduled round.
-    async fn round(&mut self, now: i64) {
-        self.compute(now).await;
+    async fn run_scheduled_round(&mut self, now: i64) {
+        self.run_round(now).await;
         self.last_round_at = Some(now);
     }
 
     /// Performs steps 1 to 4 of a round.
-    async fn compute(&mut self, now: i64) {
-        let data = self.cores.view().current();
-        let before = self.progress.clone();
-        let jobs = self.jobs(&data, now);
+    async fn run_round(&mut self, now: i64) {
+        let meta = self.cores.view().current();
+        let previous_progress = self.progress.clone();
+        let jobs = self.plan_jobs(&meta, now);
         if jobs.is_empty() && !self.is_watching {
             return;
         }
-        self.exchange_late(&data, &jobs).await;
+        self.exchange_watches(&meta, &jobs).await;
         for job in &jobs {
             if job.is_due || self.progress[&job.key].has_backlog {
                 self.run_job(job, now).await;
             }
         }
-        self.persist_progress(&before).await;
+        self.persist_progress(&previous_progress).await;
     }
 
     /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
     /// failed.
-    fn jobs(&mut self, data: &ClusterMeta, now: i64) -> Vec<Job> {
+    fn plan_jobs(&mut self, meta: &ClusterMeta, now: i64) -> Vec<Job> {
         let mut jobs = Vec::new();
-        for database in &data.databases {
+        for database in &meta.databases {
             for info in &database.continuous_queries {
                 let key = (database.id, info.name.clone());
                 let is_new = !self.progress.contains_key(&key);
@@ -275,19 +275,19 @@ impl Service {
                 }
                 let run = match self.last_round_at {
                     Some(last_round_at) if is_new => Some(definition.first_run(last_round_at, now)),
-                    _ => definition.due(progress.last_run, now),
+                    _ => definition.due_run(progress.last_run, now),
                 };
                 if let Some(run) = run {
                     let range = limit_catch_up(&definition, definition.range(run, now), &info.name);
-                    progress.pending.add(range);
-                    progress.scheduled.add(range);
+                    progress.pending_ranges.add(range);
+                    progress.scheduled_ranges.add(range);
                     progress.last_run = Some(definition.last_run(now));
                 }
                 jobs.push(Job { key, database: database.name.clone(), definition, is_due: run.is_some() });
             }
         }
-        let exists = |key: &Key| {
-            data.database_by_id(key.0)
+        let exists = |key: &QueryKey| {
+            meta.database_by_id(key.0)
                 .is_some_and(|database| database.continuous_queries.iter().any(|query| query.name == key.1))
         };
         self.progress.retain(|key, _| exists(key));
@@ -296,7 +296,7 @@ impl Service {
     }
 
     /// Installs new watches and collects late points (step 2).
-    async fn exchange_late(&mut self, data: &ClusterMeta, jobs: &[Job]) {
+    async fn exchange_watches(&mut self, meta: &ClusterMeta, jobs: &[Job]) {
         let mut watches = Vec::new();
         let recomputing = || jobs.iter().filter(|job| job.definition.recomputes_late_points());
         let in_cycle = cycles::in_cycle(&recomputing().map(|job| &job.definition).collect::<Vec<_>>());
@@ -309,22 +309,25 @@ impl Service {
                     retention_policy: source.retention_policy,
                     measurement: source.measurement,
                     before: job.definition.closed_before(last_run),
-                    grain: job.definition.grain(),
+                    granularity_ns: job.definition.granularity(),
                 });
             }
         }
         self.is_watching = !watches.is_empty();
-        let mut marks = late_points::exchange_on_all_cores(&self.cores, &watches).await;
+        let mut late_ranges = late_points::exchange_on_all_cores(&self.cores, &watches).await;
         if let Some(nodes) = self.executor.nodes() {
-            let members: Vec<_> = data.nodes.iter().map(|node| node.id).collect();
-            marks.extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
+            let members: Vec<_> = meta.nodes.iter().map(|node| node.id).collect();
+            late_ranges
+                .extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
         }
         for job in jobs {
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
             let Some(last_run) = progress.last_run else { continue };
             let id = watch_id(&job.key);
-            let ranges = marks.iter().filter(|mark| mark.watch_id == id).flat_map(|mark| &mark.ranges);
-            ranges.for_each(|late| progress.pending.add(job.definition.recompute_range(*late, last_run)));
+            let ranges = late_ranges.iter().filter(|mark| mark.watch_id == id).flat_map(|mark| &mark.ranges);
+            ranges.for_each(|late| {
+                progress.pending_ranges.add(job.definition.recompute_range(*late, last_run))
+            });
         }
     }
 
@@ -334,8 +337,8 @@ impl Service {
         // Late ranges have a fixed granularity, but window lengths can vary, so align them to window
         // boundaries.
         let widened: Vec<_> =
-            progress.pending.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
-        progress.pending = TimeRangeSet::new(&widened);
+            progress.pending_ranges.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
+        progress.pending_ranges = TimeRangeSet::new(&widened);
         progress.has_backlog = false;
         for _ in 0..STATEMENTS_MAX {
             let Some(range) = self.next_range(job, now) else { break };
@@ -347,13 +350,13 @@ impl Service {
                 Err(error) => return self.record_failure(&job.key, &job.database, error),
             }
             if let Some(progress) = self.progress.get_mut(&job.key) {
-                progress.pending.remove(part);
-                progress.scheduled.remove(part);
+                progress.pending_ranges.remove(part);
+                progress.scheduled_ranges.remove(part);
                 progress.error.clear();
             }
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
-            progress.has_backlog = !progress.pending.is_empty();
+            progress.has_backlog = !progress.pending_ranges.is_empty();
         }
     }
 
@@ -363,9 +366,9 @@ impl Service {
         let progress = self.progress.get_mut(&job.key)?;
         // Retention uses the wall clock, even if a run request specifies an earlier time.
         let now = now.max(self.cores.runtime().wall_ns());
-        remove_expired(&mut progress.pending, &job.definition, &self.cores.view().current(), now);
-        progress.scheduled.as_slice().iter().for_each(|range| progress.pending.add(*range));
-        progress.pending.as_slice().last().copied()
+        remove_expired(&mut progress.pending_ranges, &job.definition, &self.cores.view().current(), now);
+        progress.scheduled_ranges.as_slice().iter().for_each(|range| progress.pending_ranges.add(*range));
+        progress.pending_ranges.as_slice().last().copied()
     }
 
     async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<(), String> {
@@ -396,7 +399,7 @@ impl Service {
     }
 
     /// Writes a `cq_query` point if `query-stats-enabled` is set.
-    async fn write_statistics(&self, job: &Job, range: TimeRange, written: u64, took_ns: u64) {
+    async fn write_statistics(&self, job: &Job, range: TimeRange, written: u64, duration_ns: u64) {
         let Some(database) = &self.settings.statistics_database else { return };
         let now = self.cores.runtime().wall_ns();
         let mut line = b"cq_query".to_vec();
@@ -404,7 +407,7 @@ impl Service {
         tidemark_line_protocol::format::put_tag(&mut line, b"db", job.database.as_bytes());
         line.extend_from_slice(
             format!(
-                " durationNs={took_ns}i,pointsWrittenOK={written}i,startTime={}i,endTime={}i {now}\n",
+                " durationNs={duration_ns}i,pointsWrittenOK={written}i,startTime={}i,endTime={}i {now}\n",
                 range.start, range.end
             )
             .as_bytes(),
@@ -423,7 +426,7 @@ impl Service {
         }
     }
 
-    fn record_failure(&mut self, key: &Key, database: &str, error: String) {
+    fn record_failure(&mut self, key: &QueryKey, database: &str, error: String) {
         tracing::warn!(name = %key.1, database, %error, "continuous query failed");
         counters::add(&self.cores.counters().continuous_queries_failed, 1);
         if let Some(progress) = self.progress.get_mut(key) {
@@ -437,14 +440,15 @@ impl Service {
     }
 
     /// Persists the progress that differs from `previous_progress` (step 4).
-    async fn persist_progress(&self, before: &BTreeMap<Key, Progress>) {
-        let changed = self.progress.iter().filter(|(key, progress)| before.get(*key) != Some(progress));
+    async fn persist_progress(&self, previous_progress: &BTreeMap<QueryKey, Progress>) {
+        let changed =
+            self.progress.iter().filter(|(key, progress)| previous_progress.get(*key) != Some(progress));
         let runs: Vec<_> = changed
             .map(|(key, progress)| ContinuousQueryRun {
                 database: key.0,
                 name: key.1.clone(),
                 last_run: progress.last_run.unwrap_or(NEVER),
-                recompute: progress.pending.as_slice().to_vec(),
+                recompute: progress.pending_ranges.as_slice().to_vec(),
                 error: progress.error.clone(),
             })
             .collect();
@@ -459,24 +463,24 @@ impl Service {
 
 /// Returns the id of a query's watches. It is the same in every round and on every leader, so that delayed
 /// responses can still be matched to the query. A collision only causes unnecessary recomputation.
-fn watch_id((database, name): &Key) -> u32 {
+fn watch_id((database, name): &QueryKey) -> u32 {
     xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
 }
 
 /// Removes from `ranges` every window whose source data may be incomplete because of retention.
-fn remove_expired(ranges: &mut TimeRangeSet, definition: &Definition, data: &ClusterMeta, now: i64) {
+fn remove_expired(ranges: &mut TimeRangeSet, definition: &Definition, meta: &ClusterMeta, now: i64) {
     for source in definition.sources() {
-        let Some(policy) = data.retention_policy(&source.database, &source.retention_policy) else {
+        let Some(policy) = meta.retention_policy(&source.database, &source.retention_policy) else {
             continue;
         };
-        let oldest = policy.retention_cutoff(now);
-        if oldest > i64::MIN {
-            ranges.remove_before(definition.windows_reading(TimeRange::new(oldest - 1, oldest)).end);
+        let cutoff = policy.retention_cutoff(now);
+        if cutoff > i64::MIN {
+            ranges.remove_before(definition.windows_reading(TimeRange::new(cutoff - 1, cutoff)).end);
         }
         // Also exclude shard groups that were dropped, or that expired under a shorter retention duration.
         // The stored results include their points, and a recomputation would not.
         for group in
-            policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > oldest)
+            policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > cutoff)
         {
             ranges.remove(definition.windows_reading(group.range()));
         }
@@ -517,21 +521,21 @@ mod tests {
     use tidemark_meta::ContinuousQueryInfo;
     use tidemark_meta::apply::apply;
 
-    use super::super::precreate::tests::{HOUR, with_group};
+    use super::super::precreate::tests::{HOUR, meta_with_group};
     use super::*;
 
     #[test]
     fn deleted_group_stays_expired_under_a_longer_policy() {
-        let (mut data, group) = with_group(0, 1_000 * HOUR);
-        apply(&mut data, &Command::DeleteShardGroup { id: group.id, now: group.end })
+        let (mut meta, group) = meta_with_group(0, 1_000 * HOUR);
+        apply(&mut meta, &Command::DeleteShardGroup { id: group.id, now: group.end })
             .expect("failed to apply the command");
-        let policy = &data.retention_policy("db", "").expect("retention policy not found").name;
+        let policy = &meta.retention_policy("db", "").expect("retention policy not found").name;
         let select = format!("SELECT sum(v) INTO db.{policy}.n FROM db.{policy}.m GROUP BY time(2h, 1h)");
         let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
         let definition = Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
             .expect("failed to parse the continuous query");
         let mut ranges = TimeRangeSet::new(&[TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR)]);
-        remove_expired(&mut ranges, &definition, &data, group.end);
+        remove_expired(&mut ranges, &definition, &meta, group.end);
         assert_eq!(ranges.as_slice(), [TimeRange::new(group.end + HOUR, group.end + 3 * HOUR)]);
     }
 }

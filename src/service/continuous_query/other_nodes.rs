@@ -15,7 +15,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_runtime::{Priority, Runtime};
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::{LateMark, LateWatch};
+use crate::cores::{LateRanges, LateWatch};
 use crate::statement::cluster_queries::NodeRequest;
 
 /// How long a round waits for a node. A later response is used by a later round.
@@ -27,13 +27,13 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The leader's state for every other node.
 #[derive(Default)]
 pub(crate) struct OtherNodes {
-    by_node: BTreeMap<NodeId, Exchange>,
+    by_node: BTreeMap<NodeId, NodeExchange>,
 }
 
 #[derive(Default)]
-struct Exchange {
+struct NodeExchange {
     /// The request in flight. It disconnects if the request fails.
-    response: Option<flume::Receiver<Vec<LateMark>>>,
+    response: Option<flume::Receiver<Vec<LateRanges>>>,
 }
 
 impl OtherNodes {
@@ -44,25 +44,25 @@ impl OtherNodes {
         runtime: &Runtime,
         members: &[NodeId],
         watches: &[LateWatch],
-    ) -> Vec<LateMark> {
+    ) -> Vec<LateRanges> {
         self.by_node.retain(|node, _| members.contains(node));
         for node in members.iter().filter(|node| **node != nodes.local_id()) {
             self.by_node.entry(*node).or_default();
         }
         let exchanges = self.by_node.iter_mut().map(|(node, exchange)| async move {
-            let mut marks = exchange.earlier_marks();
-            marks.extend(exchange.call(nodes, runtime, *node, watches).await.unwrap_or_default());
-            marks
+            let mut late_ranges = exchange.take_delayed_response();
+            late_ranges.extend(exchange.call(nodes, runtime, *node, watches).await.unwrap_or_default());
+            late_ranges
         });
         join_all(exchanges.collect()).await.into_iter().flatten().collect()
     }
 }
 
-impl Exchange {
+impl NodeExchange {
     /// Returns the response to an earlier round's request, if it has arrived since.
-    fn earlier_marks(&mut self) -> Vec<LateMark> {
-        let ended = self.response.take_if(|response| !response.is_empty() || response.is_disconnected());
-        ended.and_then(|response| response.try_recv().ok()).unwrap_or_default()
+    fn take_delayed_response(&mut self) -> Vec<LateRanges> {
+        let completed = self.response.take_if(|response| !response.is_empty() || response.is_disconnected());
+        completed.and_then(|response| response.try_recv().ok()).unwrap_or_default()
     }
 
     /// Sends `watches` to the node and returns its recorded ranges. Returns `None` if the node is
@@ -73,7 +73,7 @@ impl Exchange {
         runtime: &Runtime,
         node: NodeId,
         watches: &[LateWatch],
-    ) -> Option<Vec<LateMark>> {
+    ) -> Option<Vec<LateRanges>> {
         if self.response.is_some() || nodes.state(node) == NodeState::Unreachable {
             return None;
         }
@@ -85,8 +85,8 @@ impl Exchange {
         );
         let (sender, response) = flume::bounded(1);
         runtime.spawn(Priority::Control, async move {
-            if let Some(marks) = call.await.ok().and_then(|bytes| decode_exact(&bytes).ok()) {
-                let _ = sender.try_send(marks);
+            if let Some(late_ranges) = call.await.ok().and_then(|bytes| decode_exact(&bytes).ok()) {
+                let _ = sender.try_send(late_ranges);
             }
         });
         let response = self.response.insert(response);

@@ -34,8 +34,8 @@ pub(crate) struct Definition {
     windows: Windows,
     interval: i64,
     /// The run schedule: `RESAMPLE EVERY`, or the window interval by default.
-    runs: Windows,
-    every: i64,
+    run_schedule: Windows,
+    run_interval: i64,
     /// `RESAMPLE FOR`, or by default the longer of the window interval and the run interval.
     look_back: i64,
     /// `None` if the history is unbounded. Late points are then ignored.
@@ -87,12 +87,12 @@ impl Definition {
         let windows = |every| unbounded_windows(every, offset, compiled.zone);
         let (windows, runs) = (windows(interval), windows(every));
         let history = History::of(&select, interval);
-        Ok(Self { windows, runs, select, interval, every, look_back, history })
+        Ok(Self { windows, run_schedule: runs, select, interval, run_interval: every, look_back, history })
     }
 
     /// Returns the time of the due run, if any. Returns `now` if the query has never run or the clock has
     /// moved back before its last run.
-    pub(crate) fn due(&self, last_run: Option<i64>, now: i64) -> Option<i64> {
+    pub(crate) fn due_run(&self, last_run: Option<i64>, now: i64) -> Option<i64> {
         match last_run {
             Some(last) if last <= now => Some(self.run_after(last)).filter(|next| *next <= now),
             _ => Some(now),
@@ -107,13 +107,13 @@ impl Definition {
 
     /// Returns the time range that a run computes, which may be empty.
     pub(crate) fn range(&self, run: i64, now: i64) -> TimeRange {
-        let end = now.saturating_add(self.interval - self.every.min(self.interval));
+        let end = now.saturating_add(self.interval - self.run_interval.min(self.interval));
         TimeRange::new(self.range_start(run), self.windows.start_of(end))
     }
 
     /// Returns the `last_run` value to record for a run at `now`.
     pub(crate) fn last_run(&self, now: i64) -> i64 {
-        self.runs.start_of(now)
+        self.run_schedule.start_of(now)
     }
 
     /// Returns the time before which no future scheduled run computes any window.
@@ -122,7 +122,7 @@ impl Definition {
     }
 
     fn run_after(&self, last_run: i64) -> i64 {
-        self.runs.bounds(last_run).1
+        self.run_schedule.bounds(last_run).1
     }
 
     fn range_start(&self, run: i64) -> i64 {
@@ -174,14 +174,14 @@ impl Definition {
     }
 
     /// Returns a length in nanoseconds that divides the distance between any two window boundaries.
-    pub(crate) fn grain(&self) -> i64 {
+    pub(crate) fn granularity(&self) -> i64 {
         // Euclid's algorithm. Daylight saving time changes the length of some windows.
-        let (mut grain, mut rest) =
+        let (mut divisor, mut remainder) =
             (self.interval, if self.windows.zone.is_some() { ZONE_STEP_NS } else { 0 });
-        while rest != 0 {
-            (grain, rest) = (rest, grain % rest);
+        while remainder != 0 {
+            (divisor, remainder) = (remainder, divisor % remainder);
         }
-        grain
+        divisor
     }
 
     /// Returns the newest windows of `range`, at most `windows_max`.
@@ -194,9 +194,9 @@ impl Definition {
     /// Returns the `SELECT` with its time condition replaced by `range`.
     pub(crate) fn select_over(&self, range: TimeRange, now: i64) -> Result<Statement, String> {
         let mut select = self.select.clone();
-        let clock = TimeContext { now, zone: self.windows.zone };
+        let time_context = TimeContext { now, zone: self.windows.zone };
         let (condition, _) =
-            condition::split(select.condition.as_deref(), clock).map_err(|error| error.to_string())?;
+            condition::split(select.condition.as_deref(), time_context).map_err(|error| error.to_string())?;
         let bound = |op, time| Expr::binary(op, Expr::var("time"), Expr::Time(time));
         let time = Expr::binary(
             BinaryOp::And,
@@ -276,14 +276,14 @@ mod tests {
     }
 
     /// Checks the due run's range and the new `last_run`. `now` is in seconds; other times are in minutes.
-    fn check(query: &Definition, last_run: Option<i64>, now: i64, want: Option<(i64, i64, i64)>) {
+    fn check(query: &Definition, last_run: Option<i64>, now: i64, expected: Option<(i64, i64, i64)>) {
         let now = now * SECOND;
-        let run = query.due(last_run.map(|minutes| minutes * MINUTE), now);
-        let got = run.map(|run| {
+        let run = query.due_run(last_run.map(|minutes| minutes * MINUTE), now);
+        let actual = run.map(|run| {
             let range = query.range(run, now);
             (range.start / MINUTE, range.end / MINUTE, query.last_run(now) / MINUTE)
         });
-        assert_eq!(got, want, "last run {last_run:?}, now {now}");
+        assert_eq!(actual, expected, "last run {last_run:?}, now {now}");
     }
 
     #[test]
@@ -321,15 +321,15 @@ mod tests {
         check(&for_an_hour, Some(60), 70 * 60, Some((10, 70, 70)));
         assert_eq!(for_an_hour.closed_before(70 * MINUTE), 20 * MINUTE);
         // If runs are more frequent than windows, the open window is computed too.
-        let often = query("RESAMPLE EVERY 5m", "time(10m)");
-        check(&often, Some(60), 65 * 60, Some((60, 70, 65)));
-        check(&often, Some(65), 70 * 60, Some((60, 70, 70)));
+        let frequent = query("RESAMPLE EVERY 5m", "time(10m)");
+        check(&frequent, Some(60), 65 * 60, Some((60, 70, 65)));
+        check(&frequent, Some(65), 70 * 60, Some((60, 70, 70)));
         // If runs are less frequent, each covers all windows since the last.
-        let seldom = query("RESAMPLE EVERY 30m", "time(10m)");
-        check(&seldom, Some(60), 89 * 60, None);
-        check(&seldom, Some(60), 90 * 60, Some((60, 90, 90)));
-        let both = query("RESAMPLE EVERY 30m FOR 90m", "time(10m)");
-        check(&both, Some(60), 90 * 60, Some((0, 90, 90)));
+        let infrequent = query("RESAMPLE EVERY 30m", "time(10m)");
+        check(&infrequent, Some(60), 89 * 60, None);
+        check(&infrequent, Some(60), 90 * 60, Some((60, 90, 90)));
+        let every_and_for = query("RESAMPLE EVERY 30m FOR 90m", "time(10m)");
+        check(&every_and_for, Some(60), 90 * 60, Some((0, 90, 90)));
     }
 
     #[test]
@@ -340,11 +340,11 @@ mod tests {
         let zoned = query("", "time(1d) TZ('America/Los_Angeles')");
         // The day of 23 hours that begins 2000-04-02T08:00Z.
         let day = 954_662_400 * SECOND;
-        assert_eq!(zoned.due(Some(day), day + 23 * HOUR - 1), None);
-        let run = zoned.due(Some(day), day + 23 * HOUR).expect("no run is due");
+        assert_eq!(zoned.due_run(Some(day), day + 23 * HOUR - 1), None);
+        let run = zoned.due_run(Some(day), day + 23 * HOUR).expect("no run is due");
         assert_eq!(zoned.range(run, run), TimeRange::new(day, day + 23 * HOUR));
         assert_eq!(zoned.closed_before(day), day);
-        assert_eq!((offset.grain(), zoned.grain()), (10 * MINUTE, 15 * MINUTE));
+        assert_eq!((offset.granularity(), zoned.granularity()), (10 * MINUTE, 15 * MINUTE));
     }
 
     #[test]

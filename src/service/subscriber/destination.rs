@@ -44,11 +44,11 @@ pub(crate) struct Destination {
 /// The result of one send.
 #[derive(Debug)]
 pub(crate) enum SendOutcome {
-    Done,
+    Sent,
     /// A retry may succeed.
-    Failed(String),
+    TransientFailure(String),
     /// A retry would fail too.
-    Rejected(String),
+    PermanentFailure(String),
 }
 
 /// An open connection to a destination.
@@ -93,11 +93,11 @@ impl Destination {
     ) -> io::Result<Connection> {
         let address = self.resolve(runtime).await?;
         if self.scheme == Scheme::Udp {
-            let any = match address {
+            let bind_address = match address {
                 SocketAddr::V4(_) => SocketAddr::from(([0; 4], 0)),
                 SocketAddr::V6(_) => SocketAddr::from(([0; 16], 0)),
             };
-            return Ok(Connection::Udp(UdpSocket::new(bind_udp(any, 0)?), address));
+            return Ok(Connection::Udp(UdpSocket::new(bind_udp(bind_address, 0)?), address));
         }
         let mut stream = connector.connect(address).await?;
         if self.scheme == Scheme::Https {
@@ -112,8 +112,8 @@ impl Destination {
         let resolved = runtime.offload(move || name.to_socket_addrs().map(Iterator::collect::<Vec<_>>)).await;
         let addresses =
             resolved.ok_or_else(|| io::Error::other("name resolution is currently unavailable"))??;
-        let found = addresses.iter().find(|address| is_allowed(address.ip()));
-        found.copied().ok_or_else(|| match addresses.first() {
+        let allowed = addresses.iter().find(|address| is_allowed(address.ip()));
+        allowed.copied().ok_or_else(|| match addresses.first() {
             Some(address) => io::Error::other(format!(
                 "address {} is not allowed as a subscription destination",
                 address.ip()
@@ -135,10 +135,10 @@ impl Destination {
             Connection::Udp(socket, address) => {
                 for datagram in datagrams(lines) {
                     if let Err(error) = socket.send(datagram, *address).await {
-                        return SendOutcome::Failed(error.to_string());
+                        return SendOutcome::TransientFailure(error.to_string());
                     }
                 }
-                SendOutcome::Done
+                SendOutcome::Sent
             }
         }
     }
@@ -161,20 +161,20 @@ impl Destination {
         }
         let request = match request.body(Full::new(lines.clone())) {
             Ok(request) => request,
-            Err(error) => return SendOutcome::Rejected(error.to_string()),
+            Err(error) => return SendOutcome::PermanentFailure(error.to_string()),
         };
         match client.send(request).await {
-            Ok((status, _)) if status.is_success() => SendOutcome::Done,
+            Ok((status, _)) if status.is_success() => SendOutcome::Sent,
             Ok((status, text)) => {
                 let text = String::from_utf8_lossy(&text[..text.len().min(200)]).trim().to_owned();
                 let message = format!("{status}: {text}");
                 if status.is_server_error() {
-                    SendOutcome::Failed(message)
+                    SendOutcome::TransientFailure(message)
                 } else {
-                    SendOutcome::Rejected(message)
+                    SendOutcome::PermanentFailure(message)
                 }
             }
-            Err(error) => SendOutcome::Failed(error.to_string()),
+            Err(error) => SendOutcome::TransientFailure(error.to_string()),
         }
     }
 }
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn metadata_and_non_unicast_addresses_are_rejected() {
-        for (address, want) in [
+        for (address, expected) in [
             ("127.0.0.1", true),
             ("10.0.0.1", true),
             ("169.254.169.254", false),
@@ -294,7 +294,7 @@ mod tests {
             ("224.0.0.1", false),
             ("::1", true),
         ] {
-            assert_eq!(is_allowed(address.parse().expect("invalid IP address")), want, "{address}");
+            assert_eq!(is_allowed(address.parse().expect("invalid IP address")), expected, "{address}");
         }
     }
 

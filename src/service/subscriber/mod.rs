@@ -63,7 +63,7 @@ struct DestinationStats {
 struct Queue {
     subscription: Subscription,
     tap: Tap,
-    counts: Vec<Rc<DestinationStats>>,
+    stats: Vec<Rc<DestinationStats>>,
 }
 
 pub(crate) struct Subscriber {
@@ -80,18 +80,18 @@ impl Subscriber {
     }
 
     /// Starts queues for new subscriptions and stops those of dropped ones.
-    pub(crate) fn sync_with_metadata(&self, data: &ClusterMeta) {
-        let wanted = required_queues(data);
+    pub(crate) fn sync_with_metadata(&self, meta: &ClusterMeta) {
+        let required = required_queues(meta);
         let mut queues = self.queues.borrow_mut();
-        if queues.len() == wanted.len()
-            && queues.iter().zip(&wanted).all(|(queue, subscription)| queue.subscription == *subscription)
+        if queues.len() == required.len()
+            && queues.iter().zip(&required).all(|(queue, subscription)| queue.subscription == *subscription)
         {
             return;
         }
         let mut previous = std::mem::take(&mut *queues);
-        for subscription in wanted {
-            let known = previous.iter().position(|queue| queue.subscription == subscription);
-            let queue = match known {
+        for subscription in required {
+            let existing_index = previous.iter().position(|queue| queue.subscription == subscription);
+            let queue = match existing_index {
                 Some(at) => Some(previous.swap_remove(at)),
                 None => self.start(subscription),
             };
@@ -116,40 +116,40 @@ impl Subscriber {
             database: subscription.database.clone(),
             retention_policy: subscription.retention_policy.clone(),
             sender,
-            bytes: Rc::default(),
+            queued_bytes: Rc::default(),
             bytes_max: QUEUE_BYTES_MAX,
-            points_lost: Rc::default(),
+            points_dropped: Rc::default(),
         };
-        let counts: Vec<Rc<DestinationStats>> = destinations.iter().map(|_| Rc::default()).collect();
+        let stats: Vec<Rc<DestinationStats>> = destinations.iter().map(|_| Rc::default()).collect();
         let shared = Rc::new(QueueSender {
             cores: self.cores.clone(),
             settings: self.settings.clone(),
             subscription: subscription.clone(),
             destinations,
-            counts: counts.clone(),
-            bytes: Rc::clone(&tap.bytes),
-            next: Cell::new(0),
+            stats: stats.clone(),
+            queued_bytes: Rc::clone(&tap.queued_bytes),
+            next_destination: Cell::new(0),
             is_failing: Cell::new(false),
         });
         for _ in 0..self.settings.concurrency.max(1) {
             let (shared, receiver) = (Rc::clone(&shared), receiver.clone());
             self.cores.runtime().spawn(Priority::Background, async move { shared.send_all(receiver).await });
         }
-        Some(Queue { subscription, tap, counts })
+        Some(Queue { subscription, tap, stats })
     }
 
     /// Returns statistics per destination, in InfluxDB's format.
     pub(crate) fn statistics(&self) -> Vec<TaggedStats> {
         let queues = self.queues.borrow();
-        let mut all = vec![TaggedStats {
+        let mut statistics = vec![TaggedStats {
             name: "subscriber",
             tags: Vec::new(),
             values: vec![("createFailures", self.create_failures.get())],
         }];
         for queue in queues.iter() {
             let subscription = &queue.subscription;
-            for (url, counts) in subscription.urls.iter().zip(&queue.counts) {
-                all.push(TaggedStats {
+            for (url, stats) in subscription.urls.iter().zip(&queue.stats) {
+                statistics.push(TaggedStats {
                     name: "subscriber",
                     tags: vec![
                         ("database", subscription.database.clone()),
@@ -159,21 +159,21 @@ impl Subscriber {
                         ("retention_policy", subscription.retention_policy.clone()),
                     ],
                     values: vec![
-                        ("pointsWritten", counts.points.get()),
-                        ("writeFailures", counts.failures.get()),
-                        ("pointsDropped", queue.tap.points_lost.get()),
+                        ("pointsWritten", stats.points.get()),
+                        ("writeFailures", stats.failures.get()),
+                        ("pointsDropped", queue.tap.points_dropped.get()),
                     ],
                 });
             }
         }
-        all
+        statistics
     }
 }
 
 /// Returns the queues that the metadata requires.
-fn required_queues(data: &ClusterMeta) -> Vec<Subscription> {
-    let mut all = Vec::new();
-    for database in &data.databases {
+fn required_queues(meta: &ClusterMeta) -> Vec<Subscription> {
+    let mut queues = Vec::new();
+    for database in &meta.databases {
         for policy in &database.retention_policies {
             for info in &policy.subscriptions {
                 let queue_for = |urls: &[String]| Subscription {
@@ -184,13 +184,13 @@ fn required_queues(data: &ClusterMeta) -> Vec<Subscription> {
                     urls: urls.to_vec(),
                 };
                 match info.mode {
-                    SubscriptionMode::All => all.extend(info.destinations.chunks(1).map(queue_for)),
-                    SubscriptionMode::Any => all.push(queue_for(&info.destinations)),
+                    SubscriptionMode::All => queues.extend(info.destinations.chunks(1).map(queue_for)),
+                    SubscriptionMode::Any => queues.push(queue_for(&info.destinations)),
                 }
             }
         }
     }
-    all
+    queues
 }
 
 fn mode_name(mode: SubscriptionMode) -> &'static str {
@@ -219,10 +219,10 @@ struct QueueSender {
     settings: Settings,
     subscription: Subscription,
     destinations: Vec<Destination>,
-    counts: Vec<Rc<DestinationStats>>,
-    bytes: Rc<Cell<u64>>,
+    stats: Vec<Rc<DestinationStats>>,
+    queued_bytes: Rc<Cell<u64>>,
     /// The next destination in round-robin order.
-    next: Cell<usize>,
+    next_destination: Cell<usize>,
     is_failing: Cell<bool>,
 }
 
@@ -231,14 +231,14 @@ impl QueueSender {
         let mut connections: Vec<Option<Connection>> = self.destinations.iter().map(|_| None).collect();
         while let Ok(lines) = queue.recv_async().await {
             self.send(&lines, &mut connections).await;
-            self.bytes.set(self.bytes.get() - lines.bytes.len() as u64);
+            self.queued_bytes.set(self.queued_bytes.get() - lines.bytes.len() as u64);
         }
     }
 
     /// Sends to the next destination in round-robin order, and fails over to the others.
     async fn send(&self, lines: &Lines, connections: &mut [Option<Connection>]) {
-        let first = self.next.get() % self.destinations.len();
-        self.next.set(first + 1);
+        let first = self.next_destination.get() % self.destinations.len();
+        self.next_destination.set(first + 1);
         let mut backoff = INITIAL_BACKOFF;
         for round in 0..ROUNDS_MAX {
             if round > 0 {
@@ -246,21 +246,21 @@ impl QueueSender {
                 backoff *= 2;
             }
             for offset in 0..self.destinations.len() {
-                let at = (first + offset) % self.destinations.len();
-                match self.try_send(at, lines, &mut connections[at]).await {
-                    SendOutcome::Done => {
-                        let counts = &self.counts[at];
-                        counts.points.set(counts.points.get() + lines.points);
+                let destination_index = (first + offset) % self.destinations.len();
+                match self.try_send(destination_index, lines, &mut connections[destination_index]).await {
+                    SendOutcome::Sent => {
+                        let stats = &self.stats[destination_index];
+                        stats.points.set(stats.points.get() + lines.points);
                         self.log_transition(None);
                         return;
                     }
-                    SendOutcome::Failed(error) => {
-                        connections[at] = None;
-                        self.record_failure(at, &error);
+                    SendOutcome::TransientFailure(error) => {
+                        connections[destination_index] = None;
+                        self.record_failure(destination_index, &error);
                     }
-                    SendOutcome::Rejected(error) => {
-                        connections[at] = None;
-                        self.record_failure(at, &error);
+                    SendOutcome::PermanentFailure(error) => {
+                        connections[destination_index] = None;
+                        self.record_failure(destination_index, &error);
                         return;
                     }
                 }
@@ -268,39 +268,49 @@ impl QueueSender {
         }
     }
 
-    async fn try_send(&self, at: usize, lines: &Lines, connection: &mut Option<Connection>) -> SendOutcome {
-        let (runtime, destination) = (self.cores.runtime(), &self.destinations[at]);
+    async fn try_send(
+        &self,
+        destination_index: usize,
+        lines: &Lines,
+        connection: &mut Option<Connection>,
+    ) -> SendOutcome {
+        let (runtime, destination) = (self.cores.runtime(), &self.destinations[destination_index]);
         let sending = async {
             // The server may have closed an idle connection, so reconnect once without counting a failure.
-            if let Some(open) = connection {
+            if let Some(open_connection) = connection {
                 let sent = destination.send(
-                    open,
+                    open_connection,
                     &self.subscription.database,
                     &self.subscription.retention_policy,
                     &lines.bytes,
                 );
-                if let done @ (SendOutcome::Done | SendOutcome::Rejected(_)) = sent.await {
-                    return done;
+                if let outcome @ (SendOutcome::Sent | SendOutcome::PermanentFailure(_)) = sent.await {
+                    return outcome;
                 }
                 *connection = None;
             }
-            let open = match destination.connect(runtime, &*self.settings.connector, &self.settings.tls).await
-            {
-                Ok(open) => connection.insert(open),
-                Err(error) => return SendOutcome::Failed(error.to_string()),
-            };
+            let open_connection =
+                match destination.connect(runtime, &*self.settings.connector, &self.settings.tls).await {
+                    Ok(open_connection) => connection.insert(open_connection),
+                    Err(error) => return SendOutcome::TransientFailure(error.to_string()),
+                };
             destination
-                .send(open, &self.subscription.database, &self.subscription.retention_policy, &lines.bytes)
+                .send(
+                    open_connection,
+                    &self.subscription.database,
+                    &self.subscription.retention_policy,
+                    &lines.bytes,
+                )
                 .await
         };
         let sent = runtime.timeout(self.settings.timeout, sending).await;
-        sent.unwrap_or_else(|| SendOutcome::Failed("timeout".to_owned()))
+        sent.unwrap_or_else(|| SendOutcome::TransientFailure("timeout".to_owned()))
     }
 
-    fn record_failure(&self, at: usize, error: &str) {
-        let counts = &self.counts[at];
-        counts.failures.set(counts.failures.get() + 1);
-        self.log_transition(Some((at, error)));
+    fn record_failure(&self, destination_index: usize, error: &str) {
+        let stats = &self.stats[destination_index];
+        stats.failures.set(stats.failures.get() + 1);
+        self.log_transition(Some((destination_index, error)));
     }
 
     /// Logs only transitions between failing and healthy.
@@ -308,8 +318,8 @@ impl QueueSender {
         let was_failing = self.is_failing.replace(failure.is_some());
         let name = &self.subscription.name;
         match failure {
-            Some((at, error)) if !was_failing => {
-                let destination = without_credentials(&self.subscription.urls[at]);
+            Some((destination_index, error)) if !was_failing => {
+                let destination = without_credentials(&self.subscription.urls[destination_index]);
                 tracing::warn!(name, destination, error, "failed to send points to subscriber");
             }
             None if was_failing => tracing::info!(name, "subscriber is accepting points again"),
@@ -327,7 +337,7 @@ mod tests {
 
     #[test]
     fn all_mode_queues_per_destination_and_any_mode_shares() {
-        let mut data = ClusterMeta::default();
+        let mut meta = ClusterMeta::default();
         let create = |name: &str, mode| Command::CreateSubscription {
             database: "db".into(),
             retention_policy: "autogen".into(),
@@ -338,11 +348,11 @@ mod tests {
         let database = Command::CreateDatabase { name: "db".into(), spec: None, autocreate: true };
         for command in [database, create("one", SubscriptionMode::All), create("two", SubscriptionMode::Any)]
         {
-            apply(&mut data, &command).expect("failed to apply the command");
+            apply(&mut meta, &command).expect("failed to apply the command");
         }
-        let counts: Vec<_> =
-            required_queues(&data).into_iter().map(|queue| (queue.name, queue.urls.len())).collect();
-        assert_eq!(counts, [("one".to_owned(), 1), ("one".to_owned(), 1), ("two".to_owned(), 2)]);
+        let stats: Vec<_> =
+            required_queues(&meta).into_iter().map(|queue| (queue.name, queue.urls.len())).collect();
+        assert_eq!(stats, [("one".to_owned(), 1), ("one".to_owned(), 1), ("two".to_owned(), 2)]);
     }
 
     #[test]

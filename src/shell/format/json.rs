@@ -218,13 +218,13 @@ mod tests {
     fn pretty_output_indents_by_four_spaces() {
         let context = FormatContext { pretty: true, ..default_context() };
         let text = r#"{"results":[{},{"series":[{"name":"m","columns":["v"],"values":[[1]]}]}]}"#;
-        let want = "{\n    \"results\": [\n        {},\n        {\n            \"series\": \
+        let expected = "{\n    \"results\": [\n        {},\n        {\n            \"series\": \
             [\n                {\n                    \
                     \"name\": \"m\",\n                    \"columns\": [\n                        \
                     \"v\"\n                    ],\n                    \
                     \"values\": [\n                        [\n                            \
                     1\n                        ]\n                    ]\n                \
                     }\n            ]\n        }\n    ]\n}\n";
-        assert_eq!(render(Format::Json, context, &[text]), want);
+        assert_eq!(render(Format::Json, context, &[text]), expected);
     }
 }

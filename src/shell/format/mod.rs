@@ -49,7 +49,7 @@ pub(crate) const FORMATS: [(&str, Format); 8] = [
 
 impl Format {
     pub(crate) fn from_name(name: &str) -> Option<Self> {
-        FORMATS.iter().find(|(known, _)| *known == name).map(|&(_, format)| format)
+        FORMATS.iter().find(|(format_name, _)| *format_name == name).map(|&(_, format)| format)
     }
 
     pub(crate) fn name(self) -> &'static str {
@@ -126,8 +126,8 @@ pub(super) mod tests {
             assert_eq!(Format::from_name(name), Some(format));
             assert_eq!(format.name(), name);
             let empty = render(format, default_context(), &[r#"{"results":[{"statement_id":0}]}"#]);
-            let want = if format == Format::Json { "{\"results\":[{}]}\n" } else { "" };
-            assert_eq!(empty, want, "{name}");
+            let expected = if format == Format::Json { "{\"results\":[{}]}\n" } else { "" };
+            assert_eq!(empty, expected, "{name}");
         }
     }
 }

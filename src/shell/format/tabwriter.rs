@@ -111,11 +111,11 @@ fn write_lines(lines: &[Vec<Cell>], widths: &[usize], out: &mut dyn Write) -> io
 mod tests {
     use super::*;
 
-    fn check(text: &str, want: &str) {
+    fn check(text: &str, expected: &str) {
         let (mut writer, mut out) = (Tabwriter::default(), Vec::new());
         writer.write(text, &mut out).unwrap();
         writer.flush(&mut out).unwrap();
-        assert_eq!(String::from_utf8(out).unwrap(), want);
+        assert_eq!(String::from_utf8(out).unwrap(), expected);
     }
 
     #[test]

@@ -74,20 +74,20 @@ impl Lines {
     /// Returns the end of the next logical line, reading more input as needed, or `None` if the line is
     /// unterminated.
     fn end_of_line(&mut self) -> io::Result<Option<usize>> {
-        let (mut scan, mut at) = (LineEndScanner::default(), 0);
+        let (mut scanner, mut at) = (LineEndScanner::default(), 0);
         loop {
             let pending = self.pending();
-            let end = scan.find(pending, at);
+            let end = scanner.find(pending, at);
             if end + 1 < pending.len() || is_definite_line_end(pending, end) {
                 return Ok(Some(end + 1));
             }
             at = pending.len();
             if at > STRING_BYTES_MAX || !self.read_more()? {
                 // The last line needs no newline, because there is no later line that it could consume.
-                let is_complete = self.is_eof && !scan.is_quoted();
+                let is_complete = self.is_eof && !scanner.is_quoted();
                 return Ok(is_complete.then_some(at));
             }
-            if scan.is_quoted() && !may_close_string(&self.pending()[at..]) {
+            if scanner.is_quoted() && !may_close_string(&self.pending()[at..]) {
                 return Ok(None);
             }
         }
@@ -183,19 +183,19 @@ fn check_point(line: &[u8]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn check(text: &str, want: &[&str]) {
+    fn check(text: &str, expected: &[&str]) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, text).unwrap();
         let mut lines = Lines::new(Source::open(&path, false).unwrap());
-        let (mut line, mut all, mut offset) = (Vec::new(), Vec::new(), 0);
+        let (mut line, mut actual, mut offset) = (Vec::new(), Vec::new(), 0);
         while let Some(kind) = lines.next(&mut line).unwrap() {
             offset += line.len() as u64;
             assert_eq!(lines.offset(), offset, "{text:?}");
             let prefix = if kind == LineKind::Unterminated { "open: " } else { "" };
-            all.push(format!("{prefix}{}", String::from_utf8_lossy(&line)));
+            actual.push(format!("{prefix}{}", String::from_utf8_lossy(&line)));
         }
-        assert_eq!(all, want, "{text:?}");
+        assert_eq!(actual, expected, "{text:?}");
     }
 
     #[test]

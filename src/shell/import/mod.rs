@@ -158,7 +158,7 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         is_raw: flags.raw,
         started: Instant::now(),
         last_write: Instant::now(),
-        bar: show_progress.then(|| progress::import_bar(source.total)),
+        bar: show_progress.then(|| progress::import_bar(source.file_size)),
         points_saved: 0,
     };
     let result = import.process_lines(&mut Lines::new(source), flags.resume);
@@ -309,7 +309,7 @@ impl Import<'_> {
 
     fn report(&mut self, line: u64, outcome: Outcome) {
         match outcome {
-            Outcome::Done => {}
+            Outcome::Succeeded => {}
             Outcome::Skipped(note) => self.warn(&format!("note: line {line}: {note}")),
             Outcome::Failed(error) => {
                 self.position.failed_commands += 1;

@@ -21,7 +21,7 @@ pub(crate) struct Source {
     /// The end of the last line read, in bytes of decompressed UTF-8 text.
     pub offset: u64,
     /// The file size in bytes, or `None` for standard input.
-    pub total: Option<u64>,
+    pub file_size: Option<u64>,
     bytes_read: Arc<AtomicU64>,
 }
 
@@ -60,12 +60,12 @@ impl Source {
             return Ok(Self {
                 reader: Reader::Other(transcode_to_utf8(reader)?),
                 offset: 0,
-                total: None,
+                file_size: None,
                 bytes_read,
             });
         }
         let file = File::open(path)?;
-        let total = Some(file.metadata()?.len());
+        let file_size = Some(file.metadata()?.len());
         let mut file = BufReader::with_capacity(
             256 << 10,
             CountingReader { inner: file, bytes_read: bytes_read.clone() },
@@ -79,7 +79,7 @@ impl Source {
         } else {
             Reader::Plain(file)
         };
-        Ok(Self { reader, offset: 0, total, bytes_read })
+        Ok(Self { reader, offset: 0, file_size, bytes_read })
     }
 
     /// Returns the number of bytes read from the underlying file.
@@ -142,11 +142,11 @@ mod tests {
     use super::*;
 
     fn lines(source: &mut Source) -> Vec<(String, u64)> {
-        let (mut line, mut all) = (Vec::new(), Vec::new());
+        let (mut line, mut lines) = (Vec::new(), Vec::new());
         while source.read_line(&mut line).unwrap() {
-            all.push((String::from_utf8(std::mem::take(&mut line)).unwrap(), source.offset));
+            lines.push((String::from_utf8(std::mem::take(&mut line)).unwrap(), source.offset));
         }
-        all
+        lines
     }
 
     #[test]
@@ -163,13 +163,13 @@ mod tests {
         let utf16_path = dir.path().join("wide");
         std::fs::write(&utf16_path, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>())
             .unwrap();
-        let want =
+        let expected =
             [("ab\n", 3), ("bb\r\n", 7), ("\n", 8), ("last", 12)].map(|(line, end)| (line.to_owned(), end));
         for path in [plain, gzip, utf16_path] {
-            assert_eq!(lines(&mut Source::open(&path, false).unwrap()), want);
+            assert_eq!(lines(&mut Source::open(&path, false).unwrap()), expected);
             let mut source = Source::open(&path, false).unwrap();
             source.skip_to(7).unwrap();
-            assert_eq!(lines(&mut source), want[2..]);
+            assert_eq!(lines(&mut source), expected[2..]);
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::response::{QueryResponse, value_to_string};
 
 /// The result of a statement that the server has responded to.
 pub(crate) enum Outcome {
-    Done,
+    Succeeded,
     /// The statement was skipped, fully or partly, to preserve existing state. Holds the explanation.
     Skipped(String),
     Failed(String),
@@ -31,7 +31,7 @@ impl Statements {
             Ok(query) => query.statements,
             Err(error) => return Ok(Outcome::Failed(format!("error parsing query: {error}"))),
         };
-        let Some(statement) = statements.first() else { return Ok(Outcome::Done) };
+        let Some(statement) = statements.first() else { return Ok(Outcome::Succeeded) };
         let database = match statement {
             Statement::CreateDatabase(create) => &create.name,
             Statement::CreateRetentionPolicy(create) => &create.database,
@@ -43,7 +43,7 @@ impl Statements {
             Statement::DropRetentionPolicy { database, name } => {
                 // Listing the policies again would count those that this import created as existing.
                 let outcome = execute(connection, text)?;
-                if let (Outcome::Done, Some(Ok(existing))) =
+                if let (Outcome::Succeeded, Some(Ok(existing))) =
                     (&outcome, self.existing_policies.get_mut(database))
                 {
                     existing.retain(|policy| policy != name);
@@ -112,7 +112,7 @@ fn query(connection: &Connection, text: &str) -> Result<Result<QueryResponse, St
 
 fn execute(connection: &Connection, text: &str) -> Result<Outcome, RequestError> {
     Ok(match query(connection, text)? {
-        Ok(_) => Outcome::Done,
+        Ok(_) => Outcome::Succeeded,
         // Importing a file twice is not an error.
         Err(error) if error.ends_with("already exists") => Outcome::Skipped(error),
         Err(error) => Outcome::Failed(error),

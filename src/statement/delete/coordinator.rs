@@ -100,20 +100,20 @@ impl Deletes {
             nodes.into_iter().map(|node| self.cores.in_flight().begin(node, version)).collect();
         let start_command = Command::StartDelete { version, coordinator, target: target.clone() };
         let id = self.cores.propose(start_command).await?.id;
-        let data = self.cores.view().current();
-        let is_single_node = data.nodes.len() < 2;
+        let meta = self.cores.view().current();
+        let is_single_node = meta.nodes.len() < 2;
         let holders =
-            data.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.remaining);
+            meta.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.remaining);
         // If the delete is not pending, the database has been dropped.
         let holders = holders.map_or(&[][..], |remaining| remaining);
         let requests = holders.iter().map(|node| self.run_on_node(*node, version, &target)).collect();
         let (outcomes, ()) =
             zip(join_all(requests), self.run_on_non_holders(holders, version, &target)).await;
-        let (mut done, mut failed) = (Vec::new(), None);
+        let (mut applied_nodes, mut fatal_error) = (Vec::new(), None);
         for (node, outcome) in holders.iter().zip(outcomes) {
             match outcome {
-                Ok(()) => done.push(*node),
-                Err(RemoteError::Fatal(error)) => failed = Some(error),
+                Ok(()) => applied_nodes.push(*node),
+                Err(RemoteError::Fatal(error)) => fatal_error = Some(error),
                 // Delete RPCs never return this error.
                 Err(RemoteError::Stale) => {}
                 Err(RemoteError::Unavailable(reason)) => {
@@ -122,9 +122,9 @@ impl Deletes {
             }
         }
         // A failed delete is not retried on any node, because the client receives the error.
-        let end_command = match failed {
+        let end_command = match fatal_error {
             Some(_) => Command::FinishDelete { id },
-            None => Command::AcknowledgeDelete { id, done },
+            None => Command::AcknowledgeDelete { id, applied_by: applied_nodes },
         };
         let recorded = self.cores.propose(end_command.clone()).await;
         if recorded.is_err() && !is_single_node {
@@ -138,7 +138,7 @@ impl Deletes {
             });
         }
         drop(in_flight);
-        failed.map_or(Ok(()), |error| Err(QueryError::Engine(error)))?;
+        fatal_error.map_or(Ok(()), |error| Err(QueryError::Engine(error)))?;
         recorded?;
         Ok(())
     }
@@ -146,13 +146,13 @@ impl Deletes {
     /// Sends a delete that frees field types to the reachable nodes that hold none of its shards, because
     /// they cache the types of the writes that they coordinate.
     async fn run_on_non_holders(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
-        let data = self.cores.view().current();
-        if !target.groups(&data).any(|(_, group)| target.frees_types_in(group)) {
+        let meta = self.cores.view().current();
+        if !target.groups(&meta).any(|(_, group)| target.clears_field_types_in(group)) {
             return;
         }
-        let others = data.nodes.iter().map(|node| node.id).filter(|node| !holders.contains(node));
+        let others = meta.nodes.iter().map(|node| node.id).filter(|node| !holders.contains(node));
         let reachable = others.filter(|node| *node == self.local_node() || self.peers.is_reachable(*node));
-        let sent = reachable.map(|node| async move {
+        let requests = reachable.map(|node| async move {
             if self.run_on_node(node, version, target).await.is_err() {
                 tracing::warn!(
                     %node,
@@ -160,7 +160,7 @@ impl Deletes {
                 );
             }
         });
-        join_all(sent.collect()).await;
+        join_all(requests.collect()).await;
     }
 
     async fn run_on_node(
@@ -227,17 +227,17 @@ impl Deletes {
         let runtime = self.cores.runtime();
         loop {
             runtime.housekeeping_tick().await;
-            let data = self.cores.view().current();
+            let meta = self.cores.view().current();
             let is_gone = |node| {
                 self.peers.nodes().is_some_and(|nodes| nodes.unreachable_for(node) >= COORDINATOR_TIMEOUT)
             };
-            for delete in data.pending_deletes.iter().filter(|delete| !delete.is_acknowledged) {
+            for delete in meta.pending_deletes.iter().filter(|delete| !delete.is_acknowledged) {
                 let command = match delete.coordinator == self.local_node() {
-                    true if data.nodes.len() > 1 && self.committed_too_late(delete).await => {
+                    true if meta.nodes.len() > 1 && self.committed_too_late(delete).await => {
                         Command::FinishDelete { id: delete.id }
                     }
                     false if is_gone(delete.coordinator) => {
-                        Command::AcknowledgeDelete { id: delete.id, done: Vec::new() }
+                        Command::AcknowledgeDelete { id: delete.id, applied_by: Vec::new() }
                     }
                     _ => continue,
                 };
@@ -250,9 +250,9 @@ impl Deletes {
 
     /// Returns whether a delete from this incarnation is still pending although no core waits for it.
     async fn committed_too_late(&self, delete: &PendingDelete) -> bool {
-        let clock = delete.version.0;
-        clock > self.cores.started()
-            && local_status(&self.cores).await.is_some_and(|status| status.replicated_until > clock)
+        let timestamp = delete.version.0;
+        timestamp > self.cores.start_timestamp()
+            && local_status(&self.cores).await.is_some_and(|status| status.replicated_until > timestamp)
             && self.cores.view().current().pending_deletes.contains(delete)
     }
 
@@ -264,17 +264,17 @@ impl Deletes {
 /// Returns the command that closes a delete which an earlier incarnation of this node left unfinished, if
 /// there is one.
 fn interrupted_delete_command(cores: &Cores) -> Option<Command> {
-    let (data, local_node) = (cores.view().current(), NodeId(cores.node()));
-    let mut own = data
+    let (meta, local_node) = (cores.view().current(), NodeId(cores.node()));
+    let mut local_deletes = meta
         .pending_deletes
         .iter()
         .filter(|delete| delete.coordinator == local_node && !delete.is_acknowledged);
-    let id = own.find(|delete| delete.version.0 <= cores.started())?.id;
-    Some(match data.nodes.len() {
+    let id = local_deletes.find(|delete| delete.version.0 <= cores.start_timestamp())?.id;
+    Some(match meta.nodes.len() {
         // Do not replay the delete, because rows may have been acknowledged since. That happens if a full
         // disk prevented recording the delete's failure while the WAL still had space.
         1 => Command::FinishDelete { id },
-        _ => Command::AcknowledgeDelete { id, done: Vec::new() },
+        _ => Command::AcknowledgeDelete { id, applied_by: Vec::new() },
     })
 }
 
@@ -297,7 +297,7 @@ pub(crate) async fn catch_up(cores: &Cores) -> Result<(), MetaError> {
         let deleted = apply_locally(cores, delete.version, &delete.target).await;
         deleted.map_err(|error| MetaError::Unavailable(error.to_string()))?;
         tracing::info!(id = delete.id, "applied a delete that this node missed");
-        cores.propose(Command::AcknowledgeDelete { id: delete.id, done: vec![local_node] }).await?;
+        cores.propose(Command::AcknowledgeDelete { id: delete.id, applied_by: vec![local_node] }).await?;
     }
     Ok(())
 }
@@ -313,11 +313,11 @@ async fn run_detached<T: 'static>(cores: &Cores, work: impl Future<Output = T> +
 
 /// Applies a delete on this node: first the rows, then their field types.
 async fn apply_locally(cores: &Cores, version: Version, target: &DeleteTarget) -> Result<(), Error> {
-    let data = cores.view().current();
+    let meta = cores.view().current();
     if target.series != DeleteTarget::NO_SERIES {
-        delete_rows(cores, &data, version, target).await?;
+        delete_rows(cores, &meta, version, target).await?;
     }
-    for (_, group) in target.groups(&data).filter(|(_, group)| target.frees_types_in(group)) {
+    for (_, group) in target.groups(&meta).filter(|(_, group)| target.clears_field_types_in(group)) {
         for measurement in target.measurements.iter().flatten() {
             cores.forget_measurement(group.id, measurement).await?;
         }
@@ -328,14 +328,14 @@ async fn apply_locally(cores: &Cores, version: Version, target: &DeleteTarget) -
 /// Deletes the target's rows from the shards of every core.
 async fn delete_rows(
     cores: &Cores,
-    data: &ClusterMeta,
+    meta: &ClusterMeta,
     version: Version,
     target: &DeleteTarget,
 ) -> Result<(), Error> {
     // A single node cannot have rows that are newer than the delete.
-    let version = (data.nodes.len() > 1).then_some(version);
+    let version = (meta.nodes.len() > 1).then_some(version);
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];
-    for (_, group) in target.groups(data) {
+    for (_, group) in target.groups(meta) {
         for shard in &group.shards {
             if let Some(core) = cores.core_of(shard) {
                 shards[core].push(ShardRef { shard: shard.id, group: group.id });

@@ -1,7 +1,7 @@
 //! Finds the measurements that a delete leaves without series in a shard group, so that their field types can
 //! be freed.
 //!
-//! A delete of whole measurements frees their types itself ([`DeleteTarget::frees_types_in`]). After any
+//! A delete of whole measurements frees their types itself ([`DeleteTarget::clears_field_types_in`]). After any
 //! other delete, every shard of the group must be checked, and the shards may be on several nodes. The
 //! coordinator therefore lists the affected measurements before the delete, and checks afterwards which of
 //! them are gone.
@@ -32,22 +32,22 @@ pub(crate) struct AffectedGroup {
 /// Lists the groups and measurements to check after the delete. Call it before the delete.
 pub(crate) async fn affected(
     source: &impl DataSource,
-    data: &ClusterMeta,
+    meta: &ClusterMeta,
     target: &DeleteTarget,
 ) -> Result<Vec<AffectedGroup>> {
-    let Some(database) = data.database_by_id(target.database) else { return Ok(Vec::new()) };
+    let Some(database) = meta.database_by_id(target.database) else { return Ok(Vec::new()) };
     let mut affected = Vec::new();
-    for (policy, group) in target.groups(data).filter(|(_, group)| !target.frees_types_in(group)) {
+    for (policy, group) in target.groups(meta).filter(|(_, group)| !target.clears_field_types_in(group)) {
         let location = PolicyName { database: database.name.clone(), retention_policy: policy.name.clone() };
         let (time, measurements) = (group.range(), target.measurements.clone());
-        let found =
+        let names =
             measurements_with_series(source, &location, time, measurements, target.series.clone()).await?;
-        if !found.is_empty() {
+        if !names.is_empty() {
             affected.push(AffectedGroup {
                 policy: policy.id,
                 location,
                 time,
-                measurements: found.into_iter().collect(),
+                measurements: names.into_iter().collect(),
             });
         }
     }
@@ -61,9 +61,9 @@ pub(crate) async fn types_to_free(
     affected: Vec<AffectedGroup>,
 ) -> Result<Vec<DeleteTarget>> {
     let mut deletes: Vec<DeleteTarget> = Vec::new();
-    for AffectedGroup { policy, location: place, time, mut measurements } in affected {
+    for AffectedGroup { policy, location, time, mut measurements } in affected {
         let remaining =
-            measurements_with_series(source, &place, time, Some(measurements.clone()), None).await?;
+            measurements_with_series(source, &location, time, Some(measurements.clone()), None).await?;
         measurements.retain(|name| !remaining.contains(name));
         if measurements.is_empty() {
             continue;
@@ -74,7 +74,7 @@ pub(crate) async fn types_to_free(
             measurements: Some(measurements),
             series: DeleteTarget::NO_SERIES,
             time,
-            whole_measurements: true,
+            drops_measurements: true,
         };
         // Each delete costs two metadata commands, so adjacent groups share one.
         let continues = |last: &&mut DeleteTarget| {
@@ -98,14 +98,14 @@ async fn measurements_with_series(
     measurements: Option<Vec<Vec<u8>>>,
     series: Option<TagFilter>,
 ) -> Result<BTreeSet<Vec<u8>>> {
-    let (what, budget_bytes) = (SchemaQueryKind::Measurements, NAMES_BYTES_MAX);
+    let (kind, budget_bytes) = (SchemaQueryKind::Measurements, NAMES_BYTES_MAX);
     let request =
-        SchemaQuery { shards: Vec::new(), measurements, time, series, kind: what, limit: 0, budget_bytes };
-    let mut found = BTreeSet::new();
+        SchemaQuery { shards: Vec::new(), measurements, time, series, kind, limit: 0, budget_bytes };
+    let mut matching_names = BTreeSet::new();
     for reply in source.query_schema(location, &request).await? {
         if let SchemaQueryReply::Measurements(names) = reply {
-            found.extend(names);
+            matching_names.extend(names);
         }
     }
-    Ok(found)
+    Ok(matching_names)
 }

@@ -52,7 +52,7 @@ pub(crate) async fn drop_measurement(
         measurements: Some(vec![name.as_bytes().to_vec()]),
         series: None,
         time: TimeRange::ALL,
-        whole_measurements: true,
+        drops_measurements: true,
     };
     environment.delete(target).await
 }
@@ -88,7 +88,7 @@ async fn remove(
         measurements,
         series,
         time: condition.time(),
-        whole_measurements: false,
+        drops_measurements: false,
     };
     environment.delete(target).await
 }
@@ -104,12 +104,12 @@ async fn measurements(
     if sources.is_empty() {
         return Ok(None);
     }
-    let mut found = Vec::new();
+    let mut measurement_names = Vec::new();
     let mut has_pattern = false;
     for item in sources {
         match item {
             Source::Measurement(measurement) => match &measurement.name {
-                MeasurementName::Name(name) => found.push(name.as_bytes().to_vec()),
+                MeasurementName::Name(name) => measurement_names.push(name.as_bytes().to_vec()),
                 _ => has_pattern = true,
             },
             Source::Subquery(_) => return Err(QueryError::statement("invalid measurement")),
@@ -118,12 +118,12 @@ async fn measurements(
     if has_pattern {
         let names = MeasurementFilter::new(sources)?;
         for location in source.policies(&database.name)? {
-            found.extend(schema::measurements(source, &location, &names, request).await?);
+            measurement_names.extend(schema::measurements(source, &location, &names, request).await?);
         }
     }
-    found.sort_unstable();
-    found.dedup();
-    Ok(Some(found))
+    measurement_names.sort_unstable();
+    measurement_names.dedup();
+    Ok(Some(measurement_names))
 }
 
 /// Rejects conditions on fields, which would require reading every row. The error names a shard, as

@@ -21,7 +21,7 @@ use tidemark_engine::disk::uring::sync_dir;
 use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
-use tidemark_meta::codec::encode_data;
+use tidemark_meta::codec::encode_meta;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::portable;
@@ -34,11 +34,11 @@ use crate::common::login::connect;
 use crate::common::owned_dir::{
     Layout, Listing, OwnedDirectory, create_private_directory, private_file, write_private,
 };
-use crate::common::units::size;
+use crate::common::units::format_size;
 use crate::{Result, with_path};
 
 /// Bytes downloaded per request.
-const PART_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Attempts per shard. An attempt fails if, for example, compaction deletes a file during the download.
 const MAX_ATTEMPTS: usize = 5;
@@ -138,9 +138,10 @@ fn reject_foreign_shards(path: &Path) -> Result<()> {
     if !link.is_symlink() {
         return Ok(());
     }
-    let own = fs::canonicalize(path).map_err(with_path(path))?;
+    let canonical_path = fs::canonicalize(path).map_err(with_path(path))?;
     let shards = fs::canonicalize(&link).map_err(with_path(&link))?;
-    let mut roots = shards.ancestors().filter(|root| *root != own && shards.starts_with(root.join("data")));
+    let mut roots =
+        shards.ancestors().filter(|root| *root != canonical_path && shards.starts_with(root.join("data")));
     match roots.find(|root| is_data_directory(root) || is_backup(root)) {
         None => reject_server_directory(&link),
         Some(root) => Err(format!(
@@ -157,11 +158,11 @@ struct Backup<'a> {
     /// Rate limit in bytes per second, or 0 for no limit.
     rate: u64,
     /// HLC timestamp of the backup. A replica must have all earlier writes before it serves a shard.
-    clock: u64,
+    hlc_timestamp: u64,
     /// Unreachable nodes. A shard stored only on these is requested once, in case they have recovered.
     unreachable: HashSet<NodeId>,
     started: Instant,
-    fetched: u64,
+    downloaded_bytes: u64,
 }
 
 /// The reason that a shard could not be backed up.
@@ -188,16 +189,16 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     // Fetch the backup point first, so that the metadata includes every shard with an earlier acknowledged
     // write.
     let backup_point = target.backup_point()?;
-    let mut data = target.metadata()?;
+    let mut meta = target.metadata()?;
     for node in &backup_point.unreachable {
-        let name = data.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
+        let name = meta.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
         errln!(
             "note: node {node}{name} is unreachable; recent writes that only it received are not in the \
              backup"
         );
     }
-    filter.check_names(&data)?;
-    filter.apply(&mut data);
+    filter.check_names(&meta)?;
+    filter.apply(&mut meta);
     let rate = match args.rate.as_str() {
         "" => 0,
         text => parse_size(text).ok_or_else(|| format!("invalid size for -rate: {text}"))?,
@@ -212,10 +213,10 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     };
     let previous = read_metadata(&native_dir).ok();
     if let Some(previous) = &previous {
-        reject_other_cluster(&native_dir, previous, &data)?;
+        reject_other_cluster(&native_dir, previous, &meta)?;
         // A staging directory holds only temporary files.
         if !is_portable {
-            filter.check_covers(dir, previous, &data)?;
+            filter.check_covers(dir, previous, &meta)?;
         }
     }
     reject_foreign_shards(&native_dir)?;
@@ -226,15 +227,23 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         // link may be shared, and keeps its mode.
         let _ = fs::set_permissions(&shards, Permissions::from_mode(0o700));
     }
-    let (clock, unreachable, started) =
-        (backup_point.clock, backup_point.unreachable.into_iter().collect(), Instant::now());
-    let mut backup = Backup { target, directory: &directory, rate, clock, unreachable, started, fetched: 0 };
-    let is_complete = backup.fetch_all(&data, previous.as_ref())?;
+    let (hlc_timestamp, unreachable, started) =
+        (backup_point.timestamp, backup_point.unreachable.into_iter().collect(), Instant::now());
+    let mut backup = Backup {
+        target,
+        directory: &directory,
+        rate,
+        hlc_timestamp,
+        unreachable,
+        started,
+        downloaded_bytes: 0,
+    };
+    let is_complete = backup.fetch_all(&meta, previous.as_ref())?;
     if !is_portable {
         return Ok(is_complete);
     }
     directory.delete("", |name| name.starts_with("influxdb"))?;
-    let locked_out = portable::write(&data, &native_dir, dir)?;
+    let locked_out = portable::write(&meta, &native_dir, dir)?;
     if !locked_out.is_empty() {
         outln!(
             "influxd cannot verify the passwords of these users; reset them after restoring: {}",
@@ -283,11 +292,11 @@ impl BackupFilter {
     }
 
     /// Fails if the server does not have the selected database or retention policy.
-    fn check_names(&self, data: &ClusterMeta) -> Result<()> {
-        if !self.database.is_empty() && data.database(&self.database).is_none() {
+    fn check_names(&self, meta: &ClusterMeta) -> Result<()> {
+        if !self.database.is_empty() && meta.database(&self.database).is_none() {
             return Err(format!("database not found: {}", self.database));
         }
-        let mut databases = data.databases.iter().filter(|database| self.selects_database(&database.name));
+        let mut databases = meta.databases.iter().filter(|database| self.selects_database(&database.name));
         if !self.policy.is_empty()
             && !databases.any(|database| database.retention_policy(&self.policy).is_some())
         {
@@ -317,32 +326,32 @@ impl BackupFilter {
     }
 
     /// Removes everything that the filter excludes from the metadata.
-    fn apply(&self, data: &mut ClusterMeta) {
+    fn apply(&self, meta: &mut ClusterMeta) {
         if !self.database.is_empty() {
-            data.databases.retain(|database| database.name == self.database);
-            data.users.clear();
+            meta.databases.retain(|database| database.name == self.database);
+            meta.users.clear();
         }
         if !self.policy.is_empty() {
-            for database in &mut data.databases {
+            for database in &mut meta.databases {
                 let policies = &mut Arc::make_mut(database).retention_policies;
                 policies.retain(|policy| policy.name == self.policy);
             }
         }
-        retain_groups(data, |group| group.deleted_at.is_none() && group.range().overlaps(&self.time));
+        retain_groups(meta, |group| group.deleted_at.is_none() && group.range().overlaps(&self.time));
     }
 }
 
-fn retain_groups(data: &mut ClusterMeta, is_wanted: impl Fn(&ShardGroupInfo) -> bool) {
-    for database in &mut data.databases {
+fn retain_groups(meta: &mut ClusterMeta, should_retain: impl Fn(&ShardGroupInfo) -> bool) {
+    for database in &mut meta.databases {
         for policy in &mut Arc::make_mut(database).retention_policies {
-            Arc::make_mut(policy).shard_groups.retain(|group| is_wanted(group));
+            Arc::make_mut(policy).shard_groups.retain(|group| should_retain(group));
         }
     }
 }
 
 /// Fails if the directory holds a backup of another cluster, which this backup would overwrite.
-fn reject_other_cluster(dir: &Path, previous: &ClusterMeta, data: &ClusterMeta) -> Result<()> {
-    match previous.cluster_id != data.cluster_id {
+fn reject_other_cluster(dir: &Path, previous: &ClusterMeta, meta: &ClusterMeta) -> Result<()> {
+    match previous.cluster_id != meta.cluster_id {
         true => {
             Err(format!("{} contains a backup of another server; choose another directory", dir.display()))
         }
@@ -352,11 +361,11 @@ fn reject_other_cluster(dir: &Path, previous: &ClusterMeta, data: &ClusterMeta) 
 
 impl Backup<'_> {
     /// Backs up every shard and then the metadata. Returns whether the backup is complete.
-    fn fetch_all(&mut self, data: &ClusterMeta, previous: Option<&ClusterMeta>) -> Result<bool> {
-        let groups: Vec<_> = live_groups(data).collect();
-        let (mut dropped, mut missing) = (Vec::new(), 0);
+    fn fetch_all(&mut self, meta: &ClusterMeta, previous: Option<&ClusterMeta>) -> Result<bool> {
+        let groups: Vec<_> = live_groups(meta).collect();
+        let (mut dropped_groups, mut missing_shards) = (Vec::new(), 0);
         for (at, &entry) in groups.iter().enumerate() {
-            let (before, group, mut errors) = (self.fetched, entry.2, Vec::new());
+            let (bytes_before, group, mut errors) = (self.downloaded_bytes, entry.2, Vec::new());
             for shard in &group.shards {
                 match self.fetch_shard(group, shard) {
                     Ok(()) => {}
@@ -366,45 +375,45 @@ impl Backup<'_> {
                         if self.target.metadata()?.live_group(group.id).is_none() =>
                     {
                         outln!("shard group {} was dropped during the backup", group.id);
-                        dropped.push(group.id);
+                        dropped_groups.push(group.id);
                         break;
                     }
                     Err(ShardError::Unavailable(error)) => errors.push(error),
                 }
             }
-            let (done, name) = (format!("[{}/{}]", at + 1, groups.len()), describe_group(entry));
-            outln!("{done} {name}: downloaded {}", size(self.fetched - before));
-            if let Some(error) = errors.last().filter(|_| !dropped.contains(&group.id)) {
+            let (progress, name) = (format!("[{}/{}]", at + 1, groups.len()), describe_group(entry));
+            outln!("{progress} {name}: downloaded {}", format_size(self.downloaded_bytes - bytes_before));
+            if let Some(error) = errors.last().filter(|_| !dropped_groups.contains(&group.id)) {
                 outln!("MISSING: {name}: {} of {} shards: {error}", errors.len(), group.shards.len());
-                missing += errors.len();
+                missing_shards += errors.len();
             }
         }
-        let own: HashSet<String> = previous.into_iter().chain([data]).flat_map(shard_dirs).collect();
+        let own: HashSet<String> = previous.into_iter().chain([meta]).flat_map(shard_dirs).collect();
         // Write the metadata last, after the shards that it describes.
-        let mut data = data.clone();
-        retain_groups(&mut data, |group| !dropped.contains(&group.id));
-        save(self.directory.path(), METADATA_FILE, &encode_data(&data))?;
-        self.remove_obsolete_shards(own, &data)?;
-        outln!("{} in {} s", size(self.fetched), self.started.elapsed().as_secs());
-        if missing > 0 {
-            outln!("{missing} shards are missing; run the same command again when they are available");
+        let mut meta = meta.clone();
+        retain_groups(&mut meta, |group| !dropped_groups.contains(&group.id));
+        save(self.directory.path(), METADATA_FILE, &encode_meta(&meta))?;
+        self.remove_obsolete_shards(own, &meta)?;
+        outln!("{} in {} s", format_size(self.downloaded_bytes), self.started.elapsed().as_secs());
+        if missing_shards > 0 {
+            outln!("{missing_shards} shards are missing; run the same command again when they are available");
         }
-        Ok(missing == 0)
+        Ok(missing_shards == 0)
     }
 
     /// Downloads a shard. Each retry fetches a new manifest, because compaction may have replaced a file or
     /// the replica may have gone down.
     fn fetch_shard(&mut self, group: &ShardGroupInfo, shard: &ShardInfo) -> Result<(), ShardError> {
         let dir = shard_dir(group, shard);
-        let mut last = String::new();
+        let mut last_error = String::new();
         for _ in 0..MAX_ATTEMPTS {
             let (owner, bytes) = self.fetch_manifest(group, shard)?;
             match self.fetch_files(ShardReplica::new(group, shard, owner), &bytes, &dir) {
-                Err(ShardError::Unavailable(error)) => last = error,
-                done => return done,
+                Err(ShardError::Unavailable(error)) => last_error = error,
+                result => return result,
             }
         }
-        Err(ShardError::Unavailable(last))
+        Err(ShardError::Unavailable(last_error))
     }
 
     /// Returns a replica that can serve the shard, and that replica's manifest.
@@ -417,22 +426,22 @@ impl Backup<'_> {
             true => RetryPolicy::Never,
             false => RetryPolicy::Backoff,
         };
-        self.target.snapshot_shard(group, shard, self.clock, retry).map_err(|error| {
+        self.target.snapshot_shard(group, shard, self.hlc_timestamp, retry).map_err(|error| {
             self.unreachable.extend(shard.serving());
             ShardError::Unavailable(error)
         })
     }
 
     /// Downloads the files listed in a manifest, saves the manifest, and deletes obsolete files.
-    fn fetch_files(&mut self, from: ShardReplica, bytes: &[u8], dir: &str) -> Result<(), ShardError> {
+    fn fetch_files(&mut self, replica: ShardReplica, bytes: &[u8], dir: &str) -> Result<(), ShardError> {
         let shard_path = self.directory.path().join(dir);
         fs::create_dir_all(&shard_path).map_err(with_path(&shard_path))?;
         let manifest = Manifest::from_bytes(bytes);
         let manifest = manifest
-            .map_err(|(_, what)| ShardError::Unavailable(format!("invalid shard manifest: {what}")))?;
+            .map_err(|(_, reason)| ShardError::Unavailable(format!("invalid shard manifest: {reason}")))?;
         for file in &manifest.files {
             let path = shard_path.join(file_name(file.id));
-            if self.has_file(from, (file.id, file.bytes), &path)? {
+            if self.has_file(replica, (file.id, file.bytes), &path)? {
                 continue;
             }
             if path.exists() {
@@ -441,7 +450,7 @@ impl Backup<'_> {
                 let _ = fs::remove_file(shard_path.join(MANIFEST));
                 fs::remove_file(&path).map_err(with_path(&path))?;
             }
-            self.fetch_file(from, (file.id, file.bytes), &path)?;
+            self.fetch_file(replica, (file.id, file.bytes), &path)?;
             self.verify_file(&format!("{dir}/{}", file_name(file.id))).map_err(ShardError::Unavailable)?;
         }
         save(&shard_path, MANIFEST, bytes)?;
@@ -454,7 +463,7 @@ impl Backup<'_> {
     /// files independently.
     fn has_file(
         &self,
-        from: ShardReplica,
+        replica: ShardReplica,
         (id, length): (u64, u64),
         path: &Path,
     ) -> Result<bool, ShardError> {
@@ -465,12 +474,12 @@ impl Backup<'_> {
         if !is_same_length || file.read_exact_at(&mut footer, at).is_err() {
             return Ok(false);
         }
-        Ok(self.target.read_range(from, id, at, length - at).map_err(ShardError::Unavailable)? == footer)
+        Ok(self.target.read_range(replica, id, at, length - at).map_err(ShardError::Unavailable)? == footer)
     }
 
     fn fetch_file(
         &mut self,
-        from: ShardReplica,
+        replica: ShardReplica,
         (id, length): (u64, u64),
         path: &Path,
     ) -> Result<(), ShardError> {
@@ -478,21 +487,21 @@ impl Backup<'_> {
         let file = private_file().create(true).open(&temp_path).map_err(with_path(&temp_path))?;
         // Resume a partial download. If it came from another replica, checksum verification will fail.
         let downloaded = file.metadata().map_err(with_path(&temp_path))?.len().min(length);
-        let mut at = downloaded - downloaded % PART_BYTES;
+        let mut at = downloaded - downloaded % CHUNK_BYTES;
         while at < length {
-            let part = self
+            let chunk = self
                 .target
-                .read_range(from, id, at, PART_BYTES.min(length - at))
+                .read_range(replica, id, at, CHUNK_BYTES.min(length - at))
                 .map_err(ShardError::Unavailable)?;
-            if part.is_empty() {
+            if chunk.is_empty() {
                 let path = path.display();
                 return Err(ShardError::Unavailable(format!(
                     "{path}: the file on the server is shorter than its manifest says"
                 )));
             }
-            file.write_all_at(&part, at).map_err(with_path(&temp_path))?;
-            at += part.len() as u64;
-            self.fetched += part.len() as u64;
+            file.write_all_at(&chunk, at).map_err(with_path(&temp_path))?;
+            at += chunk.len() as u64;
+            self.downloaded_bytes += chunk.len() as u64;
             self.throttle();
         }
         file.set_len(length).and_then(|()| file.sync_all()).map_err(with_path(&temp_path))?;
@@ -502,9 +511,9 @@ impl Backup<'_> {
     /// Verifies all checksums of a file, and deletes the file if verification fails.
     fn verify_file(&self, path: &str) -> Result<()> {
         let disk = BlockingDisk::new(self.directory.path());
-        let checked =
+        let result =
             block_on(async { TsmReader::open(&disk, path, BlockCache::new(0)).await?.verify().await });
-        checked.map_err(|error| {
+        result.map_err(|error| {
             let _ = fs::remove_file(self.directory.path().join(path));
             error.to_string()
         })
@@ -512,15 +521,15 @@ impl Backup<'_> {
 
     fn throttle(&self) {
         if self.rate > 0 {
-            let due = Duration::from_secs_f64(self.fetched as f64 / self.rate as f64);
+            let due = Duration::from_secs_f64(self.downloaded_bytes as f64 / self.rate as f64);
             std::thread::sleep(due.saturating_sub(self.started.elapsed()));
         }
     }
 
     /// Deletes the shards in `own` that `data` no longer lists. Any other shard may belong to another backup
     /// that links to the same directory.
-    fn remove_obsolete_shards(&self, mut own: HashSet<String>, data: &ClusterMeta) -> Result<()> {
-        shard_dirs(data).for_each(|shard| _ = own.remove(&shard));
+    fn remove_obsolete_shards(&self, mut own: HashSet<String>, meta: &ClusterMeta) -> Result<()> {
+        shard_dirs(meta).for_each(|shard| _ = own.remove(&shard));
         let groups: HashSet<&str> = own.iter().filter_map(|shard| Some(shard.rsplit_once('/')?.0)).collect();
         self.directory.delete("data", |name| {
             let shard: Vec<&str> = name.split('/').take(3).collect();
@@ -530,8 +539,8 @@ impl Backup<'_> {
 }
 
 /// Returns the directories of all shards in the metadata.
-fn shard_dirs(data: &ClusterMeta) -> impl Iterator<Item = String> {
-    live_groups(data).flat_map(|(_, _, group)| group.shards.iter().map(move |shard| shard_dir(group, shard)))
+fn shard_dirs(meta: &ClusterMeta) -> impl Iterator<Item = String> {
+    live_groups(meta).flat_map(|(_, _, group)| group.shards.iter().map(move |shard| shard_dir(group, shard)))
 }
 
 /// Replaces a file atomically and durably.

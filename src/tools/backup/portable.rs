@@ -18,40 +18,40 @@ use crate::{Result, with_path};
 
 /// Converts a native backup to a portable one in `dir`. Returns the users whose passwords influxd cannot
 /// verify.
-pub(crate) fn write(data: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
+pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
     let unpacked = native_dir.join("influxdb");
-    write_values(data, native_dir, ".", &unpacked)?;
+    write_values(meta, native_dir, ".", &unpacked)?;
     let time = unused_time(dir)?;
     let mut files = Vec::new();
-    for database in &data.databases {
+    for database in &meta.databases {
         for policy in &database.retention_policies {
             for group in policy.live_groups() {
                 let prefix = format!("{}/{}/{}", database.name, policy.name, group.id);
-                let (shard, name) =
+                let (shard, meta_file_name) =
                     (unpacked.join("data").join(&prefix), format!("{time}.s{}.tar.gz", group.id));
                 if fs::read_dir(&shard).map_err(with_path(&shard))?.next().is_none() {
                     continue;
                 }
-                let path = dir.join(&name);
+                let path = dir.join(&meta_file_name);
                 let size = archive(&shard, &prefix, &path).map_err(with_path(&path))?;
                 files.push(json!({
                     "database": database.name,
                     "policy": policy.name,
                     "shardID": group.id.0,
-                    "fileName": name,
+                    "fileName": meta_file_name,
                     "size": size,
                     "lastModified": 0,
                 }));
             }
         }
     }
-    let (metadata, locked_out) = to_influxdb_meta(data)?;
+    let (metadata, locked_out) = to_influxdb_meta(meta)?;
     let inner = metadata.encode_to_vec();
-    let (size, name) = (inner.len(), format!("{time}.meta"));
+    let (size, meta_file_name) = (inner.len(), format!("{time}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };
-    let path = dir.join(&name);
+    let path = dir.join(&meta_file_name);
     write_private(&path, &outer.encode_to_vec())?;
-    let meta = json!({ "fileName": name, "size": size });
+    let meta = json!({ "fileName": meta_file_name, "size": size });
     let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
     let path = dir.join(format!("{time}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
@@ -76,30 +76,30 @@ fn unused_time(dir: &Path) -> Result<String> {
 /// Archives a shard's files under `prefix`. Returns the uncompressed size.
 fn archive(shard: &Path, prefix: &str, path: &Path) -> io::Result<u64> {
     let file = private_file().create_new(true).open(path)?;
-    let zipped = GzEncoder::new(BufWriter::new(file), Compression::fast());
-    let mut tar = tar::Builder::new(CountingWriter { to: zipped, bytes: 0 });
+    let encoder = GzEncoder::new(BufWriter::new(file), Compression::fast());
+    let mut tar = tar::Builder::new(CountingWriter { inner: encoder, bytes: 0 });
     for entry in fs::read_dir(shard)? {
         let entry = entry?;
         tar.append_path_with_name(entry.path(), Path::new(prefix).join(entry.file_name()))?;
     }
-    let CountingWriter { to, bytes } = tar.into_inner()?;
+    let CountingWriter { inner: to, bytes } = tar.into_inner()?;
     to.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
     Ok(bytes)
 }
 
 struct CountingWriter<W> {
-    to: W,
+    inner: W,
     bytes: u64,
 }
 
 impl<W: Write> Write for CountingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.to.write(bytes)?;
+        let written = self.inner.write(bytes)?;
         self.bytes += written as u64;
         Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.inner.flush()
     }
 }

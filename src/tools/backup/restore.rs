@@ -29,14 +29,14 @@ use crate::tsm1::wal::select_values;
 use crate::{Result, with_path};
 
 /// The database and retention policy to restore (empty for all), and their new names (empty to keep them).
-struct Names {
+struct NameMapping {
     database: String,
     new_database: String,
     policy: String,
     new_policy: String,
 }
 
-impl Names {
+impl NameMapping {
     fn from_args(args: &RestoreArgs) -> Result<Self> {
         let names = Self {
             database: args.selection.database().to_owned(),
@@ -70,7 +70,7 @@ impl Names {
 /// Runs the restore and returns whether the backup was complete.
 pub fn restore(args: &RestoreArgs) -> Result<bool> {
     let dir = &args.dir;
-    let names = Names::from_args(args)?;
+    let names = NameMapping::from_args(args)?;
     let mut source = read_metadata(dir)?;
     source.databases.retain(|database| names.is_full_restore() || database.name == names.database);
     if source.databases.is_empty() {
@@ -109,7 +109,7 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
 struct Restore<'a> {
     source: &'a ClusterMeta,
     dir: &'a Path,
-    names: Names,
+    names: NameMapping,
     target: Target,
     work: &'a WorkDir,
 }
@@ -123,16 +123,16 @@ impl Restore<'_> {
 
     /// Creates the databases, retention policies and users that do not exist yet.
     fn create_schema(&self) -> Result<()> {
-        let known = self.target.metadata()?;
+        let target_meta = self.target.metadata()?;
         for database in &self.source.databases {
             let name = self.names.database(database).to_owned();
-            if known.database(&name).is_none() {
+            if target_meta.database(&name).is_none() {
                 self.target.propose(&Command::CreateDatabase { name, spec: None, autocreate: false })?;
             }
         }
         for (database, policy) in self.policies() {
-            let (in_database, name) = (self.names.database(database), self.names.policy(policy));
-            let existing = known.database(in_database);
+            let (database_name, name) = (self.names.database(database), self.names.policy(policy));
+            let existing = target_meta.database(database_name);
             if existing.is_some_and(|info| info.retention_policy(name).is_some()) {
                 continue;
             }
@@ -143,11 +143,11 @@ impl Restore<'_> {
                 shard_group_duration: Some(policy.shard_group_duration),
             };
             let make_default = existing.is_none() && database.default_retention_policy == policy.name;
-            let database = in_database.to_owned();
+            let database = database_name.to_owned();
             self.target.propose(&Command::CreateRetentionPolicy { database, spec, make_default })?;
         }
         for user in self.source.users.iter().filter(|_| self.names.is_full_restore()) {
-            if known.user(&user.name).is_some() {
+            if target_meta.user(&user.name).is_some() {
                 continue;
             }
             let (name, hash) = (user.name.clone(), user.hash.clone());
@@ -161,7 +161,7 @@ impl Restore<'_> {
     }
 
     fn restore_data(&self) -> Result<()> {
-        let wanted = |(database, policy): (&DatabaseInfo, &RetentionPolicyInfo)| {
+        let required_ranges = |(database, policy): (&DatabaseInfo, &RetentionPolicyInfo)| {
             let (database, policy_name) = (self.names.database(database), self.names.policy(policy));
             policy
                 .live_groups()
@@ -172,29 +172,30 @@ impl Restore<'_> {
                 })
                 .collect::<Vec<_>>()
         };
-        let spans: Vec<RequiredRange> = self.policies().flat_map(wanted).collect();
-        let data = ensure_shard_groups(&self.target, &spans)?;
+        let ranges: Vec<RequiredRange> = self.policies().flat_map(required_ranges).collect();
+        let target_meta = ensure_shard_groups(&self.target, &ranges)?;
         for (database, policy) in self.policies() {
-            let (in_database, in_policy) = (self.names.database(database), self.names.policy(policy));
-            let target_policy = data.retention_policy(in_database, in_policy);
+            let (database_name, policy_name) = (self.names.database(database), self.names.policy(policy));
+            let target_policy = target_meta.retention_policy(database_name, policy_name);
             let target_policy = target_policy
-                .ok_or_else(|| format!("retention policy {in_database}.{in_policy} no longer exists"))?;
+                .ok_or_else(|| format!("retention policy {database_name}.{policy_name} no longer exists"))?;
             for group in policy.live_groups() {
-                for to in target_policy.groups_in(group.range()) {
-                    self.restore_group(group, to)?;
+                for target_group in target_policy.groups_in(group.range()) {
+                    self.restore_group(group, target_group)?;
                 }
-                outln!("{in_database}.{in_policy}: restored shard group {}", group.id);
+                outln!("{database_name}.{policy_name}: restored shard group {}", group.id);
             }
         }
         Ok(())
     }
 
-    fn restore_group(&self, from: &ShardGroupInfo, to: &Arc<ShardGroupInfo>) -> Result<()> {
+    fn restore_group(&self, source_group: &ShardGroupInfo, target_group: &Arc<ShardGroupInfo>) -> Result<()> {
         let disk = BlockingDisk::new(self.dir);
         // With the same time range and hash partitioning, files can be uploaded unchanged.
-        let is_same_layout = from.range() == to.range() && from.shards.len() == to.shards.len();
-        for (at, shard) in from.shards.iter().enumerate() {
-            let shard_path = shard_dir(from, shard);
+        let is_same_layout = source_group.range() == target_group.range()
+            && source_group.shards.len() == target_group.shards.len();
+        for (shard_index, shard) in source_group.shards.iter().enumerate() {
+            let shard_path = shard_dir(source_group, shard);
             if !self.dir.join(&shard_path).join(MANIFEST).is_file() {
                 // `check_complete` has already reported this shard.
                 continue;
@@ -205,30 +206,39 @@ impl Restore<'_> {
             let file = block_on(compact_to_single_file(&disk, &shard_path, &merged))
                 .map_err(|error| error.to_string())?;
             let Some(file) = file else { continue };
-            let sent = match is_same_layout {
-                true => self.send(to, at, &self.dir.join(&file)),
-                false => self.repartition(&disk, &file, to, &format!("{}-{}", shard.id, to.id)),
+            let upload_result = match is_same_layout {
+                true => self.send(target_group, shard_index, &self.dir.join(&file)),
+                false => {
+                    self.repartition(&disk, &file, target_group, &format!("{}-{}", shard.id, target_group.id))
+                }
             };
             if file == merged {
                 fs::remove_file(&merged).map_err(with_path(Path::new(&merged)))?;
             }
-            sent?;
+            upload_result?;
         }
         Ok(())
     }
 
-    fn send(&self, to: &ShardGroupInfo, shard: usize, path: &Path) -> Result<()> {
+    fn send(&self, target_group: &ShardGroupInfo, shard: usize, path: &Path) -> Result<()> {
         let name = series_key::hash(path.as_os_str().as_encoded_bytes());
-        self.target.send(to, &to.shards[shard], name, path)
+        self.target.send(target_group, &target_group.shards[shard], name, path)
     }
 
     /// Repartitions a file's rows across the shards of `to` and uploads them.
-    fn repartition(&self, disk: &BlockingDisk, file: &str, to: &ShardGroupInfo, name: &str) -> Result<()> {
-        let mut writers = ShardWriters::new(BlockingDisk::new(self.work.path()), name, to.shards.len());
-        block_on(repartition_rows(disk, file, to.range(), &mut writers))?;
+    fn repartition(
+        &self,
+        disk: &BlockingDisk,
+        file: &str,
+        target_group: &ShardGroupInfo,
+        name: &str,
+    ) -> Result<()> {
+        let mut writers =
+            ShardWriters::new(BlockingDisk::new(self.work.path()), name, target_group.shards.len());
+        block_on(repartition_rows(disk, file, target_group.range(), &mut writers))?;
         for output in block_on(writers.finish())? {
             let path = self.work.path().join(&output.name);
-            self.send(to, output.shard, &path)?;
+            self.send(target_group, output.shard, &path)?;
             fs::remove_file(&path).map_err(with_path(&path))?;
         }
         Ok(())
@@ -239,9 +249,9 @@ impl Restore<'_> {
         if !self.names.is_full_restore() {
             return Ok(());
         }
-        let known = self.target.metadata()?;
+        let target_meta = self.target.metadata()?;
         for database in &self.source.databases {
-            let Some(target_database) = known.database(&database.name) else { continue };
+            let Some(target_database) = target_meta.database(&database.name) else { continue };
             let is_new =
                 |name: &str| !target_database.continuous_queries.iter().any(|query| query.name == name);
             for query in database.continuous_queries.iter().filter(|query| is_new(&query.name)) {
@@ -297,16 +307,16 @@ async fn repartition_rows(
         .collect();
     let (mut cursor, mut series) = (reader.uncached_cursor(), Default::default());
     while cursor.next_into(&mut series).await.map_err(to_message)? {
-        let mut is_begun = false;
+        let mut is_series_started = false;
         let mut blocks = series.blocks.as_slice();
         while !blocks.is_empty() {
             let run = reader.read_blocks(blocks, ColumnSelection::All).await.map_err(to_message)?;
             blocks = &blocks[run.len()..];
-            for rows in run.into_iter().map(|rows| within(rows, time)) {
+            for rows in run.into_iter().map(|rows| filter_rows_by_time(rows, time)) {
                 if rows.times.is_empty() {
                     continue;
                 }
-                if !std::mem::replace(&mut is_begun, true) {
+                if !std::mem::replace(&mut is_series_started, true) {
                     writers.begin(&series.key, series_key::hash(&series.key)).await?;
                 }
                 let columns: Vec<_> = rows
@@ -321,21 +331,21 @@ async fn repartition_rows(
     Ok(())
 }
 
-fn within(rows: BlockRows, time: TimeRange) -> BlockRows {
+fn filter_rows_by_time(rows: BlockRows, time: TimeRange) -> BlockRows {
     let selected: Vec<usize> = (0..rows.times.len()).filter(|&at| time.contains(rows.times[at])).collect();
     if selected.len() == rows.times.len() {
         return rows;
     }
-    let pick = |(field, column): (FieldId, Column)| {
+    let select_rows = |(field, column): (FieldId, Column)| {
         let present = column.present.map(|bits| {
-            let mut some = tidemark_engine::model::Bitmap::default();
-            selected.iter().for_each(|&at| some.push(bits.get(at)));
-            some
+            let mut selected_bits = tidemark_engine::model::Bitmap::default();
+            selected.iter().for_each(|&at| selected_bits.push(bits.get(at)));
+            selected_bits
         });
         (field, Column { data: select_values(&column.data, &selected), present })
     };
     BlockRows {
         times: selected.iter().map(|&at| rows.times[at]).collect(),
-        columns: rows.columns.into_iter().map(pick).collect(),
+        columns: rows.columns.into_iter().map(select_rows).collect(),
     }
 }

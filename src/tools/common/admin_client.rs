@@ -10,14 +10,14 @@ use std::time::Duration;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec};
-use tidemark_meta::codec::{decode_data, encode_command};
+use tidemark_meta::codec::{decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 
 use crate::{Result, with_path};
 
 /// Bytes uploaded per request.
-const PART_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Attempts per request. With exponential backoff, the pauses add up to about 50 seconds.
 const MAX_ATTEMPTS: u32 = 10;
@@ -34,7 +34,7 @@ pub(crate) struct Target {
 impl Target {
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
         let bytes = request(&self.connection, "GET", "catalogue", &[], None)?;
-        decode_data(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
+        decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
     }
 
     /// Commits a metadata command. Returns the id of the object that it created or found.
@@ -66,23 +66,23 @@ impl Target {
         group: &ShardGroupInfo,
         proposed: &[FieldDefinition],
     ) -> Result<Vec<FieldDefinition>> {
-        let owned =
+        let owner_shards =
             group.shards.iter().flat_map(|shard| shard.owners.iter().map(move |owner| (owner.node, shard)));
-        let owners: BTreeMap<NodeId, &ShardInfo> = owned.collect();
+        let owners: BTreeMap<NodeId, &ShardInfo> = owner_shards.collect();
         let mut owners: Vec<_> = owners.into_iter().collect();
         // Contact the field type authority first.
         owners.sort_by_key(|(owner, _)| *owner != group.type_authority);
         let mut accepted = proposed.to_vec();
         for (owner, shard) in owners {
             let replica = ShardReplica::new(group, shard, owner);
-            for part in accepted.chunks_mut(MAX_FIELDS_PER_REQUEST) {
-                let body = binary::encode(&part.to_vec());
+            for chunk in accepted.chunks_mut(MAX_FIELDS_PER_REQUEST) {
+                let body = binary::encode(&chunk.to_vec());
                 let response = replica.request(&self.connection, "POST", "fields", &[], Some(&body))?;
-                let decided: Vec<FieldDefinition> = decode_response(&response)?;
-                if decided.len() != part.len() {
+                let effective_types: Vec<FieldDefinition> = decode_response(&response)?;
+                if effective_types.len() != chunk.len() {
                     return Err("the server returned the wrong number of field types".to_owned());
                 }
-                part.clone_from_slice(&decided);
+                chunk.clone_from_slice(&effective_types);
             }
         }
         Ok(accepted)
@@ -98,14 +98,14 @@ impl Target {
     ) -> Result<()> {
         let file = File::open(path).map_err(with_path(path))?;
         let length = file.metadata().map_err(with_path(path))?.len();
-        let mut part = Vec::new();
+        let mut chunk = Vec::new();
         for owner in &shard.owners {
             let replica = ShardReplica::new(group, shard, owner.node);
-            for offset in (0..length).step_by(PART_BYTES) {
-                part.resize((length - offset).min(PART_BYTES as u64) as usize, 0);
-                file.read_exact_at(&mut part, offset).map_err(with_path(path))?;
-                let at = [("name", name), ("offset", offset)];
-                replica.request(&self.connection, "POST", "file", &at, Some(&part))?;
+            for offset in (0..length).step_by(CHUNK_BYTES) {
+                chunk.resize((length - offset).min(CHUNK_BYTES as u64) as usize, 0);
+                file.read_exact_at(&mut chunk, offset).map_err(with_path(path))?;
+                let parameters = [("name", name), ("offset", offset)];
+                replica.request(&self.connection, "POST", "file", &parameters, Some(&chunk))?;
             }
             replica.request(&self.connection, "POST", "file", &[("name", name)], Some(&[]))?;
         }
@@ -118,10 +118,10 @@ impl Target {
         &self,
         group: &ShardGroupInfo,
         shard: &ShardInfo,
-        clock: u64,
+        hlc_timestamp: u64,
         retry: RetryPolicy,
     ) -> Result<(NodeId, Vec<u8>)> {
-        let replica = [("group", group.id.0), ("shard", shard.id.0), ("clock", clock)];
+        let replica = [("group", group.id.0), ("shard", shard.id.0), ("clock", hlc_timestamp)];
         decode_response(&request_with(retry, &self.connection, "GET", "files", &replica, None)?)
     }
 
@@ -161,10 +161,10 @@ impl ShardReplica {
         connection: &Connection,
         method: &str,
         path: &str,
-        more: &[(&str, u64)],
+        extra_parameters: &[(&str, u64)],
         body: Option<&[u8]>,
     ) -> Result<Vec<u8>> {
-        request(connection, method, path, &[&self.0[..], more].concat(), body)
+        request(connection, method, path, &[&self.0[..], extra_parameters].concat(), body)
     }
 }
 
@@ -192,9 +192,9 @@ fn request_with(
     body: Option<&[u8]>,
 ) -> Result<Vec<u8>> {
     let path = format!("move/{path}");
-    let texts: Vec<String> = parameters.iter().map(|(_, value)| value.to_string()).collect();
+    let values: Vec<String> = parameters.iter().map(|(_, value)| value.to_string()).collect();
     let names = parameters.iter().map(|(name, _)| *name);
-    let parameters: Vec<(&str, &str)> = names.zip(texts.iter().map(String::as_str)).collect();
+    let parameters: Vec<(&str, &str)> = names.zip(values.iter().map(String::as_str)).collect();
     let mut backoff = INITIAL_BACKOFF;
     let mut attempts = 0;
     loop {

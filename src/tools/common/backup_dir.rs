@@ -10,7 +10,7 @@ use std::fs;
 use std::path::Path;
 
 use tidemark_cli::outln;
-use tidemark_meta::codec::decode_data;
+use tidemark_meta::codec::decode_meta;
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use crate::{Result, with_path};
@@ -33,13 +33,13 @@ pub fn is_data_directory(path: &Path) -> bool {
 pub(crate) fn read_metadata(dir: &Path) -> Result<ClusterMeta> {
     let path = dir.join(METADATA_FILE);
     let bytes = fs::read(&path).map_err(with_path(&path))?;
-    decode_data(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))
+    decode_meta(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))
 }
 
 pub(crate) type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);
 
-pub(crate) fn live_groups(data: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
-    let policies = data
+pub(crate) fn live_groups(meta: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
+    let policies = meta
         .databases
         .iter()
         .flat_map(|database| database.retention_policies.iter().map(move |policy| (&**database, &**policy)));
@@ -58,9 +58,9 @@ pub(crate) fn shard_dir(group: &ShardGroupInfo, shard: &ShardInfo) -> String {
 }
 
 /// Prints a `MISSING:` line for each shard group with absent shards. Returns whether the backup is complete.
-pub(crate) fn check_complete(dir: &Path, data: &ClusterMeta) -> bool {
-    let mut has_all = true;
-    for group in live_groups(data) {
+pub(crate) fn check_complete(dir: &Path, meta: &ClusterMeta) -> bool {
+    let mut is_complete = true;
+    for group in live_groups(meta) {
         let shards = &group.2.shards;
         let is_present = |shard: &&ShardInfo| dir.join(shard_dir(group.2, shard)).join(MANIFEST).is_file();
         let missing = shards.len() - shards.iter().filter(is_present).count();
@@ -70,8 +70,8 @@ pub(crate) fn check_complete(dir: &Path, data: &ClusterMeta) -> bool {
                 describe_group(group),
                 shards.len()
             );
-            has_all = false;
+            is_complete = false;
         }
     }
-    has_all
+    is_complete
 }

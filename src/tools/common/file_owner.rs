@@ -39,10 +39,13 @@ impl Owner {
 /// Works like [`fs::create_dir_all`], but gives new directories the owner of their nearest existing ancestor.
 pub(crate) fn create_owned_dir(dir: &Path) -> io::Result<Option<Owner>> {
     let owner = Owner::for_dir(dir);
-    let new: Vec<&Path> = dir.ancestors().take_while(|path| !path.exists()).collect();
+    let new_dirs: Vec<&Path> = dir.ancestors().take_while(|path| !path.exists()).collect();
     fs::create_dir_all(dir)?;
     if let Some(owner) = owner {
-        new.into_iter().filter(|path| !path.as_os_str().is_empty()).try_for_each(|path| owner.chown(path))?;
+        new_dirs
+            .into_iter()
+            .filter(|path| !path.as_os_str().is_empty())
+            .try_for_each(|path| owner.chown(path))?;
     }
     Ok(owner)
 }

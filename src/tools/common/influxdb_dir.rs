@@ -28,16 +28,16 @@ fn directory_name(name: &str) -> Result<&str> {
 /// `root` has the layout of a data directory. Temporary files go in `scratch`, which is absolute or relative
 /// to `root`.
 pub(crate) fn write_values(
-    data: &ClusterMeta,
+    meta: &ClusterMeta,
     root: &Path,
     scratch: &str,
     dir: &Path,
 ) -> Result<Vec<(String, String, u64)>> {
     let disk = BlockingDisk::new(root);
-    let mut all = Vec::new();
-    for database in &data.databases {
+    let mut value_counts = Vec::new();
+    for database in &meta.databases {
         for policy in &database.retention_policies {
-            let mut sum = 0;
+            let mut value_count = 0;
             for group in policy.live_groups() {
                 let mut files = Vec::new();
                 for shard in &group.shards {
@@ -53,29 +53,30 @@ pub(crate) fn write_values(
                     .join(directory_name(&policy.name)?)
                     .join(group.id.0.to_string());
                 fs::create_dir_all(&output_dir).map_err(with_path(&output_dir))?;
-                sum += block_on(tsm1_files::write(&disk, &files, &output_dir))?;
+                value_count += block_on(tsm1_files::write(&disk, &files, &output_dir))?;
                 for merged in files.iter().filter(|file| !file.starts_with("data/")) {
                     fs::remove_file(root.join(merged)).map_err(with_path(root))?;
                 }
             }
-            all.push((database.name.clone(), policy.name.clone(), sum));
+            value_counts.push((database.name.clone(), policy.name.clone(), value_count));
         }
     }
-    Ok(all)
+    Ok(value_counts)
 }
 
 /// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
-pub(crate) fn to_influxdb_meta(data: &ClusterMeta) -> Result<(influxdb::InfluxMeta, Vec<String>)> {
+pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMeta, Vec<String>)> {
     let mut locked_out = Vec::new();
     let mut users = Vec::new();
-    for user in &data.users {
+    for user in &meta.users {
         let hash = match user.hash.starts_with("$2") {
             true => user.hash.clone(),
             false => {
                 locked_out.push(user.name.clone());
                 // Hash a random password, which locks the account.
-                let unknown: [u8; 32] = std::array::from_fn(|_| random_byte());
-                bcrypt::hash(unknown.map(|byte| byte | 1), BCRYPT_COST).map_err(|error| error.to_string())?
+                let random_password: [u8; 32] = std::array::from_fn(|_| random_byte());
+                bcrypt::hash(random_password.map(|byte| byte | 1), BCRYPT_COST)
+                    .map_err(|error| error.to_string())?
             }
         };
         let privileges = user.privileges.iter().map(|(database, privilege)| influxdb::Privilege {
@@ -94,7 +95,7 @@ pub(crate) fn to_influxdb_meta(data: &ClusterMeta) -> Result<(influxdb::InfluxMe
             privileges: privileges.collect(),
         });
     }
-    let databases = data.databases.iter().map(|database| influxdb::Database {
+    let databases = meta.databases.iter().map(|database| influxdb::Database {
         name: database.name.clone(),
         default_policy: database.default_retention_policy.clone(),
         policies: database.retention_policies.iter().map(|policy| to_influxdb_policy(policy)).collect(),
@@ -106,13 +107,13 @@ pub(crate) fn to_influxdb_meta(data: &ClusterMeta) -> Result<(influxdb::InfluxMe
     });
     let metadata = influxdb::InfluxMeta {
         term: 1,
-        index: data.index,
-        cluster_id: data.cluster_id,
+        index: meta.index,
+        cluster_id: meta.cluster_id,
         databases: databases.collect(),
         users,
         last_node_id: 0,
-        last_group_id: data.last_shard_group_id,
-        last_shard_id: data.last_shard_group_id,
+        last_group_id: meta.last_shard_group_id,
+        last_shard_id: meta.last_shard_group_id,
     };
     Ok((metadata, locked_out))
 }

@@ -36,7 +36,7 @@ pub(crate) struct OfflineServer {
     /// The directory that contains the socket.
     dir: PathBuf,
     /// Keeps the socket directory open, because clients connect through this descriptor.
-    _open: File,
+    _socket_dir: File,
     log: PathBuf,
 }
 
@@ -44,13 +44,13 @@ impl OfflineServer {
     /// Starts the server and waits until it responds. `config` must have been loaded from `path`. The server
     /// logs to a file in `work`.
     pub(crate) fn start(path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             match Self::try_to_start(path, config, work) {
-                Err(error) if error.contains(LOCKED_MESSAGE) && begun.elapsed() < LOCK_TIMEOUT => {
+                Err(error) if error.contains(LOCKED_MESSAGE) && started_at.elapsed() < LOCK_TIMEOUT => {
                     std::thread::sleep(POLL_INTERVAL);
                 }
-                started => return started,
+                result => return result,
             }
         }
     }
@@ -60,7 +60,7 @@ impl OfflineServer {
         // Clean up after a killed run.
         remove_socket_directory(&dir);
         DirBuilder::new().mode(0o700).create(&dir).map_err(with_path(&dir))?;
-        let open = File::open(&dir).map_err(with_path(&dir))?;
+        let socket_dir = File::open(&dir).map_err(with_path(&dir))?;
         let file = File::create(&log).map_err(with_path(&log))?;
         let program = std::env::current_exe()
             .map_err(|error| format!("failed to locate the tidemarkd executable: {error}"))?;
@@ -75,13 +75,13 @@ impl OfflineServer {
         }
         let stderr_file = file.try_clone().map_err(with_path(&log))?;
         // Pass the socket directory as file descriptor 0.
-        let dir_handle = open.try_clone().map_err(with_path(&dir))?;
+        let dir_handle = socket_dir.try_clone().map_err(with_path(&dir))?;
         command.stdin(dir_handle).stdout(file).stderr(stderr_file);
         kill_on_parent_exit(&mut command);
         let child =
             command.spawn().map_err(|error| format!("failed to start a temporary server: {error}"))?;
-        let socket = socket_in(open.as_raw_fd());
-        let mut server = Self { child, dir, _open: open, log };
+        let socket = socket_in(socket_dir.as_raw_fd());
+        let mut server = Self { child, dir, _socket_dir: socket_dir, log };
         let connection = Connection::new(
             Target {
                 address: Address::parse(&config.http.bind_address, false)?,
@@ -93,7 +93,7 @@ impl OfflineServer {
             Default::default(),
         );
         while connection.ping().is_err() {
-            if server.child.try_wait().is_ok_and(|ended| ended.is_some()) {
+            if server.child.try_wait().is_ok_and(|status| status.is_some()) {
                 return Err(server.startup_error());
             }
             std::thread::sleep(POLL_INTERVAL);

@@ -98,18 +98,18 @@ impl OwnedDirectory {
 
     /// Lists the subdirectory `subdir` recursively, or everything if `subdir` is empty. The marker is
     /// omitted. Fails if a symbolic link has the name of one of the tool's entries.
-    pub(crate) fn list(&self, below: &str) -> Result<Listing> {
+    pub(crate) fn list(&self, subdir: &str) -> Result<Listing> {
         let mut listing = Listing::default();
-        self.walk(below, &mut listing)?;
+        self.walk(subdir, &mut listing)?;
         Ok(listing)
     }
 
-    fn walk(&self, below: &str, listing: &mut Listing) -> Result<()> {
-        let path = self.path.join(below);
+    fn walk(&self, subdir: &str, listing: &mut Listing) -> Result<()> {
+        let path = self.path.join(subdir);
         for entry in fs::read_dir(&path).map_err(with_path(&path))? {
             let entry = entry.map_err(with_path(&path))?;
             let kind = entry.file_type().map_err(with_path(&path))?;
-            let name = Path::new(below).join(entry.file_name()).to_string_lossy().into_owned();
+            let name = Path::new(subdir).join(entry.file_name()).to_string_lossy().into_owned();
             let (is_file, is_directory) = (self.files.is_match(&name), self.directories.is_match(&name));
             if kind.is_symlink() && self.link == Some(name.as_str()) {
                 self.walk(&name, listing)?;
@@ -132,8 +132,8 @@ impl OwnedDirectory {
     }
 
     /// Deletes the tool's entries under `subdir` whose relative paths `is_obsolete` selects.
-    pub(crate) fn delete(&self, below: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
-        let listing = self.list(below)?;
+    pub(crate) fn delete(&self, subdir: &str, is_obsolete: impl Fn(&str) -> bool) -> Result<()> {
+        let listing = self.list(subdir)?;
         for name in listing.files.iter().filter(|name| is_obsolete(name)) {
             let path = self.path.join(name);
             fs::remove_file(&path).map_err(with_path(&path))?;

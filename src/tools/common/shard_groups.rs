@@ -15,15 +15,15 @@ pub(crate) struct RequiredRange {
 
 /// Creates a shard group for each uncovered part of `ranges`. Returns metadata in which all of them are
 /// covered.
-pub(crate) fn ensure_shard_groups(target: &Target, spans: &[RequiredRange]) -> Result<ClusterMeta> {
+pub(crate) fn ensure_shard_groups(target: &Target, ranges: &[RequiredRange]) -> Result<ClusterMeta> {
     loop {
-        let data = target.metadata()?;
+        let meta = target.metadata()?;
         let mut is_covered = true;
-        for RequiredRange { database, policy, time } in spans {
-            let known = data.retention_policy(database, policy);
-            let known =
-                known.ok_or_else(|| format!("retention policy {database}.{policy} no longer exists"))?;
-            for time in gaps(known, *time) {
+        for RequiredRange { database, policy, time } in ranges {
+            let policy_info = meta.retention_policy(database, policy);
+            let policy_info = policy_info
+                .ok_or_else(|| format!("retention policy {database}.{policy} no longer exists"))?;
+            for time in gaps(policy_info, *time) {
                 is_covered = false;
                 let (database, retention_policy) = (database.clone(), policy.clone());
                 target.propose(&Command::CreateShardGroupWithRange {
@@ -35,7 +35,7 @@ pub(crate) fn ensure_shard_groups(target: &Target, spans: &[RequiredRange]) -> R
             }
         }
         if is_covered {
-            return Ok(data);
+            return Ok(meta);
         }
     }
 }

@@ -60,16 +60,16 @@ impl ShardWriters {
     /// Starts a new series.
     pub(crate) async fn begin(&mut self, key: &[u8], hash: u64) -> Result<()> {
         let shard = shard_position(hash, self.shards.len());
-        let fitting = self.shards[shard].iter().position(|open_file| open_file.last_key.as_slice() < key);
-        let at = match fitting {
+        let candidate = self.shards[shard].iter().position(|open_file| open_file.last_key.as_slice() < key);
+        let at = match candidate {
             Some(at) if self.shards[shard][at].writer.memory_bytes() <= WRITER_BYTES_MAX => at,
             None if self.shards[shard].len() < MAX_OPEN_FILES => {
                 let open_file = self.create_file(shard).await?;
                 self.shards[shard].push(open_file);
                 self.shards[shard].len() - 1
             }
-            full => {
-                let at = full.unwrap_or(0);
+            full_index => {
+                let at = full_index.unwrap_or(0);
                 let next = self.create_file(shard).await?;
                 let open_file = std::mem::replace(&mut self.shards[shard][at], next);
                 self.finish_file(open_file).await?;

@@ -75,23 +75,23 @@ impl InputFile {
 
 /// The types written so far, by measurement and field.
 #[derive(Default)]
-struct Types(HashMap<Vec<u8>, HashMap<Vec<u8>, FieldType>>);
+struct WrittenFieldTypes(HashMap<Vec<u8>, HashMap<Vec<u8>, FieldType>>);
 
-impl Types {
+impl WrittenFieldTypes {
     /// Fails if one of these fields was written with another type, which an InfluxDB shard cannot hold.
     fn check(&mut self, schema: &Schema, fields: &[FieldId]) -> Result<()> {
         for field in fields.iter().map(|field| &schema.fields[field.0 as usize]) {
             let measurement = &schema.measurements[field.measurement as usize].name;
             let types = self.0.entry_ref(measurement).or_default();
-            let known = *types.entry_ref(&field.name).or_insert(field.field_type);
-            if known != field.field_type {
+            let existing = *types.entry_ref(&field.name).or_insert(field.field_type);
+            if existing != field.field_type {
                 return Err(format!(
                     "field \"{}\" of measurement \"{}\" has {} and {} values in one shard group, and \
                      InfluxDB allows one type per shard; delete the values of one type, or use \
                      `inspect export`",
                     String::from_utf8_lossy(&field.name),
                     String::from_utf8_lossy(measurement),
-                    known.name(),
+                    existing.name(),
                     field.field_type.name()
                 ));
             }
@@ -111,16 +111,16 @@ impl Tsm1Writers {
     /// Returns the index of a file that can accept a series starting at `first_key`. Starts a new file if
     /// that one is full or none fits.
     fn find(&mut self, first_key: &[u8]) -> Result<usize> {
-        let fitting = self.open.iter().position(|(_, last)| last.as_slice() < first_key);
-        match fitting {
+        let candidate = self.open.iter().position(|(_, last)| last.as_slice() < first_key);
+        match candidate {
             Some(at) if self.open[at].0.bytes() < FILE_BYTES_MAX => Ok(at),
             None if self.open.len() < MAX_OPEN_FILES => {
                 let writer = self.create_file()?;
                 self.open.push((writer, Vec::new()));
                 Ok(self.open.len() - 1)
             }
-            full => {
-                let at = full.unwrap_or(0);
+            full_index => {
+                let at = full_index.unwrap_or(0);
                 self.replace(at)?;
                 Ok(at)
             }
@@ -165,7 +165,7 @@ pub(crate) async fn write(disk: &BlockingDisk, files: &[String], dir: &Path) -> 
         inputs.push(InputFile::open(disk, file).await?);
     }
     let mut writers = Tsm1Writers { dir: dir.to_owned(), files_created: 0, open: Vec::new() };
-    let (mut written, mut key, mut types) = (0, Vec::new(), Types::default());
+    let (mut written, mut key, mut types) = (0, Vec::new(), WrittenFieldTypes::default());
     loop {
         let next = inputs
             .iter_mut()
@@ -209,29 +209,29 @@ async fn read(
     blocks: &[BlockEntry],
     fields: &[FieldId],
 ) -> Result<(Vec<TimedValues>, usize)> {
-    let mut wanted = fields.to_vec();
-    wanted.sort_unstable();
+    let mut sorted_fields = fields.to_vec();
+    sorted_fields.sort_unstable();
     let mut columns: Vec<Option<(Vec<i64>, Column)>> = vec![None; fields.len()];
     let (mut count, mut rows) = (0, 0);
     while count < blocks.len() && (rows < VALUES_MAX || fields.len() > 1) {
         let run = reader
-            .read_blocks(&blocks[count..], ColumnSelection::Fields(&wanted))
+            .read_blocks(&blocks[count..], ColumnSelection::Fields(&sorted_fields))
             .await
             .map_err(to_message)?;
         count += run.len();
         for block in run {
             rows += block.times.len() as u64;
             for (field, column) in block.columns {
-                let Some(at) = fields.iter().position(|known| *known == field) else { continue };
-                let TimedValues { times, values } = present(&block.times, column);
+                let Some(at) = fields.iter().position(|existing| *existing == field) else { continue };
+                let TimedValues { times, values } = non_null_values(&block.times, column);
                 let column = Column { data: values, present: None };
                 match &mut columns[at] {
-                    Some((_, known)) if known.field_type() != column.field_type() => {
+                    Some((_, existing)) if existing.field_type() != column.field_type() => {
                         return Err("corrupt file: the blocks of a column differ in type".to_owned());
                     }
-                    Some((all, known)) => {
-                        all.extend_from_slice(&times);
-                        known.append(&column);
+                    Some((all_times, existing)) => {
+                        all_times.extend_from_slice(&times);
+                        existing.append(&column);
                     }
                     none => *none = Some((times, column)),
                 }
@@ -248,7 +248,7 @@ async fn read(
 }
 
 /// Returns the non-null rows of a column.
-fn present(times: &[i64], column: Column) -> TimedValues {
+fn non_null_values(times: &[i64], column: Column) -> TimedValues {
     match &column.present {
         None => TimedValues { times: times.to_vec(), values: column.data },
         Some(bits) => {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// Formats a byte count with a suitable unit.
-pub(crate) fn size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     match bytes {
         ..10_000 => format!("{bytes} bytes"),
         10_000..10_000_000 => format!("{} KB", bytes / 1_000),
@@ -13,9 +13,9 @@ pub(crate) fn size(bytes: u64) -> String {
 }
 
 /// Formats a duration with a suitable unit.
-pub(crate) fn time(took: Duration) -> String {
-    match took.as_secs() {
-        ..2 => format!("{:.1} s", took.as_secs_f64()),
+pub(crate) fn format_duration(duration: Duration) -> String {
+    match duration.as_secs() {
+        ..2 => format!("{:.1} s", duration.as_secs_f64()),
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7_200 => format!("{} minutes", seconds / 60),
         seconds => format!("{} hours", seconds / 3_600),

@@ -18,7 +18,7 @@ use crate::{Result, with_path};
 pub(crate) struct MeasurementTotals {
     pub measurement: Vec<u8>,
     pub values: u64,
-    pub sum: u64,
+    pub checksum: u64,
     pub skipped: u64,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct TaskRecord {
     pub fingerprint: u64,
     pub measurements: Vec<MeasurementTotals>,
     /// Messages about data that could not be read.
-    pub lost: Vec<String>,
+    pub data_loss_messages: Vec<String>,
     pub notes: Vec<String>,
     /// Total size of the new files.
     pub bytes: u64,
@@ -37,8 +37,8 @@ pub(crate) struct TaskRecord {
     pub has_out_of_range: bool,
 }
 
-binary_struct!(MeasurementTotals { measurement, values, sum, skipped });
-binary_struct!(TaskRecord { fingerprint, measurements, lost, notes, bytes, has_out_of_range });
+binary_struct!(MeasurementTotals { measurement, values, checksum, skipped });
+binary_struct!(TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range });
 
 /// A retention policy that `import-influxdb` created with an infinite duration, which `-finish` may therefore
 /// change. Ids are never reused, so a policy that was dropped and created again does not match.
@@ -133,11 +133,11 @@ impl WorkDir {
 
     /// Deletes leftover temporary files, and any progress that was recorded for a different cluster.
     pub(crate) fn begin(&self, cluster: u64) -> Result<()> {
-        let is_same = target_cluster(self.path()) == Some(cluster);
+        let is_same_cluster = target_cluster(self.path()) == Some(cluster);
         self.directory.delete("", |name| {
             let is_task_file = name.starts_with(|first: char| first.is_ascii_digit());
             let is_progress = name.ends_with(".record") || name.ends_with(".txt");
-            is_task_file && !(is_same && is_progress)
+            is_task_file && !(is_same_cluster && is_progress)
         })?;
         // See `has_legacy_migration`.
         self.update_paused_policies(|_| {})?;
@@ -199,13 +199,13 @@ impl WorkDir {
         if parts.is_empty() {
             return Ok(None);
         }
-        let (mut all, path) = create_numbered(path)?;
+        let (mut output, path) = create_numbered(path)?;
         self.owner.map_or(Ok(()), |owner| owner.chown(&path)).map_err(with_path(&path))?;
         for part in parts {
             let mut part = File::open(&part).map_err(with_path(&part))?;
-            std::io::copy(&mut part, &mut all).map_err(with_path(&path))?;
+            std::io::copy(&mut part, &mut output).map_err(with_path(&path))?;
         }
-        all.sync_all().map_err(with_path(&path))?;
+        output.sync_all().map_err(with_path(&path))?;
         Ok(Some(path))
     }
 

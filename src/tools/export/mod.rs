@@ -35,8 +35,8 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
     require_empty(dir)?;
     let config = EffectiveConfig::load(config_path, |name| std::env::var(name).ok());
     let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
-    let known = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
-    if known.data.nodes.len() > 1 {
+    let stored_meta = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
+    if stored_meta.meta.nodes.len() > 1 {
         return Err(
             "this node holds only part of the cluster's data; run `tidemarkd backup -host HOST:PORT \
              COPY`, then `tidemarkd export-influxdb -backup COPY DIR`"
@@ -48,8 +48,8 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
     // cache.
     let (server, connection) = OfflineServer::start(config_path, &config, work.path())?;
     let target = Target { connection };
-    let data = target.metadata()?;
-    let policies = data.databases.iter().flat_map(|database| &database.retention_policies);
+    let meta = target.metadata()?;
+    let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
     for group in policies.flat_map(|policy| policy.live_groups()) {
         group
             .shards
@@ -57,18 +57,18 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
             .try_for_each(|shard| target.snapshot_shard(group, shard, 0, RetryPolicy::Backoff).map(drop))?;
     }
     server.stop()?;
-    write(&data, &config.data.dir, work.path(), dir)?;
+    write(&meta, &config.data.dir, work.path(), dir)?;
     work.remove().map(|()| true)
 }
 
 fn export_backup(backup: &Path, dir: &Path) -> Result<bool> {
     require_empty(dir)?;
-    let data = read_metadata(backup)?;
-    let is_complete = check_complete(backup, &data);
+    let meta = read_metadata(backup)?;
+    let is_complete = check_complete(backup, &meta);
     // Put temporary files in the output directory, so that the backup is not modified.
     create_output(dir)?;
     let work = WorkDir::open(&dir.join("on-the-way"))?;
-    write(&data, backup, work.path(), dir)?;
+    write(&meta, backup, work.path(), dir)?;
     work.remove().map(|()| is_complete)
 }
 
@@ -92,14 +92,14 @@ fn create_output(dir: &Path) -> Result<Option<Owner>> {
     Ok(owner)
 }
 
-fn write(data: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<()> {
+fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<()> {
     let owner = create_output(dir)?;
     let scratch = std::path::absolute(scratch).map_err(with_path(scratch))?;
-    let written = write_values(data, root, &scratch.to_string_lossy(), dir)?;
+    let written = write_values(meta, root, &scratch.to_string_lossy(), dir)?;
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");
     }
-    let (metadata, locked_out) = to_influxdb_meta(data)?;
+    let (metadata, locked_out) = to_influxdb_meta(meta)?;
     write_private(&dir.join("meta/meta.db"), &metadata.to_bytes())?;
     if !locked_out.is_empty() {
         outln!("influxd cannot verify the passwords of these users; set new ones: {}", locked_out.join(", "));

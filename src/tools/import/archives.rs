@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use flate2::read::GzDecoder;
 use serde::Deserialize;
 
-use super::merged_input::Findings;
+use super::merged_input::Diagnostics;
 use super::source::ShardFiles;
 use crate::common::work_dir::WorkDir;
 use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
@@ -26,7 +26,7 @@ pub(crate) struct Backups {
     /// The archives of each shard, oldest first.
     pub shards: BTreeMap<u64, Vec<PathBuf>>,
     pub notes: Vec<String>,
-    pub missing: Vec<String>,
+    pub missing_files: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -97,11 +97,11 @@ fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
         }
         let path = dir.join(&manifest.meta.file_name);
         let bytes = fs::read(&path).map_err(with_path(&path))?;
-        let read = PortableMeta::read(&bytes);
-        metadata = Some(read.map_err(|error| format!("{}: {}", path.display(), error.0))?);
+        let decoded = PortableMeta::read(&bytes);
+        metadata = Some(decoded.map_err(|error| format!("{}: {}", path.display(), error.0))?);
     }
     let metadata = metadata.ok_or_else(|| format!("{}: no backup found", dir.display()))?;
-    Ok(Backups { metadata, shards, notes, missing }.warn_if_merged())
+    Ok(Backups { metadata, shards, notes, missing_files: missing }.warn_if_merged())
 }
 
 fn legacy(dir: &Path, meta: &str, names: &[String]) -> Result<Backups> {
@@ -124,7 +124,7 @@ fn legacy(dir: &Path, meta: &str, names: &[String]) -> Result<Backups> {
             "the backup contains no data: `influxd backup` without -database saves only metadata".to_owned(),
         );
     }
-    Ok(Backups { metadata, shards, notes, missing: Vec::new() }.warn_if_merged())
+    Ok(Backups { metadata, shards, notes, missing_files: Vec::new() }.warn_if_merged())
 }
 
 impl Backups {
@@ -157,7 +157,7 @@ pub(crate) fn unpack<'a>(
     shards: &[ShardFiles],
     work: &'a WorkDir,
     task_name: &str,
-    findings: &mut Findings,
+    diagnostics: &mut Diagnostics,
 ) -> Result<Unpacked<'a>> {
     let mut unpacked = Unpacked { shards: shards.to_vec(), work, name: format!("{task_name}.unpacked") };
     for (at, shard) in unpacked.shards.iter_mut().enumerate() {
@@ -167,33 +167,34 @@ pub(crate) fn unpack<'a>(
         let dir = work.path().join(&unpacked.name).join(at.to_string());
         fs::create_dir_all(&dir).map_err(with_path(&dir))?;
         for archive in std::mem::take(&mut shard.archives) {
-            if let Err(error) = unpack_one(&archive, &dir) {
-                findings
-                    .lost
+            if let Err(error) = unpack_archive(&archive, &dir) {
+                diagnostics
+                    .data_loss_messages
                     .push(format!("{}: archive is truncated or corrupt: {error}", archive.display()));
             }
         }
         let mut files: Vec<PathBuf> =
             fs::read_dir(&dir).map_err(with_path(&dir))?.flatten().map(|entry| entry.path()).collect();
-        files.retain(|path| path.extension().is_some_and(|ending| ending == "tsm"));
+        files.retain(|path| path.extension().is_some_and(|extension| extension == "tsm"));
         files.sort();
         shard.tsm = files;
     }
     Ok(unpacked)
 }
 
-fn unpack_one(archive: &Path, dir: &Path) -> io::Result<()> {
+fn unpack_archive(archive: &Path, dir: &Path) -> io::Result<()> {
     let file = BufReader::new(File::open(archive)?);
-    let is_zipped = archive.extension().is_some_and(|ending| ending == "gz");
-    let reader: Box<dyn Read> = if is_zipped { Box::new(GzDecoder::new(file)) } else { Box::new(file) };
+    let is_gzipped = archive.extension().is_some_and(|extension| extension == "gz");
+    let reader: Box<dyn Read> = if is_gzipped { Box::new(GzDecoder::new(file)) } else { Box::new(file) };
     let mut tar = tar::Archive::new(reader);
     for entry in tar.entries()? {
         let mut entry = entry?;
         // Use only the file name, because the path could point outside the directory.
         let path = entry.path()?.into_owned();
         let Some(name) = path.file_name().filter(|_| entry.header().entry_type().is_file()) else { continue };
-        let is_wanted = path.extension().is_some_and(|ending| ending == "tsm" || ending == "tombstone");
-        if is_wanted {
+        let is_shard_file =
+            path.extension().is_some_and(|extension| extension == "tsm" || extension == "tombstone");
+        if is_shard_file {
             let (destination, length) = (dir.join(name), entry.size());
             let copied = io::copy(&mut entry, &mut File::create(&destination)?)?;
             if copied != length {

@@ -18,14 +18,14 @@ use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use super::archives::unpack;
 use super::fields::{Checksum, Fields};
-use super::merged_input::{Findings, Inputs, Series, Values};
+use super::merged_input::{Diagnostics, Inputs, Series, Values};
 use super::series_reader::{self, Reader};
 use super::skipped::SkippedWriter;
 use super::source::SourceGroup;
 use crate::common::admin_client::Target;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
 use crate::common::work_dir::{MeasurementTotals, TaskRecord, WorkDir};
-use crate::tsm1::tsm_file::Window;
+use crate::tsm1::tsm_file::ReadAheadBuffer;
 use crate::{Result, with_path};
 
 /// Maximum number of diagnostics of one kind that are reported individually.
@@ -48,14 +48,14 @@ impl ImportTask {
 pub(crate) fn convert(
     task: &ImportTask,
     target: &Target,
-    data: &ClusterMeta,
+    meta: &ClusterMeta,
     work: &WorkDir,
 ) -> Result<TaskRecord> {
     let (name, fingerprint) = (task.name(), task.group.fingerprint());
-    let mut findings = Findings::default();
+    let mut diagnostics = Diagnostics::default();
     let scratch = work.path().join(&name);
-    let unpacked = unpack(&task.group.shards, work, &name, &mut findings)?;
-    let inputs = Inputs::open(&unpacked.shards, &scratch, &mut findings)?;
+    let unpacked = unpack(&task.group.shards, work, &name, &mut diagnostics)?;
+    let inputs = Inputs::open(&unpacked.shards, &scratch, &mut diagnostics)?;
     let (mut fields, has_out_of_range) = scan_fields(&inputs, task.time, task.group.time());
     let accepted = target.register_fields(&task.target, &fields.definitions())?;
     fields.apply_types(&accepted);
@@ -64,7 +64,7 @@ pub(crate) fn convert(
     let mut writers = ShardWriters::new(disk.clone(), &name, task.target.shards.len());
     let skipped_path = work.path().join(format!("{name}.txt"));
     let mut skipped = SkippedWriter::new(&skipped_path);
-    block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut findings))?;
+    block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
     skipped.finish().map_err(with_path(&skipped_path))?;
     let files = block_on(writers.finish())?;
     block_on(verify(&disk, &files, &fields))?;
@@ -73,14 +73,16 @@ pub(crate) fn convert(
     for file in &files {
         let path = work.path().join(&file.name);
         bytes += std::fs::metadata(&path).map_err(with_path(&path))?.len();
-        let id = series_key::hash(format!("{} {}", data.cluster_id, file.name).as_bytes());
+        let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
         target.send(&task.target, &task.target.shards[file.shard], id, &path)?;
     }
     let record = TaskRecord {
         fingerprint,
         measurements: measurement_totals(&fields),
-        lost: truncate_messages(findings.corruptions.iter().map(ToString::to_string).chain(findings.lost)),
-        notes: truncate_messages(findings.notes.into_iter()),
+        data_loss_messages: truncate_messages(
+            diagnostics.corruptions.iter().map(ToString::to_string).chain(diagnostics.data_loss_messages),
+        ),
+        notes: truncate_messages(diagnostics.notes.into_iter()),
         bytes,
         has_out_of_range,
     };
@@ -92,24 +94,24 @@ pub(crate) fn convert(
 }
 
 /// Truncates a list to `MAX_REPORTED` messages and appends the number omitted.
-fn truncate_messages(all: impl Iterator<Item = String>) -> Vec<String> {
-    let mut all: Vec<String> = all.collect();
-    if all.len() > MAX_REPORTED {
-        let more = all.len() - MAX_REPORTED;
-        all.truncate(MAX_REPORTED);
-        all.push(format!("and {more} more in the same shard group"));
+fn truncate_messages(messages: impl Iterator<Item = String>) -> Vec<String> {
+    let mut messages: Vec<String> = messages.collect();
+    if messages.len() > MAX_REPORTED {
+        let omitted = messages.len() - MAX_REPORTED;
+        messages.truncate(MAX_REPORTED);
+        messages.push(format!("and {omitted} more in the same shard group"));
     }
-    all
+    messages
 }
 
 fn measurement_totals(fields: &Fields) -> Vec<MeasurementTotals> {
     let totals = |measurement: &super::fields::Measurement| {
-        let mut sum = Checksum::default();
-        measurement.fields.values().for_each(|state| sum.merge(state.sum));
+        let mut checksum = Checksum::default();
+        measurement.fields.values().for_each(|state| checksum.merge(state.checksum));
         MeasurementTotals {
             measurement: measurement.name.clone(),
-            values: sum.values,
-            sum: sum.sum,
+            values: checksum.values,
+            checksum: checksum.hash,
             skipped: measurement.fields.values().map(|state| state.skipped).sum(),
         }
     };
@@ -118,18 +120,18 @@ fn measurement_totals(fields: &Fields) -> Vec<MeasurementTotals> {
 
 /// Collects the fields within `time`. Also returns whether any value is outside its shard group's time range.
 fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fields, bool) {
-    let (mut fields, mut last, mut keys) = (Fields::default(), 0, KeyReader::default());
+    let (mut fields, mut last_measurement_index, mut keys) = (Fields::default(), 0, KeyReader::default());
     // Discard diagnostics here, because reading the values reports them again.
-    let mut findings = Findings::default();
-    let (mut walk, mut series) = (inputs.walk(&mut findings), Series::default());
+    let mut diagnostics = Diagnostics::default();
+    let (mut cursor, mut series) = (inputs.series_cursor(&mut diagnostics), Series::default());
     let mut has_out_of_range = false;
     // Adjacent series usually share a measurement, so cache its escaped and unescaped name.
     let (mut escaped, mut name) = (Vec::new(), Vec::new());
-    while walk.next(&mut series, &mut findings) {
-        let is_known = !escaped.is_empty()
+    while cursor.next(&mut series, &mut diagnostics) {
+        let is_same_measurement = !escaped.is_empty()
             && series.key.starts_with(&escaped)
             && matches!(series.key.get(escaped.len()), None | Some(b','));
-        if !is_known {
+        if !is_same_measurement {
             let Some(key) = keys.canonical(&series.key) else { continue };
             name = series_key::measurement(key).into_owned();
             series_key::measurement_escaped(&series.key).clone_into(&mut escaped);
@@ -143,7 +145,11 @@ fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fie
             let input_and_type =
                 |part: &super::merged_input::Part<'_>| Some((part.input, part.values.type_within(time)?));
             if let Some((input, field_type)) = field.parts.iter().rev().find_map(input_and_type) {
-                fields.measurement(&name, &mut last).record_field(&field.name, field_type, input);
+                fields.measurement(&name, &mut last_measurement_index).record_field(
+                    &field.name,
+                    field_type,
+                    input,
+                );
             }
         }
     }
@@ -157,27 +163,29 @@ async fn write(
     fields: &mut Fields,
     writers: &mut ShardWriters,
     skipped: &mut SkippedWriter,
-    findings: &mut Findings,
+    diagnostics: &mut Diagnostics,
 ) -> Result<()> {
-    let (mut reader, mut keys, mut last) = (Reader::new(inputs), KeyReader::default(), 0);
-    let (mut walk, mut series, mut rejected) = (inputs.walk(findings), Series::default(), Vec::new());
-    while walk.next(&mut series, findings) {
+    let (mut reader, mut keys, mut last_measurement_index) = (Reader::new(inputs), KeyReader::default(), 0);
+    let (mut cursor, mut series, mut rejected) =
+        (inputs.series_cursor(diagnostics), Series::default(), Vec::new());
+    while cursor.next(&mut series, diagnostics) {
         let Some(key) = keys.canonical(&series.key) else {
-            findings.lost.push(format!(
+            diagnostics.data_loss_messages.push(format!(
                 "{}: series key {:?} is not valid line protocol",
                 task.group.name(),
                 String::from_utf8_lossy(&series.key)
             ));
             continue;
         };
-        let (hash, name, mut is_begun) = (series_key::hash(key), series_key::measurement(key), false);
+        let (hash, name, mut is_series_started) =
+            (series_key::hash(key), series_key::measurement(key), false);
         for span in series_reader::spans(&series, task.time) {
-            let measurement = fields.measurement(&name, &mut last);
+            let measurement = fields.measurement(&name, &mut last_measurement_index);
             let mut span_columns = Vec::with_capacity(series.fields.len());
-            for (nth, field) in series.fields.iter().enumerate() {
+            for (field_index, field) in series.fields.iter().enumerate() {
                 let Some(state) = measurement.fields.get_mut(&field.name) else { continue };
                 let mut decoded =
-                    reader.field(&series, field, span, state.field_type, &mut rejected, findings);
+                    reader.field(&series, field, span, state.field_type, &mut rejected, diagnostics);
                 for (time, value) in rejected.drain(..) {
                     let reason = match value.field_type() == state.field_type {
                         true => "value is not a finite number".to_owned(),
@@ -195,25 +203,25 @@ async fn write(
                     continue;
                 }
                 let column = Column { data: decoded.values, present: None };
-                state.sum.add(hash, &decoded.times, &column);
+                state.checksum.add(hash, &decoded.times, &column);
                 decoded.values = column.data;
-                span_columns.push((FieldId(nth as u32), decoded));
+                span_columns.push((FieldId(field_index as u32), decoded));
             }
             if span_columns.is_empty() {
                 continue;
             }
-            if !std::mem::replace(&mut is_begun, true) {
+            if !std::mem::replace(&mut is_series_started, true) {
                 writers.begin(key, hash).await?;
             }
             let rows = series_reader::rows(span_columns);
-            let named: SmallVec<[_; INLINE_FIELDS]> = rows
+            let named_columns: SmallVec<[_; INLINE_FIELDS]> = rows
                 .columns
                 .iter()
                 .map(|(field, column)| {
                     (series.fields[field.0 as usize].name.as_slice(), column.field_type(), column)
                 })
                 .collect();
-            writers.write(&rows.times, &named).await?;
+            writers.write(&rows.times, &named_columns).await?;
         }
     }
     Ok(())
@@ -221,20 +229,21 @@ async fn write(
 
 /// Reads the new files back and compares each field's count and checksum with the source.
 async fn verify(disk: &BlockingDisk, files: &[ShardFile], fields: &Fields) -> Result<()> {
-    let mut found: HashMap<(Vec<u8>, Vec<u8>), Checksum> = HashMap::new();
+    let mut output_checksums: HashMap<(Vec<u8>, Vec<u8>), Checksum> = HashMap::new();
     for file in files {
-        read_back(disk, &file.name, &mut found).await.map_err(|error| error.to_string())?;
+        read_back(disk, &file.name, &mut output_checksums).await.map_err(|error| error.to_string())?;
     }
     for measurement in &fields.measurements {
         for (field, state) in &measurement.fields {
-            let written = found.remove(&(measurement.name.clone(), field.clone())).unwrap_or_default();
-            if written != state.sum {
+            let written =
+                output_checksums.remove(&(measurement.name.clone(), field.clone())).unwrap_or_default();
+            if written != state.checksum {
                 return Err(format!(
                     "BUG: checksum mismatch for field {:?} of {:?}: {} values in the source, {} in \
                      the new files",
                     String::from_utf8_lossy(field),
                     String::from_utf8_lossy(&measurement.name),
-                    state.sum.values,
+                    state.checksum.values,
                     written.values
                 ));
             }
@@ -246,11 +255,11 @@ async fn verify(disk: &BlockingDisk, files: &[ShardFile], fields: &Fields) -> Re
 async fn read_back(
     disk: &BlockingDisk,
     name: &str,
-    found: &mut HashMap<(Vec<u8>, Vec<u8>), Checksum>,
+    output_checksums: &mut HashMap<(Vec<u8>, Vec<u8>), Checksum>,
 ) -> tidemark_engine::Result<()> {
     let reader = TsmReader::open(disk, name, BlockCache::new(0)).await?;
     let schema = reader.schema().await?;
-    let mut sums = vec![Checksum::default(); schema.fields.len()];
+    let mut checksums = vec![Checksum::default(); schema.fields.len()];
     let (mut cursor, mut series) = (reader.uncached_cursor(), Default::default());
     while cursor.next_into(&mut series).await? {
         let hash = series_key::hash(&series.key);
@@ -259,15 +268,15 @@ async fn read_back(
             let read = reader.read_blocks(blocks, ColumnSelection::All).await?;
             for rows in &read {
                 for (field, column) in &rows.columns {
-                    sums[field.0 as usize].add(hash, &rows.times, column);
+                    checksums[field.0 as usize].add(hash, &rows.times, column);
                 }
             }
             blocks = &blocks[read.len()..];
         }
     }
-    for (field, sum) in schema.fields.iter().zip(sums) {
+    for (field, sum) in schema.fields.iter().zip(checksums) {
         let measurement = schema.measurements[field.measurement as usize].name.clone();
-        found.entry((measurement, field.name.clone())).or_default().merge(sum);
+        output_checksums.entry((measurement, field.name.clone())).or_default().merge(sum);
     }
     Ok(())
 }
@@ -279,18 +288,18 @@ pub(crate) fn uncovered_time(
     task: &str,
     covered: &[TimeRange],
 ) -> Result<Option<i64>> {
-    let unpacked = unpack(&group.shards, work, task, &mut Findings::default())?;
-    let inputs = Inputs::open(&unpacked.shards, &work.path().join(task), &mut Findings::default())?;
+    let unpacked = unpack(&group.shards, work, task, &mut Diagnostics::default())?;
+    let inputs = Inputs::open(&unpacked.shards, &work.path().join(task), &mut Diagnostics::default())?;
     Ok(find_uncovered_time(&inputs, group.time(), covered))
 }
 
 fn find_uncovered_time(inputs: &Inputs, span: TimeRange, covered: &[TimeRange]) -> Option<i64> {
     let is_uncovered =
         |time: &i64| !span.contains(*time) && !covered.iter().any(|group| group.contains(*time));
-    let (mut findings, mut series) = (Findings::default(), Series::default());
-    let (mut windows, mut times) = (HashMap::<usize, Window>::new(), Vec::new());
-    let mut walk = inputs.walk(&mut findings);
-    while walk.next(&mut series, &mut findings) {
+    let (mut diagnostics, mut series) = (Diagnostics::default(), Series::default());
+    let (mut buffers, mut times) = (HashMap::<usize, ReadAheadBuffer>::new(), Vec::new());
+    let mut cursor = inputs.series_cursor(&mut diagnostics);
+    while cursor.next(&mut series, &mut diagnostics) {
         for part in series.fields.iter().flat_map(|field| &field.parts) {
             match &part.values {
                 Values::Blocks { entries, .. } => {
@@ -302,8 +311,8 @@ fn find_uncovered_time(inputs: &Inputs, span: TimeRange, covered: &[TimeRange]) 
                             return Some(time);
                         }
                         times.clear();
-                        let window = windows.entry(part.input).or_default();
-                        if inputs.times(part.input, entry, window, &mut times).is_ok()
+                        let buffer = buffers.entry(part.input).or_default();
+                        if inputs.times(part.input, entry, buffer, &mut times).is_ok()
                             && let Some(time) = times.iter().copied().find(is_uncovered)
                         {
                             return Some(time);

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::source::SourceGroup;
 use crate::tsm1::Corruption;
 use crate::tsm1::block::{Block, Decoder};
-use crate::tsm1::tsm_file::{TsmFile, Window};
+use crate::tsm1::tsm_file::{ReadAheadBuffer, TsmFile};
 
 /// Values in a full block. All blocks of a key except the last are assumed to be full.
 const BLOCK_VALUES: u64 = 1000;
@@ -25,14 +25,14 @@ pub(crate) fn estimate_size(groups: &[SourceGroup]) -> Estimate {
     for path in groups.iter().flat_map(|group| &group.shards).flat_map(|shard| &shard.tsm) {
         match estimate_values(path) {
             Ok(values) => estimate.values += values,
-            Err(damage) => estimate.corruptions.push(damage),
+            Err(corruption) => estimate.corruptions.push(corruption),
         }
     }
     estimate
 }
 
 fn estimate_values(path: &Path) -> Result<u64, Corruption> {
-    let (file, mut window, mut times) = (TsmFile::open(path)?, Window::default(), Vec::new());
+    let (file, mut buffer, mut times) = (TsmFile::open(path)?, ReadAheadBuffer::default(), Vec::new());
     let mut keys = file.keys();
     let (mut full_blocks, mut last_blocks, mut sampled) = (0, 0, 0);
     while keys.next()? {
@@ -40,7 +40,7 @@ fn estimate_values(path: &Path) -> Result<u64, Corruption> {
         last_blocks += 1;
         if let Some(entry) = keys.entries.last().filter(|_| last_blocks <= SAMPLES) {
             // Ignore corrupt blocks here, because the import reports them.
-            let block = window.block(&file, entry).ok().and_then(|bytes| Block::open(bytes).ok());
+            let block = buffer.block(&file, entry).ok().and_then(|bytes| Block::open(bytes).ok());
             let read = block.map(|block| Decoder::default().times(block.times, &mut times));
             sampled += u64::from(read.is_some_and(|read| read.is_ok()));
         }

@@ -9,7 +9,7 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, series_key};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Checksum {
     pub values: u64,
-    pub sum: u64,
+    pub hash: u64,
 }
 
 /// Odd multipliers with about half of their bits set, so that products mix all bits.
@@ -22,28 +22,28 @@ impl Checksum {
         if let Some(present) = &column.present {
             self.values += present.count() as u64;
             for at in present.ones() {
-                self.sum = self.sum.wrapping_add(hash_point(series, times[at], bits_at(&column.data, at)));
+                self.hash = self.hash.wrapping_add(hash_point(series, times[at], bits_at(&column.data, at)));
             }
             return;
         }
         self.values += times.len() as u64;
-        let mut sum = self.sum;
-        let mut each = |time: i64, bits: u64| sum = sum.wrapping_add(hash_point(series, time, bits));
+        let mut sum = self.hash;
+        let mut add_point = |time: i64, bits: u64| sum = sum.wrapping_add(hash_point(series, time, bits));
         match &column.data {
             ColumnData::Float(values) => {
-                times.iter().zip(values).for_each(|(time, value)| each(*time, value.to_bits()));
+                times.iter().zip(values).for_each(|(time, value)| add_point(*time, value.to_bits()));
             }
             ColumnData::Integer(values) => {
-                times.iter().zip(values).for_each(|(time, value)| each(*time, *value as u64));
+                times.iter().zip(values).for_each(|(time, value)| add_point(*time, *value as u64));
             }
-            data => times.iter().enumerate().for_each(|(at, time)| each(*time, bits_at(data, at))),
+            data => times.iter().enumerate().for_each(|(at, time)| add_point(*time, bits_at(data, at))),
         }
-        self.sum = sum;
+        self.hash = sum;
     }
 
     pub(crate) fn merge(&mut self, other: Self) {
         self.values += other.values;
-        self.sum = self.sum.wrapping_add(other.sum);
+        self.hash = self.hash.wrapping_add(other.hash);
     }
 }
 
@@ -71,7 +71,7 @@ pub(crate) struct FieldState {
     /// Index of the input that determined the type. Later inputs take precedence.
     input: usize,
     /// Checksum of the values read from the source.
-    pub sum: Checksum,
+    pub checksum: Checksum,
     pub skipped: u64,
 }
 
@@ -90,9 +90,9 @@ pub(crate) struct Fields {
 impl Fields {
     /// Returns the named measurement, adding it if necessary. `last_index` caches the previous result's
     /// index, because adjacent series usually share a measurement.
-    pub(crate) fn measurement(&mut self, name: &[u8], last: &mut usize) -> &mut Measurement {
-        if self.measurements.get(*last).is_none_or(|known| known.name != name) {
-            *last = match self.by_name.get(name) {
+    pub(crate) fn measurement(&mut self, name: &[u8], last_index: &mut usize) -> &mut Measurement {
+        if self.measurements.get(*last_index).is_none_or(|existing| existing.name != name) {
+            *last_index = match self.by_name.get(name) {
                 Some(at) => *at,
                 None => {
                     self.by_name.insert(name.to_vec(), self.measurements.len());
@@ -101,7 +101,7 @@ impl Fields {
                 }
             };
         }
-        &mut self.measurements[*last]
+        &mut self.measurements[*last_index]
     }
 
     pub(crate) fn definitions(&self) -> Vec<FieldDefinition> {
@@ -113,16 +113,16 @@ impl Fields {
             };
             measurement.fields.iter().map(define).collect::<Vec<_>>()
         };
-        let mut all: Vec<_> = self.measurements.iter().flat_map(definitions).collect();
-        all.sort();
-        all
+        let mut sorted_definitions: Vec<_> = self.measurements.iter().flat_map(definitions).collect();
+        sorted_definitions.sort();
+        sorted_definitions
     }
 
     /// Applies the field types that the server decided.
     pub(crate) fn apply_types(&mut self, accepted: &[FieldDefinition]) {
-        let mut last = 0;
+        let mut last_index = 0;
         for definition in accepted {
-            let measurement = self.measurement(&definition.measurement, &mut last);
+            let measurement = self.measurement(&definition.measurement, &mut last_index);
             if let Some(state) = measurement.fields.get_mut(&definition.field) {
                 state.field_type = definition.field_type;
             }
@@ -134,10 +134,12 @@ impl Measurement {
     /// Records that an input contains a field of this type.
     pub(crate) fn record_field(&mut self, field: &[u8], field_type: FieldType, input: usize) {
         match self.fields.get_mut(field) {
-            Some(known) if known.input <= input => (known.field_type, known.input) = (field_type, input),
+            Some(existing) if existing.input <= input => {
+                (existing.field_type, existing.input) = (field_type, input)
+            }
             Some(_) => {}
             None => {
-                let state = FieldState { field_type, input, sum: Checksum::default(), skipped: 0 };
+                let state = FieldState { field_type, input, checksum: Checksum::default(), skipped: 0 };
                 self.fields.insert(field.to_vec(), state);
             }
         }
@@ -158,20 +160,20 @@ mod tests {
             sum.add(series, times, column);
             sum
         };
-        let all = sum(1, &[5, 6, 7], &floats(&[1.0, 2.0, 3.0]));
+        let expected = sum(1, &[5, 6, 7], &floats(&[1.0, 2.0, 3.0]));
         let mut parts = sum(1, &[7], &floats(&[3.0]));
         parts.merge(sum(1, &[5, 6], &floats(&[1.0, 2.0])));
-        assert_eq!(parts, all);
+        assert_eq!(parts, expected);
         let mut present = Bitmap::filled(4, true);
         present.set(1, false);
         let sparse = Column { present: Some(present), ..floats(&[1.0, 0.0, 2.0, 3.0]) };
-        assert_eq!(sum(1, &[5, 9, 6, 7], &sparse), all);
+        assert_eq!(sum(1, &[5, 9, 6, 7], &sparse), expected);
         for other in [
             sum(2, &[5, 6, 7], &floats(&[1.0, 2.0, 3.0])),
             sum(1, &[5, 6, 8], &floats(&[1.0, 2.0, 3.0])),
             sum(1, &[5, 6, 7], &floats(&[2.0, 1.0, 3.0])),
         ] {
-            assert_ne!(other, all);
+            assert_ne!(other, expected);
         }
     }
 }

@@ -10,7 +10,7 @@ use tidemark_engine::model::{FieldType, TimeRange};
 
 use super::source::ShardFiles;
 use crate::tsm1::block::{Block, Decoder};
-use crate::tsm1::tsm_file::{BlockEntry, Keys, TsmFile, Window};
+use crate::tsm1::tsm_file::{BlockEntry, Keys, ReadAheadBuffer, TsmFile};
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{Cache, SegmentEnd, TimedValues};
 use crate::tsm1::{Corruption, key, tombstone};
@@ -20,25 +20,25 @@ use crate::{Result, with_path};
 const WAL_BYTES_MAX: usize = 48 << 20;
 
 /// Deleted time ranges (inclusive) by key.
-type Deleted = HashMap<Vec<u8>, Vec<(i64, i64)>>;
+type DeletedRanges = HashMap<Vec<u8>, Vec<(i64, i64)>>;
 
 /// Problems found while reading a source.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct Diagnostics {
     pub corruptions: Vec<Corruption>,
     /// Data loss other than corruption at a known offset.
-    pub lost: Vec<String>,
+    pub data_loss_messages: Vec<String>,
     pub notes: Vec<String>,
 }
 
 pub(crate) enum Input {
-    File { file: TsmFile, deleted: Deleted },
+    File { file: TsmFile, deleted: DeletedRanges },
     Wal(Cache),
 }
 
 /// The TSM files and WAL contents of a shard group, oldest first.
 pub(crate) struct Inputs {
-    all: Vec<Input>,
+    inputs: Vec<Input>,
     /// Temporary files spilled from the WAL, deleted on drop.
     spill_files: Vec<PathBuf>,
 }
@@ -53,29 +53,29 @@ impl Drop for Inputs {
 
 impl Inputs {
     /// Opens the files and reads the WALs of `shards`. `scratch` is the path prefix for temporary files.
-    pub(crate) fn open(shards: &[ShardFiles], scratch: &Path, findings: &mut Findings) -> Result<Self> {
-        let mut inputs = Self { all: Vec::new(), spill_files: Vec::new() };
+    pub(crate) fn open(shards: &[ShardFiles], scratch: &Path, diagnostics: &mut Diagnostics) -> Result<Self> {
+        let mut inputs = Self { inputs: Vec::new(), spill_files: Vec::new() };
         for shard in shards {
             for (path, tombstones) in shard.tsm.iter().zip(shard.tombstones()) {
                 match TsmFile::open(path) {
                     Ok(file) => {
-                        let deleted = read_tombstones(&tombstones, findings)?;
-                        inputs.all.push(Input::File { file, deleted });
+                        let deleted = read_tombstones(&tombstones, diagnostics)?;
+                        inputs.inputs.push(Input::File { file, deleted });
                     }
-                    Err(corruption) => findings.corruptions.push(corruption),
+                    Err(corruption) => diagnostics.corruptions.push(corruption),
                 }
             }
-            inputs.add_wal(&shard.wal, scratch, findings)?;
+            inputs.add_wal(&shard.wal, scratch, diagnostics)?;
         }
         Ok(inputs)
     }
 
-    fn add_wal(&mut self, segments: &[PathBuf], scratch: &Path, findings: &mut Findings) -> Result<()> {
-        let first = self.all.len();
+    fn add_wal(&mut self, segments: &[PathBuf], scratch: &Path, diagnostics: &mut Diagnostics) -> Result<()> {
+        let first = self.inputs.len();
         let mut cache = Cache::default();
         for path in segments {
             let bytes = fs::read(path).map_err(with_path(path))?;
-            let spilled = &mut self.all[first..];
+            let spilled = &mut self.inputs[first..];
             let added = cache.add(&bytes, |(key, from, to)| {
                 for input in spilled.iter_mut() {
                     if let Input::File { deleted, .. } = input {
@@ -85,12 +85,12 @@ impl Inputs {
             });
             match added {
                 Ok(SegmentEnd::Complete) => {}
-                Ok(SegmentEnd::Torn { offset }) => findings.notes.push(format!(
+                Ok(SegmentEnd::Torn { offset }) => diagnostics.notes.push(format!(
                     "{}: the last entry is truncated at byte {offset}, probably by a crash; it was \
                      not acknowledged",
                     path.display()
                 )),
-                Err((offset, error)) => findings.corruptions.push(Corruption {
+                Err((offset, error)) => diagnostics.corruptions.push(Corruption {
                     path: path.clone(),
                     offset: offset as u64,
                     reason: error.0.to_owned(),
@@ -101,7 +101,7 @@ impl Inputs {
             }
         }
         if !cache.keys.is_empty() {
-            self.all.push(Input::Wal(cache));
+            self.inputs.push(Input::Wal(cache));
         }
         Ok(())
     }
@@ -122,17 +122,17 @@ impl Inputs {
             }
             writer.finish().map_err(with_path(&path))?;
             let file = TsmFile::open(&path).map_err(|corruption| corruption.to_string())?;
-            self.all.push(Input::File { file, deleted: Deleted::new() });
+            self.inputs.push(Input::File { file, deleted: DeletedRanges::new() });
         }
         Ok(())
     }
 
     pub(crate) fn get(&self, at: usize) -> &Input {
-        &self.all[at]
+        &self.inputs[at]
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.all.len()
+        self.inputs.len()
     }
 
     /// Appends the timestamps of a block to `out`.
@@ -140,11 +140,11 @@ impl Inputs {
         &self,
         input: usize,
         entry: &BlockEntry,
-        window: &mut Window,
+        buffer: &mut ReadAheadBuffer,
         out: &mut Vec<i64>,
     ) -> Result<(), Corruption> {
-        let Input::File { file, .. } = &self.all[input] else { return Ok(()) };
-        let bytes = window.block(file, entry)?;
+        let Input::File { file, .. } = &self.inputs[input] else { return Ok(()) };
+        let bytes = buffer.block(file, entry)?;
         let read = Block::open(bytes).and_then(|block| Decoder::default().times(block.times, out));
         read.map_err(|error| Corruption {
             path: file.path().to_owned(),
@@ -153,19 +153,19 @@ impl Inputs {
         })
     }
 
-    pub(crate) fn walk(&self, findings: &mut Findings) -> Walk<'_> {
-        let cursors = self.all.iter().map(|input| match input {
+    pub(crate) fn series_cursor(&self, diagnostics: &mut Diagnostics) -> MergedSeriesCursor<'_> {
+        let cursors = self.inputs.iter().map(|input| match input {
             Input::File { file, .. } => Cursor::File { keys: file.keys(), is_exhausted: false },
             Input::Wal(cache) => Cursor::Wal { rest: cache.keys.iter(), next: None },
         });
-        let mut walk = Walk { cursors: cursors.collect(), key: Vec::new() };
-        walk.cursors.iter_mut().for_each(|cursor| cursor.advance(findings));
+        let mut walk = MergedSeriesCursor { cursors: cursors.collect(), key: Vec::new() };
+        walk.cursors.iter_mut().for_each(|cursor| cursor.advance(diagnostics));
         walk
     }
 }
 
-fn read_tombstones(path: &Path, findings: &mut Findings) -> Result<Deleted> {
-    let mut deleted = Deleted::new();
+fn read_tombstones(path: &Path, diagnostics: &mut Diagnostics) -> Result<DeletedRanges> {
+    let mut deleted = DeletedRanges::new();
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(deleted),
         bytes => bytes.map_err(with_path(path))?,
@@ -173,17 +173,17 @@ fn read_tombstones(path: &Path, findings: &mut Findings) -> Result<Deleted> {
     match tombstone::read(&bytes) {
         Ok(tombstones) => {
             if tombstones.is_v2 {
-                findings.notes.push(format!(
+                diagnostics.notes.push(format!(
                     "{}: InfluxDB 1.4 and later ignore this old tombstone format, so the source may \
                      still show the deleted values; they are not imported",
                     path.display()
                 ));
             }
-            for one in tombstones.all {
-                deleted.entry(one.key).or_default().push((one.from, one.to));
+            for entry in tombstones.entries {
+                deleted.entry(entry.key).or_default().push((entry.from, entry.to));
             }
         }
-        Err(error) => findings.corruptions.push(Corruption {
+        Err(error) => diagnostics.corruptions.push(Corruption {
             path: path.to_owned(),
             offset: 0,
             reason: format!("{}; the values that this tombstone file deleted will reappear", error.0),
@@ -212,13 +212,13 @@ impl<'a> Cursor<'a> {
     }
 
     /// Advances to the next key. A corrupt index ends the cursor.
-    fn advance(&mut self, findings: &mut Findings) {
+    fn advance(&mut self, diagnostics: &mut Diagnostics) {
         match self {
             Self::File { keys, is_exhausted } => match keys.next() {
                 Ok(has_key) => *is_exhausted = !has_key,
                 Err(corruption) => {
                     *is_exhausted = true;
-                    findings.corruptions.push(corruption);
+                    diagnostics.corruptions.push(corruption);
                 }
             },
             Self::Wal { rest, next } => *next = rest.next(),
@@ -230,7 +230,7 @@ impl<'a> Cursor<'a> {
             Self::File { keys, .. } => {
                 Values::Blocks { field_type: keys.field_type, entries: std::mem::take(&mut keys.entries) }
             }
-            Self::Wal { next, .. } => Values::Wal(next.map_or(&[], |(_, arrived)| arrived.as_slice())),
+            Self::Wal { next, .. } => Values::Wal(next.map_or(&[], |(_, runs)| runs.as_slice())),
         }
     }
 }
@@ -282,17 +282,17 @@ impl<'a> Series<'a> {
 }
 
 /// A cursor over the merged series of all inputs, in key order.
-pub(crate) struct Walk<'a> {
+pub(crate) struct MergedSeriesCursor<'a> {
     cursors: Vec<Cursor<'a>>,
     key: Vec<u8>,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> MergedSeriesCursor<'a> {
     /// Reads the next series into `series`. Returns false at the end.
-    pub(crate) fn next(&mut self, series: &mut Series<'a>, findings: &mut Findings) -> bool {
+    pub(crate) fn next(&mut self, series: &mut Series<'a>, diagnostics: &mut Diagnostics) -> bool {
         series.clear();
-        while let Some(least) = self.cursors.iter().filter_map(Cursor::key).min() {
-            let split = key::split(least);
+        while let Some(min_key) = self.cursors.iter().filter_map(Cursor::key).min() {
+            let split = key::split(min_key);
             let has_field = split.is_some();
             match split {
                 Some((key, _)) if !series.fields.is_empty() && series.key != key => return true,
@@ -303,19 +303,19 @@ impl<'a> Walk<'a> {
                     }
                     series.begin_field(field);
                 }
-                None => findings.notes.push(format!(
+                None => diagnostics.notes.push(format!(
                     "skipped a key without a field name: {:?}",
-                    String::from_utf8_lossy(least)
+                    String::from_utf8_lossy(min_key)
                 )),
             }
             self.key.clear();
-            self.key.extend_from_slice(least);
+            self.key.extend_from_slice(min_key);
             for (input, cursor) in self.cursors.iter_mut().enumerate() {
                 if cursor.key() == Some(self.key.as_slice()) {
                     if let Some(field) = series.fields.last_mut().filter(|_| has_field) {
                         field.parts.push(Part { input, values: cursor.take() });
                     }
-                    cursor.advance(findings);
+                    cursor.advance(diagnostics);
                 }
             }
         }

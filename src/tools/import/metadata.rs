@@ -22,14 +22,14 @@ const BCRYPT_COST_MAX: u32 = 14;
 /// Objects that failed to import, and notes about objects that differ from the source.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
-    pub lost: Vec<String>,
+    pub failures: Vec<String>,
     pub notes: Vec<String>,
 }
 
 impl Outcome {
     fn record_failure<T>(&mut self, object: &str, result: Result<T>) {
         if let Err(error) = result {
-            self.lost.push(format!("{object}: {error}"));
+            self.failures.push(format!("{object}: {error}"));
         }
     }
 }
@@ -42,16 +42,16 @@ pub(crate) fn create_schema(
     work: &WorkDir,
     pause_retention: bool,
 ) -> Result<Outcome> {
-    let (data, mut outcome) = (target.metadata()?, Outcome::default());
+    let (meta, mut outcome) = (target.metadata()?, Outcome::default());
     for database in &source.databases {
-        let is_new = data.database(&database.name).is_none();
+        let is_new = meta.database(&database.name).is_none();
         if is_new {
             let name = database.name.clone();
             target.propose(&Command::CreateDatabase { name, spec: None, autocreate: false })?;
         }
         for policy in &database.policies {
             let result =
-                create_policy(&data, target, database, policy, is_new, pause_retention, &mut outcome.notes);
+                create_policy(&meta, target, database, policy, is_new, pause_retention, &mut outcome.notes);
             let is_created = result
                 .map_err(|error| format!("retention policy {}.{}: {error}", database.name, policy.name))?;
             if is_created && pause_retention && policy.duration != 0 {
@@ -60,7 +60,7 @@ pub(crate) fn create_schema(
         }
     }
     for user in &source.users {
-        if data.user(&user.name).is_some() {
+        if meta.user(&user.name).is_some() {
             outcome.notes.push(format!("user {} already exists and was not changed", user.name));
             continue;
         }
@@ -73,10 +73,10 @@ pub(crate) fn create_schema(
 /// Records a policy after it was created. If the process is killed in between, the policy stays infinite and
 /// `-finish` reports it, which loses no data.
 fn record_paused(target: &Target, work: &WorkDir, database: &str, policy: &str) -> Result<()> {
-    let data = target.metadata()?;
-    let created = data.retention_policy(database, policy);
-    let paused = created.map(|created| PausedPolicy { cluster: data.cluster_id, policy: created.id.0 });
-    work.update_paused_policies(|all| all.extend(paused))
+    let meta = target.metadata()?;
+    let created = meta.retention_policy(database, policy);
+    let paused = created.map(|created| PausedPolicy { cluster: meta.cluster_id, policy: created.id.0 });
+    work.update_paused_policies(|policies| policies.extend(paused))
 }
 
 /// Records the policies that release 7031218 paused, if it began this migration. That release kept no list,
@@ -88,36 +88,36 @@ pub(crate) fn adopt_legacy_policies(
     work: &WorkDir,
     now: i64,
 ) -> Result<()> {
-    let data = target.metadata()?;
-    if !work.has_legacy_migration(data.cluster_id) {
+    let meta = target.metadata()?;
+    if !work.has_legacy_migration(meta.cluster_id) {
         return Ok(());
     }
     let mut paused = Vec::new();
     for database in &source.metadata.databases {
         for policy in database.policies.iter().filter(|policy| policy.duration != 0) {
-            let Some(current) = data.retention_policy(&database.name, &policy.name) else { continue };
+            let Some(current) = meta.retention_policy(&database.name, &policy.name) else { continue };
             let imported = source
                 .groups
                 .iter()
                 .filter(|group| group.database == database.name && group.policy == policy.name);
-            let has_own_history = current.live_groups().any(|own| {
-                let would_expire = own.end < now.saturating_sub(policy.duration);
-                would_expire && !imported.clone().any(|group| group.time().overlaps(&own.range()))
+            let has_target_only_history = current.live_groups().any(|target_group| {
+                let would_expire = target_group.end < now.saturating_sub(policy.duration);
+                would_expire && !imported.clone().any(|group| group.time().overlaps(&target_group.range()))
             });
             if current.duration == 0
                 && current.shard_group_duration == policy.group_duration
-                && !has_own_history
+                && !has_target_only_history
             {
-                paused.push(PausedPolicy { cluster: data.cluster_id, policy: current.id.0 });
+                paused.push(PausedPolicy { cluster: meta.cluster_id, policy: current.id.0 });
             }
         }
     }
-    work.update_paused_policies(|all| all.extend(paused))
+    work.update_paused_policies(|policies| policies.extend(paused))
 }
 
 /// Creates a retention policy unless it exists, and returns whether it did.
 fn create_policy(
-    data: &ClusterMeta,
+    meta: &ClusterMeta,
     target: &Target,
     database: &Database,
     policy: &Policy,
@@ -125,10 +125,11 @@ fn create_policy(
     pause_retention: bool,
     notes: &mut Vec<String>,
 ) -> Result<bool> {
-    let wanted = if pause_retention { 0 } else { policy.duration };
-    if let Some(known) = data.database(&database.name).and_then(|known| known.retention_policy(&policy.name))
+    let initial_duration = if pause_retention { 0 } else { policy.duration };
+    if let Some(existing) =
+        meta.database(&database.name).and_then(|existing| existing.retention_policy(&policy.name))
     {
-        if ![wanted, policy.duration].contains(&known.duration) {
+        if ![initial_duration, policy.duration].contains(&existing.duration) {
             notes.push(format!(
                 "retention policy {}.{} already exists with a different duration and was not changed",
                 database.name, policy.name
@@ -137,10 +138,10 @@ fn create_policy(
         return Ok(false);
     }
     // InfluxDB stores a single replica, so let a cluster choose its default replication factor.
-    let replica_n = Some(policy.replicas).filter(|&replicas| replicas > 1 || data.nodes.len() == 1);
+    let replica_n = Some(policy.replicas).filter(|&replicas| replicas > 1 || meta.nodes.len() == 1);
     let spec = RetentionPolicySpec {
         name: policy.name.clone(),
-        duration: Some(wanted),
+        duration: Some(initial_duration),
         replica_n,
         shard_group_duration: Some(policy.group_duration),
     };
@@ -184,21 +185,21 @@ pub(crate) fn finish(
     work: &WorkDir,
     computed_until: i64,
 ) -> Result<Outcome> {
-    let (data, mut outcome) = (target.metadata()?, Outcome::default());
+    let (meta, mut outcome) = (target.metadata()?, Outcome::default());
     for database in &source.databases {
-        let Some(known) = data.database(&database.name) else {
-            outcome.lost.push(format!("database {} no longer exists", database.name));
+        let Some(existing) = meta.database(&database.name) else {
+            outcome.failures.push(format!("database {} no longer exists", database.name));
             continue;
         };
         let mut runs = Vec::new();
         for query in &database.continuous_queries {
-            if known.continuous_queries.iter().any(|known| known.name == query.name) {
+            if existing.continuous_queries.iter().any(|existing| existing.name == query.name) {
                 continue;
             }
             let created = target.execute(&query.query);
             if created.is_ok() {
                 runs.push(ContinuousQueryRun {
-                    database: known.id,
+                    database: existing.id,
                     name: query.name.clone(),
                     last_run: computed_until,
                     recompute: Vec::new(),
@@ -211,11 +212,11 @@ pub(crate) fn finish(
             target.propose(&Command::RecordContinuousQueryRuns { runs })?;
         }
         for policy in &database.policies {
-            let Some(info) = known.retention_policy(&policy.name) else { continue };
-            resume_retention(target, work, &data, &database.name, policy, &mut outcome.notes)?;
+            let Some(target_policy) = existing.retention_policy(&policy.name) else { continue };
+            resume_retention(target, work, &meta, &database.name, policy, &mut outcome.notes)?;
             for subscription in &policy.subscriptions {
                 let name = format!("subscription {} of {}.{}", subscription.name, database.name, policy.name);
-                if info.subscriptions.iter().any(|known| known.name == subscription.name) {
+                if target_policy.subscriptions.iter().any(|existing| existing.name == subscription.name) {
                     continue;
                 }
                 if subscription.destinations.iter().any(|url| points_at(url, target)) {
@@ -245,13 +246,13 @@ pub(crate) fn finish(
 fn resume_retention(
     target: &Target,
     work: &WorkDir,
-    data: &ClusterMeta,
+    meta: &ClusterMeta,
     database: &str,
     policy: &Policy,
     notes: &mut Vec<String>,
 ) -> Result<()> {
-    let Some(current) = data.retention_policy(database, &policy.name) else { return Ok(()) };
-    let id = PausedPolicy { cluster: data.cluster_id, policy: current.id.0 };
+    let Some(current) = meta.retention_policy(database, &policy.name) else { return Ok(()) };
+    let id = PausedPolicy { cluster: meta.cluster_id, policy: current.id.0 };
     let is_paused = work.paused_policies()?.contains(&id);
     if current.duration == 0 && policy.duration != 0 {
         if is_paused {
@@ -272,7 +273,7 @@ fn resume_retention(
         }
     }
     if is_paused {
-        work.update_paused_policies(|all| all.retain(|paused| *paused != id))?;
+        work.update_paused_policies(|policies| policies.retain(|paused| *paused != id))?;
     }
     Ok(())
 }

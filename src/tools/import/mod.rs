@@ -60,7 +60,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let source = Source::open(&args.source)?;
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     if args.dry_run {
-        progress::plan(&source, None, workers);
+        progress::print_plan(&source, None, workers);
         return Ok(true);
     }
     let config_path = config_file(args.config.as_ref());
@@ -86,7 +86,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     if args.meta_only {
         is_complete = print_outcome(metadata::create_schema(&source.metadata, &target, &work, is_online)?);
     } else if !args.finish {
-        progress::plan(&source, Some(target.free_space()?), workers);
+        progress::print_plan(&source, Some(target.free_space()?), workers);
         let importer = Importer { source: &source, target: &target, work: &work, workers };
         is_complete = importer.import_data(is_online, &dir)?;
     }
@@ -119,8 +119,8 @@ fn now_ns() -> i64 {
 /// Prints the outcome of a metadata step. Returns whether nothing is missing.
 fn print_outcome(outcome: metadata::Outcome) -> bool {
     outcome.notes.iter().for_each(|note| outln!("note: {note}"));
-    outcome.lost.iter().for_each(|lost| outln!("MISSING: {lost}"));
-    outcome.lost.is_empty()
+    outcome.failures.iter().for_each(|lost| outln!("MISSING: {lost}"));
+    outcome.failures.is_empty()
 }
 
 struct Importer<'a> {
@@ -133,7 +133,7 @@ struct Importer<'a> {
 impl Importer<'_> {
     /// Imports the schema and all values. Returns whether nothing is missing.
     fn import_data(&self, pause_retention: bool, dir: &Path) -> Result<bool> {
-        let before = self.source.fingerprint();
+        let initial_fingerprint = self.source.fingerprint();
         self.work.begin(self.target.metadata()?.cluster_id)?;
         let mut is_complete = print_outcome(metadata::create_schema(
             &self.source.metadata,
@@ -141,32 +141,32 @@ impl Importer<'_> {
             self.work,
             pause_retention,
         )?);
-        is_complete &= self.source.missing.is_empty();
-        self.source.missing.iter().for_each(|missing| outln!("MISSING: {missing}"));
+        is_complete &= self.source.missing_files.is_empty();
+        self.source.missing_files.iter().for_each(|missing| outln!("MISSING: {missing}"));
         let non_empty = self.source.groups.iter().filter(|group| group.files().next().is_some());
-        let spans: Vec<RequiredRange> = non_empty
+        let ranges: Vec<RequiredRange> = non_empty
             .map(|group| RequiredRange {
                 database: group.database.clone(),
                 policy: group.policy.clone(),
                 time: group.time(),
             })
             .collect();
-        let data = ensure_shard_groups(self.target, &spans)?;
+        let meta = ensure_shard_groups(self.target, &ranges)?;
         let mut tasks = Vec::new();
         for group in &self.source.groups {
-            let Some(policy) = data.retention_policy(&group.database, &group.policy) else { continue };
+            let Some(policy) = meta.retention_policy(&group.database, &group.policy) else { continue };
             tasks.extend(tasks_within(group, policy, group.time()));
         }
-        let mut done = self.run_tasks(tasks, &data)?;
+        let mut completed = self.run_tasks(tasks, &meta)?;
 
-        let (extra_tasks, data) = self.out_of_range_tasks(&done)?;
+        let (extra_tasks, meta) = self.out_of_range_tasks(&completed)?;
         if !extra_tasks.is_empty() {
             outln!("importing values outside their shard group's time range:");
-            done.extend(self.run_tasks(extra_tasks, &data)?);
+            completed.extend(self.run_tasks(extra_tasks, &meta)?);
         }
-        let names: Vec<String> = done.iter().map(|(task, _)| task.name()).collect();
-        let records: Vec<_> = done.into_iter().map(|(task, record)| (task.group, record)).collect();
-        is_complete &= !progress::table(&records);
+        let names: Vec<String> = completed.iter().map(|(task, _)| task.name()).collect();
+        let records: Vec<_> = completed.into_iter().map(|(task, record)| (task.group, record)).collect();
+        is_complete &= !progress::print_summary(&records);
         let skipped_path = dir.with_file_name(format!(
             "{}-{SKIPPED_FILE}",
             dir.file_name().unwrap_or_default().to_string_lossy()
@@ -174,7 +174,7 @@ impl Importer<'_> {
         if let Some(path) = self.work.collect_skipped(&names, &skipped_path)? {
             outln!("skipped values and the reasons are listed in {}", path.display());
         }
-        if self.source.fingerprint() != before {
+        if self.source.fingerprint() != initial_fingerprint {
             outln!("MISSING: the source changed during the import; stop influxd and run the import again");
             is_complete = false;
         }
@@ -184,19 +184,19 @@ impl Importer<'_> {
     /// Returns tasks for values outside their shard group's time range, creating target groups as needed.
     fn out_of_range_tasks(
         &self,
-        done: &[(ImportTask, TaskRecord)],
+        completed: &[(ImportTask, TaskRecord)],
     ) -> Result<(Vec<ImportTask>, ClusterMeta)> {
-        let mut data = self.target.metadata()?;
+        let mut meta = self.target.metadata()?;
         let mut tasks = Vec::new();
-        let mut seen = Vec::new();
-        for (task, _) in done.iter().filter(|(_, record)| record.has_out_of_range) {
+        let mut seen_groups = Vec::new();
+        for (task, _) in completed.iter().filter(|(_, record)| record.has_out_of_range) {
             let group = &task.group;
-            if seen.contains(&group.id) {
+            if seen_groups.contains(&group.id) {
                 continue;
             }
-            seen.push(group.id);
+            seen_groups.push(group.id);
             loop {
-                let policy = data.retention_policy(&group.database, &group.policy);
+                let policy = meta.retention_policy(&group.database, &group.policy);
                 let policy = policy.ok_or_else(|| {
                     format!("retention policy {}.{} no longer exists", group.database, group.policy)
                 })?;
@@ -215,58 +215,64 @@ impl Importer<'_> {
                     shards_per_node: 0,
                     unreachable: Vec::new(),
                 })?;
-                data = self.target.metadata()?;
+                meta = self.target.metadata()?;
             }
         }
-        Ok((tasks, data))
+        Ok((tasks, meta))
     }
 
     /// Runs tasks in parallel. Tasks that an earlier run completed are loaded from their records.
-    fn run_tasks(&self, tasks: Vec<ImportTask>, data: &ClusterMeta) -> Result<Vec<(ImportTask, TaskRecord)>> {
-        let all = tasks.len();
-        let (jobs, waiting) = flume::unbounded();
+    fn run_tasks(&self, tasks: Vec<ImportTask>, meta: &ClusterMeta) -> Result<Vec<(ImportTask, TaskRecord)>> {
+        let task_count = tasks.len();
+        let (jobs, job_queue) = flume::unbounded();
         let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskRecord>, Duration)>();
-        let mut done = Vec::with_capacity(all);
+        let mut completed = Vec::with_capacity(task_count);
         for task in tasks {
-            let known = self.work.record(&task.name());
-            match known.filter(|record| record.fingerprint == task.group.fingerprint()) {
-                Some(record) => done.push((task, record)),
+            let saved_record = self.work.record(&task.name());
+            match saved_record.filter(|record| record.fingerprint == task.group.fingerprint()) {
+                Some(record) => completed.push((task, record)),
                 None => _ = jobs.send(task),
             }
         }
         drop(jobs);
-        if !done.is_empty() {
-            outln!("resuming: {} of {all} tasks were already completed", done.len());
+        if !completed.is_empty() {
+            outln!("resuming: {} of {task_count} tasks were already completed", completed.len());
         }
-        let mut failed = None;
+        let mut first_error = None;
         std::thread::scope(|scope| {
-            for _ in 0..self.workers.min(waiting.len()) {
-                let (waiting, results) = (waiting.clone(), results.clone());
+            for _ in 0..self.workers.min(job_queue.len()) {
+                let (job_queue, results) = (job_queue.clone(), results.clone());
                 scope.spawn(move || {
-                    while let Ok(task) = waiting.try_recv() {
+                    while let Ok(task) = job_queue.try_recv() {
                         let started = Instant::now();
-                        let converted = convert(&task, self.target, data, self.work);
+                        let converted = convert(&task, self.target, meta, self.work);
                         let _ = results.send((task, converted, started.elapsed()));
                     }
                 });
             }
             drop(results);
-            while let Ok((task, converted, took)) = finished.recv() {
+            while let Ok((task, converted, elapsed)) = finished.recv() {
                 match converted {
                     Ok(record) => {
-                        progress::progress(done.len() + 1, all, &task.group, &record, took);
-                        done.push((task, record));
+                        progress::print_progress(
+                            completed.len() + 1,
+                            task_count,
+                            &task.group,
+                            &record,
+                            elapsed,
+                        );
+                        completed.push((task, record));
                     }
                     Err(error) => {
                         // Let running tasks finish, but start no more.
-                        drop(waiting.drain());
-                        failed.get_or_insert(format!("{}: {error}", task.group.name()));
+                        drop(job_queue.drain());
+                        first_error.get_or_insert(format!("{}: {error}", task.group.name()));
                     }
                 }
             }
         });
-        match failed {
-            None => Ok(done),
+        match first_error {
+            None => Ok(completed),
             Some(error) => Err(format!("{error}\nrun the same command again to resume")),
         }
     }

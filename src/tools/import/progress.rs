@@ -7,7 +7,7 @@ use tidemark_cli::outln;
 
 use super::estimate::{Estimate, estimate_size};
 use super::source::{Source, SourceGroup};
-use crate::common::units::{size, time};
+use crate::common::units::{format_duration, format_size};
 use crate::common::work_dir::{MeasurementTotals, TaskRecord};
 
 /// A conservative import rate per core, so that the time estimate errs on the long side.
@@ -20,7 +20,7 @@ const VALUE_BYTES: u64 = 4;
 const SIZE_RATIO: u64 = 2;
 
 /// Prints the contents of the source, with time and space estimates.
-pub(crate) fn plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
+pub(crate) fn print_plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
     let metadata = &source.metadata;
     outln!("{} databases, {} users", metadata.databases.len(), metadata.users.len());
     for database in &metadata.databases {
@@ -30,7 +30,7 @@ pub(crate) fn plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
             let groups = source.groups.iter().filter(in_policy);
             let (count, bytes) =
                 groups.fold((0, 0), |(count, bytes), group| (count + 1, bytes + group.bytes()));
-            outln!("  {}.{}: {count} shard groups, {}", database.name, policy.name, size(bytes));
+            outln!("  {}.{}: {count} shard groups, {}", database.name, policy.name, format_size(bytes));
         }
     }
     let bytes: u64 = source.groups.iter().map(SourceGroup::bytes).sum();
@@ -39,55 +39,64 @@ pub(crate) fn plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
     let values = if values == 0 { bytes / VALUE_BYTES } else { values };
     let seconds = values / VALUES_PER_SECOND / workers.max(1) as u64;
     let free_bytes =
-        free_bytes.map_or_else(String::new, |free_bytes| format!(" ({} free)", size(free_bytes)));
+        free_bytes.map_or_else(String::new, |free_bytes| format!(" ({} free)", format_size(free_bytes)));
     outln!(
         "about {values} values in {}; needs up to {} of disk space{free_bytes}; estimated time: {}",
-        size(bytes),
-        size(bytes / SIZE_RATIO),
-        time(Duration::from_secs(seconds + 1))
+        format_size(bytes),
+        format_size(bytes / SIZE_RATIO),
+        format_duration(Duration::from_secs(seconds + 1))
     );
     corruptions.iter().for_each(|corruption| outln!("corrupt: {corruption}"));
     source.notes.iter().for_each(|note| outln!("note: {note}"));
 }
 
 /// Prints a progress line for a completed task.
-pub(crate) fn progress(done: usize, all: usize, group: &SourceGroup, record: &TaskRecord, took: Duration) {
+pub(crate) fn print_progress(
+    completed: usize,
+    task_count: usize,
+    group: &SourceGroup,
+    record: &TaskRecord,
+    elapsed: Duration,
+) {
     let values: u64 = record.measurements.iter().map(|totals| totals.values).sum();
-    outln!("[{done}/{all}] {}: {values} values in {}", group.name(), time(took));
+    outln!("[{completed}/{task_count}] {}: {values} values in {}", group.name(), format_duration(elapsed));
 }
 
 /// Prints per-measurement totals, notes and losses. Returns whether anything is missing or was skipped.
-pub(crate) fn table(records: &[(SourceGroup, TaskRecord)]) -> bool {
-    let mut all: BTreeMap<(String, String, String), MeasurementTotals> = BTreeMap::new();
+pub(crate) fn print_summary(records: &[(SourceGroup, TaskRecord)]) -> bool {
+    let mut by_measurement: BTreeMap<(String, String, String), MeasurementTotals> = BTreeMap::new();
     for (group, record) in records {
         for totals in &record.measurements {
             let measurement = String::from_utf8_lossy(&totals.measurement).into_owned();
-            let sum = all.entry((group.database.clone(), group.policy.clone(), measurement)).or_default();
+            let sum = by_measurement
+                .entry((group.database.clone(), group.policy.clone(), measurement))
+                .or_default();
             sum.values += totals.values;
             sum.skipped += totals.skipped;
-            sum.sum = sum.sum.wrapping_add(totals.sum);
+            sum.checksum = sum.checksum.wrapping_add(totals.checksum);
         }
     }
     outln!("\n{:>15} {:>15} {:>10}  {:16}  measurement", "source values", "imported", "skipped", "checksum");
-    for ((database, policy, measurement), totals) in &all {
+    for ((database, policy, measurement), totals) in &by_measurement {
         outln!(
             "{:>15} {:>15} {:>10}  {:016x}  {database}.{policy}.{measurement}",
             totals.values + totals.skipped,
             totals.values,
             totals.skipped,
-            totals.sum
+            totals.checksum
         );
     }
-    let values: u64 = all.values().map(|totals| totals.values).sum();
-    let skipped: u64 = all.values().map(|totals| totals.skipped).sum();
+    let values: u64 = by_measurement.values().map(|totals| totals.values).sum();
+    let skipped: u64 = by_measurement.values().map(|totals| totals.skipped).sum();
     outln!("{:>15} {values:>15} {skipped:>10}  {:16}  total", values + skipped, "");
     let mut notes: Vec<&String> = records.iter().flat_map(|(_, record)| &record.notes).collect();
     notes.sort();
     notes.dedup();
     notes.iter().for_each(|note| outln!("note: {note}"));
-    let mut lost: Vec<&String> = records.iter().flat_map(|(_, record)| &record.lost).collect();
-    lost.sort();
-    lost.dedup();
-    lost.iter().for_each(|lost| outln!("MISSING: {lost}"));
-    skipped > 0 || !lost.is_empty()
+    let mut data_loss_messages: Vec<&String> =
+        records.iter().flat_map(|(_, record)| &record.data_loss_messages).collect();
+    data_loss_messages.sort();
+    data_loss_messages.dedup();
+    data_loss_messages.iter().for_each(|data_loss_messages| outln!("MISSING: {data_loss_messages}"));
+    skipped > 0 || !data_loss_messages.is_empty()
 }

@@ -7,9 +7,9 @@ use tidemark_engine::model::{Column, ColumnData, FieldType, TimeRange, Value};
 use tidemark_engine::tsm::block::join_groups;
 use tidemark_engine::tsm::{BlockRows, FieldId};
 
-use super::merged_input::{FieldParts, Findings, Input, Inputs, Series, Values, overlaps};
+use super::merged_input::{Diagnostics, FieldParts, Input, Inputs, Series, Values, overlaps};
 use crate::tsm1::block::{Block, Decoder};
-use crate::tsm1::tsm_file::{BlockEntry, Window};
+use crate::tsm1::tsm_file::{BlockEntry, ReadAheadBuffer};
 use crate::tsm1::wal::{TimedValues, select_values};
 use crate::tsm1::{Corruption, key};
 
@@ -26,7 +26,7 @@ const MAX_EXACT_INTEGER: u64 = 1 << 53;
 pub(crate) struct Reader<'a> {
     inputs: &'a Inputs,
     decoder: Decoder,
-    windows: Vec<Window>,
+    buffers: Vec<ReadAheadBuffer>,
     /// For each input, the decoded timestamps of the previous field's blocks.
     time_cache: Vec<Vec<CachedTimes>>,
     key: Vec<u8>,
@@ -47,7 +47,7 @@ impl<'a> Reader<'a> {
         Self {
             inputs,
             decoder: Decoder::default(),
-            windows: (0..inputs.count()).map(|_| Window::default()).collect(),
+            buffers: (0..inputs.count()).map(|_| ReadAheadBuffer::default()).collect(),
             time_cache: (0..inputs.count()).map(|_| Vec::new()).collect(),
             key: Vec::new(),
         }
@@ -60,15 +60,15 @@ impl<'a> Reader<'a> {
         series: &Series<'_>,
         field: &FieldParts<'_>,
         span: TimeRange,
-        wanted: FieldType,
+        target_type: FieldType,
         rejected: &mut Vec<RejectedValue>,
-        findings: &mut Findings,
+        diagnostics: &mut Diagnostics,
     ) -> TimedValues {
-        let mut all = TimedValues { times: Vec::new(), values: Column::empty(wanted).data };
+        let mut merged = TimedValues { times: Vec::new(), values: Column::empty(target_type).data };
         for part in &field.parts {
             match &part.values {
                 Values::Blocks { field_type, entries } => {
-                    let mut decoded = self.blocks(part.input, *field_type, entries, span, findings);
+                    let mut decoded = self.blocks(part.input, *field_type, entries, span, diagnostics);
                     if let Input::File { deleted, .. } = self.inputs.get(part.input)
                         && !deleted.is_empty()
                     {
@@ -79,20 +79,20 @@ impl<'a> Reader<'a> {
                             decoded.retain(|time| !is_deleted(time));
                         }
                     }
-                    append(&mut all, coerce(decoded, wanted, rejected));
+                    append(&mut merged, coerce(decoded, target_type, rejected));
                 }
                 Values::Wal(parts) => {
                     for part in *parts {
                         let mut decoded = part.clone();
                         decoded.retain(|time| span.contains(time));
-                        append(&mut all, coerce(decoded, wanted, rejected));
+                        append(&mut merged, coerce(decoded, target_type, rejected));
                     }
                 }
             }
         }
-        match all.times.windows(2).all(|pair| pair[0] < pair[1]) {
-            true => all,
-            false => all.sorted_and_deduplicated(),
+        match merged.times.windows(2).all(|pair| pair[0] < pair[1]) {
+            true => merged,
+            false => merged.sorted_and_deduplicated(),
         }
     }
 
@@ -102,19 +102,19 @@ impl<'a> Reader<'a> {
         field_type: FieldType,
         entries: &[BlockEntry],
         span: TimeRange,
-        findings: &mut Findings,
+        diagnostics: &mut Diagnostics,
     ) -> TimedValues {
         let mut decoded = TimedValues { times: Vec::new(), values: Column::empty(field_type).data };
         let mut is_within = true;
-        for (nth, entry) in entries.iter().filter(|entry| overlaps(entry, span)).enumerate() {
+        for (block_index, entry) in entries.iter().filter(|entry| overlaps(entry, span)).enumerate() {
             is_within &= entry.min_time >= span.start && entry.max_time < span.end;
             let before = decoded.times.len();
-            if let Err(damage) = self.block(input, nth, entry, &mut decoded) {
-                findings.corruptions.push(damage);
-                let good: Vec<usize> = (0..before).collect();
+            if let Err(corruption) = self.block(input, block_index, entry, &mut decoded) {
+                diagnostics.corruptions.push(corruption);
+                let valid_rows: Vec<usize> = (0..before).collect();
                 decoded = TimedValues {
                     times: decoded.times[..before].to_vec(),
-                    values: select_values(&decoded.values, &good),
+                    values: select_values(&decoded.values, &valid_rows),
                 };
             }
         }
@@ -128,25 +128,25 @@ impl<'a> Reader<'a> {
     fn block(
         &mut self,
         input: usize,
-        nth: usize,
+        block_index: usize,
         entry: &BlockEntry,
         out: &mut TimedValues,
     ) -> Result<(), Corruption> {
         let Input::File { file, .. } = self.inputs.get(input) else { return Ok(()) };
-        let corrupt = |Malformed(what): Malformed| Corruption {
+        let corrupt = |Malformed(reason): Malformed| Corruption {
             path: file.path().to_owned(),
             offset: entry.offset,
-            reason: what.to_owned(),
+            reason: reason.to_owned(),
         };
-        let block = Block::open(self.windows[input].block(file, entry)?).map_err(corrupt)?;
+        let block = Block::open(self.buffers[input].block(file, entry)?).map_err(corrupt)?;
         if block.field_type != out.values.field_type() {
             return Err(corrupt(Malformed("block type does not match the index")));
         }
         let (before, cached) = (out.times.len(), &mut self.time_cache[input]);
-        if cached.len() <= nth {
-            cached.resize_with(nth + 1, CachedTimes::default);
+        if cached.len() <= block_index {
+            cached.resize_with(block_index + 1, CachedTimes::default);
         }
-        let cached = &mut cached[nth];
+        let cached = &mut cached[block_index];
         if cached.bytes == block.times {
             out.times.extend_from_slice(&cached.times);
         } else {
@@ -169,33 +169,33 @@ impl<'a> Reader<'a> {
 }
 
 /// Appends `later` to `merged`.
-fn append(all: &mut TimedValues, mut later: TimedValues) {
-    if all.times.is_empty() {
-        *all = later;
+fn append(merged: &mut TimedValues, mut later: TimedValues) {
+    if merged.times.is_empty() {
+        *merged = later;
         return;
     }
     let dense = |data| Column { data, present: None };
-    let mut joined = dense(std::mem::replace(&mut all.values, ColumnData::Boolean(Vec::new())));
+    let mut joined = dense(std::mem::replace(&mut merged.values, ColumnData::Boolean(Vec::new())));
     joined.append(&dense(later.values));
-    all.values = joined.data;
-    all.times.append(&mut later.times);
+    merged.values = joined.data;
+    merged.times.append(&mut later.times);
 }
 
 /// Coerces values to `target_type`. Integers become floats if the conversion is exact. Other mismatched
 /// values and non-finite floats go to `rejected`.
-fn coerce(decoded: TimedValues, wanted: FieldType, rejected: &mut Vec<RejectedValue>) -> TimedValues {
+fn coerce(decoded: TimedValues, target_type: FieldType, rejected: &mut Vec<RejectedValue>) -> TimedValues {
     let is_finite = |data: &ColumnData| match data {
         ColumnData::Float(values) => values.iter().all(|value| value.is_finite()),
         _ => true,
     };
-    if decoded.values.field_type() == wanted && is_finite(&decoded.values) {
+    if decoded.values.field_type() == target_type && is_finite(&decoded.values) {
         return decoded;
     }
     let column = Column { data: decoded.values, present: None };
-    let (mut times, mut fitting) = (Vec::new(), Column::empty(wanted));
+    let (mut times, mut coerced) = (Vec::new(), Column::empty(target_type));
     for (at, time) in decoded.times.iter().enumerate() {
         let Some(value) = column.get(at) else { continue };
-        let value = match (value, wanted) {
+        let value = match (value, target_type) {
             (Value::Integer(value), FieldType::Float) if value.unsigned_abs() <= MAX_EXACT_INTEGER => {
                 Value::Float(value as f64)
             }
@@ -205,14 +205,14 @@ fn coerce(decoded: TimedValues, wanted: FieldType, rejected: &mut Vec<RejectedVa
             (value, _) => value,
         };
         let is_storable = !matches!(value, Value::Float(value) if !value.is_finite());
-        if value.field_type() == wanted && is_storable {
+        if value.field_type() == target_type && is_storable {
             times.push(*time);
-            fitting.push(Some(&value));
+            coerced.push(Some(&value));
         } else {
             rejected.push((*time, value));
         }
     }
-    TimedValues { times, values: fitting.data }
+    TimedValues { times, values: coerced.data }
 }
 
 /// Joins per-field columns into rows.
@@ -249,13 +249,13 @@ pub(crate) fn spans(series: &Series<'_>, time: TimeRange) -> SmallVec<[TimeRange
     if parts().map(|part| bytes_of(&part.values)).sum::<u64>() <= SPAN_BYTES {
         return smallvec![time];
     }
-    let mut begins: Vec<(i64, u64)> = parts().flat_map(|part| blocks(&part.values)).collect();
-    begins.sort_unstable();
+    let mut block_starts: Vec<(i64, u64)> = parts().flat_map(|part| blocks(&part.values)).collect();
+    block_starts.sort_unstable();
     let (mut spans, mut start, mut bytes) = (SmallVec::new(), time.start, 0);
-    for (begin, size) in begins {
-        if bytes >= SPAN_BYTES && begin > start && begin < time.end {
-            spans.push(TimeRange::new(start, begin));
-            (start, bytes) = (begin, 0);
+    for (block_start, size) in block_starts {
+        if bytes >= SPAN_BYTES && block_start > start && block_start < time.end {
+            spans.push(TimeRange::new(start, block_start));
+            (start, bytes) = (block_start, 0);
         }
         bytes += size;
     }

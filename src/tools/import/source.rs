@@ -19,7 +19,7 @@ pub(crate) struct Source {
     /// Notes for the operator.
     pub notes: Vec<String>,
     /// Messages about files that should exist but do not.
-    pub missing: Vec<String>,
+    pub missing_files: Vec<String>,
     /// The latest modification time of any shard file, in Unix nanoseconds.
     pub written_at: i64,
 }
@@ -106,12 +106,12 @@ impl Source {
         let metadata =
             InfluxMeta::read(&bytes).map_err(|error| format!("{}: {}", file.display(), error.0))?;
         let mut notes = Vec::new();
-        let mut found = dirs.shards(&mut notes)?;
+        let mut shards_on_disk = dirs.shards(&mut notes)?;
         let mut groups = Vec::new();
         for (database, policy, group) in live_groups(&metadata) {
             let shard_key = |shard: u64| (database.to_owned(), policy.to_owned(), shard);
             let shards: Vec<_> =
-                group.shards.iter().filter_map(|shard| found.remove(&shard_key(shard.id))).collect();
+                group.shards.iter().filter_map(|shard| shards_on_disk.remove(&shard_key(shard.id))).collect();
             groups.push(SourceGroup {
                 database: database.to_owned(),
                 policy: policy.to_owned(),
@@ -121,7 +121,7 @@ impl Source {
                 shards,
             });
         }
-        for ((database, policy, shard), files) in found {
+        for ((database, policy, shard), files) in shards_on_disk {
             if !files.tsm.is_empty() || !files.wal.is_empty() {
                 notes.push(format!("skipped shard {database}/{policy}/{shard}, which is not in meta.db"));
             }
@@ -130,7 +130,7 @@ impl Source {
     }
 
     fn from_backups(backups: Backups) -> Self {
-        let Backups { metadata, mut shards, notes, missing } = backups;
+        let Backups { metadata, mut shards, notes, missing_files: missing } = backups;
         let groups = live_groups(&metadata).map(|(database, policy, group)| {
             let archives = group.shards.iter().filter_map(|shard| shards.remove(&shard.id));
             let files = |archives| ShardFiles { archives, ..ShardFiles::default() };
@@ -157,7 +157,7 @@ impl Source {
         groups.sort_by_key(|group| std::cmp::Reverse(group.start));
         let files = groups.iter().flat_map(SourceGroup::files);
         let written = files.filter_map(|path| Some(modified_ns(&fs::metadata(path).ok()?))).max();
-        Self { metadata, groups, notes, missing, written_at: written.unwrap_or(0) }
+        Self { metadata, groups, notes, missing_files: missing, written_at: written.unwrap_or(0) }
     }
 
     /// Returns a hash that changes if any source file changes.
@@ -185,15 +185,15 @@ impl Dirs {
         if path.is_file() {
             return Self::from_config(path);
         }
-        let below = |name: &str| path.join(name);
-        if !below("meta/meta.db").is_file() {
+        let subpath = |name: &str| path.join(name);
+        if !subpath("meta/meta.db").is_file() {
             return Err(format!(
                 "{} contains neither meta/meta.db nor a backup; specify an InfluxDB 1.x directory, \
                  its configuration file, or a backup directory",
                 path.display()
             ));
         }
-        Ok(Self { meta: below("meta"), data: below("data"), wal: below("wal") })
+        Ok(Self { meta: subpath("meta"), data: subpath("data"), wal: subpath("wal") })
     }
 
     /// Reads the directories from an InfluxDB configuration file. Environment variables override it, as in
@@ -203,9 +203,9 @@ impl Dirs {
         let table: toml::Table = text.parse().map_err(with_path(path))?;
         let find = |section: &str, key: &str| {
             let variable = format!("INFLUXDB_{section}_{key}").to_uppercase().replace('-', "_");
-            let set = std::env::var(variable).ok().filter(|value| !value.is_empty());
-            let written = || Some(table.get(section)?.as_table()?.get(key)?.as_str()?.to_owned());
-            set.or_else(written).map(PathBuf::from).ok_or_else(|| {
+            let from_env = std::env::var(variable).ok().filter(|value| !value.is_empty());
+            let from_file = || Some(table.get(section)?.as_table()?.get(key)?.as_str()?.to_owned());
+            from_env.or_else(from_file).map(PathBuf::from).ok_or_else(|| {
                 format!(
                     "{} does not set [{section}] {key}; specify the InfluxDB directory instead",
                     path.display()
@@ -217,9 +217,9 @@ impl Dirs {
 
     /// Lists the shards on disk, keyed by database, retention policy and shard id.
     fn shards(&self, notes: &mut Vec<String>) -> Result<BTreeMap<(String, String, u64), ShardFiles>> {
-        let mut found: BTreeMap<_, ShardFiles> = BTreeMap::new();
-        for (top, is_wal) in [(&self.data, false), (&self.wal, true)] {
-            for (database, dir) in entries(top)?.into_iter().filter(|(_, path)| path.is_dir()) {
+        let mut shards_on_disk: BTreeMap<_, ShardFiles> = BTreeMap::new();
+        for (root, is_wal) in [(&self.data, false), (&self.wal, true)] {
+            for (database, dir) in entries(root)?.into_iter().filter(|(_, path)| path.is_dir()) {
                 for (policy, dir) in entries(&dir)?.into_iter().filter(|(name, _)| name != "_series") {
                     for (name, path) in entries(&dir)? {
                         let Ok(number) = name.parse::<u64>() else { continue };
@@ -230,7 +230,8 @@ impl Dirs {
                                 path.display()
                             ));
                         }
-                        let files = found.entry((database.clone(), policy.clone(), number)).or_default();
+                        let files =
+                            shards_on_disk.entry((database.clone(), policy.clone(), number)).or_default();
                         match is_wal {
                             true => files.wal = segments(&path)?,
                             false => files.tsm = tsm_files(&path, notes)?,
@@ -239,7 +240,7 @@ impl Dirs {
                 }
             }
         }
-        Ok(found)
+        Ok(shards_on_disk)
     }
 }
 
@@ -275,13 +276,13 @@ fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         listed => listed.map_err(with_path(dir))?,
     };
-    let mut all = Vec::new();
+    let mut sorted_entries = Vec::new();
     for entry in listed {
         let path = entry.map_err(with_path(dir))?.path();
         let name = path.file_name().unwrap_or_default().to_str();
         let name = name.ok_or_else(|| format!("{}: file name is not valid UTF-8", path.display()))?;
-        all.push((name.to_owned(), path));
+        sorted_entries.push((name.to_owned(), path));
     }
-    all.sort();
-    Ok(all)
+    sorted_entries.sort();
+    Ok(sorted_entries)
 }

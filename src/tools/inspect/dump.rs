@@ -10,7 +10,7 @@ use tidemark_engine::tsm::{BlockCache, TsmReader};
 
 use super::output::{CorruptionLog, ignore_broken_pipe};
 use super::rows;
-use super::rows::Walk;
+use super::rows::TolerantSeriesCursor;
 use crate::{Result, with_path};
 
 /// Dumps a file and returns whether it is free of corruption.
@@ -46,9 +46,9 @@ async fn values(
     corruptions: &mut CorruptionLog,
 ) -> io::Result<()> {
     let mut lines = Vec::new();
-    rows::for_each(reader, &mut |error| corruptions.report(error), &mut |found| {
+    rows::for_each(reader, &mut |error| corruptions.report(error), &mut |series_rows| {
         lines.clear();
-        found.put_lines(|_| true, &mut lines);
+        series_rows.put_lines(|_| true, &mut lines);
         out.write_all(&lines)
     })
     .await
@@ -75,11 +75,12 @@ async fn index(
         time(meta.max_time),
         if meta.is_cold { ", cold" } else { "" }
     )?;
-    let Some(mut walk) = Walk::begin(reader, &mut |error| corruptions.report(error)).await else {
+    let Some(mut cursor) = TolerantSeriesCursor::begin(reader, &mut |error| corruptions.report(error)).await
+    else {
         return Ok(());
     };
-    while walk.next(&mut |error| corruptions.report(error)).await {
-        let (schema, series) = (&*walk.schema, &walk.series);
+    while cursor.next(&mut |error| corruptions.report(error)).await {
+        let (schema, series) = (&*cursor.schema, &cursor.series);
         writeln!(out, "{}", String::from_utf8_lossy(&series.key))?;
         for block in &series.blocks {
             let location = match block.is_inline {

@@ -25,13 +25,13 @@ use tidemark_shell::export_file::ExportFile;
 
 use super::layout::{DataLayout, Shard};
 use super::output::{CorruptionLog, ignore_broken_pipe};
-use super::temp_dir::Scratch;
+use super::temp_dir::TempDir;
 use super::{rows, wal};
 use crate::{Result, with_path};
 
 /// Runs the export and returns whether the data is free of corruption.
 pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
-    let scratch = Scratch::new()?;
+    let scratch = TempDir::new()?;
     if !layout.is_backup {
         wal::replay_into_overlay(layout, &scratch.0)?;
     }
@@ -42,13 +42,13 @@ pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: b
     };
     let mut out = BufWriter::with_capacity(1 << 20, &mut file);
     let mut corruptions = CorruptionLog::default();
-    layout.corruptions.iter().for_each(|damage| corruptions.report(damage));
+    layout.corruptions.iter().for_each(|corruption| corruptions.report(corruption));
     let written = match is_compressed {
         false => export_all(layout, &shards, &scratch, &mut out, &mut corruptions),
         true => {
-            let mut zipped = GzEncoder::new(&mut out, Compression::fast());
-            let written = export_all(layout, &shards, &scratch, &mut zipped, &mut corruptions);
-            written.and_then(|()| zipped.finish().map(drop))
+            let mut encoder = GzEncoder::new(&mut out, Compression::fast());
+            let written = export_all(layout, &shards, &scratch, &mut encoder, &mut corruptions);
+            written.and_then(|()| encoder.finish().map(drop))
         }
     };
     let written = written.and_then(|()| out.flush());
@@ -70,7 +70,7 @@ fn commit(file: ExportFile, corruptions: &CorruptionLog) -> io::Result<()> {
 fn export_all(
     layout: &DataLayout,
     shards: &[Shard],
-    scratch: &Scratch,
+    scratch: &TempDir,
     out: &mut dyn Write,
     corruptions: &mut CorruptionLog,
 ) -> io::Result<()> {
@@ -92,13 +92,13 @@ fn export_all(
     writeln!(out, "# DML")?;
     let mut context = None;
     for shard in shards {
-        let Some(known) = &shard.parents else {
+        let Some(parents) = &shard.parents else {
             errln!("note: skipped {}, which is not in the metadata", shard.dir());
             continue;
         };
-        if context != Some(known.policy.id) {
-            write_context(out, &known.database.name, &known.policy.name)?;
-            context = Some(known.policy.id);
+        if context != Some(parents.policy.id) {
+            write_context(out, &parents.database.name, &parents.policy.name)?;
+            context = Some(parents.policy.id);
         }
         let merged = scratch.0.join(format!("{}.tsm", shard.id));
         export_shard(layout, shard, &merged.to_string_lossy(), out, corruptions)?;
@@ -152,10 +152,11 @@ fn export_file(
         rows::for_each(
             &reader,
             &mut |error| corruptions.report(layout.describe_error(&error)),
-            &mut |found| {
+            &mut |series_rows| {
                 lines.clear();
-                let deleted: Vec<_> = masks(tombstones, id, found.key).map(|mask| mask.time).collect();
-                found.put_lines(|time| !deleted.iter().any(|deleted| deleted.contains(time)), &mut lines);
+                let deleted: Vec<_> = masks(tombstones, id, series_rows.key).map(|mask| mask.time).collect();
+                series_rows
+                    .put_lines(|time| !deleted.iter().any(|deleted| deleted.contains(time)), &mut lines);
                 out.write_all(&lines)
             },
         )

@@ -57,7 +57,7 @@ impl Shard {
     /// Returns `database.policy` for display.
     pub(crate) fn policy(&self) -> String {
         match &self.parents {
-            Some(known) => format!("{}.{}", known.database.name, known.policy.name),
+            Some(parents) => format!("{}.{}", parents.database.name, parents.policy.name),
             None => "(not in metadata)".to_owned(),
         }
     }
@@ -91,14 +91,14 @@ impl DataLayout {
     }
 
     fn open_backup(dir: &Path) -> Self {
-        let (data, corruptions) = match read_metadata(dir) {
-            Ok(data) => (data, Vec::new()),
-            Err(damage) => (ClusterMeta::default(), vec![damage]),
+        let (meta, corruptions) = match read_metadata(dir) {
+            Ok(meta) => (meta, Vec::new()),
+            Err(corruption) => (ClusterMeta::default(), vec![corruption]),
         };
         Self {
             root: dir.to_owned(),
             disk: BlockingDisk::new(dir),
-            metadata: Arc::new(data),
+            metadata: Arc::new(meta),
             is_backup: true,
             is_unfiltered: true,
             corruptions,
@@ -124,15 +124,19 @@ impl DataLayout {
             Err(TryLockError::Error(error)) => return Err(with_path(&path)(error)),
         }
         let journal = "journal";
-        let read = block_on(offline::read(BlockingDisk::new(meta), journal));
-        let describe = |what: String| format!("{}: {what}", meta.display());
-        let mut corruptions: Vec<String> =
-            read.report.corruptions.iter().map(|damage| describe(describe_corruption(damage))).collect();
-        corruptions.extend(read.error.map(|error| describe(error.to_string())));
+        let stored_meta = block_on(offline::read(BlockingDisk::new(meta), journal));
+        let describe = |reason: String| format!("{}: {reason}", meta.display());
+        let mut corruptions: Vec<String> = stored_meta
+            .report
+            .corruptions
+            .iter()
+            .map(|corruption| describe(describe_corruption(corruption)))
+            .collect();
+        corruptions.extend(stored_meta.error.map(|error| describe(error.to_string())));
         Ok(Self {
             root: dir.to_owned(),
             disk: BlockingDisk::new(dir),
-            metadata: read.data,
+            metadata: stored_meta.meta,
             is_backup: false,
             is_unfiltered: true,
             corruptions,
@@ -146,15 +150,15 @@ impl DataLayout {
             return Ok(());
         }
         self.is_unfiltered = false;
-        let data = Arc::make_mut(&mut self.metadata);
-        data.databases.retain(|known| database.is_empty() || known.name == database);
-        if data.databases.is_empty() {
+        let meta = Arc::make_mut(&mut self.metadata);
+        meta.databases.retain(|info| database.is_empty() || info.name == database);
+        if meta.databases.is_empty() {
             return Err(format!("database not found: {database}"));
         }
-        for known in data.databases.iter_mut().filter(|_| !policy.is_empty()) {
-            Arc::make_mut(known).retention_policies.retain(|known| known.name == policy);
+        for info in meta.databases.iter_mut().filter(|_| !policy.is_empty()) {
+            Arc::make_mut(info).retention_policies.retain(|info| info.name == policy);
         }
-        match data.databases.iter().all(|known| known.retention_policies.is_empty()) {
+        match meta.databases.iter().all(|info| info.retention_policies.is_empty()) {
             true => Err(format!("retention policy not found: {policy}")),
             false => Ok(()),
         }
@@ -168,10 +172,10 @@ impl DataLayout {
                 dirs.insert((group, shard));
             }
         }
-        let mut shards = self.known_shards();
+        let mut shards = self.shards_in_metadata();
         shards.retain(|shard| {
             let is_on_disk = dirs.remove(&(shard.group, shard.id));
-            let is_live = shard.parents.as_ref().is_some_and(|known| known.group.deleted_at.is_none());
+            let is_live = shard.parents.as_ref().is_some_and(|parents| parents.group.deleted_at.is_none());
             // A backup must contain every live shard. A server has only the shards that it owns and has
             // flushed.
             is_on_disk || self.is_backup && is_live
@@ -190,19 +194,19 @@ impl DataLayout {
     }
 
     /// Returns all shards in the metadata, whether or not they are on disk.
-    pub(crate) fn known_shards(&self) -> Vec<Shard> {
+    pub(crate) fn shards_in_metadata(&self) -> Vec<Shard> {
         let mut shards = Vec::new();
         for database in &self.metadata.databases {
             for policy in &database.retention_policies {
                 for group in &policy.shard_groups {
-                    let known = ShardParents {
+                    let parents = ShardParents {
                         database: Arc::clone(database),
                         policy: Arc::clone(policy),
                         group: Arc::clone(group),
                     };
                     let group_shards = group.shards.iter();
                     shards.extend(group_shards.map(|shard| Shard {
-                        parents: Some(known.clone()),
+                        parents: Some(parents.clone()),
                         group: group.id.0,
                         id: shard.id.0,
                     }));
@@ -240,6 +244,6 @@ impl DataLayout {
     }
 }
 
-pub(crate) fn describe_corruption(damage: &tidemark_engine::journal::Corruption) -> String {
-    format!("{} at byte {}: {}", damage.file, damage.offset, damage.reason)
+pub(crate) fn describe_corruption(corruption: &tidemark_engine::journal::Corruption) -> String {
+    format!("{} at byte {}: {}", corruption.file, corruption.offset, corruption.reason)
 }

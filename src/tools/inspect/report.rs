@@ -14,7 +14,7 @@ use tidemark_engine::tsm::{BlockCache, SeriesEntry, TsmReader};
 use super::layout::{DataLayout, Shard};
 use super::output::CorruptionLog;
 use crate::Result;
-use crate::common::units::size;
+use crate::common::units::format_size;
 
 type Reader = TsmReader<BlockingDisk>;
 
@@ -50,45 +50,45 @@ pub(crate) fn by_group(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
         "values",
         "size"
     );
-    let mut all = Totals::default();
+    let mut grand_totals = Totals::default();
     for group_shards in shards.chunk_by(|a, b| a.group == b.group) {
-        let mut sums = Totals::default();
+        let mut totals = Totals::default();
         for shard in group_shards {
             let readers = open(layout, shard, &mut corruptions);
             for reader in &readers {
                 let meta = reader.meta();
                 let (blocks, values, bytes) = (meta.blocks, meta.values, meta.bytes);
-                sums.add(Totals { files: 1, blocks, series: 0, values, bytes });
+                totals.add(Totals { files: 1, blocks, series: 0, values, bytes });
             }
             match block_on(count_series(&readers)) {
-                Ok(series) => sums.series += series,
+                Ok(series) => totals.series += series,
                 Err(error) => corruptions.report(layout.describe_error(&error)),
             }
         }
-        let (from, to) = group_shards[0].parents.as_ref().map_or_else(Default::default, |known| {
+        let (from, to) = group_shards[0].parents.as_ref().map_or_else(Default::default, |parents| {
             let time = |at| chrono::DateTime::from_timestamp_nanos(at).format("%Y-%m-%dT%H:%MZ").to_string();
-            (time(known.group.start), time(known.group.end))
+            (time(parents.group.start), time(parents.group.end))
         });
         outln!(
             "{:>7} {from:17} {to:17} {:>6} {:>9} {:>10} {:>14} {:>10}  {}",
             group_shards[0].group,
-            sums.files,
-            sums.blocks,
-            sums.series,
-            sums.values,
-            size(sums.bytes),
+            totals.files,
+            totals.blocks,
+            totals.series,
+            totals.values,
+            format_size(totals.bytes),
             group_shards[0].policy()
         );
-        all.add(sums);
+        grand_totals.add(totals);
     }
     outln!(
         "{:>43} {:>6} {:>9} {:>10} {:>14} {:>10}",
         "total",
-        all.files,
-        all.blocks,
+        grand_totals.files,
+        grand_totals.blocks,
         "",
-        all.values,
-        size(all.bytes)
+        grand_totals.values,
+        format_size(grand_totals.bytes)
     );
     Ok(corruptions.is_empty())
 }
@@ -107,12 +107,12 @@ pub(crate) fn by_measurement(layout: &DataLayout, shards: &[Shard]) -> Result<bo
             }
         }
         let policy = policy_shards[0].policy();
-        for (name, sums) in measurements {
+        for (name, totals) in measurements {
             outln!(
                 "{:>9} {:>14} {:>10}  {policy}.{}",
-                sums.blocks,
-                sums.values,
-                size(sums.bytes),
+                totals.blocks,
+                totals.values,
+                format_size(totals.bytes),
                 String::from_utf8_lossy(&name)
             );
         }
@@ -123,7 +123,7 @@ pub(crate) fn by_measurement(layout: &DataLayout, shards: &[Shard]) -> Result<bo
 /// Prints a summary of the metadata and any corruption in it.
 fn print_header(layout: &DataLayout) -> CorruptionLog {
     let (metadata, mut corruptions) = (&layout.metadata, CorruptionLog::default());
-    layout.corruptions.iter().for_each(|damage| corruptions.report(damage));
+    layout.corruptions.iter().for_each(|corruption| corruptions.report(corruption));
     let kind = if layout.is_backup { "backup" } else { "data directory" };
     let nodes = metadata.nodes.len();
     outln!(
@@ -191,15 +191,15 @@ async fn add_measurements(
         if !measurements.contains_key(&name) {
             measurements.insert(name.clone(), Totals::default());
         }
-        let Some(sums) = measurements.get_mut(&name) else { continue };
+        let Some(totals) = measurements.get_mut(&name) else { continue };
         for block in &series.blocks {
             let (groups, inline) = reader.chunks(block)?;
             for group in &groups {
                 let fields = group.columns.iter().filter(|column| is_field(column.shape.field.0));
-                sums.values += fields.map(|column| (group.rows - column.nulls) as u64).sum::<u64>();
+                totals.values += fields.map(|column| (group.rows - column.nulls) as u64).sum::<u64>();
             }
-            sums.blocks += 1;
-            sums.bytes += if block.is_inline { inline.len() as u64 } else { block.data_length };
+            totals.blocks += 1;
+            totals.bytes += if block.is_inline { inline.len() as u64 } else { block.data_length };
         }
     }
     Ok(())

@@ -12,14 +12,14 @@ use tidemark_engine::tsm::{
 use tidemark_line_protocol::format::put_point;
 
 /// A cursor over a file's series that reports and skips corrupt index pages.
-pub(crate) struct Walk {
+pub(crate) struct TolerantSeriesCursor {
     pub schema: Rc<Schema>,
     /// The current series.
     pub series: SeriesEntry,
     cursor: SeriesCursor<BlockingDisk>,
 }
 
-impl Walk {
+impl TolerantSeriesCursor {
     /// Creates a cursor. Returns `None` if the schema is unreadable, because field names are then unknown.
     pub(crate) async fn begin(
         reader: &TsmReader<BlockingDisk>,
@@ -62,9 +62,9 @@ pub(crate) async fn for_each(
     on_error: &mut dyn FnMut(Error),
     out: &mut dyn FnMut(SeriesRows<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let Some(mut walk) = Walk::begin(reader, on_error).await else { return Ok(()) };
-    while walk.next(on_error).await {
-        let (schema, series) = (&*walk.schema, &walk.series);
+    let Some(mut cursor) = TolerantSeriesCursor::begin(reader, on_error).await else { return Ok(()) };
+    while cursor.next(on_error).await {
+        let (schema, series) = (&*cursor.schema, &cursor.series);
         let mut blocks = series.blocks.as_slice();
         while !blocks.is_empty() {
             let run = match reader.read_blocks(blocks, ColumnSelection::All).await {
@@ -90,13 +90,13 @@ pub(crate) async fn for_each(
 
 impl SeriesRows<'_> {
     /// Appends line protocol for each row whose timestamp passes `time_filter`.
-    pub(crate) fn put_lines(&self, is_wanted: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
+    pub(crate) fn put_lines(&self, time_filter: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
         let name_of = |field: FieldId| self.schema.fields[field.0 as usize].name.as_slice();
         let columns = self.rows.columns.iter().map(|(field, column)| (name_of(*field), column));
         let mut columns: Vec<_> = columns.filter(|(name, _)| !is_version(name)).collect();
         columns.sort_by_key(|(name, _)| *name);
         let mut values = Vec::with_capacity(columns.len());
-        for (at, time) in self.rows.times.iter().enumerate().filter(|(_, time)| is_wanted(**time)) {
+        for (at, time) in self.rows.times.iter().enumerate().filter(|(_, time)| time_filter(**time)) {
             values.clear();
             values.extend(columns.iter().filter_map(|(name, column)| Some((*name, column.get(at)?))));
             if !values.is_empty() {

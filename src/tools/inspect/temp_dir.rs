@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use crate::{Result, with_path};
 
-pub(crate) struct Scratch(pub PathBuf);
+pub(crate) struct TempDir(pub PathBuf);
 
-impl Scratch {
+impl TempDir {
     pub(crate) fn new() -> Result<Self> {
         let mut attempt = 0;
         loop {
@@ -24,7 +24,7 @@ impl Scratch {
     }
 }
 
-impl Drop for Scratch {
+impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.0);
     }

@@ -17,7 +17,7 @@ use tidemark_engine::wal::{WalOptions, WalReplay};
 use super::layout::{DataLayout, Shard, describe_corruption};
 use super::output::CorruptionLog;
 use crate::Result;
-use crate::common::units::size;
+use crate::common::units::format_size;
 
 /// Counts of the files and bytes verified so far.
 #[derive(Default)]
@@ -28,15 +28,16 @@ struct Totals {
 
 /// Verifies the shards and WALs. Returns whether they are free of corruption.
 pub(crate) fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
-    let (started, mut read, mut corruptions) = (Instant::now(), Totals::default(), CorruptionLog::default());
-    layout.corruptions.iter().for_each(|damage| corruptions.report(damage));
+    let (started, mut totals, mut corruptions) =
+        (Instant::now(), Totals::default(), CorruptionLog::default());
+    layout.corruptions.iter().for_each(|corruption| corruptions.report(corruption));
     let mut replayed = HashMap::new();
     for group_shards in shards.chunk_by(|a, b| a.group == b.group) {
-        let (before, files, bytes) = (corruptions.0, read.files, read.bytes);
+        let (corruptions_before, files_before, bytes_before) = (corruptions.0, totals.files, totals.bytes);
         for shard in group_shards {
             if let Some(manifest) = layout.manifest(shard, &mut corruptions) {
                 for file in &manifest.files {
-                    check_file(layout, shard, file, &mut read, &mut corruptions);
+                    check_file(layout, shard, file, &mut totals, &mut corruptions);
                 }
                 report_unused_files(layout, shard, &manifest);
                 replayed.insert(shard.id, manifest.replayed);
@@ -48,9 +49,9 @@ pub(crate) fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
         outln!(
             "{}, group {group}: {} files, {}, {}",
             group_shards[0].policy(),
-            read.files - files,
-            size(read.bytes - bytes),
-            match corruptions.0 - before {
+            totals.files - files_before,
+            format_size(totals.bytes - bytes_before),
+            match corruptions.0 - corruptions_before {
                 0 => "ok".to_owned(),
                 count => format!("{count} corrupt"),
             }
@@ -63,8 +64,8 @@ pub(crate) fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
     }
     outln!(
         "{} files, {} in {} s: {}",
-        read.files,
-        size(read.bytes),
+        totals.files,
+        format_size(totals.bytes),
         started.elapsed().as_secs(),
         match corruptions.0 {
             0 => "no corruption found".to_owned(),
@@ -78,11 +79,11 @@ fn check_file(
     layout: &DataLayout,
     shard: &Shard,
     file: &FileEntry,
-    read: &mut Totals,
+    totals: &mut Totals,
     corruptions: &mut CorruptionLog,
 ) {
     let path = format!("{}/{}", shard.dir(), file_name(file.id));
-    read.files += 1;
+    totals.files += 1;
     block_on(async {
         let reader = match TsmReader::open(&layout.disk, &path, BlockCache::new(0)).await {
             Ok(reader) => reader,
@@ -93,10 +94,10 @@ fn check_file(
             let path = layout.root.join(&path);
             corruptions.report(format!("{}: size or row count does not match the manifest", path.display()));
         }
-        let (mut scrub, pace) = (Scrub::new(reader), YieldBudget::new());
-        while let Some(checked) = scrub.step(&pace).await {
-            match checked {
-                Ok(bytes) => read.bytes += bytes,
+        let (mut scrub, yield_budget) = (Scrub::new(reader), YieldBudget::new());
+        while let Some(result) = scrub.step(&yield_budget).await {
+            match result {
+                Ok(bytes) => totals.bytes += bytes,
                 Err(error) => corruptions.report(layout.describe_error(&error)),
             }
         }
@@ -106,10 +107,10 @@ fn check_file(
 /// Lists files that are not in the manifest. They are harmless: a crash leaves them behind, and the next
 /// startup removes them.
 fn report_unused_files(layout: &DataLayout, shard: &Shard, manifest: &Manifest) {
-    let named: BTreeSet<String> = manifest.files.iter().map(|file| file_name(file.id)).collect();
+    let manifest_files: BTreeSet<String> = manifest.files.iter().map(|file| file_name(file.id)).collect();
     for entry in block_on(layout.disk.list(&shard.dir())).unwrap_or_default() {
-        if entry.name != "manifest" && !named.contains(&entry.name) {
-            outln!("note: {}/{} is not in use, {}", shard.dir(), entry.name, size(entry.length));
+        if entry.name != "manifest" && !manifest_files.contains(&entry.name) {
+            outln!("note: {}/{} is not in use, {}", shard.dir(), entry.name, format_size(entry.length));
         }
     }
 }
@@ -122,13 +123,13 @@ async fn read_journal(layout: &DataLayout, dir: &str) -> tidemark_engine::Result
 
 fn report_journal(
     layout: &DataLayout,
-    read: tidemark_engine::Result<ReplayReport>,
+    result: tidemark_engine::Result<ReplayReport>,
     corruptions: &mut CorruptionLog,
 ) {
-    match read {
+    match result {
         Ok(report) => {
-            for damage in &report.corruptions {
-                corruptions.report(format!("{}/{}", layout.root.display(), describe_corruption(damage)));
+            for corruption in &report.corruptions {
+                corruptions.report(format!("{}/{}", layout.root.display(), describe_corruption(corruption)));
             }
             corruptions.0 += report.corruptions_unlisted;
         }
@@ -148,14 +149,14 @@ async fn check_wal(
         Ok(replay) => replay,
         Err(error) => return corruptions.report(layout.describe_error(&error)),
     };
-    let mut waiting = 0;
+    let mut unflushed = 0;
     loop {
         match replay.next().await {
             Ok(Some(group)) => {
                 for entry in &group.entries {
-                    let known = replayed.get(&entry.shard().0);
-                    let known = known.and_then(|known| known.iter().find(|(id, _)| *id == wal));
-                    waiting += u64::from(known.is_none_or(|(_, sequence)| group.sequence > *sequence));
+                    let flushed = replayed.get(&entry.shard().0);
+                    let flushed = flushed.and_then(|flushed| flushed.iter().find(|(id, _)| *id == wal));
+                    unflushed += u64::from(flushed.is_none_or(|(_, sequence)| group.sequence > *sequence));
                 }
             }
             Ok(None) => break,
@@ -166,7 +167,7 @@ async fn check_wal(
         }
     }
     let report = replay.report().clone();
-    outln!("WAL {wal}: {} records, {waiting} entries not yet in TSM files", report.records);
+    outln!("WAL {wal}: {} records, {unflushed} entries not yet in TSM files", report.records);
     if let Some((file, offset)) = &report.torn_tail {
         outln!(
             "note: {file} is truncated at byte {offset}, probably by a crash; the lost write was not \

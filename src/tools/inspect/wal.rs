@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use futures_lite::future::block_on;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::disk::remove_own_files;
+use tidemark_engine::disk::remove_engine_files;
 use tidemark_engine::journal::Corruption;
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::{Placement, STANDALONE_WATERMARK, Store, StoreOptions};
@@ -29,19 +29,19 @@ async fn replay(
     disk: &BlockingDisk,
     wals: Vec<u64>,
     shards: HashSet<u64>,
-    mark: u64,
+    watermark: u64,
 ) -> tidemark_engine::Result<Vec<Corruption>> {
     // A store with a new WAL id flushes the contents of all earlier WALs while it opens.
-    let new = wals.last().map_or(0, |last| last + 1);
+    let new_wal_id = wals.last().map_or(0, |last| last + 1);
     let options = StoreOptions {
         wal_ids_replayed: wals,
         placement: Rc::new(move |shard: ShardRef| match shards.contains(&shard.shard.0) {
             true => Placement::Here,
             false => Placement::Gone,
         }),
-        watermark: mark,
+        watermark,
         wal_segment_bytes: SEGMENT_BYTES,
-        ..StoreOptions::new(new, REPLAY_MEMORY_BYTES)
+        ..StoreOptions::new(new_wal_id, REPLAY_MEMORY_BYTES)
     };
     let (store, _) = Store::open(disk.clone(), options).await?;
     let corruptions = store.replays().into_iter().flat_map(|replayed| replayed.report.corruptions);
@@ -49,37 +49,39 @@ async fn replay(
 }
 
 /// Replays the WALs, so that `layout` sees all data in TSM files. Changed files go in `overlay_dir`.
-pub(crate) fn replay_into_overlay(layout: &mut DataLayout, changes: &Path) -> Result<()> {
+pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -> Result<()> {
     let wals = layout.numeric_entries("wal")?;
     if wals.is_empty() {
         return Ok(());
     }
-    let before = layout.disk.clone();
-    layout.disk = layout.disk.with_overlay(changes);
-    let mut shards = layout.known_shards();
-    shards.retain(|shard| shard.parents.as_ref().is_some_and(|known| known.group.deleted_at.is_none()));
+    let original_disk = layout.disk.clone();
+    layout.disk = layout.disk.with_overlay(overlay_dir);
+    let mut shards = layout.shards_in_metadata();
+    shards
+        .retain(|shard| shard.parents.as_ref().is_some_and(|shard_ids| shard_ids.group.deleted_at.is_none()));
     for shard in &shards {
         if layout.manifest(shard, &mut CorruptionLog::default()).is_none() {
             // Without a manifest the shard's files are unusable, but the WALs still have its newest rows.
             let dir = shard.dir();
             layout.corruptions.push(format!("{}/{dir}/manifest: unreadable", layout.root.display()));
             // This only hides the files in the overlay.
-            block_on(remove_own_files(&layout.disk, &dir, |_| true)).map_err(|error| error.to_string())?;
+            block_on(remove_engine_files(&layout.disk, &dir, |_| true)).map_err(|error| error.to_string())?;
         }
     }
     // In a cluster, rows may have arrived out of version order.
-    let mark = if layout.metadata.nodes.len() > 1 { 0 } else { STANDALONE_WATERMARK };
-    let known = shards.iter().map(|shard| shard.id).collect();
-    match block_on(replay(&layout.disk, wals, known, mark)) {
+    let watermark = if layout.metadata.nodes.len() > 1 { 0 } else { STANDALONE_WATERMARK };
+    let shard_ids = shards.iter().map(|shard| shard.id).collect();
+    match block_on(replay(&layout.disk, wals, shard_ids, watermark)) {
         Ok(corruptions) => {
-            let describe =
-                |damage: Corruption| format!("{}/{}", layout.root.display(), describe_corruption(&damage));
+            let describe = |corruption: Corruption| {
+                format!("{}/{}", layout.root.display(), describe_corruption(&corruption))
+            };
             layout.corruptions.extend(corruptions.into_iter().map(describe));
         }
         Err(error) => {
-            let damage = format!("failed to read the WALs: {}", layout.describe_error(&error));
-            layout.corruptions.push(damage);
-            layout.disk = before;
+            let corruption = format!("failed to read the WALs: {}", layout.describe_error(&error));
+            layout.corruptions.push(corruption);
+            layout.disk = original_disk;
         }
     }
     Ok(())
@@ -99,29 +101,30 @@ mod tests {
     use super::*;
 
     /// Returns the surviving value after replaying two writes of one point with these HLC timestamps.
-    async fn surviving_value(clocks: [u64; 2], mark: u64) -> ColumnData {
-        let (root, changes) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    async fn surviving_value(timestamps: [u64; 2], watermark: u64) -> ColumnData {
+        let (root, overlay_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let disk = BlockingDisk::new(root.path());
         disk.create_dir_all("wal").await.expect("failed to create the WAL directory");
         let replay =
             WalReplay::open(disk.clone(), 3, WalOptions::default()).await.expect("failed to open the WAL");
         let (wal, _) = replay.finish(0).await.expect("failed to finish the replay");
-        for clock in clocks {
+        for timestamp in timestamps {
             let (mut builder, mut values) = (BatchBuilder::new(), Vec::new());
             let shape = builder.add_shape(b"m", [(FieldType::Integer, &b"v"[..])].into_iter());
             let series = builder.add_series(series_key::hash(b"m"), b"m");
-            put_value(&mut values, &Value::Integer(clock as i64));
+            put_value(&mut values, &Value::Integer(timestamp as i64));
             builder.add_row(series, shape, 7, &values);
-            let batch = builder.finish(clock, 1);
+            let batch = builder.finish(timestamp, 1);
             let entry = Entry::Write { shard: ShardId(5), group: ShardGroupId(2), batch: batch.as_bytes() };
             wal.append(&[entry]).await.expect("failed to append to the WAL");
         }
-        let disk = disk.with_overlay(changes.path());
-        let corruptions =
-            super::replay(&disk, vec![3], HashSet::from([5]), mark).await.expect("failed to replay the WAL");
+        let disk = disk.with_overlay(overlay_dir.path());
+        let corruptions = super::replay(&disk, vec![3], HashSet::from([5]), watermark)
+            .await
+            .expect("failed to replay the WAL");
         assert!(corruptions.is_empty(), "{corruptions:?}");
-        let made = changes.path().join("whole.tsm");
-        let file = compact_to_single_file(&disk, "data/2/5", &made.to_string_lossy())
+        let merged_path = overlay_dir.path().join("whole.tsm");
+        let file = compact_to_single_file(&disk, "data/2/5", &merged_path.to_string_lossy())
             .await
             .expect("failed to compact the shard")
             .expect("the shard has no rows");
@@ -137,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn last_write_wins_alone_and_newest_wins_in_a_cluster() {
+    fn last_write_wins_standalone_and_newest_in_cluster() {
         let value = |number| ColumnData::Integer(vec![number]);
         assert_eq!(block_on(surviving_value([10, 20], STANDALONE_WATERMARK)), value(20));
         assert_eq!(block_on(surviving_value([20, 10], STANDALONE_WATERMARK)), value(10));

@@ -78,24 +78,24 @@ impl Decoder {
         match head >> 4 {
             0 => {
                 let mut time = 0u64;
-                decode_raw(bytes.0, |difference| {
-                    time = time.wrapping_add(difference);
+                decode_raw(bytes.0, |delta| {
+                    time = time.wrapping_add(delta);
                     out.push(time as i64);
                 })?;
             }
             1 => {
                 let mut time = bytes.u64()?;
                 out.push(time as i64);
-                simple8b::decode(bytes.0, |difference| {
-                    time = time.wrapping_add(difference.wrapping_mul(scale));
+                simple8b::decode(bytes.0, |delta| {
+                    time = time.wrapping_add(delta.wrapping_mul(scale));
                     out.push(time as i64);
                 })?;
             }
             2 => {
                 let first = bytes.u64()?;
-                let difference = bytes.varint()?.wrapping_mul(scale);
+                let delta = bytes.varint()?.wrapping_mul(scale);
                 let count = count(bytes.varint()?)?;
-                out.extend((0..count).map(|at| first.wrapping_add(difference.wrapping_mul(at)) as i64));
+                out.extend((0..count).map(|at| first.wrapping_add(delta.wrapping_mul(at)) as i64));
             }
             _ => return Err(Malformed("unknown timestamp encoding")),
         }
@@ -151,31 +151,31 @@ impl Decoder {
 
 /// Decompresses Snappy data into `out`, replacing its contents. Rejects an implausible decompressed length.
 pub(super) fn decompress(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
-    let bad = |_| Malformed("invalid Snappy data");
-    let length = snap::raw::decompress_len(bytes).map_err(bad)?;
+    let to_malformed = |_| Malformed("invalid Snappy data");
+    let length = snap::raw::decompress_len(bytes).map_err(to_malformed)?;
     if length > SNAPPY_RATIO_MAX * (bytes.len() + 2) {
         return Err(Malformed("invalid Snappy length"));
     }
     out.resize(length, 0);
-    snap::raw::Decoder::new().decompress(bytes, out).map(drop).map_err(bad)
+    snap::raw::Decoder::new().decompress(bytes, out).map(drop).map_err(to_malformed)
 }
 
 fn count(number: u64) -> Result<u64> {
     if number <= VALUES_MAX as u64 { Ok(number) } else { Err(Malformed("block value count is too large")) }
 }
 
-fn decode_raw(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
+fn decode_raw(bytes: &[u8], mut on_value: impl FnMut(u64)) -> Result<()> {
     let (words, rest) = bytes.as_chunks::<8>();
-    words.iter().for_each(|word| each(u64::from_be_bytes(*word)));
+    words.iter().for_each(|word| on_value(u64::from_be_bytes(*word)));
     if rest.is_empty() { Ok(()) } else { Err(Malformed("raw block length is not a multiple of 8")) }
 }
 
-fn integers(encoding: u8, bytes: &[u8], mut each: impl FnMut(i64)) -> Result<()> {
+fn integers(encoding: u8, bytes: &[u8], mut on_value: impl FnMut(i64)) -> Result<()> {
     let mut bytes = ByteReader(bytes);
     let mut value = 0i64;
-    let mut add = |difference: u64| {
-        value = value.wrapping_add(unzigzag(difference));
-        each(value);
+    let mut add = |delta: u64| {
+        value = value.wrapping_add(unzigzag(delta));
+        on_value(value);
     };
     match encoding {
         0 => decode_raw(bytes.0, add),
@@ -185,9 +185,9 @@ fn integers(encoding: u8, bytes: &[u8], mut each: impl FnMut(i64)) -> Result<()>
         }
         2 => {
             add(bytes.u64()?);
-            let difference = bytes.varint()?;
+            let delta = bytes.varint()?;
             let count = count(bytes.varint()?)?;
-            (0..count).for_each(|_| add(difference));
+            (0..count).for_each(|_| add(delta));
             Ok(())
         }
         _ => Err(Malformed("unknown integer encoding")),

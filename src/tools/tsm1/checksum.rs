@@ -2,7 +2,7 @@
 //! library's implementation would dominate the cost of processing it.
 
 /// Inputs shorter than this use the lookup tables.
-const SHORT: usize = 64;
+const TABLE_LOOKUP_MAX_BYTES: usize = 64;
 
 /// Slicing-by-8 tables. The last table applies to the first byte of each 8-byte word.
 static TABLES: [[u32; 256]; 8] = tables();
@@ -29,7 +29,7 @@ const fn tables() -> [[u32; 256]; 8] {
 }
 
 pub(crate) fn crc32(bytes: &[u8]) -> u32 {
-    if bytes.len() >= SHORT {
+    if bytes.len() >= TABLE_LOOKUP_MAX_BYTES {
         let mut crc = flate2::Crc::new();
         crc.update(bytes);
         return crc.sum();

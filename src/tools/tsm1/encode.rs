@@ -27,23 +27,23 @@ pub(crate) fn put_block(times: &[i64], values: &ColumnData, range: Range<usize>,
 
 /// Returns the TSM type code of a field type.
 pub(crate) fn type_number(field_type: FieldType) -> u8 {
-    TYPES.iter().position(|known| *known == field_type).unwrap_or_default() as u8
+    TYPES.iter().position(|candidate| *candidate == field_type).unwrap_or_default() as u8
 }
 
 fn put_times(times: &[i64], out: &mut Vec<u8>) {
-    let differences: Vec<u64> = times.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]) as u64).collect();
+    let deltas: Vec<u64> = times.windows(2).map(|pair| pair[1].wrapping_sub(pair[0]) as u64).collect();
     let divides_all = |power: &u8| {
         let scale = 10u64.pow(u32::from(*power));
-        differences.iter().all(|difference| difference.is_multiple_of(scale))
+        deltas.iter().all(|delta| delta.is_multiple_of(scale))
     };
     let power = (0..=POWER_MAX).rev().find(divides_all).unwrap_or(0);
     let scale = 10u64.pow(u32::from(power));
-    let scaled: Vec<u64> = differences.iter().map(|difference| difference / scale).collect();
+    let scaled: Vec<u64> = deltas.iter().map(|delta| delta / scale).collect();
     let first = times[0].to_be_bytes();
-    if let Some(&difference) = scaled.first().filter(|first| scaled.iter().all(|other| other == *first)) {
+    if let Some(&delta) = scaled.first().filter(|first| scaled.iter().all(|other| other == *first)) {
         out.push(2 << 4 | power);
         out.extend_from_slice(&first);
-        put_varint(out, difference);
+        put_varint(out, delta);
         put_varint(out, times.len() as u64);
         return;
     }
@@ -54,7 +54,7 @@ fn put_times(times: &[i64], out: &mut Vec<u8>) {
         out.truncate(start);
         out.push(0);
         out.extend_from_slice(&first);
-        differences.iter().for_each(|difference| out.extend_from_slice(&difference.to_be_bytes()));
+        deltas.iter().for_each(|delta| out.extend_from_slice(&delta.to_be_bytes()));
     }
 }
 
@@ -93,12 +93,12 @@ fn put_values(values: &ColumnData, range: Range<usize>, out: &mut Vec<u8>) {
 fn put_integers(values: impl Iterator<Item = i64>, out: &mut Vec<u8>) {
     let mut previous = 0i64;
     let zigzag_delta = |value: i64| zigzag(value.wrapping_sub(std::mem::replace(&mut previous, value)));
-    let differences: Vec<u64> = values.map(zigzag_delta).collect();
-    let (first, rest) = (differences[0].to_be_bytes(), &differences[1..]);
-    if let Some(&difference) = rest.first().filter(|first| rest.iter().all(|other| other == *first)) {
+    let deltas: Vec<u64> = values.map(zigzag_delta).collect();
+    let (first, rest) = (deltas[0].to_be_bytes(), &deltas[1..]);
+    if let Some(&delta) = rest.first().filter(|first| rest.iter().all(|other| other == *first)) {
         out.push(2 << 4);
         out.extend_from_slice(&first);
-        put_varint(out, difference);
+        put_varint(out, delta);
         put_varint(out, rest.len() as u64);
         return;
     }
@@ -108,6 +108,6 @@ fn put_integers(values: impl Iterator<Item = i64>, out: &mut Vec<u8>) {
     if !simple8b::encode(rest, out) {
         out.truncate(start);
         out.push(0);
-        differences.iter().for_each(|difference| out.extend_from_slice(&difference.to_be_bytes()));
+        deltas.iter().for_each(|delta| out.extend_from_slice(&delta.to_be_bytes()));
     }
 }

@@ -90,16 +90,16 @@ pub(crate) fn encode(values: &[f64], out: &mut Vec<u8>) {
             bits.put(value, 64);
             continue;
         };
-        let change: u64 = value ^ last;
-        if change == 0 {
+        let xor: u64 = value ^ last;
+        if xor == 0 {
             bits.put(0, 1);
             continue;
         }
-        let (lead, trail) = (change.leading_zeros().min(31), change.trailing_zeros());
+        let (lead, trail) = (xor.leading_zeros().min(31), xor.trailing_zeros());
         let (lead, trail) = match window {
-            Some((known_lead, known_trail)) if lead >= known_lead && trail >= known_trail => {
+            Some((window_lead, window_trail)) if lead >= window_lead && trail >= window_trail => {
                 bits.put(0b10, 2);
-                (known_lead, known_trail)
+                (window_lead, window_trail)
             }
             _ => {
                 bits.put(0b11, 2);
@@ -109,7 +109,7 @@ pub(crate) fn encode(values: &[f64], out: &mut Vec<u8>) {
             }
         };
         window = Some((lead, trail));
-        bits.put(change >> trail, 64 - lead - trail);
+        bits.put(xor >> trail, 64 - lead - trail);
     }
     bits.finish();
 }
@@ -154,11 +154,11 @@ mod tests {
             0..300,
         )) {
             let values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
-            let (mut bytes, mut back) = (Vec::new(), Vec::new());
+            let (mut bytes, mut decoded) = (Vec::new(), Vec::new());
             encode(&values, &mut bytes);
-            decode(&bytes, &mut Vec::new(), &mut back).expect("failed to decode the floats");
+            decode(&bytes, &mut Vec::new(), &mut decoded).expect("failed to decode the floats");
             let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
-            prop_assert_eq!(bits(&back), bits(&values));
+            prop_assert_eq!(bits(&decoded), bits(&values));
         }
 
         #[test]

@@ -27,7 +27,7 @@ const PACKINGS: [(usize, u32); 16] = [
 
 /// Calls `on_value` with every decoded number.
 #[inline]
-pub(crate) fn decode(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
+pub(crate) fn decode(bytes: &[u8], mut on_value: impl FnMut(u64)) -> Result<()> {
     let (words, rest) = bytes.as_chunks::<8>();
     if !rest.is_empty() {
         return Err(Malformed("simple8b data length is not a multiple of 8"));
@@ -35,31 +35,31 @@ pub(crate) fn decode(bytes: &[u8], mut each: impl FnMut(u64)) -> Result<()> {
     for word in words {
         let word = u64::from_be_bytes(*word);
         match word >> 60 {
-            0 => (0..240).for_each(|_| each(1)),
-            1 => (0..120).for_each(|_| each(1)),
-            2 => unpack::<60, 1>(word, &mut each),
-            3 => unpack::<30, 2>(word, &mut each),
-            4 => unpack::<20, 3>(word, &mut each),
-            5 => unpack::<15, 4>(word, &mut each),
-            6 => unpack::<12, 5>(word, &mut each),
-            7 => unpack::<10, 6>(word, &mut each),
-            8 => unpack::<8, 7>(word, &mut each),
-            9 => unpack::<7, 8>(word, &mut each),
-            10 => unpack::<6, 10>(word, &mut each),
-            11 => unpack::<5, 12>(word, &mut each),
-            12 => unpack::<4, 15>(word, &mut each),
-            13 => unpack::<3, 20>(word, &mut each),
-            14 => unpack::<2, 30>(word, &mut each),
-            _ => each(word & ((1 << 60) - 1)),
+            0 => (0..240).for_each(|_| on_value(1)),
+            1 => (0..120).for_each(|_| on_value(1)),
+            2 => unpack::<60, 1>(word, &mut on_value),
+            3 => unpack::<30, 2>(word, &mut on_value),
+            4 => unpack::<20, 3>(word, &mut on_value),
+            5 => unpack::<15, 4>(word, &mut on_value),
+            6 => unpack::<12, 5>(word, &mut on_value),
+            7 => unpack::<10, 6>(word, &mut on_value),
+            8 => unpack::<8, 7>(word, &mut on_value),
+            9 => unpack::<7, 8>(word, &mut on_value),
+            10 => unpack::<6, 10>(word, &mut on_value),
+            11 => unpack::<5, 12>(word, &mut on_value),
+            12 => unpack::<4, 15>(word, &mut on_value),
+            13 => unpack::<3, 20>(word, &mut on_value),
+            14 => unpack::<2, 30>(word, &mut on_value),
+            _ => on_value(word & ((1 << 60) - 1)),
         }
     }
     Ok(())
 }
 
 #[inline(always)]
-fn unpack<const COUNT: u32, const BITS: u32>(word: u64, each: &mut impl FnMut(u64)) {
+fn unpack<const COUNT: u32, const BITS: u32>(word: u64, on_value: &mut impl FnMut(u64)) {
     for at in 0..COUNT {
-        each(word >> (at * BITS) & ((1 << BITS) - 1));
+        on_value(word >> (at * BITS) & ((1 << BITS) - 1));
     }
 }
 
@@ -100,10 +100,10 @@ mod tests {
         fn packed_numbers_round_trip(numbers in prop::collection::vec(
             prop_oneof![3 => Just(1), 1 => 0..4u64, 1 => 0..1u64 << 20, 1 => 0..1u64 << 60], 0..700,
         )) {
-            let (mut bytes, mut back) = (Vec::new(), Vec::new());
+            let (mut bytes, mut decoded) = (Vec::new(), Vec::new());
             prop_assert!(encode(&numbers, &mut bytes));
-            decode(&bytes, |number| back.push(number)).expect("failed to decode the packed numbers");
-            prop_assert_eq!(back, numbers);
+            decode(&bytes, |number| decoded.push(number)).expect("failed to decode the packed numbers");
+            prop_assert_eq!(decoded, numbers);
         }
     }
 

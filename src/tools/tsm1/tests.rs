@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use tidemark_engine::model::{Column, ColumnData, FieldType, StringColumn, Value};
 
 use super::block::{Block, Decoder};
-use super::tsm_file::{TsmFile, Window};
+use super::tsm_file::{ReadAheadBuffer, TsmFile};
 use super::tsm_writer::TsmWriter;
 use super::wal::{Cache, SegmentEnd};
 use super::{encode, key, tombstone, wal};
@@ -83,8 +83,9 @@ fn checksum_detects_every_flipped_bit() {
 
 /// Reads all values of a file, by key.
 fn read_file(path: &Path) -> Result<BTreeMap<Vec<u8>, (Vec<i64>, ColumnData)>, super::Corruption> {
-    let (file, mut window, mut decoder) = (TsmFile::open(path)?, Window::default(), Decoder::default());
-    let (mut keys, mut all) = (file.keys(), BTreeMap::new());
+    let (file, mut buffer, mut decoder) =
+        (TsmFile::open(path)?, ReadAheadBuffer::default(), Decoder::default());
+    let (mut keys, mut values_by_key) = (file.keys(), BTreeMap::new());
     while keys.next()? {
         let (mut times, mut values) = (Vec::new(), Column::empty(keys.field_type).data);
         for entry in &keys.entries {
@@ -93,13 +94,13 @@ fn read_file(path: &Path) -> Result<BTreeMap<Vec<u8>, (Vec<i64>, ColumnData)>, s
                 offset: entry.offset,
                 reason: error.0.to_owned(),
             };
-            let block = Block::open(window.block(&file, entry)?).map_err(corrupt)?;
+            let block = Block::open(buffer.block(&file, entry)?).map_err(corrupt)?;
             decoder.times(block.times, &mut times).map_err(corrupt)?;
             decoder.values(block.values, &mut values).map_err(corrupt)?;
         }
-        all.insert(keys.key.clone(), (times, values));
+        values_by_key.insert(keys.key.clone(), (times, values));
     }
-    Ok(all)
+    Ok(values_by_key)
 }
 
 #[test]
@@ -107,16 +108,16 @@ fn tsm_file_round_trips_and_corruption_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("000000001-000000001.tsm");
     let mut writer = TsmWriter::create(&path).unwrap();
-    let mut wanted = BTreeMap::new();
+    let mut expected = BTreeMap::new();
     for (nth, values) in columns(&(0..2500).collect::<Vec<_>>()).into_iter().enumerate() {
         let (key, times) =
             (format!("m,host=a#!~#v{nth}").into_bytes(), (0..2500).map(|at| at * 10).collect());
         let times: Vec<i64> = times;
         assert!(writer.add(&key, &times, &values).unwrap());
-        wanted.insert(key, (times, values));
+        expected.insert(key, (times, values));
     }
     writer.finish().unwrap();
-    assert_eq!(read_file(&path).unwrap(), wanted);
+    assert_eq!(read_file(&path).unwrap(), expected);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the temporary index file was not removed");
 
     let bytes = fs::read(&path).unwrap();
@@ -126,7 +127,7 @@ fn tsm_file_round_trips_and_corruption_is_detected() {
         fs::write(&path, &changed).unwrap();
         // The index has no checksum, so corruption there may go undetected.
         assert!(
-            read_file(&path).is_err() || read_file(&path).unwrap() != wanted || at > bytes.len() / 2,
+            read_file(&path).is_err() || read_file(&path).unwrap() != expected || at > bytes.len() / 2,
             "corruption at byte {at} was not detected"
         );
         fs::write(&path, &bytes[..at]).unwrap();
@@ -193,22 +194,23 @@ fn tombstones_of_every_release_are_read() {
         [&(key.len() as u32).to_be_bytes()[..], key.as_bytes(), &from.to_be_bytes(), &to.to_be_bytes()]
             .concat()
     };
-    let zipped = |bytes: &[u8]| {
+    let gzip = |bytes: &[u8]| {
         let mut writer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
         writer.write_all(bytes).unwrap();
         writer.finish().unwrap()
     };
     let (a, b) = (record("a", 1, 2), record("b", i64::MIN, i64::MAX));
     let both = [a.clone(), b.clone()].concat();
-    for (version, body) in [(2u8, both.clone()), (3, zipped(&both)), (4, [zipped(&a), zipped(&b)].concat())] {
+    for (version, body) in [(2u8, both.clone()), (3, gzip(&both)), (4, [gzip(&a), gzip(&b)].concat())] {
         let read = tombstone::read(&[&[0, 0, 0x15, version][..], &body].concat()).unwrap();
-        let spans: Vec<_> = read.all.iter().map(|one| (one.key.as_slice(), one.from, one.to)).collect();
+        let spans: Vec<_> =
+            read.entries.iter().map(|entry| (entry.key.as_slice(), entry.from, entry.to)).collect();
         assert_eq!(spans, [(&b"a"[..], 1, 2), (b"b", i64::MIN, i64::MAX)], "version {version}");
         assert_eq!(read.is_v2, version == 2);
     }
     let read = tombstone::read(b"first key\nsecond\n").unwrap();
-    assert_eq!((read.all.len(), read.all[1].from, read.all[1].to), (2, i64::MIN, i64::MAX));
-    assert!(tombstone::read(b"").unwrap().all.is_empty());
+    assert_eq!((read.entries.len(), read.entries[1].from, read.entries[1].to), (2, i64::MIN, i64::MAX));
+    assert!(tombstone::read(b"").unwrap().entries.is_empty());
 }
 
 /// Checks every value of the data sets in `TIDEMARK_INFLUXDB_SETS`. A set consists of `NAME/influxdb`, with
@@ -233,13 +235,13 @@ fn real_influxdb_files_decode_to_expected_values() {
             let (database, policy, shard): (String, String, u64) =
                 serde_json::from_str(&format!("[{head}")).unwrap();
             let shard_path = format!("{database}/{policy}/{shard}");
-            let found =
+            let actual =
                 shard_lines(&root.join("data").join(&shard_path), &root.join("wal").join(&shard_path));
             // A string that contains newlines spans several lines.
-            let found = sorted(found.iter().flat_map(|line| line.split('\n')));
-            let wanted = sorted(lines.trim_end_matches('\n').split('\n'));
-            assert_eq!(found, wanted, "{shard_path} of {}", root.display());
-            compared += wanted.len();
+            let actual = sorted(actual.iter().flat_map(|line| line.split('\n')));
+            let expected = sorted(lines.trim_end_matches('\n').split('\n'));
+            assert_eq!(actual, expected, "{shard_path} of {}", root.display());
+            compared += expected.len();
         }
     }
     assert!(compared > 0, "nothing was compared");
@@ -259,9 +261,9 @@ fn sorted<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
 }
 
 fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
-    let files = |dir: &Path, ending: &str| {
+    let files = |dir: &Path, suffix: &str| {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut files: Vec<_> = entries.filter(|path| path.to_string_lossy().ends_with(ending)).collect();
+        let mut files: Vec<_> = entries.filter(|path| path.to_string_lossy().ends_with(suffix)).collect();
         files.sort();
         files
     };
@@ -269,11 +271,12 @@ fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
     let value = |values: &ColumnData, at| Column { data: values.clone(), present: None }.get(at).unwrap();
     for path in files(data, ".tsm") {
         let deleted = fs::read(path.with_extension("tombstone")).unwrap_or_default();
-        let deleted = tombstone::read(&deleted).unwrap().all;
+        let deleted = tombstone::read(&deleted).unwrap().entries;
         for (key, (times, values)) in read_file(&path).unwrap() {
             for (at, time) in times.iter().enumerate() {
-                let covers =
-                    |one: &tombstone::Tombstone| one.key == key && one.from <= *time && *time <= one.to;
+                let covers = |entry: &tombstone::Tombstone| {
+                    entry.key == key && entry.from <= *time && *time <= entry.to
+                };
                 if !deleted.iter().any(covers) {
                     points.insert((key.clone(), *time), value(&values, at));
                 }

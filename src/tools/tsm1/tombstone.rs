@@ -14,9 +14,9 @@ use tidemark_engine::model::binary::Malformed;
 
 use super::{ByteReader, Result};
 
-const RECORDS: u32 = 0x1502;
-const ZIPPED: u32 = 0x1503;
-const ZIPPED_PARTS: u32 = 0x1504;
+const V2_HEADER: u32 = 0x1502;
+const V3_HEADER: u32 = 0x1503;
+const V4_HEADER: u32 = 0x1504;
 
 /// Deletes a key's values in `from..=to`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) struct Tombstone {
 /// The tombstones of a file.
 #[derive(Debug, Default)]
 pub(crate) struct Tombstones {
-    pub all: Vec<Tombstone>,
+    pub entries: Vec<Tombstone>,
     /// Whether the file has the v2 format. InfluxDB 1.4 and later misread it, and may return the deleted
     /// values.
     pub is_v2: bool,
@@ -38,27 +38,31 @@ pub(crate) struct Tombstones {
 pub(crate) fn read(bytes: &[u8]) -> Result<Tombstones> {
     let mut rest = ByteReader(bytes);
     match rest.u32() {
-        Ok(RECORDS) => Ok(Tombstones { all: records(rest.0)?, is_v2: true }),
-        Ok(ZIPPED | ZIPPED_PARTS) => {
-            let mut unzipped = Vec::new();
+        Ok(V2_HEADER) => Ok(Tombstones { entries: records(rest.0)?, is_v2: true }),
+        Ok(V3_HEADER | V4_HEADER) => {
+            let mut decompressed = Vec::new();
             MultiGzDecoder::new(rest.0)
-                .read_to_end(&mut unzipped)
+                .read_to_end(&mut decompressed)
                 .map_err(|_| Malformed("invalid gzip data in tombstone file"))?;
-            Ok(Tombstones { all: records(&unzipped)?, is_v2: false })
+            Ok(Tombstones { entries: records(&decompressed)?, is_v2: false })
         }
         _ => {
             let keys = bytes.split(|byte| *byte == b'\n').filter(|key| !key.is_empty());
             let delete_all = |key: &[u8]| Tombstone { key: key.to_vec(), from: i64::MIN, to: i64::MAX };
-            Ok(Tombstones { all: keys.map(delete_all).collect(), is_v2: false })
+            Ok(Tombstones { entries: keys.map(delete_all).collect(), is_v2: false })
         }
     }
 }
 
 fn records(bytes: &[u8]) -> Result<Vec<Tombstone>> {
-    let (mut bytes, mut all) = (ByteReader(bytes), Vec::new());
+    let (mut bytes, mut tombstones) = (ByteReader(bytes), Vec::new());
     while !bytes.is_empty() {
         let length = bytes.u32()? as usize;
-        all.push(Tombstone { key: bytes.bytes(length)?.to_vec(), from: bytes.i64()?, to: bytes.i64()? });
+        tombstones.push(Tombstone {
+            key: bytes.bytes(length)?.to_vec(),
+            from: bytes.i64()?,
+            to: bytes.i64()?,
+        });
     }
-    Ok(all)
+    Ok(tombstones)
 }

@@ -19,7 +19,7 @@ use tidemark_engine::model::binary::Malformed;
 use super::{ByteReader, Corruption, block};
 
 pub(crate) const MAGIC: [u8; 5] = [0x16, 0xd1, 0x16, 0xd1, 1];
-const TAIL_BYTES: u64 = 8;
+const FOOTER_BYTES: u64 = 8;
 const ENTRY_BYTES: usize = 28;
 
 /// Read-ahead size. Blocks of adjacent keys are contiguous and are read in order.
@@ -30,7 +30,7 @@ const READ_BYTES: usize = 256 << 10;
 pub(crate) struct TsmFile {
     file: File,
     path: PathBuf,
-    index_at: u64,
+    index_offset: u64,
     index_end: u64,
 }
 
@@ -45,12 +45,12 @@ pub(crate) struct BlockEntry {
 
 impl TsmFile {
     pub(crate) fn open(path: &Path) -> Result<Self, Corruption> {
-        let corrupt = |offset, what: String| Corruption { path: path.to_owned(), offset, reason: what };
-        let failed = |error: io::Error| corrupt(0, error.to_string());
-        let file = File::open(path).map_err(failed)?;
-        let length = file.metadata().map_err(failed)?.len();
-        let (mut head, mut tail) = ([0; MAGIC.len()], [0; TAIL_BYTES as usize]);
-        let index_end = length.saturating_sub(TAIL_BYTES);
+        let corrupt = |offset, reason: String| Corruption { path: path.to_owned(), offset, reason };
+        let io_error = |error: io::Error| corrupt(0, error.to_string());
+        let file = File::open(path).map_err(io_error)?;
+        let length = file.metadata().map_err(io_error)?.len();
+        let (mut head, mut tail) = ([0; MAGIC.len()], [0; FOOTER_BYTES as usize]);
+        let index_end = length.saturating_sub(FOOTER_BYTES);
         let read = file.read_exact_at(&mut head, 0).and_then(|()| file.read_exact_at(&mut tail, index_end));
         if read.is_err() || head != MAGIC {
             return Err(corrupt(0, "not a TSM file".to_owned()));
@@ -59,7 +59,7 @@ impl TsmFile {
         if index_at < MAGIC.len() as u64 || index_at > index_end {
             return Err(corrupt(index_end, "invalid index offset".to_owned()));
         }
-        Ok(Self { file, path: path.to_owned(), index_at, index_end })
+        Ok(Self { file, path: path.to_owned(), index_offset: index_at, index_end })
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -69,15 +69,15 @@ impl TsmFile {
     /// Returns a cursor over the keys.
     pub(crate) fn keys(&self) -> Keys<'_> {
         Keys {
-            index: Index { file: self, buffer: Vec::new(), at: 0, read_to: self.index_at },
+            index: Index { file: self, buffer: Vec::new(), at: 0, read_to: self.index_offset },
             key: Vec::new(),
             field_type: FieldType::Float,
             entries: SmallVec::new(),
         }
     }
 
-    fn corruption(&self, offset: u64, what: &str) -> Corruption {
-        Corruption { path: self.path.clone(), offset, reason: what.to_owned() }
+    fn corruption(&self, offset: u64, reason: &str) -> Corruption {
+        Corruption { path: self.path.clone(), offset, reason: reason.to_owned() }
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), Corruption> {
@@ -100,7 +100,7 @@ impl Keys<'_> {
         if offset == file.index_end {
             return Ok(false);
         }
-        let malformed = |Malformed(what)| file.corruption(offset, &format!("index: {what}"));
+        let malformed = |Malformed(reason)| file.corruption(offset, &format!("index: {reason}"));
         let length = usize::from(ByteReader(self.index.peek(2)?).u16().map_err(malformed)?);
         let mut head = ByteReader(&self.index.peek(2 + length + 3)?[2..]);
         let key = head.bytes(length).map_err(malformed)?;
@@ -155,10 +155,11 @@ impl Index<'_> {
             if left < (count - buffered) as u64 {
                 return Err(self.file.corruption(self.read_to, "truncated index entry"));
             }
-            let more = (count - buffered).max(READ_BYTES).min(usize::try_from(left).unwrap_or(usize::MAX));
-            self.buffer.resize(buffered + more, 0);
+            let read_len =
+                (count - buffered).max(READ_BYTES).min(usize::try_from(left).unwrap_or(usize::MAX));
+            self.buffer.resize(buffered + read_len, 0);
             self.file.read(self.read_to, &mut self.buffer[buffered..])?;
-            self.read_to += more as u64;
+            self.read_to += read_len as u64;
         }
         Ok(&self.buffer[self.at..self.at + count])
     }
@@ -166,31 +167,31 @@ impl Index<'_> {
 
 /// A read-ahead buffer that holds the most recently read range of a file.
 #[derive(Debug, Default)]
-pub(crate) struct Window {
+pub(crate) struct ReadAheadBuffer {
     bytes: Vec<u8>,
     offset: u64,
 }
 
-impl Window {
+impl ReadAheadBuffer {
     /// Returns the bytes of a block, reading from the file if they are not buffered.
     pub(crate) fn block(&mut self, file: &TsmFile, entry: &BlockEntry) -> Result<&[u8], Corruption> {
         let size = entry.size as usize;
-        let end = entry.offset.checked_add(size as u64).filter(|end| *end <= file.index_at);
+        let end = entry.offset.checked_add(size as u64).filter(|end| *end <= file.index_offset);
         if end.is_none() {
             return Err(file.corruption(entry.offset, "block extends past the data section"));
         }
-        let buffered_at = |window: &Self| {
-            let from = entry.offset.checked_sub(window.offset)?;
-            let from = usize::try_from(from).ok().filter(|from| *from + size <= window.bytes.len())?;
+        let buffered_at = |buffer: &Self| {
+            let from = entry.offset.checked_sub(buffer.offset)?;
+            let from = usize::try_from(from).ok().filter(|from| *from + size <= buffer.bytes.len())?;
             Some(from)
         };
         if buffered_at(self).is_none() {
-            let left = usize::try_from(file.index_at - entry.offset).unwrap_or(usize::MAX);
+            let left = usize::try_from(file.index_offset - entry.offset).unwrap_or(usize::MAX);
             self.bytes.resize(size.max(READ_BYTES).min(left), 0);
             self.offset = entry.offset;
-            if let Err(damage) = file.read(entry.offset, &mut self.bytes) {
+            if let Err(corruption) = file.read(entry.offset, &mut self.bytes) {
                 self.bytes.clear();
-                return Err(damage);
+                return Err(corruption);
             }
         }
         let from = buffered_at(self).unwrap_or(0);

@@ -16,7 +16,7 @@ use tidemark_runtime::retention_clock::retention_time;
 
 use crate::cores::Cores;
 use crate::write::WriteRequest;
-use crate::write::router::{BEYOND_POLICY, describe};
+use crate::write::router::{BEYOND_RETENTION_ERROR, format_drop_reason};
 
 /// Limit on the lines reported per body. More would add little information.
 const LINES_MAX: usize = 1_000;
@@ -35,7 +35,7 @@ const LINES_PER_YIELD: usize = 256;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RejectedLine {
     /// The line's byte offset in the body, or the point's index.
-    pub at: usize,
+    pub position: usize,
     pub text: String,
     pub reason: String,
 }
@@ -44,7 +44,7 @@ impl RejectedLine {
     pub(crate) fn new(at: usize, line: &[u8], reason: String) -> Self {
         let mut text = String::from_utf8_lossy(line).into_owned();
         text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
-        Self { at, text, reason }
+        Self { position: at, text, reason }
     }
 }
 
@@ -56,27 +56,27 @@ pub(crate) async fn find_rejected_lines(
     body: &[u8],
     is_truncated: bool,
 ) -> Vec<RejectedLine> {
-    let data = cores.view().current();
-    let Some(policy) = data.retention_policy(request.database, request.retention_policy) else {
+    let meta = cores.view().current();
+    let Some(policy) = meta.retention_policy(request.database, request.retention_policy) else {
         return Vec::new();
     };
-    let mut types = KnownTypes { cores, known: HashMap::new() };
+    let mut types = FieldTypeCache { cores, definitions: HashMap::new() };
     let mut parser = Parser::new(request.options(), Scratch::default());
     let mut rejected: Vec<(Range<usize>, Option<String>)> = Vec::new();
     let mut lines_read = 0;
     while rejected.len() < LINES_MAX {
-        let (start, failed) = (parser.consumed(), parser.lines_failed());
-        let mut line = LineValidator::new(policy, request);
+        let (start, failed_before) = (parser.consumed(), parser.lines_failed());
+        let mut validator = LineValidator::new(policy, request);
         // A budget of one byte parses exactly one line.
-        let step = parser.step(body, &mut line, 1);
-        let text = start..parser.consumed().min(body.len());
-        if is_truncated && text.end == body.len() {
+        let step = parser.step(body, &mut validator, 1);
+        let line_range = start..parser.consumed().min(body.len());
+        if is_truncated && line_range.end == body.len() {
             break;
         }
-        if parser.lines_failed() > failed {
-            rejected.push((text, None));
-        } else if let Some(reason) = line.reason(&mut types).await {
-            rejected.push((text, Some(reason)));
+        if parser.lines_failed() > failed_before {
+            rejected.push((line_range, None));
+        } else if let Some(reason) = validator.rejection_reason(&mut types).await {
+            rejected.push((line_range, Some(reason)));
         }
         if step == Step::Done {
             break;
@@ -96,16 +96,16 @@ pub(crate) async fn find_rejected_points(
     request: &WriteRequest<'_>,
     points: &Points,
 ) -> Vec<RejectedLine> {
-    let data = cores.view().current();
-    let Some(policy) = data.retention_policy(request.database, request.retention_policy) else {
+    let meta = cores.view().current();
+    let Some(policy) = meta.retention_policy(request.database, request.retention_policy) else {
         return Vec::new();
     };
-    let mut types = KnownTypes { cores, known: HashMap::new() };
+    let mut types = FieldTypeCache { cores, definitions: HashMap::new() };
     let (mut rejected, mut bytes) = (Vec::new(), 0);
     for at in 0..points.len() {
         let mut line = LineValidator::new(policy, request);
         points.step(&mut { at }, &mut line, 1);
-        if let Some(reason) = line.reason(&mut types).await {
+        if let Some(reason) = line.rejection_reason(&mut types).await {
             let line = RejectedLine::new(at, &points.line(at), reason);
             bytes += line.text.len() + line.reason.len();
             rejected.push(line);
@@ -164,20 +164,20 @@ impl<'p> LineValidator<'p> {
     }
 
     /// Returns the reason if the line was rejected.
-    async fn reason(self, types: &mut KnownTypes<'_>) -> Option<String> {
+    async fn rejection_reason(self, types: &mut FieldTypeCache<'_>) -> Option<String> {
         if self.rejection.is_some() {
             return self.rejection;
         }
         let (group, fields) = self.fields?;
-        let conflict = types.conflict(&group, fields).await?;
-        Some(describe(&DropReason::FieldTypeConflict(conflict)))
+        let conflict = types.find_conflict(&group, fields).await?;
+        Some(format_drop_reason(&DropReason::FieldTypeConflict(conflict)))
     }
 }
 
 impl Sink for LineValidator<'_> {
     fn point(&mut self, point: &Point<'_>) -> Flow {
         if point.timestamp < self.retention_cutoff {
-            self.rejection = Some(BEYOND_POLICY.to_owned());
+            self.rejection = Some(BEYOND_RETENTION_ERROR.to_owned());
         } else if let Some(group) = self.policy.group_at(point.timestamp) {
             let fields = point.shape.fields.iter().map(|(field_type, name)| FieldDefinition {
                 measurement: point.shape.measurement.clone(),
@@ -195,29 +195,34 @@ impl Sink for LineValidator<'_> {
 }
 
 /// A cache of registered field types.
-struct KnownTypes<'c> {
+struct FieldTypeCache<'c> {
     cores: &'c Cores,
-    known: HashMap<(u64, Vec<u8>, Vec<u8>), FieldDefinition>,
+    definitions: HashMap<(u64, Vec<u8>, Vec<u8>), FieldDefinition>,
 }
 
-impl KnownTypes<'_> {
-    async fn conflict(
+impl FieldTypeCache<'_> {
+    async fn find_conflict(
         &mut self,
         group: &ShardGroupInfo,
         fields: Vec<FieldDefinition>,
     ) -> Option<FieldTypeConflict> {
         let key = |field: &FieldDefinition| (group.id.0, field.measurement.clone(), field.field.clone());
-        let unknown: Vec<_> =
-            fields.iter().filter(|field| !self.known.contains_key(&key(field))).cloned().collect();
-        if !unknown.is_empty() {
-            for field in self.fetch_types(group, unknown).await {
-                self.known.insert(key(&field), field);
+        let uncached_fields: Vec<_> =
+            fields.iter().filter(|field| !self.definitions.contains_key(&key(field))).cloned().collect();
+        if !uncached_fields.is_empty() {
+            for field in self.fetch_types(group, uncached_fields).await {
+                self.definitions.insert(key(&field), field);
             }
         }
         fields.into_iter().find_map(|field| {
-            let existing = self.known.get(&key(&field))?.field_type;
+            let existing = self.definitions.get(&key(&field))?.field_type;
             let FieldDefinition { measurement, field, field_type: input } = field;
-            (existing != input).then_some(FieldTypeConflict { measurement, field, given: input, existing })
+            (existing != input).then_some(FieldTypeConflict {
+                measurement,
+                field,
+                input_type: input,
+                existing,
+            })
         })
     }
 
@@ -232,11 +237,11 @@ impl KnownTypes<'_> {
         }
         let Some(types) = self.cores.field_types() else { return Vec::new() };
         let types = types.borrow();
-        let known = requested.into_iter().filter_map(|field| {
+        let cached = requested.into_iter().filter_map(|field| {
             let field_type = types.field_type(group.id, &field.measurement, &field.field)?;
             Some(FieldDefinition { field_type, ..field })
         });
-        known.collect()
+        cached.collect()
     }
 }
 
@@ -252,11 +257,11 @@ mod tests {
             unable to parse 'n,a v=\"x\ny\"  ': missing tag value";
         let lines = attach_reasons(body, rejected, errors);
         let line = |at, text: &str, reason: &str| RejectedLine::new(at, text.as_bytes(), reason.to_owned());
-        let want = [
+        let expected = [
             line(0, "m v=", "missing field value"),
             line(5, "m v=1", "beyond"),
             line(11, "n,a v=\"x\ny\"", "missing tag value"),
         ];
-        assert_eq!(lines, want);
+        assert_eq!(lines, expected);
     }
 }

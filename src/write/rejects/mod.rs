@@ -16,7 +16,7 @@ use tidemark_meta::View;
 use tidemark_net::socket::Peer;
 use tidemark_query::Reject;
 
-use super::{Consistency, WriteError, WriteRequest, Written};
+use super::{Consistency, WriteError, WriteRequest, WriteSummary};
 use crate::cores::{CoreRequest, Cores};
 use classify::{RejectedLine, find_rejected_lines, find_rejected_points};
 
@@ -99,19 +99,19 @@ pub struct RejectCollector {
     receiver: flume::Receiver<QueuedWrite>,
     bytes: Rc<Cell<usize>>,
     /// Set by [`RejectCollector::run`], before the core accepts writes.
-    view: Rc<OnceCell<View>>,
+    meta_view: Rc<OnceCell<View>>,
 }
 
 impl Default for RejectCollector {
     fn default() -> Self {
         // `QUEUE_BYTES_MAX` bounds this channel.
         let (sender, receiver) = flume::unbounded();
-        Self { sender, receiver, bytes: Rc::default(), view: Rc::default() }
+        Self { sender, receiver, bytes: Rc::default(), meta_view: Rc::default() }
     }
 }
 
 /// Returns whether a write failed because of its content, so that a retry would fail too.
-pub(crate) fn is_rejection(result: &Result<Written, WriteError>) -> bool {
+pub(crate) fn is_rejection(result: &Result<WriteSummary, WriteError>) -> bool {
     matches!(result, Err(WriteError::Unparsable(_) | WriteError::Partial { .. }))
 }
 
@@ -120,7 +120,7 @@ impl RejectCollector {
     pub(crate) fn record_lines(
         &self,
         request: &WriteRequest<'_>,
-        result: &Result<Written, WriteError>,
+        result: &Result<WriteSummary, WriteError>,
         lines: &[u8],
         senders: impl FnOnce() -> Senders,
     ) {
@@ -135,7 +135,7 @@ impl RejectCollector {
     pub(crate) fn record_points(
         &self,
         request: &WriteRequest<'_>,
-        result: &Result<Written, WriteError>,
+        result: &Result<WriteSummary, WriteError>,
         points: Points,
         senders: impl FnOnce() -> Senders,
     ) {
@@ -168,7 +168,10 @@ impl RejectCollector {
             payload,
             senders,
             database: request.database.to_owned(),
-            database_id: self.view.get().and_then(|view| Some(view.current().database(request.database)?.id)),
+            database_id: self
+                .meta_view
+                .get()
+                .and_then(|view| Some(view.current().database(request.database)?.id)),
             retention_policy: request.retention_policy.to_owned(),
             precision: request.precision,
             now: request.now,
@@ -181,7 +184,7 @@ impl RejectCollector {
 
     /// Checks queued writes until all clones of the collector are dropped.
     pub(crate) fn run(&self, cores: Cores) -> impl Future<Output = ()> + use<> {
-        self.view.get_or_init(|| cores.view().clone());
+        self.meta_view.get_or_init(|| cores.view().clone());
         let receiver = self.receiver.clone();
         async move {
             while let Ok(first) = receiver.recv_async().await {
@@ -223,7 +226,7 @@ impl QueuedWrite {
             database: request.database.to_owned(),
             retention_policy: request.retention_policy.to_owned(),
             precision: request.precision.token().to_owned(),
-            sender: self.senders.sender_at(line.at),
+            sender: self.senders.sender_at(line.position),
             reason: line.reason,
             line: line.text,
         });
@@ -238,7 +241,7 @@ mod tests {
     use super::*;
     use crate::write::tests::request;
 
-    fn parse_failure() -> Result<Written, WriteError> {
+    fn parse_failure() -> Result<WriteSummary, WriteError> {
         Err(WriteError::Unparsable(String::new()))
     }
 
@@ -251,15 +254,15 @@ mod tests {
             senders.record(at, peer(from));
         }
         assert_eq!(senders.parts.len(), 3);
-        let found = [0, 19, 20, 29, 30, 99].map(|at| senders.sender_at(at).pop());
-        assert_eq!(found, ['1', '1', '2', '2', '1', '1'].map(Some));
+        let last_digits = [0, 19, 20, 29, 30, 99].map(|at| senders.sender_at(at).pop());
+        assert_eq!(last_digits, ['1', '1', '2', '2', '1', '1'].map(Some));
         assert_eq!(Senders::single("eva", peer(1)).sender_at(7), "eva@10.0.0.1");
     }
 
     #[test]
     fn queue_is_bounded_and_holds_only_rejections() {
         let rejects = RejectCollector::default();
-        rejects.record_lines(&request(""), &Ok(Written::default()), b"m v=1", || {
+        rejects.record_lines(&request(""), &Ok(WriteSummary::default()), b"m v=1", || {
             panic!("a successful write must not be queued")
         });
         rejects.record_lines(&request(""), &Err(WriteError::Timeout), b"m v=1", || {

@@ -13,7 +13,7 @@ use crate::write::{Consistency, RoutedBatch, WriteError};
 pub(crate) struct AckTracker {
     pub batches: Vec<RoutedBatch>,
     pub consistency: Consistency,
-    progress: RefCell<Vec<BatchAcks>>,
+    batch_acks: RefCell<Vec<BatchAcks>>,
     size_checks: RefCell<Vec<SizeCheck>>,
     /// Raised on every response.
     pub changed: Signal,
@@ -21,11 +21,11 @@ pub(crate) struct AckTracker {
 
 /// The state of one batch. Only owners that count toward the consistency level are included.
 struct BatchAcks {
-    required: usize,
+    required_acks: usize,
     acked: usize,
     outstanding: usize,
     /// The number of owners that have not rejected the batch as too large.
-    eligible: usize,
+    eligible_owners: usize,
     /// The first error from an eligible owner, or the size error that left too few owners eligible.
     rejection: Option<WriteError>,
     /// The shard was dropped, so any acknowledgment came from an owner with stale metadata.
@@ -42,12 +42,12 @@ enum SizeCheck {
 }
 
 impl BatchAcks {
-    fn is_met(&self) -> bool {
-        !self.is_dropped && self.acked >= self.required
+    fn is_consistency_met(&self) -> bool {
+        !self.is_dropped && self.acked >= self.required_acks
     }
 
     fn has_failed(&self) -> bool {
-        self.is_dropped || self.acked + self.outstanding < self.required
+        self.is_dropped || self.acked + self.outstanding < self.required_acks
     }
 
     fn error(&self) -> WriteError {
@@ -68,24 +68,24 @@ impl BatchAcks {
 
 impl AckTracker {
     pub(crate) fn new(batches: Vec<RoutedBatch>, consistency: Consistency) -> Self {
-        let progress = batches.iter().map(|routed| {
+        let batch_acks = batches.iter().map(|routed| {
             let outstanding = routed.shard().serving().count();
-            let required = consistency.required(outstanding);
+            let required = consistency.required_acks(outstanding);
             BatchAcks {
-                required,
+                required_acks: required,
                 acked: 0,
                 outstanding,
-                eligible: outstanding,
+                eligible_owners: outstanding,
                 rejection: None,
                 is_dropped: false,
             }
         });
-        let progress = RefCell::new(progress.collect());
+        let batch_acks = RefCell::new(batch_acks.collect());
         let size_checks = batches
             .iter()
             .map(|routed| SizeCheck::TooLargeSoFar { outstanding: routed.shard().owners.len() });
         let size_checks = RefCell::new(size_checks.collect());
-        Self { batches, consistency, progress, size_checks, changed: Signal::new() }
+        Self { batches, consistency, batch_acks, size_checks, changed: Signal::new() }
     }
 
     /// Records which of the batches sent to one owner were too large for it. Call it once for each owner.
@@ -118,60 +118,61 @@ impl AckTracker {
         by_node
     }
 
-    pub(crate) fn record_ack(&self, at: usize, node: NodeId) {
-        self.record_response(at, node, |progress| progress.acked += 1);
+    pub(crate) fn record_ack(&self, batch_index: usize, node: NodeId) {
+        self.record_response(batch_index, node, |batch_acks| batch_acks.acked += 1);
     }
 
-    pub(crate) fn record_rejection(&self, at: usize, node: NodeId, error: WriteError) {
-        self.record_response(at, node, |progress| {
+    pub(crate) fn record_rejection(&self, batch_index: usize, node: NodeId, error: WriteError) {
+        self.record_response(batch_index, node, |batch_acks| {
             if !matches!(error, WriteError::TooLarge(_)) {
-                progress.rejection.get_or_insert(error);
+                batch_acks.rejection.get_or_insert(error);
                 return;
             }
-            progress.eligible -= 1;
-            if progress.eligible < progress.required {
-                progress.rejection = Some(error);
+            batch_acks.eligible_owners -= 1;
+            if batch_acks.eligible_owners < batch_acks.required_acks {
+                batch_acks.rejection = Some(error);
             }
         });
     }
 
-    pub(crate) fn mark_dropped(&self, at: usize) {
-        self.progress.borrow_mut()[at].is_dropped = true;
+    pub(crate) fn mark_dropped(&self, batch_index: usize) {
+        self.batch_acks.borrow_mut()[batch_index].is_dropped = true;
         self.changed.raise();
     }
 
     /// Fails the batches whose shards are no longer in `meta`.
-    pub(crate) fn fail_dropped_shards(&self, metadata: &ClusterMeta) {
-        let gone = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(metadata));
-        gone.for_each(|(at, _)| self.mark_dropped(at));
+    pub(crate) fn fail_dropped_shards(&self, meta: &ClusterMeta) {
+        let dropped = self.batches.iter().enumerate().filter(|(_, routed)| routed.is_dropped_in(meta));
+        dropped.for_each(|(at, _)| self.mark_dropped(at));
     }
 
-    fn record_response(&self, at: usize, node: NodeId, update: impl FnOnce(&mut BatchAcks)) {
-        if self.batches[at].shard().serving().any(|serving| serving == node) {
-            let mut progress = self.progress.borrow_mut();
-            progress[at].outstanding -= 1;
-            update(&mut progress[at]);
+    fn record_response(&self, batch_index: usize, node: NodeId, update: impl FnOnce(&mut BatchAcks)) {
+        if self.batches[batch_index].shard().serving().any(|serving| serving == node) {
+            let mut batch_acks = self.batch_acks.borrow_mut();
+            batch_acks[batch_index].outstanding -= 1;
+            update(&mut batch_acks[batch_index]);
         }
         self.changed.raise();
     }
 
     pub(crate) fn is_decided(&self) -> bool {
-        let progress = self.progress.borrow();
+        let batch_acks = self.batch_acks.borrow();
         let waits_for_all = self.consistency == Consistency::Reachable;
-        let is_done = |batch: &BatchAcks| batch.is_met() && !(waits_for_all && batch.outstanding > 0);
-        progress.iter().all(is_done) || progress.iter().any(BatchAcks::has_failed)
+        let is_complete =
+            |batch: &BatchAcks| batch.is_consistency_met() && !(waits_for_all && batch.outstanding > 0);
+        batch_acks.iter().all(is_complete) || batch_acks.iter().any(BatchAcks::has_failed)
     }
 
     /// Returns an error for each batch that has not met the level. If one batch has failed, those still in
     /// flight get its error instead of a timeout.
     pub(crate) fn errors(&self) -> Vec<Option<WriteError>> {
-        let progress = self.progress.borrow();
-        let first_error = progress.iter().find(|progress| progress.has_failed()).map(BatchAcks::error);
-        let error = |progress: &BatchAcks| match progress {
-            met if met.is_met() => None,
+        let batch_acks = self.batch_acks.borrow();
+        let first_error = batch_acks.iter().find(|batch_acks| batch_acks.has_failed()).map(BatchAcks::error);
+        let error = |batch_acks: &BatchAcks| match batch_acks {
+            met if met.is_consistency_met() => None,
             failed if failed.has_failed() => Some(failed.error()),
             _ => Some(first_error.clone().unwrap_or(WriteError::Timeout)),
         };
-        progress.iter().map(error).collect()
+        batch_acks.iter().map(error).collect()
     }
 }

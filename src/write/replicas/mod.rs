@@ -44,7 +44,7 @@ use crate::cluster::replication::gap::Gap;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::{Cores, CounterValues, GapClocks, InFlightWrites, TaggedStats};
+use crate::cores::{Cores, CounterValues, GapTimestamps, InFlightWrites, TaggedStats};
 use acks::AckTracker;
 use registrars::AuthorityClient;
 use retry_filter::RetryFilter;
@@ -129,8 +129,8 @@ impl PeerContext {
 
 impl Replicas<LocalCores> {
     /// Creates a coordinator that writes only locally until [`join`](Self::join).
-    pub fn new(cores: Cores, slices: u32) -> Self {
-        Self::standalone(LocalCores::new(cores, slices))
+    pub fn new(cores: Cores, shards_per_node: u32) -> Self {
+        Self::standalone(LocalCores::new(cores, shards_per_node))
     }
 }
 
@@ -146,16 +146,18 @@ impl<L: LocalReplica> Replicas<L> {
 
     /// Returns the nodes that have been unreachable long enough to be excluded from new shard groups.
     pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
-        self.peers.get().map_or_else(Vec::new, |peers| self.unreachable_for(peers, PLACEMENT_DOWNTIME_MAX))
+        self.peers
+            .get()
+            .map_or_else(Vec::new, |peers| self.nodes_unreachable_for(peers, PLACEMENT_DOWNTIME_MAX))
     }
 
-    fn unreachable_for(&self, peers: &PeerContext, time: Duration) -> Vec<NodeId> {
-        self.peers_matching(peers, |node| peers.nodes.unreachable_for(node) >= time)
+    fn nodes_unreachable_for(&self, peers: &PeerContext, duration: Duration) -> Vec<NodeId> {
+        self.peers_matching(peers, |node| peers.nodes.unreachable_for(node) >= duration)
     }
 
     fn peers_matching(&self, peers: &PeerContext, predicate: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-        let data = self.local.metadata();
-        let nodes = data.nodes.iter().map(|node| node.id).filter(|node| *node != peers.nodes.local_id());
+        let meta = self.local.metadata();
+        let nodes = meta.nodes.iter().map(|node| node.id).filter(|node| *node != peers.nodes.local_id());
         nodes.filter(|node| predicate(*node)).collect()
     }
 
@@ -165,8 +167,8 @@ impl<L: LocalReplica> Replicas<L> {
     }
 
     /// Returns the writes that nodes are missing and that no longer have hints.
-    pub fn gaps(&self) -> GapClocks {
-        self.peers.get().map_or_else(GapClocks::default, |peers| peers.hints.gaps())
+    pub fn gaps(&self) -> GapTimestamps {
+        self.peers.get().map_or_else(GapTimestamps::default, |peers| peers.hints.gaps())
     }
 
     /// Stores encoded batches as hints for all other owners of their shards.
@@ -175,10 +177,10 @@ impl<L: LocalReplica> Replicas<L> {
         writes: &[(ShardRef, Vec<u8>)],
     ) -> Result<(), tidemark_engine::Error> {
         let Some(peers) = self.peers.get() else { return Ok(()) };
-        let data = self.local.metadata();
+        let meta = self.local.metadata();
         let mut by_node: BTreeMap<NodeId, Vec<Entry<'_>>> = BTreeMap::new();
         for (ShardRef { shard, group }, batch) in writes {
-            let owners = data.live_group(*group).and_then(|group| group.shard(*shard));
+            let owners = meta.live_group(*group).and_then(|group| group.shard(*shard));
             let owners = owners.into_iter().flat_map(|shard| &shard.owners);
             for owner in owners.filter(|owner| owner.node != peers.nodes.local_id()) {
                 let entry = Entry::Write { shard: *shard, group: *group, batch };
@@ -221,29 +223,29 @@ impl<L: LocalReplica> Replicas<L> {
             return batches.iter().map(|_| Err(tidemark_engine::Error::Closed.into())).collect();
         };
         let mut results = Vec::with_capacity(batches.len());
-        let (mut sent, mut positions) = (Vec::new(), Vec::new());
+        let (mut to_send, mut positions) = (Vec::new(), Vec::new());
         let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
         let authority = AuthorityClient { replicas: self, peers, deadline_ns };
         for (at, mut routed) in batches.into_iter().enumerate() {
-            let checked = field_types::check(&mut routed, &types, &authority).await;
-            let checked = checked.and_then(|outcome| {
+            let check_result = field_types::check(&mut routed, &types, &authority).await;
+            let check_result = check_result.and_then(|outcome| {
                 self.retry_filter.check(&mut routed, consistency, &*peers.nodes).map(|()| outcome)
             });
-            if checked.is_ok() && routed.write.batch.row_count() > 0 {
-                sent.push(routed);
+            if check_result.is_ok() && routed.write.batch.row_count() > 0 {
+                to_send.push(routed);
                 positions.push(at);
             }
-            results.push(checked);
+            results.push(check_result);
         }
         let _ = peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await;
-        let (version, metadata) = (self.local.version(), self.local.metadata());
-        let mut all_exist = true;
-        for routed in &mut sent {
+        let (version, meta) = (self.local.version(), self.local.metadata());
+        let mut all_shards_exist = true;
+        for routed in &mut to_send {
             // The shards may have changed owners while the body was arriving.
-            all_exist &= routed.refresh_owners(&metadata);
+            all_shards_exist &= routed.refresh_owners(&meta);
             routed.write.batch.set_version(version);
         }
-        let acks = Rc::new(AckTracker::new(sent, consistency));
+        let acks = Rc::new(AckTracker::new(to_send, consistency));
         for (node, batches) in acks.by_node() {
             let (replicas, acks) = (self.clone(), Rc::clone(&acks));
             let in_flight_guard = self.local.in_flight().begin(node, version);
@@ -256,9 +258,9 @@ impl<L: LocalReplica> Replicas<L> {
         }
         let decided = acks.changed.until(|| acks.is_decided());
         let _ = peers.runtime.timeout(peers.write_timeout, decided).await;
-        let newest = self.local.metadata();
-        if !all_exist || newest.index != metadata.index {
-            acks.fail_dropped_shards(&newest);
+        let latest_meta = self.local.metadata();
+        if !all_shards_exist || latest_meta.index != meta.index {
+            acks.fail_dropped_shards(&latest_meta);
         }
         for (at, error) in positions.into_iter().zip(acks.errors()) {
             if let Some(error) = error {
@@ -281,7 +283,7 @@ impl<L: LocalReplica> Replicas<L> {
         // If every owner definitely rejects a batch, the client gets the error and no replica needs a hint.
         let needs_hint = |at: &usize| !is_local || acks.batches[*at].shard().owners.len() > 1;
         let mut to_hint: Vec<usize> = rejected.iter().map(|(at, _)| *at).filter(needs_hint).collect();
-        let (undecided, failed): (Vec<_>, Vec<_>) = rejected.into_iter().partition(|(_, error)| {
+        let (awaiting_hint, failed): (Vec<_>, Vec<_>) = rejected.into_iter().partition(|(_, error)| {
             acks.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
         });
         failed.into_iter().for_each(|(at, error)| acks.record_rejection(at, node, error));
@@ -290,14 +292,14 @@ impl<L: LocalReplica> Replicas<L> {
                 to_hint.retain(|other| *other != at);
             }
         }
-        let hinted = store_hints(peers, acks, node, &to_hint).await;
-        for (at, error) in undecided {
-            match hinted.is_ok() && to_hint.contains(&at) {
+        let hint_result = store_hints(peers, acks, node, &to_hint).await;
+        for (at, error) in awaiting_hint {
+            match hint_result.is_ok() && to_hint.contains(&at) {
                 true => acks.record_ack(at, node),
                 false => acks.record_rejection(at, node, error),
             }
         }
-        if hinted.is_err() {
+        if hint_result.is_err() {
             let gaps =
                 to_hint.iter().map(|at| &acks.batches[*at]).filter(|routed| routed.shard().owners.len() > 1);
             let gaps = gaps.map(|RoutedBatch { write: ShardWrite { shard, group, batch }, .. }| Gap {
@@ -319,24 +321,26 @@ impl<L: LocalReplica> Replicas<L> {
         node: NodeId,
         batches: &[usize],
     ) -> Vec<(usize, WriteError)> {
-        let with_epochs = batches.iter().map(|at| (*at, acks.batches[*at].shard().epoch)).collect();
-        let mut rejected = try_write_remote(peers, acks, node, with_epochs).await;
-        let Some(newest) = rejected.iter().filter_map(|(_, rejection)| rejection.moved_at()).max() else {
+        let batch_epochs = batches.iter().map(|at| (*at, acks.batches[*at].shard().epoch)).collect();
+        let mut rejected = try_write_remote(peers, acks, node, batch_epochs).await;
+        let Some(required_index) =
+            rejected.iter().filter_map(|(_, rejection)| rejection.owners_changed_at()).max()
+        else {
             return rejected.into_iter().map(|(at, rejection)| (at, rejection.into())).collect();
         };
         let runtime = &peers.runtime;
         let deadline_ns = runtime.monotonic_ns() + METADATA_WAIT_MAX.as_nanos() as u64;
-        while self.local.metadata().index < newest && runtime.monotonic_ns() < deadline_ns {
+        while self.local.metadata().index < required_index && runtime.monotonic_ns() < deadline_ns {
             runtime.sleep(METADATA_POLL_INTERVAL).await;
         }
-        let data = self.local.metadata();
+        let meta = self.local.metadata();
         let epoch = |at: usize| {
             let ShardWrite { shard, group, .. } = &acks.batches[at].write;
-            let shard = data.live_group(*group)?.shard(*shard)?;
-            shard.is_on(node).then_some(shard.epoch)
+            let shard = meta.live_group(*group)?.shard(*shard)?;
+            shard.has_replica_on(node).then_some(shard.epoch)
         };
         let retries: Vec<(usize, u64)> = rejected
-            .extract_if(.., |(at, rejection)| rejection.moved_at().is_some() && epoch(*at).is_some())
+            .extract_if(.., |(at, rejection)| rejection.owners_changed_at().is_some() && epoch(*at).is_some())
             .filter_map(|(at, _)| Some((at, epoch(at)?)))
             .collect();
         if !retries.is_empty() {
@@ -359,8 +363,8 @@ impl<L: LocalReplica> Replicas<L> {
         };
         let Ok(results) = send_in_parts(batches.iter().map(|at| &acks.batches[*at].write.batch), write).await;
         let mut rejected = Vec::new();
-        for (at, written) in batches.iter().zip(results) {
-            match written {
+        for (at, result) in batches.iter().zip(results) {
+            match result {
                 Ok(_) => acks.record_ack(*at, node),
                 Err(error) => rejected.push((*at, error)),
             }
@@ -382,16 +386,16 @@ impl Response for Result<WriteOutcome, WriteError> {
 /// The reason that another node rejected a batch.
 enum Rejection {
     /// The shard's owners changed at this metadata index.
-    Moved(u64),
+    OwnersChanged(u64),
     /// A single row exceeds one of the node's memory pools.
     TooLarge(String),
     Other(String),
 }
 
 impl Rejection {
-    fn moved_at(&self) -> Option<u64> {
+    fn owners_changed_at(&self) -> Option<u64> {
         match self {
-            Self::Moved(epoch) => Some(*epoch),
+            Self::OwnersChanged(epoch) => Some(*epoch),
             Self::TooLarge(_) | Self::Other(_) => None,
         }
     }
@@ -400,7 +404,9 @@ impl Rejection {
 impl From<Rejection> for WriteError {
     fn from(rejection: Rejection) -> Self {
         match rejection {
-            Rejection::Moved(_) => Self::ConsistencyNotMet("the shard is moving to another node".to_owned()),
+            Rejection::OwnersChanged(_) => {
+                Self::ConsistencyNotMet("the shard is moving to another node".to_owned())
+            }
             Rejection::TooLarge(reason) => Self::TooLarge(reason),
             Rejection::Other(reason) => Self::ConsistencyNotMet(reason),
         }
@@ -412,9 +418,9 @@ async fn try_write_remote(
     peers: &PeerContext,
     acks: &AckTracker,
     node: NodeId,
-    with_epochs: Vec<(usize, u64)>,
+    batch_epochs: Vec<(usize, u64)>,
 ) -> Vec<(usize, Rejection)> {
-    let batches: Vec<usize> = with_epochs.iter().map(|(at, _)| *at).collect();
+    let batches: Vec<usize> = batch_epochs.iter().map(|(at, _)| *at).collect();
     let reject_all = |reason: String| -> Vec<(usize, Rejection)> {
         batches.iter().map(|at| (*at, Rejection::Other(reason.clone()))).collect()
     };
@@ -427,11 +433,11 @@ async fn try_write_remote(
     let Ok(_credit) = peers.credit_for(node).try_reserve(NODE_BYTES_MAX.min(bytes as u64)) else {
         return reject_all(format!("too many writes are in flight to node {node}"));
     };
-    let mut call = pin!(send(peers, acks, node, &with_epochs));
+    let mut call = pin!(send(peers, acks, node, &batch_epochs));
     let mut response = match (acks.consistency, state) {
         (Consistency::Any, NodeState::Up { reply_ns }) => {
-            let usual = Duration::from_nanos(reply_ns.saturating_mul(HINT_DELAY_FACTOR));
-            peers.runtime.timeout(HINT_DELAY_MIN.max(usual), &mut call).await
+            let hint_delay = Duration::from_nanos(reply_ns.saturating_mul(HINT_DELAY_FACTOR));
+            peers.runtime.timeout(HINT_DELAY_MIN.max(hint_delay), &mut call).await
         }
         (Consistency::Reachable, NodeState::Up { .. }) => {
             peers.runtime.timeout(REACHABLE_HINT_DELAY, &mut call).await
@@ -463,7 +469,7 @@ async fn try_write_remote(
         match outcome {
             ReplicaWriteResult::Stored => acks.record_ack(at, node),
             ReplicaWriteResult::ShardDropped => acks.mark_dropped(at),
-            ReplicaWriteResult::OwnersChanged(epoch) => rejected.push((at, Rejection::Moved(epoch))),
+            ReplicaWriteResult::OwnersChanged(epoch) => rejected.push((at, Rejection::OwnersChanged(epoch))),
             ReplicaWriteResult::Rejected(reason) => rejected.push((at, Rejection::Other(reason))),
             ReplicaWriteResult::TooLarge(reason) => {
                 rejected.push((
@@ -482,7 +488,7 @@ async fn send(
     peers: &PeerContext,
     acks: &AckTracker,
     node: NodeId,
-    with_epochs: &[(usize, u64)],
+    batch_epochs: &[(usize, u64)],
 ) -> Result<Vec<ReplicaWriteResult>, String> {
     let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
     let call = async |parts: &[Part<'_>]| {
@@ -491,7 +497,7 @@ async fn send(
         }
         let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
         for (position, part) in parts {
-            let (at, epoch) = with_epochs[*position];
+            let (at, epoch) = batch_epochs[*position];
             let ShardWrite { shard, group, .. } = &acks.batches[at].write;
             encode_batch(&mut body, *shard, *group, epoch, part.as_bytes());
         }
@@ -500,7 +506,7 @@ async fn send(
             parts.len(),
         )
     };
-    send_in_parts(with_epochs.iter().map(|(at, _)| &acks.batches[*at].write.batch), call).await
+    send_in_parts(batch_epochs.iter().map(|(at, _)| &acks.batches[*at].write.batch), call).await
 }
 
 /// Stores batches as hints for a node. They are durable on success.

@@ -35,18 +35,18 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
     ) -> Result<Vec<FieldDefinition>, WriteError> {
         let runtime = &self.peers.runtime;
         // The authority being tried, and since when. It may be reachable but have a full or stalled disk.
-        let mut tried = (self.current_authority(routed), runtime.monotonic_ns());
+        let mut attempt = (self.current_authority(routed), runtime.monotonic_ns());
         loop {
             if routed.is_dropped_in(&self.replicas.metadata()) {
                 return Err(WriteError::shard_dropped());
             }
             let (authority, now_ns) = (self.current_authority(routed), runtime.monotonic_ns());
-            if authority != tried.0 {
-                tried = (authority, now_ns);
+            if authority != attempt.0 {
+                attempt = (authority, now_ns);
             }
-            let failing =
-                (now_ns - tried.1 >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64).then_some(authority);
-            match self.try_resolve(routed, requested.clone(), failing).await {
+            let failing_authority =
+                (now_ns - attempt.1 >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64).then_some(authority);
+            match self.try_resolve(routed, requested.clone(), failing_authority).await {
                 Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.deadline_ns => {
                     runtime.sleep(RETRY_DELAY).await;
                 }
@@ -66,25 +66,25 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         &self,
         routed: &RoutedBatch,
         requested: Vec<FieldDefinition>,
-        failing: Option<NodeId>,
+        failing_authority: Option<NodeId>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
-        let Self { replicas, peers: others, .. } = self;
+        let Self { replicas, peers, .. } = self;
         let group = routed.group.id;
         let mut authority = self.current_authority(routed);
-        let this = others.nodes.local_id();
-        let is_gone = |node| {
-            others.nodes.has_stopped(node) || others.nodes.unreachable_for(node) >= AUTHORITY_FAILOVER_DELAY
+        let local_id = peers.nodes.local_id();
+        let is_down = |node| {
+            peers.nodes.has_stopped(node) || peers.nodes.unreachable_for(node) >= AUTHORITY_FAILOVER_DELAY
         };
-        let mut excluded = replicas.peers_matching(others, is_gone);
-        excluded.extend(failing);
+        let mut excluded = replicas.peers_matching(peers, is_down);
+        excluded.extend(failing_authority);
         let mut owners = routed.group.shards.iter().flat_map(|shard| &shard.owners);
         if excluded.contains(&authority) && owners.any(|owner| !excluded.contains(&owner.node)) {
             // The node that needs the types initiates the failover.
             replicas.local.move_type_authority(group, excluded).await?;
             authority = self.current_authority(routed);
         }
-        if authority == this {
-            let resolved = replicas.local.register_fields(&*others.nodes, group, requested).await;
+        if authority == local_id {
+            let resolved = replicas.local.register_fields(&*peers.nodes, group, requested).await;
             let local_error = |reason| {
                 WriteError::Busy(format!("failed to register new field types on this node: {reason}"))
             };
@@ -93,11 +93,11 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         let remote_error = |reason: String| {
             WriteError::Busy(format!("failed to register new field types on node {authority}: {reason}"))
         };
-        if others.nodes.state(authority) == NodeState::Unreachable {
+        if peers.nodes.state(authority) == NodeState::Unreachable {
             return Err(remote_error("the node is unreachable".to_owned()));
         }
         let body = encode_fields_request(group, requested);
-        let response = others.nodes.call(authority, RpcMethod::RegisterFields, body, RPC_TIMEOUT).await;
+        let response = peers.nodes.call(authority, RpcMethod::RegisterFields, body, RPC_TIMEOUT).await;
         decode_fields_response(&response.map_err(|error| remote_error(error.to_string()))?)
             .map_err(remote_error)
     }

@@ -25,7 +25,7 @@ impl RetryFilter {
     pub(crate) fn check(
         &self,
         routed: &mut RoutedBatch,
-        level: Consistency,
+        consistency: Consistency,
         nodes: &dyn Nodes,
     ) -> Result<(), WriteError> {
         let shard = routed.shard();
@@ -34,10 +34,10 @@ impl RetryFilter {
                 .serving()
                 .filter(|node| *node != nodes.local_id() && nodes.state(*node) == NodeState::Unreachable)
         };
-        let Some(first) = unreachable().next() else { return Ok(()) };
+        let Some(first_unreachable) = unreachable().next() else { return Ok(()) };
         let owners = shard.serving().count();
         let reachable = owners.saturating_sub(unreachable().count());
-        if level.counts_hints() || reachable >= level.required(owners) {
+        if consistency.counts_hints() || reachable >= consistency.required_acks(owners) {
             return Ok(());
         }
         routed.write.batch.set_version((0, 0));
@@ -50,7 +50,9 @@ impl RetryFilter {
             return Ok(());
         }
         Err(match reachable {
-            0 => WriteError::ConsistencyNotMet(format!("write failed: node {first} is unreachable")),
+            0 => WriteError::ConsistencyNotMet(format!(
+                "write failed: node {first_unreachable} is unreachable"
+            )),
             _ => WriteError::too_few_replicas(),
         })
     }

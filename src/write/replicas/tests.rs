@@ -17,7 +17,7 @@ use tidemark_runtime::sim::Simulation;
 use super::*;
 use crate::cluster::replication::remote_write::decode_batches;
 use crate::cluster::{ResponseStream, RpcError};
-use crate::write::{WriteRequest, Writer, Written};
+use crate::write::{WriteRequest, WriteSummary, Writer};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,10 +32,10 @@ enum Condition {
     /// The process has exited.
     Stopped,
     /// Accepts RPCs but never responds.
-    Frozen,
+    Hung,
     Full,
     /// Rejects every write as too large.
-    TooSmall,
+    RejectsAsTooLarge,
 }
 
 /// A cluster of nodes 1 to 3. Node 1 is the coordinator.
@@ -46,8 +46,8 @@ struct Cluster {
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
     /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
-    registered: RefCell<FieldTypes>,
-    data: RefCell<Arc<ClusterMeta>>,
+    registered_types: RefCell<FieldTypes>,
+    meta: RefCell<Arc<ClusterMeta>>,
     in_flight: InFlightWrites,
 }
 
@@ -60,14 +60,14 @@ impl Cluster {
     }
 
     fn store(&self, node: u64, batch: &tidemark_engine::model::Batch) {
-        assert!(batch.is_checked(), "batches must be type-checked before they are sent");
+        assert!(batch.are_types_checked(), "batches must be type-checked before they are sent");
         let rows = batch
             .rows()
             .flat_map(|row| batch.shape(row.shape).fields().map(|(kind, _)| kind).collect::<Vec<_>>());
         self.stored.borrow_mut().push((node, rows.collect()));
     }
 
-    fn holders(&self) -> Vec<u64> {
+    fn nodes_with_data(&self) -> Vec<u64> {
         let mut nodes: Vec<u64> = self.stored.borrow().iter().map(|(node, _)| *node).collect();
         nodes.sort_unstable();
         nodes
@@ -103,30 +103,30 @@ impl Nodes for Node {
     fn call(
         &self,
         node: NodeId,
-        call: RpcMethod,
+        method: RpcMethod,
         body: Vec<u8>,
-        time: Duration,
+        timeout: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
         let cluster = Rc::clone(&self.0);
         Box::pin(async move {
             cluster.runtime.sleep(Duration::from_millis(1)).await;
             let condition = cluster.condition(node.0);
-            if condition == Condition::Frozen {
-                cluster.runtime.sleep(time).await;
+            if condition == Condition::Hung {
+                cluster.runtime.sleep(timeout).await;
                 return Err(RpcError::Unknown(format!("node {node} did not respond in time")));
             }
             let mut response = Vec::new();
-            if call == RpcMethod::RegisterFields {
+            if method == RpcMethod::RegisterFields {
                 let (group, request): (ShardGroupId, Vec<FieldDefinition>) =
                     binary::decode_exact(&body).expect("failed to decode the request");
-                let mut types = cluster.registered.borrow_mut();
-                let (decided, new) = types.resolve(group, &request);
-                types.insert(group, &new);
+                let mut types = cluster.registered_types.borrow_mut();
+                let (resolved, new_fields) = types.resolve(group, &request);
+                types.insert(group, &new_fields);
                 response.push(0);
-                decided.put(&mut response);
+                resolved.put(&mut response);
                 return Ok(response);
             }
-            if condition == Condition::TooSmall {
+            if condition == Condition::RejectsAsTooLarge {
                 return Err(RpcError::TooLarge);
             }
             for request in decode_batches(&body).expect("failed to decode the batches") {
@@ -188,8 +188,8 @@ impl Hints for Node {
         Some(Vec::new())
     }
 
-    fn gaps(&self) -> GapClocks {
-        GapClocks::default()
+    fn gaps(&self) -> GapTimestamps {
+        GapTimestamps::default()
     }
 
     fn statistics(&self) -> Vec<TaggedStats> {
@@ -199,7 +199,7 @@ impl Hints for Node {
 
 impl Backend for Node {
     fn metadata(&self) -> Arc<ClusterMeta> {
-        self.0.data.borrow().clone()
+        self.0.meta.borrow().clone()
     }
 
     async fn create_shard_group(&self, _: &str, _: &str, _: i64) -> Result<(), MetaError> {
@@ -218,7 +218,7 @@ impl Backend for Node {
         if self.0.condition(1) == Condition::Full {
             return batches.iter().map(|_| Err(Error::Full { what: "write pool".into() }.into())).collect();
         }
-        if self.0.condition(1) == Condition::TooSmall {
+        if self.0.condition(1) == Condition::RejectsAsTooLarge {
             return batches.iter().map(|_| Err(WriteError::TooLarge("write pool".into()))).collect();
         }
         batches.iter().for_each(|routed| self.0.store(1, &routed.write.batch));
@@ -241,10 +241,14 @@ impl LocalReplica for Node {
         Err(MetaError::NodeNotFound)
     }
 
-    async fn move_type_authority(&self, group: ShardGroupId, silent: Vec<NodeId>) -> Result<(), MetaError> {
-        let mut data = ClusterMeta::clone(&self.0.data.borrow());
-        tidemark_meta::apply::apply(&mut data, &Command::MoveTypeAuthority { group, unreachable: silent })?;
-        *self.0.data.borrow_mut() = Arc::new(data);
+    async fn move_type_authority(
+        &self,
+        group: ShardGroupId,
+        unreachable: Vec<NodeId>,
+    ) -> Result<(), MetaError> {
+        let mut meta = ClusterMeta::clone(&self.0.meta.borrow());
+        tidemark_meta::apply::apply(&mut meta, &Command::MoveTypeAuthority { group, unreachable })?;
+        *self.0.meta.borrow_mut() = Arc::new(meta);
         Ok(())
     }
 
@@ -305,13 +309,13 @@ fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMet
 /// The outcome of a write, after all its background work has finished.
 struct WriteReport {
     cluster: Rc<Cluster>,
-    result: Result<Written, String>,
+    result: Result<WriteSummary, String>,
     status: u16,
     elapsed: Duration,
 }
 
 fn write_to(
-    data: Arc<ClusterMeta>,
+    meta: Arc<ClusterMeta>,
     conditions: &[(u64, Condition)],
     level: Consistency,
     lines: &'static str,
@@ -323,8 +327,8 @@ fn write_to(
         conditions: RefCell::new(conditions.iter().copied().collect()),
         stored: RefCell::default(),
         hinted: RefCell::default(),
-        registered: RefCell::default(),
-        data: RefCell::new(data),
+        registered_types: RefCell::default(),
+        meta: RefCell::new(meta),
         in_flight: InFlightWrites::default(),
     });
     simulation.block_on(async move {
@@ -347,16 +351,16 @@ fn write_to(
             unsigned: false,
             validate_keys: false,
         };
-        let begun_ns = runtime.monotonic_ns();
+        let start_ns = runtime.monotonic_ns();
         let result = writer.write_lines(&request, lines.as_bytes()).await;
-        let elapsed = Duration::from_nanos(runtime.monotonic_ns() - begun_ns);
+        let elapsed = Duration::from_nanos(runtime.monotonic_ns() - start_ns);
         runtime.sleep(3 * TIMEOUT).await;
         let status = result.as_ref().map_or_else(WriteError::status, |_| 204);
         WriteReport { cluster, result: result.map_err(|error| error.to_string()), status, elapsed }
     })
 }
 
-fn serving(nodes: &[u64]) -> Arc<ClusterMeta> {
+fn metadata_with_serving_owners(nodes: &[u64]) -> Arc<ClusterMeta> {
     let owners: Vec<_> = nodes.iter().map(|node| (*node, OwnerState::Serving)).collect();
     metadata_with(&owners, 2)
 }
@@ -366,89 +370,107 @@ const LEVELS: [Consistency; 4] = [Consistency::Any, Consistency::One, Consistenc
 /// Each case lists the owners, the unreachable nodes, and the expected errors at any, one, quorum and all.
 #[test]
 fn levels_count_acks_and_missed_writes_are_hinted() {
-    let failed = "write failed: node 3 is unreachable";
-    let few = "write failed: too few replicas responded for the consistency level";
-    let check = |owners: &[u64], gone: &[u64], expected: [&str; 4]| {
+    let unreachable_error = "write failed: node 3 is unreachable";
+    let too_few_error = "write failed: too few replicas responded for the consistency level";
+    let check = |owners: &[u64], unreachable: &[u64], expected: [&str; 4]| {
         for (level, expected) in LEVELS.into_iter().zip(expected) {
-            let conditions: Vec<_> = gone.iter().map(|node| (*node, Condition::Unreachable)).collect();
-            let data =
+            let conditions: Vec<_> = unreachable.iter().map(|node| (*node, Condition::Unreachable)).collect();
+            let meta =
                 metadata_with(&owners.iter().map(|node| (*node, OwnerState::Serving)).collect::<Vec<_>>(), 1);
-            let report = write_to(data, &conditions, level, "m v=1 1");
+            let report = write_to(meta, &conditions, level, "m v=1 1");
             let message = report.result.as_ref().map_or_else(String::as_str, |_| "");
-            assert_eq!(message, expected, "{level:?} with owners {owners:?} and unreachable nodes {gone:?}");
+            assert_eq!(
+                message, expected,
+                "{level:?} with owners {owners:?} and unreachable nodes {unreachable:?}"
+            );
             assert_eq!(report.status, if expected.is_empty() { 204 } else { 503 });
             assert!(report.elapsed < Duration::from_millis(10), "the write took {:?}", report.elapsed);
-            let reachable: Vec<u64> = owners.iter().copied().filter(|node| !gone.contains(node)).collect();
+            let reachable: Vec<u64> =
+                owners.iter().copied().filter(|node| !unreachable.contains(node)).collect();
             assert_eq!(
-                report.cluster.holders(),
+                report.cluster.nodes_with_data(),
                 reachable,
                 "reachable owners must store the write even if it fails"
             );
             let mut hinted = report.cluster.hinted.borrow().clone();
             hinted.sort_unstable();
-            assert_eq!(hinted, gone);
+            assert_eq!(hinted, unreachable);
         }
     };
     check(&[1, 2, 3], &[], ["", "", "", ""]);
-    check(&[1, 2, 3], &[3], ["", "", "", few]);
-    check(&[1, 2, 3], &[2, 3], ["", "", few, few]);
-    check(&[2, 3], &[3], ["", "", few, few]);
-    check(&[3], &[3], ["", failed, failed, failed]);
+    check(&[1, 2, 3], &[3], ["", "", "", too_few_error]);
+    check(&[1, 2, 3], &[2, 3], ["", "", too_few_error, too_few_error]);
+    check(&[2, 3], &[3], ["", "", too_few_error, too_few_error]);
+    check(&[3], &[3], ["", unreachable_error, unreachable_error, unreachable_error]);
 }
 
 #[test]
 fn hung_owner_delays_only_levels_that_need_it() {
-    for (level, expected, took_max) in [
-        (Consistency::Any, Ok(Written { points: 1 }), 10),
-        (Consistency::Quorum, Ok(Written { points: 1 }), 10),
+    for (level, expected, elapsed_ms_max) in [
+        (Consistency::Any, Ok(WriteSummary { points: 1 }), 10),
+        (Consistency::Quorum, Ok(WriteSummary { points: 1 }), 10),
         (Consistency::All, Err("timeout".to_owned()), 10_001),
     ] {
-        let report = write_to(serving(&[1, 2, 3]), &[(3, Condition::Frozen)], level, "m v=1 1");
+        let report =
+            write_to(metadata_with_serving_owners(&[1, 2, 3]), &[(3, Condition::Hung)], level, "m v=1 1");
         assert_eq!(report.result, expected, "{level:?}");
-        assert!(report.elapsed <= Duration::from_millis(took_max), "{level:?} took {:?}", report.elapsed);
+        assert!(
+            report.elapsed <= Duration::from_millis(elapsed_ms_max),
+            "{level:?} took {:?}",
+            report.elapsed
+        );
         assert_eq!(*report.cluster.hinted.borrow(), [3], "{level:?}");
     }
     // At `any`, a hint is enough even if the only owner is hung.
     let report = write_to(
         metadata_with(&[(3, OwnerState::Serving)], 1),
-        &[(3, Condition::Frozen)],
+        &[(3, Condition::Hung)],
         Consistency::Any,
         "m v=1 1",
     );
-    assert_eq!(report.result, Ok(Written { points: 1 }));
+    assert_eq!(report.result, Ok(WriteSummary { points: 1 }));
     assert!(report.elapsed <= Duration::from_millis(60), "took {:?}", report.elapsed);
     assert_eq!(*report.cluster.hinted.borrow(), [3], "the write must be hinted exactly once");
 }
 
 #[test]
 fn full_owner_gets_a_hint_even_if_local() {
-    for full in [1, 2] {
-        let report =
-            write_to(serving(&[1, 2, 3]), &[(full, Condition::Full)], Consistency::Quorum, "m v=1 1");
-        assert_eq!(report.result, Ok(Written { points: 1 }));
-        assert_eq!(*report.cluster.hinted.borrow(), [full]);
+    for full_node in [1, 2] {
+        let report = write_to(
+            metadata_with_serving_owners(&[1, 2, 3]),
+            &[(full_node, Condition::Full)],
+            Consistency::Quorum,
+            "m v=1 1",
+        );
+        assert_eq!(report.result, Ok(WriteSummary { points: 1 }));
+        assert_eq!(*report.cluster.hinted.borrow(), [full_node]);
     }
-    let alone = metadata_with(&[(1, OwnerState::Serving)], 2);
-    let report = write_to(alone, &[(1, Condition::Full)], Consistency::One, "m v=1 1");
+    let single_owner = metadata_with(&[(1, OwnerState::Serving)], 2);
+    let report = write_to(single_owner, &[(1, Condition::Full)], Consistency::One, "m v=1 1");
     assert_eq!((report.status, report.result), (503, Err("write pool is full".to_owned())));
     assert!(report.cluster.hinted.borrow().is_empty(), "a write rejected by its only owner needs no hint");
 }
 
 #[test]
-fn point_gets_413_only_if_its_size_rules_out_the_level() {
+fn oversized_point_returns_413_only_if_level_cannot_be_met() {
     let check = |owners: &[u64], conditions: &[(u64, Condition)], statuses: [u16; 4], hinted: &[u64]| {
         for (level, status) in LEVELS.into_iter().zip(statuses) {
-            let report = write_to(serving(owners), conditions, level, "m v=1 1");
+            let report = write_to(metadata_with_serving_owners(owners), conditions, level, "m v=1 1");
             assert_eq!(report.status, status, "{level:?} of {owners:?} with {conditions:?}");
             report.cluster.hinted.borrow_mut().sort_unstable();
             assert_eq!(*report.cluster.hinted.borrow(), hinted);
         }
     };
-    check(&[1, 2, 3], &[(3, Condition::TooSmall)], [204, 204, 204, 413], &[3]);
-    check(&[1, 2, 3], &[(1, Condition::TooSmall), (3, Condition::TooSmall)], [204, 204, 413, 413], &[1, 3]);
-    check(&[1, 2], &[(1, Condition::TooSmall), (2, Condition::Full)], [204, 503, 413, 413], &[1, 2]);
-    check(&[2, 3], &[(2, Condition::TooSmall), (3, Condition::TooSmall)], [413; 4], &[]);
-    check(&[3], &[(3, Condition::TooSmall)], [413; 4], &[]);
+    check(&[1, 2, 3], &[(3, Condition::RejectsAsTooLarge)], [204, 204, 204, 413], &[3]);
+    check(
+        &[1, 2, 3],
+        &[(1, Condition::RejectsAsTooLarge), (3, Condition::RejectsAsTooLarge)],
+        [204, 204, 413, 413],
+        &[1, 3],
+    );
+    check(&[1, 2], &[(1, Condition::RejectsAsTooLarge), (2, Condition::Full)], [204, 503, 413, 413], &[1, 2]);
+    check(&[2, 3], &[(2, Condition::RejectsAsTooLarge), (3, Condition::RejectsAsTooLarge)], [413; 4], &[]);
+    check(&[3], &[(3, Condition::RejectsAsTooLarge)], [413; 4], &[]);
 }
 
 #[test]
@@ -456,8 +478,11 @@ fn joining_and_leaving_owners_get_writes_but_do_not_count() {
     for state in [OwnerState::Joining, OwnerState::Leaving] {
         let owners = metadata_with(&[(1, OwnerState::Serving), (2, state)], 1);
         let report = write_to(owners, &[(2, Condition::Unreachable)], Consistency::All, "m v=1 1");
-        assert_eq!(report.result, Ok(Written { points: 1 }));
-        assert_eq!((report.cluster.holders(), report.cluster.hinted.borrow().clone()), (vec![1], vec![2]));
+        assert_eq!(report.result, Ok(WriteSummary { points: 1 }));
+        assert_eq!(
+            (report.cluster.nodes_with_data(), report.cluster.hinted.borrow().clone()),
+            (vec![1], vec![2])
+        );
     }
     // A leaving owner still counts until its successor has all the data.
     let owners = metadata_with(&[(2, OwnerState::Leaving), (3, OwnerState::Joining)], 1);
@@ -469,7 +494,8 @@ fn type_conflicts_are_dropped_and_reported_at_every_level() {
     let conflict = "partial write: field type conflict: input field \"v\" on measurement \"m\" is type \
         integer, already exists as type float dropped=1";
     for level in LEVELS {
-        let report = write_to(serving(&[1, 2, 3]), &[], level, "m v=1 1\nm v=2i 2\nm v=3 3");
+        let report =
+            write_to(metadata_with_serving_owners(&[1, 2, 3]), &[], level, "m v=1 1\nm v=2i 2\nm v=3 3");
         assert_eq!((report.status, report.result), (400, Err(conflict.to_owned())), "{level:?}");
         let stored = report.cluster.stored.borrow();
         assert_eq!(stored.len(), 3);
@@ -479,12 +505,21 @@ fn type_conflicts_are_dropped_and_reported_at_every_level() {
 
 #[test]
 fn type_authority_fails_over_after_a_delay() {
-    let report =
-        write_to(serving(&[1, 3]), &[(2, Condition::BrieflyUnreachable)], Consistency::One, "m v=1 1");
-    assert_eq!(report.result, Ok(Written { points: 1 }));
+    let report = write_to(
+        metadata_with_serving_owners(&[1, 3]),
+        &[(2, Condition::BrieflyUnreachable)],
+        Consistency::One,
+        "m v=1 1",
+    );
+    assert_eq!(report.result, Ok(WriteSummary { points: 1 }));
     assert_eq!(report.elapsed.as_secs(), 3, "failover must wait in case the node recovers");
 
-    let report = write_to(serving(&[2]), &[(2, Condition::BrieflyUnreachable)], Consistency::One, "m v=1 1");
+    let report = write_to(
+        metadata_with_serving_owners(&[2]),
+        &[(2, Condition::BrieflyUnreachable)],
+        Consistency::One,
+        "m v=1 1",
+    );
     let message = "failed to register new field types on node 2: the node is unreachable";
     assert_eq!(
         (report.status, report.result),
@@ -494,11 +529,12 @@ fn type_authority_fails_over_after_a_delay() {
     assert!(report.cluster.stored.borrow().is_empty() && report.cluster.hinted.borrow().is_empty());
 
     for condition in [Condition::Unreachable, Condition::Stopped] {
-        let report = write_to(serving(&[1, 3]), &[(2, condition)], Consistency::One, "m v=1 1");
-        assert_eq!(report.result, Ok(Written { points: 1 }));
+        let report =
+            write_to(metadata_with_serving_owners(&[1, 3]), &[(2, condition)], Consistency::One, "m v=1 1");
+        assert_eq!(report.result, Ok(WriteSummary { points: 1 }));
         assert!(report.elapsed < Duration::from_millis(10), "the write took {:?}", report.elapsed);
-        let registrar =
-            report.cluster.data.borrow().live_group(ShardGroupId(1)).map(|group| group.type_authority);
-        assert_eq!((registrar, report.cluster.holders()), (Some(NodeId(3)), vec![1, 3]));
+        let authority =
+            report.cluster.meta.borrow().live_group(ShardGroupId(1)).map(|group| group.type_authority);
+        assert_eq!((authority, report.cluster.nodes_with_data()), (Some(NodeId(3)), vec![1, 3]));
     }
 }

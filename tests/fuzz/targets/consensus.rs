@@ -11,9 +11,10 @@ use tidemark_meta::{Command, MetaStore, NoTransport, RaftRpc, StartMode};
 use tidemark_runtime::sim::Simulation;
 
 async fn open(simulation: &Simulation) -> MetaStore {
-    let link = Rc::new(NoTransport);
+    let transport = Rc::new(NoTransport);
     let opened =
-        MetaStore::open(SimDisk::new(1), "journal", StartMode::Bootstrap, link, &simulation.runtime()).await;
+        MetaStore::open(SimDisk::new(1), "journal", StartMode::Bootstrap, transport, &simulation.runtime())
+            .await;
     opened.expect("failed to open the meta store").0
 }
 
@@ -56,6 +57,6 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
     let entry = Entry { term: 2, index: 2, ..Entry::default() };
     let early_election =
         vec![message(MessageType::MsgAppend, vec![entry]), message(MessageType::MsgTimeoutNow, Vec::new())];
-    let single = kinds.into_iter().map(|kind| bundle(&vec![message(kind, Vec::new())]));
-    single.chain([bundle(&early_election)]).collect()
+    let single_messages = kinds.into_iter().map(|kind| bundle(&vec![message(kind, Vec::new())]));
+    single_messages.chain([bundle(&early_election)]).collect()
 }

@@ -19,16 +19,16 @@ const VALUES_MAX: usize = 1024;
 
 pub fn meta(bytes: &[u8]) {
     let _ = tidemark_meta::codec::decode_command(bytes);
-    let _ = tidemark_meta::codec::decode_data(bytes);
+    let _ = tidemark_meta::codec::decode_meta(bytes);
 }
 
 pub fn meta_seeds() -> Vec<Vec<u8>> {
     use tidemark_meta::apply::apply;
     use tidemark_meta::{ClusterMeta, Command, codec};
     let command = Command::CreateDatabase { name: "db".to_owned(), spec: None, autocreate: true };
-    let mut data = ClusterMeta::default();
-    let _ = apply(&mut data, &command);
-    vec![codec::encode_command(&command), codec::encode_data(&data)]
+    let mut meta = ClusterMeta::default();
+    let _ = apply(&mut meta, &command);
+    vec![codec::encode_command(&command), codec::encode_meta(&meta)]
 }
 
 const SEGMENT: &str = "0000000000000001-0000000000000001.seg";
@@ -192,13 +192,13 @@ pub fn codec_seeds() -> Vec<Vec<u8>> {
     let floats: Vec<f64> = (0..200).map(|row| f64::from(row) / 10.0).collect();
     let reciprocals: Vec<f64> = (1..201).map(|row| 1.0 / f64::from(row)).collect();
     let integers: Vec<i64> = (0..200).map(|row| row * row % 101 - 50).collect();
-    let rising: Vec<i64> = (0..200).map(|row| row * 1000 + row % 7).collect();
+    let increasing: Vec<i64> = (0..200).map(|row| row * 1000 + row % 7).collect();
     let bits: Vec<bool> = (0..200).map(|row| row % 3 == 0).collect();
     for values in [
         Values::Float(&floats),
         Values::Float(&reciprocals),
         Values::Integer(&integers),
-        Values::Integer(&rising),
+        Values::Integer(&increasing),
         Values::Boolean(&bits),
         Values::String(&strings),
     ] {
@@ -209,7 +209,7 @@ pub fn codec_seeds() -> Vec<Vec<u8>> {
         }
     }
     let mut bytes = vec![40];
-    timestamp::encode(&rising, &mut bytes);
+    timestamp::encode(&increasing, &mut bytes);
     seeds.push(bytes);
     seeds
 }

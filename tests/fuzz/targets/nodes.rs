@@ -14,14 +14,14 @@ use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::Server;
 use tidemark_net::socket::sim::{Faults, pair};
 
-const WINDOW: RequestLimits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
+const LIMITS: RequestLimits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
 const POOL_BYTES: u64 = 1 << 20;
 
 /// Offset of the handshake field that holds the length of the extension bytes for future versions.
 const EXTENSION_LENGTH_OFFSET: usize = 80;
 
 fn handshakes() -> [Handshake; 2] {
-    let identity = || Identity { cluster: 1, node: 2, wall_ns: 0, limits: WINDOW, nonce: [7; 16] };
+    let identity = || Identity { cluster: 1, node: 2, wall_ns: 0, limits: LIMITS, nonce: [7; 16] };
     let secret = Some(Secret::new(b"secret"));
     [Handshake::dial(identity(), secret.clone(), Lane::Bulk, 2), Handshake::accept(identity(), secret)]
 }
@@ -80,12 +80,18 @@ fn fix_frames(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn sample_request(is_urgent: bool) -> OutgoingRequest {
-    OutgoingRequest { call: 0x0101, is_urgent, body: vec![1; 100], deadline_ms: Some(1_000), window: 10_000 }
+    OutgoingRequest {
+        method: 0x0101,
+        is_urgent,
+        body: vec![1; 100],
+        deadline_ms: Some(1_000),
+        window: 10_000,
+    }
 }
 
 /// Returns a client with urgent and normal calls in flight, the first of them canceled.
 fn client_with_calls() -> ClientState {
-    let mut client = ClientState::new(WINDOW, 0);
+    let mut client = ClientState::new(LIMITS, 0);
     let streams = [true, false, true, false].map(|is_urgent| client.start_call(sample_request(is_urgent)));
     client.write_frames(0);
     streams.iter().flatten().take(1).for_each(|stream| client.cancel(*stream));
@@ -115,7 +121,7 @@ pub fn frames(bytes: &[u8]) {
         }
         client.write_frames(1);
     }
-    let (mut server, mut rest) = (ServerState::new(WINDOW, 0), &bytes[..]);
+    let (mut server, mut rest) = (ServerState::new(LIMITS, 0), &bytes[..]);
     while !rest.is_empty() {
         rest = feed(&mut server.wire, rest);
         while let Ok(Some(_)) = server.next_event() {
@@ -133,7 +139,7 @@ pub fn frames_seeds() -> Vec<Vec<u8>> {
     let mut client = client_with_calls();
     client.write_frames(0);
     let requests = client.wire.unsent().to_vec();
-    let mut server = ServerState::new(WINDOW, 0);
+    let mut server = ServerState::new(LIMITS, 0);
     feed(&mut server.wire, &requests);
     while let Ok(Some(_)) = server.next_event() {}
     for stream in 1..4 {
@@ -151,7 +157,7 @@ pub fn calls(bytes: &[u8]) {
         let (mut client, server) = pair(1, Faults { chunk_bytes_max: 512, ..Faults::default() });
         let clock = Rc::new(move || now.replace(now.get() + 1));
         let (requests, incoming) = flume::unbounded();
-        let (_server, driver) = Server::new(Box::new(server), WINDOW, pool.clone(), clock, move |request| {
+        let (_server, driver) = Server::new(Box::new(server), LIMITS, pool.clone(), clock, move |request| {
             let _ = requests.send(request);
         });
         let echo = async {

@@ -40,8 +40,8 @@ pub fn http1(bytes: &[u8]) {
 async fn read_body(pool: Pool, request: Request<RequestBody>) -> Response<ResponseBody> {
     let (head, body) = request.into_parts();
     let collected = async {
-        let first = RequestBody::initial_reservation(&head.headers, BODY_BYTES_MAX)?;
-        let reservation = pool.reserve(first).await?;
+        let initial_bytes = RequestBody::initial_reservation(&head.headers, BODY_BYTES_MAX)?;
+        let reservation = pool.reserve(initial_bytes).await?;
         body.collect(Encoding::from_headers(&head.headers), BODY_BYTES_MAX, reservation).await
     };
     match collected.await {
@@ -152,7 +152,7 @@ pub fn scan_seeds() -> Vec<Vec<u8>> {
         series: vec![0, 1],
         series_keys: vec![b"cpu,host=a".to_vec(), b"cpu,host=b".to_vec()],
     };
-    let catalog = SchemaQuery {
+    let schema_query = SchemaQuery {
         shards,
         measurements: Some(vec![b"cpu".to_vec()]),
         time: TimeRange::ALL,
@@ -163,6 +163,6 @@ pub fn scan_seeds() -> Vec<Vec<u8>> {
     };
     let reply = SchemaQueryReply::Series(vec![b"cpu,host=a".to_vec()]);
     let error = Error::Full { what: "query pool".into() };
-    let bodies = [encode(&request), encode(&chunk), encode(&catalog), encode(&reply), encode(&error)];
+    let bodies = [encode(&request), encode(&chunk), encode(&schema_query), encode(&reply), encode(&error)];
     bodies.into_iter().zip(0u8..).map(|(body, kind)| [vec![kind], body].concat()).collect()
 }

@@ -10,7 +10,8 @@ use crate::oracle::{BatchState, Change, Oracle, Random, StoredPoints, Workload};
 const WRITERS: u64 = 3;
 
 /// A hundred batches span a few weeks, and therefore several shard groups.
-const SHAPE: Workload = Workload { series: 40, lines: 200, line_ns: 120_000_000_000, start_ns: 0 };
+const WORKLOAD: Workload =
+    Workload { series: 40, lines: 200, line_interval_ns: 120_000_000_000, start_ns: 0 };
 
 /// A workload and its record of expected data. Valid until the database `db` is dropped.
 pub struct Load {
@@ -25,11 +26,11 @@ pub struct Load {
 
 impl Load {
     pub fn new(seed: u64) -> Self {
-        let book = Mutex::new(Oracle::new(SHAPE));
+        let oracle = Mutex::new(Oracle::new(WORKLOAD));
         Self {
             seed,
             rounds: 0,
-            oracle: book,
+            oracle,
             acknowledgments: AtomicU64::new(0),
             parameters: "",
             with_deletes: true,
@@ -91,10 +92,10 @@ impl Load {
 
     /// Sends one change and returns whether it was acknowledged, or `None` if the server is unreachable.
     fn send(&self, client: &Client, change: Change) -> Option<bool> {
-        let Change { writer, number, content } = change;
+        let Change { writer, batch_number: number, state: content } = change;
         let reply = match content {
             BatchState::Version(version) => {
-                let lines = SHAPE.lines(writer, number, version);
+                let lines = WORKLOAD.lines(writer, number, version);
                 client.try_request(
                     "POST",
                     &format!("/write?db=db{}", self.parameters),
@@ -102,7 +103,7 @@ impl Load {
                     lines.as_bytes(),
                 )?
             }
-            BatchState::Absent => client.try_query("db", &SHAPE.delete(writer, number))?,
+            BatchState::Absent => client.try_query("db", &WORKLOAD.delete_statement(writer, number))?,
         };
         match (reply.status, reply.body.contains("\"error\"")) {
             (204, _) | (200, false) => Some(true),
@@ -119,19 +120,19 @@ impl Load {
     }
 
     /// Records that a backup or copy of the server is starting.
-    pub fn begin_copy(&self) {
+    pub fn begin_backup(&self) {
         self.oracle.lock().expect("lock poisoned").begin_backup();
     }
 
     /// Like [`check`](Self::check), but verifies a server restored from the most recent copy.
-    pub fn check_copy(&self, client: &Client, context: &str) {
+    pub fn check_backup(&self, client: &Client, context: &str) {
         let copy = self.oracle.lock().expect("lock poisoned").for_backup();
         copy.verify(read_all(client)).unwrap_or_else(|error| panic!("{context}: {error}"));
     }
 
     /// Returns the number of batches whose last change was acknowledged.
     pub fn acknowledged(&self) -> usize {
-        self.oracle.lock().expect("lock poisoned").certain_batches()
+        self.oracle.lock().expect("lock poisoned").acknowledged_batches()
     }
 }
 
@@ -148,8 +149,8 @@ fn query_until_stopped(nodes: &[Client], stop: &AtomicBool) {
     let statements =
         ["SELECT mean(v), count(s) FROM m GROUP BY sid", "SHOW SERIES LIMIT 10", "SELECT last(f) FROM m"];
     for (statement, client) in statements.iter().cycle().zip(nodes.iter().cycle()) {
-        let is_gone = client.try_query("db", statement).is_none() && nodes.len() == 1;
-        if stop.load(Ordering::Relaxed) || is_gone {
+        let is_unreachable = client.try_query("db", statement).is_none() && nodes.len() == 1;
+        if stop.load(Ordering::Relaxed) || is_unreachable {
             return;
         }
     }

@@ -16,7 +16,7 @@ pub struct Node {
     /// Holds the configuration file and the log.
     dir: tempfile::TempDir,
     /// Parent of the meta, data and WAL directories.
-    data: PathBuf,
+    data_root: PathBuf,
     /// Extra `[http]` keys, optionally followed by other sections.
     pub configuration: String,
     /// The RPC address.
@@ -110,7 +110,7 @@ impl Node {
         let binary_override = std::env::var_os("TIDEMARK_BINARY").map(PathBuf::from);
         let binary = binary_override.unwrap_or_else(|| env!("CARGO_BIN_EXE_tidemarkd").into());
         let (host, port) = ("127.0.0.1".to_owned(), free_port());
-        Self { child: None, dir, data, configuration, bind_address, binary, prepare, host, port }
+        Self { child: None, dir, data_root: data, configuration, bind_address, binary, prepare, host, port }
     }
 
     /// Expects startup to fail with this configuration, and returns the log.
@@ -156,8 +156,8 @@ impl Node {
     }
 
     /// Returns the parent of the meta, data and WAL directories.
-    pub fn data(&self) -> &Path {
-        &self.data
+    pub fn data_root(&self) -> &Path {
+        &self.data_root
     }
 
     pub fn client(&self) -> Client {
@@ -210,9 +210,9 @@ impl Node {
         command
             .args(["run", "-config"])
             .arg(&config)
-            .env("TIDEMARK_META_DIR", self.data.join("meta"))
-            .env("TIDEMARK_DATA_DIR", self.data.join("data"))
-            .env("TIDEMARK_DATA_WAL_DIR", self.data.join("wal"))
+            .env("TIDEMARK_META_DIR", self.data_root.join("meta"))
+            .env("TIDEMARK_DATA_DIR", self.data_root.join("data"))
+            .env("TIDEMARK_DATA_WAL_DIR", self.data_root.join("wal"))
             .env("TIDEMARK_BIND_ADDRESS", &self.bind_address)
             .env("TIDEMARK_HTTP_BIND_ADDRESS", self.client().address)
             .stdin(Stdio::null())
@@ -247,7 +247,7 @@ impl Node {
     }
 
     /// Returns the number of open file descriptors.
-    pub fn descriptors(&self) -> usize {
+    pub fn open_descriptors(&self) -> usize {
         let id = self.child.as_ref().map_or(0, Child::id);
         std::fs::read_dir(format!("/proc/{id}/fd")).map_or(0, Iterator::count)
     }

@@ -11,11 +11,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use super::WAIT_TIMEOUT;
 
 /// PEM certificate and key for 127.0.0.1.
-pub const LOCALHOST: &str = include_str!("localhost.pem");
+pub const LOCALHOST_PEM: &str = include_str!("localhost.pem");
 
-fn tls() -> Arc<rustls::ServerConfig> {
-    let chain = CertificateDer::pem_slice_iter(LOCALHOST.as_bytes()).flatten().collect();
-    let key = PrivateKeyDer::from_pem_slice(LOCALHOST.as_bytes()).expect("invalid private key");
+fn tls_config() -> Arc<rustls::ServerConfig> {
+    let chain = CertificateDer::pem_slice_iter(LOCALHOST_PEM.as_bytes()).flatten().collect();
+    let key = PrivateKeyDer::from_pem_slice(LOCALHOST_PEM.as_bytes()).expect("invalid private key");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider);
     let builder = builder.with_safe_default_protocol_versions().expect("unsupported TLS versions");
@@ -48,7 +48,7 @@ impl Receiver {
 
     /// Like [`start`](Self::start), but serves TLS with the [`LOCALHOST_PEM`] certificate.
     pub fn start_tls(status: u16) -> Self {
-        let config = tls();
+        let config = tls_config();
         Self::start_with(move |stream, received| {
             if let Ok(connection) = rustls::ServerConnection::new(Arc::clone(&config)) {
                 serve(rustls::StreamOwned::new(connection, stream), status, received);
@@ -98,7 +98,7 @@ fn serve(mut stream: impl Read + Write, status: u16, received: &Mutex<Vec<Receiv
     loop {
         let Ok(count @ 1..) = stream.read(&mut chunk) else { return };
         bytes.extend_from_slice(&chunk[..count]);
-        let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else { continue };
+        let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") else { continue };
         let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
         let length =
             head.lines().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());

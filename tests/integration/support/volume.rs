@@ -29,7 +29,7 @@ pub enum LossMode {
 
 pub struct Volume {
     dir: tempfile::TempDir,
-    loss: LossMode,
+    loss_mode: LossMode,
     device: String,
     /// The nbdkit and nbdfuse processes, if the loss mode uses them.
     servers: Vec<Child>,
@@ -37,19 +37,19 @@ pub struct Volume {
 
 impl Volume {
     /// Creates and mounts an empty file system.
-    pub fn new(loss: LossMode) -> Self {
-        Self::with_bytes(loss, IMAGE_BYTES)
+    pub fn new(loss_mode: LossMode) -> Self {
+        Self::with_bytes(loss_mode, IMAGE_BYTES)
     }
 
     /// Creates and mounts an empty file system of the given size.
-    pub fn with_bytes(loss: LossMode, bytes: u64) -> Self {
+    pub fn with_bytes(loss_mode: LossMode, bytes: u64) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         for name in ["mount", "fuse"] {
             std::fs::create_dir(dir.path().join(name)).expect("failed to create the directory");
         }
         let image = File::create(dir.path().join("image")).expect("failed to create the image");
         image.set_len(bytes).expect("failed to resize the image");
-        let mut volume = Self { dir, loss, device: String::new(), servers: Vec::new() };
+        let mut volume = Self { dir, loss_mode, device: String::new(), servers: Vec::new() };
         volume.connect();
         run("mkfs.ext4", &["-q", "-F", &volume.device]);
         volume.mount();
@@ -63,7 +63,7 @@ impl Volume {
 
     /// Simulates power loss. Later writes are not persisted.
     pub fn cut_power(&mut self) {
-        match self.loss {
+        match self.loss_mode {
             LossMode::Shutdown => {
                 let root = File::open(self.path()).expect("failed to open the mount point");
                 // SAFETY: the ioctl only reads one `u32` through the pointer.
@@ -91,7 +91,7 @@ impl Volume {
 
     fn connect(&mut self) {
         let mut backing = self.file("image");
-        if self.loss == LossMode::Cache {
+        if self.loss_mode == LossMode::Cache {
             let socket = self.file("socket");
             let _ = std::fs::remove_file(&socket);
             self.servers = vec![start(
@@ -103,7 +103,7 @@ impl Volume {
             self.servers.push(start("nbdfuse", &[&backing, "--unix", &socket]));
             wait_until("the image appears", || File::open(&backing).is_ok_and(|file| length(&file) > 0));
         }
-        let direct = format!("--direct-io={}", if self.loss == LossMode::Cache { "on" } else { "off" });
+        let direct = format!("--direct-io={}", if self.loss_mode == LossMode::Cache { "on" } else { "off" });
         self.device = run("losetup", &[&direct, "--find", "--show", &backing]).trim().to_owned();
     }
 
@@ -114,7 +114,7 @@ impl Volume {
     fn disconnect(&mut self) {
         let mount = self.file("mount");
         // The io_uring instances of a killed process keep its files open briefly.
-        let lazy: &[&str] = if self.loss == LossMode::Cache { &["-l"] } else { &[] };
+        let lazy: &[&str] = if self.loss_mode == LossMode::Cache { &["-l"] } else { &[] };
         wait_until("the file system is unmounted", || {
             let is_mounted =
                 std::fs::read_to_string("/proc/self/mounts").is_ok_and(|text| text.contains(&mount));
@@ -127,7 +127,7 @@ impl Volume {
             let _ = server.kill();
             let _ = server.wait();
         }
-        if self.loss == LossMode::Cache {
+        if self.loss_mode == LossMode::Cache {
             succeeds("fusermount3", &["-u", "-z", &self.file("fuse")]);
         }
     }

@@ -54,26 +54,33 @@ impl World {
     pub(super) async fn inject_fault(self: Rc<Self>, mut random: Random) -> Result<(), String> {
         let runtime = self.simulation.runtime();
         let delay = Duration::from_millis(random.below(1500));
-        let (fault, at) = (Fault::random(&mut random), random.below(NODES as u64) as usize);
-        self.faulty_node.set(at);
+        let (fault, node_index) = (Fault::random(&mut random), random.below(NODES as u64) as usize);
+        self.faulty_node.set(node_index);
         runtime.sleep(delay).await;
         let duration_max_ms = if random.below(8) == 0 { LONG_FAULT_MAX_MS } else { FAULT_MAX_MS };
         let duration = Duration::from_millis(random.below(duration_max_ms));
-        self.trace(|| format!("{fault:?} on node {} for {duration:?}", at + 1));
+        self.trace(|| format!("{fault:?} on node {} for {duration:?}", node_index + 1));
         self.stats.borrow_mut().faults.push(fault);
-        let (disk, machine) = (self.disk(at), self.running(at).ok_or("node is not running")?.machine);
+        let (disk, machine) =
+            (self.disk(node_index), self.running(node_index).ok_or("node is not running")?.machine);
         match fault {
-            Fault::Kill => self.restart(at, duration, &mut random).await?,
+            Fault::Kill => self.restart(node_index, duration, &mut random).await?,
             Fault::KillAll => {
-                (0..NODES).for_each(|at| self.kill(at, true));
-                let starts = (0..NODES).map(|at| self.start(at, 1 + random.below(2) as usize)).collect();
+                (0..NODES).for_each(|node_index| self.kill(node_index, true));
+                let starts = (0..NODES)
+                    .map(|node_index| self.start(node_index, 1 + random.below(2) as usize))
+                    .collect();
                 join_all(starts).await.into_iter().collect::<Result<(), _>>()?;
             }
             Fault::LinkDown => {
-                let other = (at + 1 + random.below(NODES as u64 - 1) as usize) % NODES;
-                self.block_links(&[(at, other), (other, at)][..1 + random.below(2) as usize], duration).await;
+                let other = (node_index + 1 + random.below(NODES as u64 - 1) as usize) % NODES;
+                self.block_links(
+                    &[(node_index, other), (other, node_index)][..1 + random.below(2) as usize],
+                    duration,
+                )
+                .await;
             }
-            Fault::Isolate => self.isolate(at, duration).await,
+            Fault::Isolate => self.isolate(node_index, duration).await,
             Fault::Freeze => {
                 machine.freeze();
                 runtime.sleep(duration).await;
@@ -89,8 +96,8 @@ impl World {
                 runtime.sleep(duration).await;
                 disk.set_capacity(None);
                 if random.below(3) == 0 {
-                    self.kill(at, false);
-                    self.start(at, 1).await?;
+                    self.kill(node_index, false);
+                    self.start(node_index, 1).await?;
                 }
             }
             Fault::DiskFails => {
@@ -99,13 +106,16 @@ impl World {
                     _ => disk.fail_sync(random.below(8)),
                 }
                 runtime.sleep(duration).await;
-                self.kill(at, true);
-                self.start(at, 1 + random.below(2) as usize).await?;
+                self.kill(node_index, true);
+                self.start(node_index, 1 + random.below(2) as usize).await?;
             }
             Fault::ClockSteps => {
-                self.set_clock(at, random.below(2 * CLOCK_OFFSET_MAX_MS) as i64 - CLOCK_OFFSET_MAX_MS as i64);
+                self.set_clock(
+                    node_index,
+                    random.below(2 * CLOCK_OFFSET_MAX_MS) as i64 - CLOCK_OFFSET_MAX_MS as i64,
+                );
                 if random.below(2) == 0 {
-                    self.restart(at, duration, &mut random).await?;
+                    self.restart(node_index, duration, &mut random).await?;
                 }
             }
         }
@@ -113,19 +123,22 @@ impl World {
     }
 
     /// Sets the offset of a node's wall clock from the true time. The offset persists across restarts.
-    pub fn set_clock(&self, at: usize, ahead_ms: i64) {
-        self.trace(|| format!("the clock of node {} is {ahead_ms} ms ahead", at + 1));
-        self.slots.borrow_mut()[at].clock_ahead_ns = ahead_ms * 1_000_000;
-        if let Some(running) = self.running(at) {
+    pub fn set_clock(&self, node_index: usize, ahead_ms: i64) {
+        self.trace(|| format!("the clock of node {} is {ahead_ms} ms ahead", node_index + 1));
+        self.slots.borrow_mut()[node_index].clock_ahead_ns = ahead_ms * 1_000_000;
+        if let Some(running) = self.running(node_index) {
             running.machine.set_clock_ahead(ahead_ms * 1_000_000);
         }
     }
 
     /// Partitions a node from all others for `duration`.
-    pub async fn isolate(&self, at: usize, duration: Duration) {
-        let others = (0..NODES).filter(|other| *other != at);
-        self.block_links(&others.flat_map(|other| [(at, other), (other, at)]).collect::<Vec<_>>(), duration)
-            .await;
+    pub async fn isolate(&self, node_index: usize, duration: Duration) {
+        let others = (0..NODES).filter(|other| *other != node_index);
+        self.block_links(
+            &others.flat_map(|other| [(node_index, other), (other, node_index)]).collect::<Vec<_>>(),
+            duration,
+        )
+        .await;
     }
 
     /// Blocks the given directed links for `duration`.
@@ -138,21 +151,26 @@ impl World {
         links.iter().for_each(|(from, to)| self.network.set_link_open(host(*from), host(*to), true));
     }
 
-    async fn restart(&self, at: usize, downtime: Duration, random: &mut Random) -> Result<(), String> {
-        self.kill_mid_request(at, random.below(2) == 0, random.below(16)).await;
+    async fn restart(
+        &self,
+        node_index: usize,
+        downtime: Duration,
+        random: &mut Random,
+    ) -> Result<(), String> {
+        self.kill_mid_request(node_index, random.below(2) == 0, random.below(16)).await;
         self.simulation.runtime().sleep(downtime).await;
-        self.start(at, 1 + random.below(2) as usize).await
+        self.start(node_index, 1 + random.below(2) as usize).await
     }
 
     /// Kills a node `steps` scheduler steps after it starts serving a client, or after a second if no request
     /// arrives.
-    async fn kill_mid_request(&self, at: usize, is_power_loss: bool, steps: u64) {
+    async fn kill_mid_request(&self, node_index: usize, is_power_loss: bool, steps: u64) {
         let (sender, request_started) = flume::bounded(1);
-        *self.kill_trigger.borrow_mut() = Some((at, sender));
+        *self.kill_trigger.borrow_mut() = Some((node_index, sender));
         let _ = self.simulation.runtime().timeout(Duration::from_secs(1), request_started.recv_async()).await;
         for _ in 0..steps {
             yield_now().await;
         }
-        self.kill(at, is_power_loss);
+        self.kill(node_index, is_power_loss);
     }
 }

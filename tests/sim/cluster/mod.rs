@@ -30,7 +30,7 @@ use faults::Fault;
 pub const NODES: usize = 3;
 const CLIENTS: u64 = 3;
 /// Maximum number of writes and deletes per client in one workload run.
-const CHANGES_MAX: u64 = 12;
+const OPERATIONS_MAX: u64 = 12;
 const ROUNDS_MAX: u64 = 4;
 /// Maximum pause between workload runs while a fault is active.
 const PAUSE_MAX_MS: u64 = 20_000;
@@ -38,7 +38,7 @@ const PAUSE_MAX_MS: u64 = 20_000;
 const STACK_BYTES: usize = 64 << 20;
 
 /// A measurement whose fields are created concurrently during the run.
-const NEW_FIELDS: &str = "new";
+const NEW_FIELDS_MEASUREMENT: &str = "new";
 
 /// Writes to the same point through different nodes are ordered correctly if they are at least this far
 /// apart.
@@ -52,13 +52,18 @@ const REPLICATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Every node must return all data within this time after a fault ends.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-const SHAPE: Workload =
-    Workload { series: 6, lines: 12, line_ns: 3_600_000_000_000, start_ns: 1_704_067_200_000_000_000 };
+const WORKLOAD: Workload = Workload {
+    series: 6,
+    lines: 12,
+    line_interval_ns: 3_600_000_000_000,
+    start_ns: 1_704_067_200_000_000_000,
+};
 
 /// Shorter than many outages, so that hints expire.
 const HINT_MAX_AGE: Duration = Duration::from_secs(2);
 
-const LEVELS: [Consistency; 4] = [Consistency::Any, Consistency::One, Consistency::Quorum, Consistency::All];
+const CONSISTENCY_LEVELS: [Consistency; 4] =
+    [Consistency::Any, Consistency::One, Consistency::Quorum, Consistency::All];
 
 const NODE_KILLED: &str = "the node was killed";
 
@@ -68,13 +73,13 @@ struct RunStats {
     acknowledged: u64,
     failed: u64,
     queries: u64,
-    warnings: u64,
-    fields: u64,
-    conflicts: u64,
+    queries_with_warnings: u64,
+    new_field_writes: u64,
+    type_conflicts: u64,
     /// Requests that failed because their coordinator was killed.
     interrupted: u64,
-    replaced: u64,
-    moved: u64,
+    nodes_replaced: u64,
+    shards_moved: u64,
     /// Number of cores that recorded gaps (writes whose hints were dropped).
     gaps: u64,
     kills: u64,
@@ -123,15 +128,15 @@ struct Operation {
     acknowledged_ns: Option<u64>,
 }
 
-fn host(at: usize) -> IpAddr {
-    IpAddr::from([10, 0, 0, at as u8 + 1])
+fn host(node_index: usize) -> IpAddr {
+    IpAddr::from([10, 0, 0, node_index as u8 + 1])
 }
 
 impl World {
     pub fn new(seed: u64) -> Rc<Self> {
-        let slot = |at| NodeSlot {
-            address: SocketAddr::new(host(at), 8088),
-            disk: SimDisk::new(seed * 10 + at as u64),
+        let slot = |node_index| NodeSlot {
+            address: SocketAddr::new(host(node_index), 8088),
+            disk: SimDisk::new(seed * 10 + node_index as u64),
             clock_ahead_ns: 0,
             running: None,
         };
@@ -140,7 +145,7 @@ impl World {
             simulation: Simulation::new(seed),
             network: Network::new(seed, faults),
             slots: RefCell::new((0..NODES).map(slot).collect()),
-            oracle: RefCell::new(Oracle::new(SHAPE)),
+            oracle: RefCell::new(Oracle::new(WORKLOAD)),
             history: RefCell::default(),
             kill_trigger: RefCell::default(),
             stats: RefCell::default(),
@@ -157,17 +162,17 @@ impl World {
         }
     }
 
-    pub async fn start(&self, at: usize, cores: usize) -> Result<(), String> {
-        self.trace(|| format!("node {} starts with {cores} cores", at + 1));
+    pub async fn start(&self, node_index: usize, cores: usize) -> Result<(), String> {
+        self.trace(|| format!("node {} starts with {cores} cores", node_index + 1));
         let (address, disk) = {
-            let slot = &self.slots.borrow()[at];
+            let slot = &self.slots.borrow()[node_index];
             (slot.address, slot.disk.clone())
         };
         let is_first = !self.is_bootstrapped.replace(true);
-        let others = (0..NODES).filter(|other| *other != at && !is_first);
+        let others = (0..NODES).filter(|other| *other != node_index && !is_first);
         let join: Vec<String> = others.map(|other| SocketAddr::new(host(other), 8088).to_string()).collect();
         let machine = self.simulation.machine();
-        machine.set_clock_ahead(self.slots.borrow()[at].clock_ahead_ns);
+        machine.set_clock_ahead(self.slots.borrow()[node_index].clock_ahead_ns);
         let config = MemberConfig {
             network: self.network.clone(),
             address,
@@ -176,41 +181,49 @@ impl World {
         };
         let node =
             Node::start_with_topology(&machine.runtime(), &disk, cores, Topology::Cluster(config)).await;
-        let node = Rc::new(node.map_err(|error| format!("node {} failed to start: {error}", at + 1))?);
+        let node =
+            Rc::new(node.map_err(|error| format!("node {} failed to start: {error}", node_index + 1))?);
         let (alive_sender, alive) = flume::bounded(0);
-        self.slots.borrow_mut()[at].running = Some((RunningNode { node, machine, alive }, alive_sender));
+        self.slots.borrow_mut()[node_index].running =
+            Some((RunningNode { node, machine, alive }, alive_sender));
         Ok(())
     }
 
     /// Kills a node. A power loss also discards its unsynced data.
-    pub fn kill(&self, at: usize, is_power_loss: bool) {
-        let Some((running, _alive_sender)) = self.slots.borrow_mut()[at].running.take() else { return };
+    pub fn kill(&self, node_index: usize, is_power_loss: bool) {
+        let Some((running, _alive_sender)) = self.slots.borrow_mut()[node_index].running.take() else {
+            return;
+        };
         self.trace(|| {
-            format!("node {} is killed{}", at + 1, if is_power_loss { " by a power loss" } else { "" })
+            format!(
+                "node {} is killed{}",
+                node_index + 1,
+                if is_power_loss { " by a power loss" } else { "" }
+            )
         });
-        self.network.stop_listening(SocketAddr::new(host(at), 8088));
+        self.network.stop_listening(SocketAddr::new(host(node_index), 8088));
         running.machine.kill();
-        let slot = &mut self.slots.borrow_mut()[at];
+        let slot = &mut self.slots.borrow_mut()[node_index];
         slot.disk = if is_power_loss { slot.disk.crash() } else { slot.disk.kill() };
         self.stats.borrow_mut().kills += 1;
     }
 
     /// Replaces a node with a new one that has an empty disk.
-    async fn replace(&self, at: usize, cores: usize) -> Result<(), String> {
+    async fn replace(&self, node_index: usize, cores: usize) -> Result<(), String> {
         let runtime = self.simulation.runtime();
         // Wait for replication, because data that only this node has would be lost.
         self.wait_for_replication().await?;
         // Right after startup the first node is the only voter, so losing its disk would lose the cluster.
         runtime.sleep(Duration::from_secs(5)).await;
-        let old = self.running(at).ok_or("node is not running")?.node.cores().node();
-        self.kill(at, true);
-        self.slots.borrow_mut()[at].disk = SimDisk::new(self.simulation.now_ns());
-        self.start(at, cores).await?;
-        self.stats.borrow_mut().replaced += 1;
-        let helper = self.running((at + 1) % NODES).ok_or("node is not running")?;
-        let text = format!("DROP SERVER {old}");
+        let old_id = self.running(node_index).ok_or("node is not running")?.node.cores().node();
+        self.kill(node_index, true);
+        self.slots.borrow_mut()[node_index].disk = SimDisk::new(self.simulation.now_ns());
+        self.start(node_index, cores).await?;
+        self.stats.borrow_mut().nodes_replaced += 1;
+        let peer = self.running((node_index + 1) % NODES).ok_or("node is not running")?;
+        let text = format!("DROP SERVER {old_id}");
         for _ in 0..40 {
-            let dropped = self.send_request(&helper, async { helper.node.query(0, &text).await }).await;
+            let dropped = self.send_request(&peer, async { peer.node.query(0, &text).await }).await;
             self.trace(|| format!("{text}: {:?}", dropped.as_ref().map(|_| ())));
             if dropped.is_ok() {
                 return Ok(());
@@ -223,13 +236,13 @@ impl World {
     /// Waits until every shard is fully replicated and no node is lagging.
     pub async fn wait_for_replication(&self) -> Result<(), String> {
         let is_under_replicated = || {
-            let data = self.running(0).expect("node is not running").node.cores().view().current();
-            data.live_shards().any(|(_, shard)| shard.is_moving()) || needs_owners(&data, &[])
+            let meta = self.running(0).expect("node is not running").node.cores().view().current();
+            meta.live_shards().any(|(_, shard)| shard.is_moving()) || needs_owners(&meta, &[])
         };
         for _ in 0..REPLICATION_TIMEOUT.as_secs() {
-            let is_behind = |at| {
+            let is_behind = |node_index| {
                 !self
-                    .running(at)
+                    .running(node_index)
                     .expect("node is not running")
                     .node
                     .cores()
@@ -249,25 +262,26 @@ impl World {
     async fn move_shard(&self, random: &mut Random) {
         let Some(running) = self.running(0) else { return };
         let cores = running.node.cores();
-        let data = cores.view().current();
-        let shards: Vec<_> = data.live_shards().collect();
+        let meta = cores.view().current();
+        let shards: Vec<_> = meta.live_shards().collect();
         let Some((group, shard)) = shards.get(random.below(shards.len().max(1) as u64) as usize) else {
             return;
         };
-        let is_on = |node: &&NodeInfo| shard.is_on(node.id);
-        let (from, to) = (data.nodes.iter().find(is_on), data.nodes.iter().find(|node| !is_on(node)));
+        let has_replica = |node: &&NodeInfo| shard.has_replica_on(node.id);
+        let (from, to) =
+            (meta.nodes.iter().find(has_replica), meta.nodes.iter().find(|node| !has_replica(node)));
         let Some((from, to)) = from.zip(to) else { return };
         let moves = vec![ShardMove { group: group.id, shard: shard.id, from: from.id, to: to.id }];
         let moved = cores.propose(Command::MoveShards { moves: moves.clone() }).await;
         self.trace(|| format!("{moves:?}: {moved:?}"));
-        self.stats.borrow_mut().moved += u64::from(moved.is_ok());
+        self.stats.borrow_mut().shards_moved += u64::from(moved.is_ok());
     }
 
     /// Returns the number of cores that have recorded gaps or fail to report their status.
     async fn cores_with_gaps(&self) -> u64 {
         let mut count = 0;
-        for at in 0..NODES {
-            let Some(running) = self.running(at) else { continue };
+        for node_index in 0..NODES {
+            let Some(running) = self.running(node_index) else { continue };
             for core in 0..running.node.core_count() {
                 let pending = running.node.cores().pending_replication(core).await.ok().flatten();
                 count += u64::from(pending.is_none_or(|pending| pending.gaps.versions_from.is_some()));
@@ -276,12 +290,12 @@ impl World {
         count
     }
 
-    pub fn disk(&self, at: usize) -> SimDisk {
-        self.slots.borrow()[at].disk.clone()
+    pub fn disk(&self, node_index: usize) -> SimDisk {
+        self.slots.borrow()[node_index].disk.clone()
     }
 
-    pub fn running(&self, at: usize) -> Option<RunningNode> {
-        self.slots.borrow()[at].running.as_ref().map(|(running, _)| running.clone())
+    pub fn running(&self, node_index: usize) -> Option<RunningNode> {
+        self.slots.borrow()[node_index].running.as_ref().map(|(running, _)| running.clone())
     }
 
     /// Runs a client request on a node. Fails if the node is killed or the request times out.
@@ -303,31 +317,32 @@ impl World {
     /// Runs one client's writes and deletes, each through a random running node.
     async fn run_writer(self: Rc<Self>, writer: u64, mut random: Random) {
         let runtime = self.simulation.runtime();
-        for _ in 0..random.below(CHANGES_MAX) {
+        for _ in 0..random.below(OPERATIONS_MAX) {
             let change = self.oracle.borrow_mut().begin(writer, true, &mut random);
-            let key = (writer, change.number);
-            let operation = Operation { content: change.content, acknowledged_ns: None };
+            let key = (writer, change.batch_number);
+            let operation = Operation { content: change.state, acknowledged_ns: None };
             self.history.borrow_mut().entry(key).or_default().push(operation);
-            let up: Vec<_> = (0..NODES).filter_map(|at| Some((at, self.running(at)?))).collect();
+            let up: Vec<_> =
+                (0..NODES).filter_map(|node_index| Some((node_index, self.running(node_index)?))).collect();
             if up.is_empty() {
                 runtime.sleep(Duration::from_millis(200)).await;
                 continue;
             }
-            let (at, running) = &up[random.below(up.len() as u64) as usize];
-            if self.kill_trigger.borrow().as_ref().is_some_and(|(awaited, _)| awaited == at) {
+            let (node_index, running) = &up[random.below(up.len() as u64) as usize];
+            if self.kill_trigger.borrow().as_ref().is_some_and(|(target, _)| target == node_index) {
                 // Dropping the sender wakes the task that kills this node.
                 self.kill_trigger.take();
             }
             let core = random.below(running.node.core_count() as u64) as usize;
             // Below quorum, the write and its hints may exist only on the partitioned node.
             let mut must_be_visible = true;
-            let result = match change.content {
+            let result = match change.state {
                 BatchState::Version(version) => {
                     // Skip level `any` if hints expire, because a write stored only as a hint would be lost.
-                    let levels = &LEVELS[usize::from(self.hint_max_age.is_some())..];
+                    let levels = &CONSISTENCY_LEVELS[usize::from(self.hint_max_age.is_some())..];
                     let level = levels[random.below(levels.len() as u64) as usize];
-                    must_be_visible = level.required(NODES) > 1 || *at != self.faulty_node.get();
-                    let lines = SHAPE.lines(writer, change.number, version);
+                    must_be_visible = level.required_acks(NODES) > 1 || *node_index != self.faulty_node.get();
+                    let lines = WORKLOAD.lines(writer, change.batch_number, version);
                     let written = async {
                         running
                             .node
@@ -338,12 +353,12 @@ impl World {
                     self.send_request(running, written).await
                 }
                 BatchState::Absent => {
-                    let text = SHAPE.delete(writer, change.number);
+                    let text = WORKLOAD.delete_statement(writer, change.batch_number);
                     self.send_request(running, async { running.node.query(core, &text).await.map(|_| ()) })
                         .await
                 }
             };
-            self.trace(|| format!("{change:?} through node {}: {result:?}", at + 1));
+            self.trace(|| format!("{change:?} through node {}: {result:?}", node_index + 1));
             if random.below(4) == 0 {
                 self.write_new_field(running, core, &mut random).await;
             }
@@ -372,7 +387,11 @@ impl World {
     async fn write_new_field(&self, running: &RunningNode, core: usize, random: &mut Random) {
         let name = self.simulation.now_ns() / 400_000_000;
         let value = ["1i", "1.5", "true", "\"text\""][random.below(4) as usize];
-        let line = format!("{NEW_FIELDS},host=h{} f{name}={value} {}", random.below(5), SHAPE.start_ns);
+        let line = format!(
+            "{NEW_FIELDS_MEASUREMENT},host=h{} f{name}={value} {}",
+            random.below(5),
+            WORKLOAD.start_ns
+        );
         let written = async {
             running
                 .node
@@ -383,8 +402,9 @@ impl World {
         let written = self.send_request(running, written).await;
         self.trace(|| format!("{line}: {written:?}"));
         let mut stats = self.stats.borrow_mut();
-        stats.fields += u64::from(written.is_ok());
-        stats.conflicts += u64::from(written.is_err_and(|error| error.contains("already exists as type")));
+        stats.new_field_writes += u64::from(written.is_ok());
+        stats.type_conflicts +=
+            u64::from(written.is_err_and(|error| error.contains("already exists as type")));
     }
 
     /// Returns the contents of a batch that a query started at `start_ns` may observe.
@@ -412,23 +432,24 @@ impl World {
         let runtime = self.simulation.runtime();
         while active_writers.get() > 0 {
             runtime.sleep(Duration::from_millis(random.below(400))).await;
-            let up: Vec<_> = (0..NODES).filter_map(|at| Some((at, self.running(at)?))).collect();
-            let Some((at, running)) = up.get(random.below(NODES as u64) as usize) else { continue };
+            let up: Vec<_> =
+                (0..NODES).filter_map(|node_index| Some((node_index, self.running(node_index)?))).collect();
+            let Some((node_index, running)) = up.get(random.below(NODES as u64) as usize) else { continue };
             let start_ns = self.simulation.now_ns();
             let core = random.below(running.node.core_count() as u64) as usize;
             let response = self.send_request(running, running.node.read_all_and_warnings(core)).await;
             let Ok((stored, warnings)) = response else { continue };
             self.stats.borrow_mut().queries += 1;
             if warnings > 0 {
-                self.stats.borrow_mut().warnings += 1;
+                self.stats.borrow_mut().queries_with_warnings += 1;
                 continue;
             }
-            let checked = self
+            let verification = self
                 .oracle
                 .borrow()
                 .verify_with(stored, |writer, number, _| self.allowed_contents(writer, number, start_ns));
-            checked.map_err(|violation| {
-                format!("query on node {} at {} ms: {violation}", at + 1, start_ns / 1_000_000)
+            verification.map_err(|violation| {
+                format!("query on node {} at {} ms: {violation}", node_index + 1, start_ns / 1_000_000)
             })?;
         }
         Ok(())
@@ -450,39 +471,39 @@ impl World {
     /// Checks that all nodes return the same data and that it matches the oracle.
     async fn check_all_nodes(&self) -> Result<(), String> {
         let (mut first, mut first_fields): (Option<StoredPoints>, _) = (None, None);
-        for at in 0..NODES {
-            let running = self.running(at).ok_or("a node is not running")?;
+        for node_index in 0..NODES {
+            let running = self.running(node_index).ok_or("a node is not running")?;
             let stored = self.send_request(&running, running.node.read_all(0)).await;
-            let stored = stored.map_err(|error| format!("node {}: {error}", at + 1))?;
+            let stored = stored.map_err(|error| format!("node {}: {error}", node_index + 1))?;
             self.oracle
                 .borrow()
                 .verify(stored.clone())
-                .map_err(|violation| format!("node {}: {violation}", at + 1))?;
+                .map_err(|violation| format!("node {}: {violation}", node_index + 1))?;
             if let Some(first) = &first
                 && *first != stored
             {
-                let differs = first
+                let difference = first
                     .iter()
                     .find(|(key, row)| stored.get(*key) != Some(*row))
                     .or_else(|| stored.iter().find(|(key, _)| !first.contains_key(*key)));
-                let differs = differs.map(|(key, _)| (key, first.get(key), stored.get(key)));
-                return Err(format!("nodes 1 and {} differ: {differs:?}", at + 1));
+                let difference = difference.map(|(key, _)| (key, first.get(key), stored.get(key)));
+                return Err(format!("nodes 1 and {} differ: {difference:?}", node_index + 1));
             }
             first.get_or_insert(stored);
             let mut fields = Vec::new();
             for text in [
-                format!("SHOW FIELD KEYS FROM {NEW_FIELDS}"),
-                format!("SELECT * FROM {NEW_FIELDS} GROUP BY host"),
+                format!("SHOW FIELD KEYS FROM {NEW_FIELDS_MEASUREMENT}"),
+                format!("SELECT * FROM {NEW_FIELDS_MEASUREMENT} GROUP BY host"),
             ] {
                 let response = self.send_request(&running, running.node.query(0, &text)).await;
                 fields.push(format_rows(
-                    &response.map_err(|error| format!("node {}: {text}: {error}", at + 1))?,
+                    &response.map_err(|error| format!("node {}: {text}: {error}", node_index + 1))?,
                 ));
             }
             if *first_fields.get_or_insert_with(|| fields.clone()) != fields {
                 return Err(format!(
                     "new fields differ on node {}: got {fields:?}, expected {first_fields:?}",
-                    at + 1
+                    node_index + 1
                 ));
             }
         }
@@ -492,9 +513,9 @@ impl World {
     async fn wait_for_recovery(&self) -> Result<(), String> {
         let (runtime, start_ns) = (self.simulation.runtime(), self.simulation.now_ns());
         loop {
-            let checked = self.check_all_nodes().await;
+            let verification = self.check_all_nodes().await;
             let elapsed_ns = self.simulation.now_ns() - start_ns;
-            match checked {
+            match verification {
                 Ok(()) => {
                     let mut stats = self.stats.borrow_mut();
                     stats.recovery_ms_max = stats.recovery_ms_max.max(elapsed_ns / 1_000_000);
@@ -510,8 +531,8 @@ impl World {
 
 async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
     let mut random = Random::new(seed);
-    for at in 0..NODES {
-        world.start(at, 1 + random.below(2) as usize).await?;
+    for node_index in 0..NODES {
+        world.start(node_index, 1 + random.below(2) as usize).await?;
     }
     let replicas = [1, 2, 2, 3, 3, 3][random.below(6) as usize];
     let first = world.running(0).ok_or("node is not running")?;
@@ -524,10 +545,10 @@ async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
         if random.below(3) == 0 {
             world.move_shard(&mut random).await;
         }
-        let (done, fault_result) = flume::bounded(1);
+        let (fault_sender, fault_result) = flume::bounded(1);
         let (fault_world, fault_random) = (Rc::clone(&world), Random::new(random.next()));
         world.simulation.runtime().spawn(Priority::Ingest, async move {
-            let _ = done.send(fault_world.inject_fault(fault_random).await);
+            let _ = fault_sender.send(fault_world.inject_fault(fault_random).await);
         });
         loop {
             world.run_workload(&mut random).await?;
@@ -546,9 +567,10 @@ async fn run(world: Rc<World>, seed: u64) -> Result<(), String> {
     }
     world.wait_for_replication().await?;
     world.wait_for_recovery().await?;
-    let metas: Vec<_> =
-        (0..NODES).filter_map(|at| Some(world.running(at)?.node.cores().view().current())).collect();
-    match metas.iter().find(|data| data.index == metas[0].index && **data != metas[0]) {
+    let metas: Vec<_> = (0..NODES)
+        .filter_map(|node_index| Some(world.running(node_index)?.node.cores().view().current()))
+        .collect();
+    match metas.iter().find(|meta| meta.index == metas[0].index && **meta != metas[0]) {
         Some(other) => Err(format!("cluster metadata differs: {other:?} and {:?}", metas[0])),
         None => Ok(()),
     }
@@ -566,7 +588,7 @@ fn cluster_simulation_is_deterministic() {
             let [first, second] = [(); 2].map(|()| {
                 let world = World::new(seed);
                 let result = world.simulation.clone().block_on(run(Rc::clone(&world), seed));
-                let disks: Vec<_> = (0..NODES).map(|at| digest(&world.disk(at))).collect();
+                let disks: Vec<_> = (0..NODES).map(|node_index| digest(&world.disk(node_index))).collect();
                 (result, world.simulation.now_ns(), disks)
             });
             assert_eq!(first, second, "seed {seed}");
@@ -589,14 +611,14 @@ fn is_single_seed() -> bool {
 }
 
 fn run_seeds() {
-    let first = env_number("TIDEMARK_CLUSTER_SEED", 1);
+    let first_seed = env_number("TIDEMARK_CLUSTER_SEED", 1);
     let count = env_number("TIDEMARK_CLUSTER_SEEDS", if is_single_seed() { 1 } else { 300 });
     if is_single_seed() {
         tracing_subscriber::fmt().without_time().with_test_writer().init();
     }
-    let (mut sum, mut failed) = (BTreeMap::<&str, u64>::new(), Vec::new());
+    let (mut totals, mut failed_seeds) = (BTreeMap::<&str, u64>::new(), Vec::new());
     let mut faults = BTreeMap::from(Fault::ALL.map(|fault| (fault, 0)));
-    for seed in first..first + count {
+    for seed in first_seed..first_seed + count {
         let world = World::new(seed);
         let running = Rc::clone(&world);
         let result = catch_unwind(AssertUnwindSafe(|| {
@@ -609,37 +631,37 @@ fn run_seeds() {
         };
         if let Some(failure) = failure {
             println!("seed {seed}, after {:?}: {failure}", world.stats.borrow().faults);
-            failed.push(seed);
+            failed_seeds.push(seed);
         }
         let stats = world.stats.borrow();
         for (name, count) in [
             ("acknowledged", stats.acknowledged),
             ("failed", stats.failed),
-            ("fields", stats.fields),
-            ("conflicts", stats.conflicts),
+            ("fields", stats.new_field_writes),
+            ("conflicts", stats.type_conflicts),
             ("queries", stats.queries),
-            ("warnings", stats.warnings),
+            ("warnings", stats.queries_with_warnings),
             ("interrupted", stats.interrupted),
             ("kills", stats.kills),
-            ("replaced", stats.replaced),
-            ("moved", stats.moved),
+            ("replaced", stats.nodes_replaced),
+            ("moved", stats.shards_moved),
             ("gaps", stats.gaps),
         ] {
-            *sum.entry(name).or_default() += count;
+            *totals.entry(name).or_default() += count;
         }
         stats.faults.iter().for_each(|fault| *faults.entry(*fault).or_default() += 1);
-        let slowest = sum.entry("slowest recovery, ms").or_default();
+        let slowest = totals.entry("slowest recovery, ms").or_default();
         *slowest = (*slowest).max(stats.recovery_ms_max);
     }
-    println!("{count} seeds from {first}: {sum:?}, {faults:?}");
+    println!("{count} seeds from {first_seed}: {totals:?}, {faults:?}");
     assert!(
-        failed.is_empty(),
-        "failed seeds: {failed:?}\nreplay: TIDEMARK_CLUSTER_SEED={} cargo test --features sim --test sim \
+        failed_seeds.is_empty(),
+        "failed seeds: {failed_seeds:?}\nreplay: TIDEMARK_CLUSTER_SEED={} cargo test --features sim --test sim \
          cluster_survives_random_faults -- --nocapture",
-        failed[0]
+        failed_seeds[0]
     );
     assert!(
-        count < 100 || sum.values().chain(faults.values()).all(|count| *count > 0),
-        "some faults or events never occurred: {sum:?}, {faults:?}"
+        count < 100 || totals.values().chain(faults.values()).all(|count| *count > 0),
+        "some faults or events never occurred: {totals:?}, {faults:?}"
     );
 }

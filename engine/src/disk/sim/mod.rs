@@ -23,14 +23,14 @@ use std::task::Poll;
 
 use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use state::{Entry, Inode, NameChange, Outcome, Random, State, apply_names, normalize_path, parent_of};
+use state::{DirChange, Entry, Inode, Outcome, Random, State, apply_to_entries, normalize_path, parent_of};
 
 /// The initial settings of a simulated disk.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SimOptions {
     pub seed: u64,
     /// An operation completes after a random number of polls up to this limit. 0 means immediately.
-    pub polls_max: u32,
+    pub delay_polls_max: u32,
     /// `None` means unlimited.
     pub capacity_bytes: Option<u64>,
 }
@@ -54,7 +54,7 @@ pub struct SimDisk {
 pub struct SimFile {
     disk: SimDisk,
     path: String,
-    node: Rc<RefCell<Inode>>,
+    inode: Rc<RefCell<Inode>>,
     mode: OpenMode,
 }
 
@@ -65,16 +65,16 @@ impl SimDisk {
     }
 
     pub fn with_options(options: SimOptions) -> Self {
-        Self::from_names(options, BTreeMap::new())
+        Self::from_entries(options, BTreeMap::new())
     }
 
-    fn from_names(options: SimOptions, names: BTreeMap<String, Entry>) -> Self {
+    fn from_entries(options: SimOptions, entries: BTreeMap<String, Entry>) -> Self {
         let state = State {
             options,
             random: Random(options.seed),
-            durable_names: names.clone(),
-            names,
-            pending_names: Vec::new(),
+            durable_entries: entries.clone(),
+            entries,
+            pending_dir_changes: Vec::new(),
             changes: 0,
             writes: 0,
             written_bytes: 0,
@@ -129,8 +129,8 @@ impl SimDisk {
 
     /// Stops the disk at the given zero-based change, counted as in [`SimDisk::changes`]. That change may
     /// partially take effect, but never reports success.
-    pub fn stop_at_change(&self, change: u64, stopped: StopMode) {
-        self.state.borrow_mut().stop_at_change = Some((change, stopped));
+    pub fn stop_at_change(&self, change: u64, mode: StopMode) {
+        self.state.borrow_mut().stop_at_change = Some((change, mode));
     }
 
     /// Waits until the disk has stopped. Race this against work on a disk that hangs.
@@ -163,8 +163,8 @@ impl SimDisk {
     }
 
     /// Delays each later operation by up to `delay_polls_max` polls.
-    pub fn slow(&self, polls_max: u32) {
-        self.state.borrow_mut().options.polls_max = polls_max;
+    pub fn set_max_delay_polls(&self, delay_polls_max: u32) {
+        self.state.borrow_mut().options.delay_polls_max = delay_polls_max;
     }
 
     /// Blocks operations until [`SimDisk::resume`] is called.
@@ -203,11 +203,11 @@ impl SimDisk {
             state.wake();
         }
         let options = SimOptions { seed: state.random.next(), ..state.options };
-        let next = Self::from_names(options, state.names.clone());
+        let next = Self::from_entries(options, state.entries.clone());
         {
             let mut next = next.state.borrow_mut();
-            next.durable_names = state.durable_names.clone();
-            next.pending_names = state.pending_names.clone();
+            next.durable_entries = state.durable_entries.clone();
+            next.pending_dir_changes = state.pending_dir_changes.clone();
         }
         next
     }
@@ -226,18 +226,18 @@ impl SimDisk {
             state.wake();
         }
         let mut random = Random(seed);
-        let names = state.names_after_crash(&mut random);
+        let entries = state.entries_after_crash(&mut random);
         let options = SimOptions { seed: random.next(), ..state.options };
-        Self::from_names(options, names)
+        Self::from_entries(options, entries)
     }
 
     /// Returns the path and readable contents of every file.
     pub fn files(&self) -> Vec<(String, Vec<u8>)> {
         let state = self.state.borrow();
         let mut files = Vec::new();
-        for (path, entry) in &state.names {
-            if let Entry::File(node) = entry {
-                files.push((path.clone(), node.borrow().bytes.clone()));
+        for (path, entry) in &state.entries {
+            if let Entry::File(inode) = entry {
+                files.push((path.clone(), inode.borrow().bytes.clone()));
             }
         }
         files
@@ -246,23 +246,23 @@ impl SimDisk {
     /// Creates or replaces a file durably. This does not count as a change.
     pub fn put_file(&self, path: &str, bytes: Vec<u8>) {
         let path = normalize_path(path);
-        let node = Inode { durable: bytes.clone(), bytes, ..Inode::default() };
-        let entry = Entry::File(Rc::new(RefCell::new(node)));
+        let inode = Inode { durable: bytes.clone(), bytes, ..Inode::default() };
+        let entry = Entry::File(Rc::new(RefCell::new(inode)));
         let mut state = self.state.borrow_mut();
         let mut parent = parent_of(&path);
         while !parent.is_empty() {
-            state.names.insert(parent.to_owned(), Entry::Dir);
-            state.durable_names.insert(parent.to_owned(), Entry::Dir);
+            state.entries.insert(parent.to_owned(), Entry::Dir);
+            state.durable_entries.insert(parent.to_owned(), Entry::Dir);
             parent = parent_of(parent);
         }
-        state.names.insert(path.clone(), entry.clone());
-        state.durable_names.insert(path, entry);
+        state.entries.insert(path.clone(), entry.clone());
+        state.durable_entries.insert(path, entry);
     }
 
     /// Flips the bits of `mask` in one stored byte.
     pub fn flip_bits(&self, path: &str, offset: usize, mask: u8) {
-        self.corrupt(path, |node| {
-            for bytes in [&mut node.bytes, &mut node.durable] {
+        self.corrupt(path, |inode| {
+            for bytes in [&mut inode.bytes, &mut inode.durable] {
                 if let Some(byte) = bytes.get_mut(offset) {
                     *byte ^= mask;
                 }
@@ -273,17 +273,17 @@ impl SimDisk {
     /// Truncates a stored file, to simulate corruption.
     #[cfg(test)]
     pub(crate) fn truncate_file(&self, path: &str, length: usize) {
-        self.corrupt(path, |node| {
-            node.bytes.truncate(length);
-            node.durable.truncate(length);
-            node.dirty.retain(|&block| block * BLOCK_BYTES < length);
+        self.corrupt(path, |inode| {
+            inode.bytes.truncate(length);
+            inode.durable.truncate(length);
+            inode.dirty.retain(|&block| block * BLOCK_BYTES < length);
         });
     }
 
     fn corrupt(&self, path: &str, change: impl FnOnce(&mut Inode)) {
         let state = self.state.borrow();
-        match state.names.get(&normalize_path(path)) {
-            Some(Entry::File(node)) => change(&mut node.borrow_mut()),
+        match state.entries.get(&normalize_path(path)) {
+            Some(Entry::File(inode)) => change(&mut inode.borrow_mut()),
             _ => panic!("BUG: cannot corrupt {path}: not a file"),
         }
     }
@@ -304,7 +304,7 @@ impl SimDisk {
     async fn delay(&self) {
         let mut polls = {
             let mut state = self.state.borrow_mut();
-            match state.options.polls_max {
+            match state.options.delay_polls_max {
                 0 => 0,
                 max => state.random.below(u64::from(max) + 1),
             }
@@ -333,14 +333,14 @@ impl SimDisk {
 
     /// Completes an operation that has taken effect: waits, then returns its result unless the disk has
     /// stopped.
-    async fn complete(&self, verdict: Outcome, operation: &'static str, path: &str) -> Result<()> {
-        if verdict == Outcome::StopsDisk {
+    async fn complete(&self, outcome: Outcome, operation: &'static str, path: &str) -> Result<()> {
+        if outcome == Outcome::StopsDisk {
             self.state.borrow_mut().stop();
         } else {
             self.delay().await;
         }
         self.check_running(operation, path).await?;
-        match verdict {
+        match outcome {
             Outcome::Fails => {
                 self.state.borrow_mut().has_failed = true;
                 Err(io_error(operation, path, libc::EIO))
@@ -349,16 +349,16 @@ impl SimDisk {
         }
     }
 
-    async fn change_names(&self, operation: &'static str, path: &str, change: NameChange) -> Result<()> {
+    async fn apply_dir_change(&self, operation: &'static str, path: &str, change: DirChange) -> Result<()> {
         self.check_running(operation, path).await?;
-        let verdict = {
+        let outcome = {
             let mut state = self.state.borrow_mut();
-            let verdict = state.count_change();
-            apply_names(&mut state.names, &change);
-            state.pending_names.push(change);
-            verdict
+            let outcome = state.count_change();
+            apply_to_entries(&mut state.entries, &change);
+            state.pending_dir_changes.push(change);
+            outcome
         };
-        self.complete(verdict, operation, path).await
+        self.complete(outcome, operation, path).await
     }
 }
 
@@ -368,11 +368,11 @@ impl Disk for SimDisk {
     async fn open(&self, path: &str, mode: OpenMode) -> Result<SimFile> {
         let path = normalize_path(path);
         self.check_running("open", &path).await?;
-        let found = self.state.borrow().names.get(&path).cloned();
-        let node = match found {
-            Some(Entry::File(node)) => {
+        let existing = self.state.borrow().entries.get(&path).cloned();
+        let inode = match existing {
+            Some(Entry::File(inode)) => {
                 self.delay().await;
-                node
+                inode
             }
             Some(Entry::Dir) => return Err(io_error("open", &path, libc::EISDIR)),
             None if mode == OpenMode::Read => return Err(io_error("open", &path, libc::ENOENT)),
@@ -380,21 +380,21 @@ impl Disk for SimDisk {
                 if !self.state.borrow().is_dir(parent_of(&path)) {
                     return Err(io_error("open", &path, libc::ENOENT));
                 }
-                let node = Rc::new(RefCell::new(Inode::default()));
-                let change = vec![(path.clone(), Some(Entry::File(node.clone())))];
-                self.change_names("open", &path, change).await?;
-                node
+                let inode = Rc::new(RefCell::new(Inode::default()));
+                let change = vec![(path.clone(), Some(Entry::File(inode.clone())))];
+                self.apply_dir_change("open", &path, change).await?;
+                inode
             }
         };
-        node.borrow_mut().handles += 1;
-        Ok(SimFile { disk: self.clone(), path, node, mode })
+        inode.borrow_mut().handles += 1;
+        Ok(SimFile { disk: self.clone(), path, inode, mode })
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<()> {
         let (from, to) = (normalize_path(from), normalize_path(to));
-        let found = self.state.borrow().names.get(&from).cloned();
-        let entry = match found {
-            Some(Entry::File(node)) => Entry::File(node),
+        let existing = self.state.borrow().entries.get(&from).cloned();
+        let entry = match existing {
+            Some(Entry::File(inode)) => Entry::File(inode),
             Some(Entry::Dir) => {
                 return Err(Error::Invalid(format!("BUG: cannot rename {from}: it is a directory")));
             }
@@ -404,21 +404,21 @@ impl Disk for SimDisk {
             return Err(io_error("rename", &to, libc::ENOENT));
         }
         let change = vec![(from.clone(), None), (to, Some(entry))];
-        self.change_names("rename", &from, change).await
+        self.apply_dir_change("rename", &from, change).await
     }
 
     async fn remove_file(&self, path: &str) -> Result<()> {
         let path = normalize_path(path);
-        let found = self.state.borrow().names.get(&path).cloned();
-        match found {
+        let existing = self.state.borrow().entries.get(&path).cloned();
+        match existing {
             None => self.check_running("remove", &path).await,
             Some(Entry::Dir) => Err(io_error("remove", &path, libc::EISDIR)),
             Some(_) if self.state.borrow().fails_removals => Err(io_error("remove", &path, libc::EBUSY)),
-            Some(Entry::File(node)) => {
-                if node.borrow().handles > 0 {
+            Some(Entry::File(inode)) => {
+                if inode.borrow().handles > 0 {
                     self.state.borrow_mut().removed_while_open.push(path.clone());
                 }
-                self.change_names("remove", &path, vec![(path.clone(), None)]).await
+                self.apply_dir_change("remove", &path, vec![(path.clone(), None)]).await
             }
         }
     }
@@ -428,10 +428,10 @@ impl Disk for SimDisk {
         if !self.state.borrow().is_dir(&path) {
             return self.check_running("remove directory", &path).await;
         }
-        if self.state.borrow().names.keys().any(|name| parent_of(name) == path) {
+        if self.state.borrow().entries.keys().any(|name| parent_of(name) == path) {
             return Err(io_error("remove directory", &path, libc::ENOTEMPTY));
         }
-        self.change_names("remove directory", &path, vec![(path.clone(), None)]).await
+        self.apply_dir_change("remove directory", &path, vec![(path.clone(), None)]).await
     }
 
     async fn create_dir_all(&self, path: &str) -> Result<()> {
@@ -443,7 +443,7 @@ impl Disk for SimDisk {
             let part = &path[..end];
             if !self.state.borrow().is_dir(part) {
                 let change = vec![(part.to_owned(), Some(Entry::Dir))];
-                self.change_names("create directory", part, change).await?;
+                self.apply_dir_change("create directory", part, change).await?;
             }
             self.sync_dir(parent_of(part)).await?;
         }
@@ -456,13 +456,13 @@ impl Disk for SimDisk {
         if !self.state.borrow().is_dir(&path) {
             return Err(io_error("sync directory", &path, libc::ENOENT));
         }
-        let verdict = {
+        let outcome = {
             let mut state = self.state.borrow_mut();
             state.count_sync()
         };
-        let pending = self.state.borrow().pending_names.len();
-        self.complete(verdict, "sync directory", &path).await?;
-        self.state.borrow_mut().sync_names(&path, pending);
+        let pending = self.state.borrow().pending_dir_changes.len();
+        self.complete(outcome, "sync directory", &path).await?;
+        self.state.borrow_mut().sync_dir_changes(&path, pending);
         Ok(())
     }
 
@@ -476,15 +476,15 @@ impl Disk for SimDisk {
         self.sync_dir(&path).await?;
         let state = self.state.borrow();
         let mut entries = Vec::new();
-        for (name, entry) in &state.names {
+        for (name, entry) in &state.entries {
             if parent_of(name) != path || name.is_empty() {
                 continue;
             }
             let file_name = name.rsplit('/').next().unwrap_or(name).to_owned();
             entries.push(match entry {
                 Entry::Dir => DirEntry { name: file_name, is_dir: true, length: 0 },
-                Entry::File(node) => {
-                    DirEntry { name: file_name, is_dir: false, length: node.borrow().bytes.len() as u64 }
+                Entry::File(inode) => {
+                    DirEntry { name: file_name, is_dir: false, length: inode.borrow().bytes.len() as u64 }
                 }
             });
         }
@@ -501,26 +501,26 @@ impl Disk for SimDisk {
 impl SimFile {
     /// Writes to the volatile cache, extending the file if necessary.
     fn cache_write(&self, offset: usize, bytes: &[u8]) {
-        let mut node = self.node.borrow_mut();
+        let mut inode = self.inode.borrow_mut();
         let end = offset + bytes.len();
-        if end > node.bytes.len() {
-            node.bytes.resize(end, 0);
-            node.length_is_dirty = true;
+        if end > inode.bytes.len() {
+            inode.bytes.resize(end, 0);
+            inode.length_is_dirty = true;
         }
-        node.bytes[offset..end].copy_from_slice(bytes);
-        node.dirty.extend(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES));
+        inode.bytes[offset..end].copy_from_slice(bytes);
+        inode.dirty.extend(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES));
     }
 }
 
 impl DiskFile for SimFile {
     async fn read_at(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
         self.disk.check_running("read", &self.path).await?;
-        let verdict = self.disk.state.borrow_mut().count_read();
-        self.disk.complete(verdict, "read", &self.path).await?;
-        let node = self.node.borrow();
-        let start = (offset as usize).min(node.bytes.len());
-        let end = start.saturating_add(length).min(node.bytes.len());
-        Ok(node.bytes[start..end].to_vec())
+        let outcome = self.disk.state.borrow_mut().count_read();
+        self.disk.complete(outcome, "read", &self.path).await?;
+        let inode = self.inode.borrow();
+        let start = (offset as usize).min(inode.bytes.len());
+        let end = start.saturating_add(length).min(inode.bytes.len());
+        Ok(inode.bytes[start..end].to_vec())
     }
 
     async fn write_at(&self, offset: u64, buffer: AlignedBuffer) -> Result<AlignedBuffer> {
@@ -530,14 +530,14 @@ impl DiskFile for SimFile {
         self.disk.check_running("write", &self.path).await?;
         let offset = offset as usize;
         let bytes = buffer.as_slice();
-        let (verdict, has_space) = {
+        let (outcome, has_space) = {
             let mut state = self.disk.state.borrow_mut();
-            let verdict = state.count_write();
+            let outcome = state.count_write();
             state.written_bytes += bytes.len() as u64;
-            let grown = (offset + bytes.len()).saturating_sub(self.node.borrow().bytes.len());
-            (verdict, state.free_bytes() >= grown as u64)
+            let growth_bytes = (offset + bytes.len()).saturating_sub(self.inode.borrow().bytes.len());
+            (outcome, state.free_bytes() >= growth_bytes as u64)
         };
-        let part = match (has_space, verdict) {
+        let applied_bytes = match (has_space, outcome) {
             // A full or failing disk may apply part of the write.
             (false, _) | (_, Outcome::Fails) => {
                 let blocks = (bytes.len() / BLOCK_BYTES) as u64;
@@ -547,57 +547,57 @@ impl DiskFile for SimFile {
             }
             _ => bytes,
         };
-        self.cache_write(offset, part);
-        self.disk.complete(verdict, "write", &self.path).await?;
+        self.cache_write(offset, applied_bytes);
+        self.disk.complete(outcome, "write", &self.path).await?;
         if !has_space {
             return Err(Error::DiskFull { free_bytes: self.disk.state.borrow().free_bytes() });
         }
         if self.mode == OpenMode::WriteDurable {
-            self.node.borrow_mut().sync_range(offset, offset + bytes.len());
+            self.inode.borrow_mut().sync_range(offset, offset + bytes.len());
         }
         Ok(buffer)
     }
 
     async fn sync(&self) -> Result<()> {
         self.disk.check_running("sync", &self.path).await?;
-        let verdict = self.disk.state.borrow_mut().count_sync();
-        if verdict == Outcome::Fails {
-            self.node.borrow_mut().fail_sync(&mut self.disk.state.borrow_mut().random);
+        let outcome = self.disk.state.borrow_mut().count_sync();
+        if outcome == Outcome::Fails {
+            self.inode.borrow_mut().fail_sync(&mut self.disk.state.borrow_mut().random);
         }
         // A sync covers only the data written before it started.
-        let blocks: Vec<usize> = self.node.borrow().dirty.iter().copied().collect();
-        self.disk.complete(verdict, "sync", &self.path).await?;
-        let mut node = self.node.borrow_mut();
+        let blocks: Vec<usize> = self.inode.borrow().dirty.iter().copied().collect();
+        self.disk.complete(outcome, "sync", &self.path).await?;
+        let mut inode = self.inode.borrow_mut();
         for block in blocks {
-            node.sync_range(block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
+            inode.sync_range(block * BLOCK_BYTES, (block + 1) * BLOCK_BYTES);
         }
-        node.sync_length();
+        inode.sync_length();
         Ok(())
     }
 
     async fn length(&self) -> Result<u64> {
         self.disk.check_running("length", &self.path).await?;
-        Ok(self.node.borrow().bytes.len() as u64)
+        Ok(self.inode.borrow().bytes.len() as u64)
     }
 
     async fn truncate(&self, length: u64) -> Result<()> {
         self.disk.check_running("truncate", &self.path).await?;
-        let verdict = self.disk.state.borrow_mut().count_change();
+        let outcome = self.disk.state.borrow_mut().count_change();
         {
-            let mut node = self.node.borrow_mut();
+            let mut inode = self.inode.borrow_mut();
             let length = length as usize;
-            node.bytes.resize(length, 0);
-            node.length_is_dirty = true;
-            node.dirty.retain(|&block| block * BLOCK_BYTES < length);
+            inode.bytes.resize(length, 0);
+            inode.length_is_dirty = true;
+            inode.dirty.retain(|&block| block * BLOCK_BYTES < length);
             if !length.is_multiple_of(BLOCK_BYTES) {
-                node.dirty.insert(length / BLOCK_BYTES);
+                inode.dirty.insert(length / BLOCK_BYTES);
             }
         }
-        self.disk.complete(verdict, "truncate", &self.path).await
+        self.disk.complete(outcome, "truncate", &self.path).await
     }
 
     async fn close(self) -> Result<()> {
-        self.node.borrow_mut().handles -= 1;
+        self.inode.borrow_mut().handles -= 1;
         Ok(())
     }
 }

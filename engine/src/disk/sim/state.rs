@@ -35,15 +35,15 @@ pub(super) enum Entry {
 }
 
 /// An atomic namespace change. Each path is set to the entry, or removed if the entry is `None`.
-pub(super) type NameChange = Vec<(String, Option<Entry>)>;
+pub(super) type DirChange = Vec<(String, Option<Entry>)>;
 
 pub(super) struct State {
     pub(super) options: SimOptions,
     pub(super) random: Random,
-    pub(super) names: BTreeMap<String, Entry>,
-    pub(super) durable_names: BTreeMap<String, Entry>,
+    pub(super) entries: BTreeMap<String, Entry>,
+    pub(super) durable_entries: BTreeMap<String, Entry>,
     /// Namespace changes that `sync_dir` has not yet made durable, oldest first.
-    pub(super) pending_names: Vec<NameChange>,
+    pub(super) pending_dir_changes: Vec<DirChange>,
     /// The number of writes, syncs and namespace changes so far.
     pub(super) changes: u64,
     pub(super) writes: u64,
@@ -116,11 +116,11 @@ impl Inode {
             bytes.resize(length, 0);
         }
         for &block in &self.dirty {
-            let keep = random.below(4);
+            let survival_mode = random.below(4);
             for sector in 0..BLOCK_BYTES / SECTOR_BYTES {
                 let start = block * BLOCK_BYTES + sector * SECTOR_BYTES;
                 let end = (start + SECTOR_BYTES).min(bytes.len()).min(self.bytes.len());
-                let survives = match keep {
+                let survives = match survival_mode {
                     0 => false,
                     1 | 2 => true,
                     _ => random.below(2) == 0,
@@ -136,12 +136,12 @@ impl Inode {
 
 impl State {
     pub(super) fn is_dir(&self, path: &str) -> bool {
-        path.is_empty() || matches!(self.names.get(path), Some(Entry::Dir))
+        path.is_empty() || matches!(self.entries.get(path), Some(Entry::Dir))
     }
 
     pub(super) fn used_bytes(&self) -> u64 {
-        let files = self.names.values().filter_map(|entry| match entry {
-            Entry::File(node) => Some(node.borrow().bytes.len().next_multiple_of(BLOCK_BYTES) as u64),
+        let files = self.entries.values().filter_map(|entry| match entry {
+            Entry::File(inode) => Some(inode.borrow().bytes.len().next_multiple_of(BLOCK_BYTES) as u64),
             Entry::Dir => None,
         });
         files.sum()
@@ -156,7 +156,7 @@ impl State {
 
     pub(super) fn stop(&mut self) {
         if self.stopped.is_none() {
-            self.stopped = Some(self.stop_at_change.map_or(StopMode::Fails, |(_, stopped)| stopped));
+            self.stopped = Some(self.stop_at_change.map_or(StopMode::Fails, |(_, mode)| mode));
         }
         self.wake();
     }
@@ -177,22 +177,22 @@ impl State {
     }
 
     pub(super) fn count_write(&mut self) -> Outcome {
-        let verdict = self.count_change();
+        let outcome = self.count_change();
         let write = self.writes;
         self.writes += 1;
-        match verdict {
+        match outcome {
             Outcome::Proceeds if self.fail_write_at == Some(write) => Outcome::Fails,
-            verdict => verdict,
+            outcome => outcome,
         }
     }
 
     pub(super) fn count_sync(&mut self) -> Outcome {
-        let verdict = self.count_change();
+        let outcome = self.count_change();
         let sync = self.syncs;
         self.syncs += 1;
-        match verdict {
+        match outcome {
             Outcome::Proceeds if self.fail_sync_at == Some(sync) => Outcome::Fails,
-            verdict => verdict,
+            outcome => outcome,
         }
     }
 
@@ -203,22 +203,22 @@ impl State {
     }
 
     /// Makes durable those of the first `pending` changes that affect `dir`.
-    pub(super) fn sync_names(&mut self, dir: &str, pending: usize) {
+    pub(super) fn sync_dir_changes(&mut self, dir: &str, pending: usize) {
         let mut still_pending = Vec::new();
-        for (position, change) in std::mem::take(&mut self.pending_names).into_iter().enumerate() {
+        for (position, change) in std::mem::take(&mut self.pending_dir_changes).into_iter().enumerate() {
             if position < pending && change.iter().any(|(path, _)| parent_of(path) == dir) {
-                apply_names(&mut self.durable_names, &change);
+                apply_to_entries(&mut self.durable_entries, &change);
             } else {
                 still_pending.push(change);
             }
         }
-        self.pending_names = still_pending;
+        self.pending_dir_changes = still_pending;
     }
 
-    pub(super) fn names_after_crash(&self, random: &mut Random) -> BTreeMap<String, Entry> {
+    pub(super) fn entries_after_crash(&self, random: &mut Random) -> BTreeMap<String, Entry> {
         // The number of unsynced changes that survive in each directory.
         let mut changes_by_dir: BTreeMap<&str, u64> = BTreeMap::new();
-        for change in &self.pending_names {
+        for change in &self.pending_dir_changes {
             let dirs: BTreeSet<&str> = change.iter().map(|(path, _)| parent_of(path)).collect();
             for dir in dirs {
                 *changes_by_dir.entry(dir).or_default() += 1;
@@ -227,11 +227,11 @@ impl State {
         for count in changes_by_dir.values_mut() {
             *count = random.below(*count + 1);
         }
-        let mut names = self.durable_names.clone();
-        for change in &self.pending_names {
+        let mut entries = self.durable_entries.clone();
+        for change in &self.pending_dir_changes {
             let dirs: BTreeSet<&str> = change.iter().map(|(path, _)| parent_of(path)).collect();
             if dirs.iter().all(|dir| changes_by_dir[dir] > 0) {
-                apply_names(&mut names, change);
+                apply_to_entries(&mut entries, change);
             }
             for dir in dirs {
                 if let Some(remaining) = changes_by_dir.get_mut(dir) {
@@ -239,33 +239,33 @@ impl State {
                 }
             }
         }
-        let mut after: BTreeMap<String, Entry> = BTreeMap::new();
+        let mut surviving_entries: BTreeMap<String, Entry> = BTreeMap::new();
         // Parents sort before their children. An entry is lost if its parent directory is.
-        for (path, entry) in names {
+        for (path, entry) in entries {
             let parent = parent_of(&path);
-            if !parent.is_empty() && !matches!(after.get(parent), Some(Entry::Dir)) {
+            if !parent.is_empty() && !matches!(surviving_entries.get(parent), Some(Entry::Dir)) {
                 continue;
             }
             let entry = match entry {
                 Entry::Dir => Entry::Dir,
-                Entry::File(node) => Entry::File(Rc::new(RefCell::new(node.borrow().after_crash(random)))),
+                Entry::File(inode) => Entry::File(Rc::new(RefCell::new(inode.borrow().after_crash(random)))),
             };
-            after.insert(path, entry);
+            surviving_entries.insert(path, entry);
         }
-        after
+        surviving_entries
     }
 }
 
-pub(super) fn apply_names(names: &mut BTreeMap<String, Entry>, change: &NameChange) {
+pub(super) fn apply_to_entries(entries: &mut BTreeMap<String, Entry>, change: &DirChange) {
     for (path, entry) in change {
         match entry {
             Some(entry) => {
-                names.insert(path.clone(), entry.clone());
+                entries.insert(path.clone(), entry.clone());
             }
             None => {
-                names.remove(path);
+                entries.remove(path);
                 let prefix = format!("{path}/");
-                names.retain(|name, _| !name.starts_with(&prefix));
+                entries.retain(|name, _| !name.starts_with(&prefix));
             }
         }
     }

@@ -71,9 +71,9 @@ fn data_is_readable_but_not_durable_after_failed_sync() {
 
 #[test]
 fn stopped_disk_fails_and_crash_images_are_deterministic() {
-    let run = |stopped| {
-        let disk = SimDisk::with_options(SimOptions { seed: 4, polls_max: 5, capacity_bytes: None });
-        disk.stop_at_change(3, stopped);
+    let run = |mode| {
+        let disk = SimDisk::with_options(SimOptions { seed: 4, delay_polls_max: 5, capacity_bytes: None });
+        disk.stop_at_change(3, mode);
         let work = async {
             disk.create_dir_all("d").await.unwrap();
             let file = disk.open("d/f", OpenMode::WriteDurable).await.unwrap();
@@ -89,7 +89,7 @@ fn stopped_disk_fails_and_crash_images_are_deterministic() {
 
 #[test]
 fn full_disk_rejects_writes_until_space_is_available() {
-    let disk = SimDisk::with_options(SimOptions { seed: 5, polls_max: 0, capacity_bytes: Some(8192) });
+    let disk = SimDisk::with_options(SimOptions { seed: 5, delay_polls_max: 0, capacity_bytes: Some(8192) });
     block_on(async {
         let file = disk.open("f", OpenMode::WriteDurable).await.unwrap();
         file.write_at(0, block(1)).await.unwrap();

@@ -1,7 +1,7 @@
 //! Builds a batch point by point.
 
 use super::values::copy_values;
-use super::{Batch, HEADER_BYTES, Header, NO_TIMES, RowBase, le_u16, with_time};
+use super::{Batch, EMPTY_TIME_SPAN, HEADER_BYTES, Header, RowBase, extend_time_span, le_u16};
 use crate::model::field::FieldType;
 use crate::model::series_key;
 use crate::model::varint::{put_varint, write_varints, zigzag};
@@ -106,7 +106,8 @@ impl BatchBuilder {
         write_varints(out, &mut length, numbers);
         copy_values(&mut out[length..length + values.len()], values);
         self.previous = RowBase { series: series.wrapping_add(1), timestamp };
-        self.times = with_time(if self.row_count == 0 { NO_TIMES } else { self.times }, timestamp);
+        self.times =
+            extend_time_span(if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.times }, timestamp);
         self.rows_length += length + values.len();
         self.row_count += 1;
     }
@@ -118,7 +119,7 @@ impl BatchBuilder {
     }
 
     /// Returns the finished batch and resets the builder.
-    pub fn finish(&mut self, version: u64, node: u64) -> Batch {
+    pub fn finish(&mut self, hlc_timestamp: u64, node: u64) -> Batch {
         if self.head.is_empty() {
             self.begin();
         }
@@ -135,7 +136,7 @@ impl BatchBuilder {
             shape_bytes: self.shapes.len() as u32,
             row_bytes: self.rows_length as u32,
         };
-        bytes[..HEADER_BYTES].copy_from_slice(&header.to_bytes(version, node));
+        bytes[..HEADER_BYTES].copy_from_slice(&header.to_bytes(hlc_timestamp, node));
         bytes.reserve_exact(length - bytes.len());
         bytes.extend_from_slice(&self.shapes);
         bytes.extend_from_slice(&self.rows[..self.rows_length]);
@@ -144,9 +145,11 @@ impl BatchBuilder {
             bytes.shrink_to_fit();
         }
         let batch = Batch {
-            shapes: positions(self.shape_count, HEADER_BYTES + series_bytes, |at| shape_length(&bytes[at..])),
+            shapes: entry_offsets(self.shape_count, HEADER_BYTES + series_bytes, |at| {
+                shape_length(&bytes[at..])
+            }),
             rows_at: (HEADER_BYTES + series_bytes + self.shapes.len()) as u32,
-            times: if self.row_count == 0 { NO_TIMES } else { self.times },
+            times: if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.times },
             bytes,
         };
         self.capacity_hint = length;
@@ -164,13 +167,13 @@ impl BatchBuilder {
     }
 }
 
-fn positions(count: u32, start: usize, length_at: impl Fn(usize) -> usize) -> Vec<u32> {
+fn entry_offsets(count: u32, start: usize, length_at: impl Fn(usize) -> usize) -> Vec<u32> {
     let mut at = start;
     (0..count)
         .map(|_| {
-            let here = at as u32;
+            let offset = at as u32;
             at += length_at(at);
-            here
+            offset
         })
         .collect()
 }

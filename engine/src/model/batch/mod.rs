@@ -23,7 +23,7 @@ pub(crate) const HEADER_BYTES: usize = 48;
 const MAGIC: u16 = 0x4254;
 const FORMAT: u8 = 2;
 /// Header flag: all field types have been checked against the registered types.
-const CHECKED: u8 = 1;
+const TYPES_CHECKED: u8 = 1;
 /// Minimum size of a series entry: the hash, the shared prefix length and the suffix length.
 const SERIES_BYTES_MIN: usize = 8 + 2;
 
@@ -90,7 +90,7 @@ impl Batch {
         if at != rows_at {
             return Err(BatchError("shape table has the wrong length"));
         }
-        let mut batch = Self { bytes, shapes, rows_at: rows_at as u32, times: NO_TIMES };
+        let mut batch = Self { bytes, shapes, rows_at: rows_at as u32, times: EMPTY_TIME_SPAN };
         batch.times = batch.check_rows(&header)?;
         Ok(batch)
     }
@@ -98,7 +98,7 @@ impl Batch {
     /// Validates the rows and returns their minimum and maximum timestamp.
     fn check_rows(&self, header: &Header) -> Result<(i64, i64), BatchError> {
         let mut rest = &self.bytes[self.rows_at as usize..];
-        let (mut previous, mut times) = (RowBase::default(), NO_TIMES);
+        let (mut previous, mut times) = (RowBase::default(), EMPTY_TIME_SPAN);
         // Consecutive rows usually share a shape, so cache the properties of the last one.
         let (mut last_shape, mut fixed_length, mut integers) = (u32::MAX, None, None);
         for _ in 0..header.rows {
@@ -107,7 +107,7 @@ impl Batch {
                 return Err(BatchError("row refers to an unknown series or shape"));
             }
             if row.shape != last_shape {
-                (last_shape, fixed_length) = (row.shape, values_length(self.shape(row.shape)));
+                (last_shape, fixed_length) = (row.shape, fixed_values_length(self.shape(row.shape)));
                 integers = integer_count(self.shape(row.shape));
             }
             let is_valid = fixed_length == Some(row.values.len())
@@ -115,7 +115,7 @@ impl Batch {
             if !is_valid {
                 check_values(self.shape(row.shape), row.values)?;
             }
-            times = with_time(times, row.timestamp);
+            times = extend_time_span(times, row.timestamp);
             rest = after;
         }
         if !rest.is_empty() {
@@ -134,12 +134,12 @@ impl Batch {
 
     /// Returns whether the coordinator has already removed rows with field type conflicts. If so, replicas
     /// accept the whole batch.
-    pub fn is_checked(&self) -> bool {
-        self.bytes[3] & CHECKED != 0
+    pub fn are_types_checked(&self) -> bool {
+        self.bytes[3] & TYPES_CHECKED != 0
     }
 
-    pub fn set_checked(&mut self) {
-        self.bytes[3] |= CHECKED;
+    pub fn mark_types_checked(&mut self) {
+        self.bytes[3] |= TYPES_CHECKED;
     }
 
     /// Returns a copy without the rows whose shape is marked in `rejected`, and without series and shapes
@@ -159,8 +159,8 @@ impl Batch {
             });
             builder.add_row(series, shape, row.timestamp, row.values);
         }
-        let (version, node) = self.version();
-        builder.finish(version, node)
+        let (hlc_timestamp, node) = self.version();
+        builder.finish(hlc_timestamp, node)
     }
 
     /// Returns the version, `(HLC timestamp, node ID)`. The higher version wins a conflict.
@@ -169,8 +169,8 @@ impl Batch {
     }
 
     /// Sets the version. The batch must not have been stored or sent yet.
-    pub fn set_version(&mut self, (clock, node): Version) {
-        self.bytes[8..16].copy_from_slice(&clock.to_le_bytes());
+    pub fn set_version(&mut self, (hlc_timestamp, node): Version) {
+        self.bytes[8..16].copy_from_slice(&hlc_timestamp.to_le_bytes());
         self.bytes[16..24].copy_from_slice(&node.to_le_bytes());
     }
 
@@ -240,12 +240,12 @@ impl SeriesKeys {
 impl<'a> SeriesTable<'a> {
     /// Decompresses all remaining keys for random access.
     pub fn decode_all(mut self) -> SeriesKeys {
-        let (mut all, mut last) = (SeriesKeys::default(), 0);
+        let (mut decoded, mut previous_start) = (SeriesKeys::default(), 0);
         loop {
-            let start = all.keys.len();
-            let Some(hash) = self.next_into(&mut all.keys, last) else { return all };
-            last = start;
-            all.ends.push((hash, all.keys.len()));
+            let start = decoded.keys.len();
+            let Some(hash) = self.next_into(&mut decoded.keys, previous_start) else { return decoded };
+            previous_start = start;
+            decoded.ends.push((hash, decoded.keys.len()));
         }
     }
 
@@ -284,10 +284,10 @@ impl<'a> SeriesTable<'a> {
     }
 }
 
-const NO_TIMES: (i64, i64) = (i64::MAX, i64::MIN);
+const EMPTY_TIME_SPAN: (i64, i64) = (i64::MAX, i64::MIN);
 
 #[inline]
-fn with_time((min, max): (i64, i64), timestamp: i64) -> (i64, i64) {
+fn extend_time_span((min, max): (i64, i64), timestamp: i64) -> (i64, i64) {
     (min.min(timestamp), max.max(timestamp))
 }
 
@@ -396,7 +396,7 @@ impl Header {
         if le_u16(bytes, 0) != MAGIC {
             return Err(BatchError("invalid magic number"));
         }
-        if bytes[2] != FORMAT || bytes[3] & !CHECKED != 0 {
+        if bytes[2] != FORMAT || bytes[3] & !TYPES_CHECKED != 0 {
             return Err(BatchError("unknown format"));
         }
         let at = |offset| le_u32(bytes, offset);
@@ -411,12 +411,12 @@ impl Header {
         })
     }
 
-    fn to_bytes(&self, version: u64, node: u64) -> [u8; HEADER_BYTES] {
+    fn to_bytes(&self, hlc_timestamp: u64, node: u64) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[..2].copy_from_slice(&MAGIC.to_le_bytes());
         bytes[2] = FORMAT;
         bytes[4..8].copy_from_slice(&self.length.to_le_bytes());
-        bytes[8..16].copy_from_slice(&version.to_le_bytes());
+        bytes[8..16].copy_from_slice(&hlc_timestamp.to_le_bytes());
         bytes[16..24].copy_from_slice(&node.to_le_bytes());
         let counts =
             [self.series, self.shapes, self.rows, self.series_bytes, self.shape_bytes, self.row_bytes];
@@ -467,7 +467,7 @@ fn check_shape(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError>
 }
 
 /// Returns the encoded size of a row's values if it is fixed for this shape.
-fn values_length(shape: ShapeRef<'_>) -> Option<usize> {
+fn fixed_values_length(shape: ShapeRef<'_>) -> Option<usize> {
     shape.fields().try_fold(0, |sum, (field_type, _)| match field_type {
         FieldType::Float => Some(sum + 8),
         FieldType::Boolean => Some(sum + 1),

@@ -83,8 +83,8 @@ proptest! {
         let batch = Batch::from_bytes(batch.into_bytes()).expect("failed to parse the batch");
         let table = batch.series().decode_all();
         for (position, key) in keys.iter().enumerate() {
-            let want = (series_key::hash(key.as_bytes()), key.as_bytes());
-            prop_assert_eq!(table.get(position as u32), want);
+            let expected = (series_key::hash(key.as_bytes()), key.as_bytes());
+            prop_assert_eq!(table.get(position as u32), expected);
         }
         let read: Vec<_> = batch
             .rows()
@@ -93,8 +93,8 @@ proptest! {
                 (row.series as usize, row.timestamp, value)
             })
             .collect();
-        let want: Vec<_> = rows.iter().map(|&(s, t, v)| (s, t, Some(Value::Integer(v)))).collect();
-        prop_assert_eq!(read, want);
+        let expected: Vec<_> = rows.iter().map(|&(s, t, v)| (s, t, Some(Value::Integer(v)))).collect();
+        prop_assert_eq!(read, expected);
     }
 
     #[test]

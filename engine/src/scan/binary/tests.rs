@@ -197,19 +197,19 @@ proptest! {
 
 /// Accesses every row of every column, as a merge would.
 fn assert_consistent(chunk: &ScanChunk) {
-    let each = |column: &Column, rows: usize| {
+    let check_column = |column: &Column, rows: usize| {
         let present = column.present.as_ref().map_or(rows, |bits| bits.count());
         assert_eq!((0..rows).filter(|row| column.get(*row).is_some()).count(), present);
     };
     match chunk {
         ScanChunk::Rows { times, columns, series, series_keys, .. } => {
-            columns.iter().for_each(|column| each(column, times.len()));
+            columns.iter().for_each(|column| check_column(column, times.len()));
             assert!(
                 series.len() == times.len() && series.iter().all(|at| (*at as usize) < series_keys.len())
             );
         }
         ScanChunk::Partials { windows, partials, .. } => {
-            partials.iter().for_each(|partial| each(&partial.values, windows.len()));
+            partials.iter().for_each(|partial| check_column(&partial.values, windows.len()));
         }
     }
 }

@@ -64,17 +64,17 @@ impl Function {
         }
     }
 
-    fn keeps_type(self) -> bool {
+    fn preserves_type(self) -> bool {
         matches!(self, Self::Abs | Self::Floor | Self::Ceil | Self::Round)
     }
 
     #[cfg(test)]
-    pub(crate) fn type_of(self, arguments: &[FieldType]) -> Option<FieldType> {
+    pub(crate) fn result_type(self, arguments: &[FieldType]) -> Option<FieldType> {
         use FieldType::*;
         if arguments.iter().any(|argument| matches!(argument, Boolean | String)) {
             return None;
         }
-        Some(if self.keeps_type() { *arguments.first()? } else { Float })
+        Some(if self.preserves_type() { *arguments.first()? } else { Float })
     }
 }
 
@@ -89,7 +89,7 @@ pub(super) fn call(function: Function, arguments: Vec<Operand<'_>>, rows: usize)
 
 fn call_unary(function: Function, argument: Operand<'_>, rows: usize) -> Operand<'_> {
     // Rounding leaves integers unchanged, so only `abs` has any effect on them.
-    if function.keeps_type() {
+    if function.preserves_type() {
         match argument {
             Operand::Integer(values, present) if function == Function::Abs => {
                 let values = values.iter().map(|value| value.wrapping_abs()).collect();

@@ -115,8 +115,8 @@ impl Program {
     /// Returns the expression's type, given the types of [`Program::fields`]. Returns `None` if the result is
     /// absent in every row.
     #[cfg(test)]
-    pub(crate) fn type_of(&self, types: &[Option<FieldType>]) -> Option<FieldType> {
-        type_of(&self.root, types, self.division)
+    pub(crate) fn result_type(&self, types: &[Option<FieldType>]) -> Option<FieldType> {
+        result_type(&self.root, types, self.division)
     }
 
     /// Evaluates the program as a condition on a series' tags, to determine whether its rows must be
@@ -137,7 +137,7 @@ impl SeriesProgram {
     pub fn select(&self, times: &[i64], columns: &[Option<&Column>]) -> Bitmap {
         let rows = times.len();
         match self.root.evaluate(times, columns, self.division).truth() {
-            operate::Truth::Constant(all) => Bitmap::filled(rows, all),
+            operate::Truth::Constant(passes) => Bitmap::filled(rows, passes),
             operate::Truth::Rows(bits) => {
                 let mut bitmap = Bitmap::filled(rows, false);
                 for (word, bits) in bitmap.words.iter_mut().zip(bits.chunks(64)) {
@@ -164,7 +164,7 @@ impl SeriesProgram {
 }
 
 /// Returns the selected rows of a column.
-pub(crate) fn keep_selected(column: &Column, selected: &Bitmap) -> Column {
+pub(crate) fn filter_column(column: &Column, selected: &Bitmap) -> Column {
     let rows: Vec<usize> = selected_rows(selected);
     take_rows(column, &rows)
 }
@@ -204,8 +204,8 @@ impl Node {
     fn compile(expr: &Expr, fields: &mut Vec<Vec<u8>>) -> Result<Self> {
         Ok(match expr {
             Expr::Field(name) => {
-                let known = fields.iter().position(|field| field == name);
-                Self::Field(known.unwrap_or_else(|| {
+                let existing_index = fields.iter().position(|field| field == name);
+                Self::Field(existing_index.unwrap_or_else(|| {
                     fields.push(name.clone());
                     fields.len() - 1
                 }))
@@ -395,7 +395,7 @@ fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex> {
 }
 
 #[cfg(test)]
-fn type_of(node: &Node, types: &[Option<FieldType>], division: Division) -> Option<FieldType> {
+fn result_type(node: &Node, types: &[Option<FieldType>], division: Division) -> Option<FieldType> {
     match node {
         Node::Field(at) => types.get(*at).copied().flatten(),
         Node::Tag(_) => Some(FieldType::String),
@@ -404,14 +404,14 @@ fn type_of(node: &Node, types: &[Option<FieldType>], division: Division) -> Opti
         Node::Matches { .. } => Some(FieldType::Boolean),
         Node::Binary { op, .. } if is_logical(*op) || is_comparison(*op) => Some(FieldType::Boolean),
         Node::Binary { op, left, right } => {
-            let left = type_of(left, types, division)?;
-            let right = type_of(right, types, division)?;
+            let left = result_type(left, types, division)?;
+            let right = result_type(right, types, division)?;
             operate::type_of_arithmetic(*op, left, right, division)
         }
         Node::Call { function, arguments } => {
             let types: Option<Vec<FieldType>> =
-                arguments.iter().map(|argument| type_of(argument, types, division)).collect();
-            function.type_of(&types?)
+                arguments.iter().map(|argument| result_type(argument, types, division)).collect();
+            function.result_type(&types?)
         }
     }
 }

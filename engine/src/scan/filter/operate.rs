@@ -111,7 +111,7 @@ impl<'a> Operand<'a> {
     }
 
     /// Widens signed or unsigned integers to `i128`, which can represent both.
-    fn wide(&self) -> Option<Side<'_, i128>> {
+    fn wide_integers(&self) -> Option<Side<'_, i128>> {
         Some(match self {
             Self::Constant(value) => Side::Scalar(match value.as_ref() {
                 Value::Unsigned(value) => i128::from(*value),
@@ -195,13 +195,13 @@ pub(super) fn map2<A: Copy, B: Copy, R: Clone>(
     left: &Side<'_, A>,
     right: &Side<'_, B>,
     rows: usize,
-    each: impl Fn(A, B) -> R,
+    apply: impl Fn(A, B) -> R,
 ) -> Vec<R> {
     match (left, right) {
-        (Side::Scalar(a), Side::Scalar(b)) => vec![each(*a, *b); rows],
-        (Side::Scalar(a), Side::Vector(b)) => b.iter().map(|b| each(*a, *b)).collect(),
-        (Side::Vector(a), Side::Scalar(b)) => a.iter().map(|a| each(*a, *b)).collect(),
-        (Side::Vector(a), Side::Vector(b)) => a.iter().zip(b.iter()).map(|(a, b)| each(*a, *b)).collect(),
+        (Side::Scalar(a), Side::Scalar(b)) => vec![apply(*a, *b); rows],
+        (Side::Scalar(a), Side::Vector(b)) => b.iter().map(|b| apply(*a, *b)).collect(),
+        (Side::Vector(a), Side::Scalar(b)) => a.iter().map(|a| apply(*a, *b)).collect(),
+        (Side::Vector(a), Side::Vector(b)) => a.iter().zip(b.iter()).map(|(a, b)| apply(*a, *b)).collect(),
     }
 }
 
@@ -209,7 +209,7 @@ pub(super) fn map2<A: Copy, B: Copy, R: Clone>(
 pub(super) fn present_in_both<'a>(left: &Operand<'_>, right: &Operand<'_>) -> Presence<'a> {
     match (left.presence(), right.presence()) {
         (None, None) => None,
-        (Some(one), None) | (None, Some(one)) => Some(Cow::Owned(one.clone())),
+        (Some(bitmap), None) | (None, Some(bitmap)) => Some(Cow::Owned(bitmap.clone())),
         (Some(left), Some(right)) => {
             let words = left.words.iter().zip(&right.words).map(|(left, right)| left & right).collect();
             Some(Cow::Owned(Bitmap { words, len: left.len }))
@@ -276,7 +276,9 @@ fn compare(op: BinaryOp, left: &Operand<'_>, right: &Operand<'_>, rows: usize) -
         }
         (Integer, Integer) => compare_ordered(op, &left.integers()?, &right.integers()?, rows),
         (Unsigned, Unsigned) => compare_ordered(op, &left.unsigned()?, &right.unsigned()?, rows),
-        (Integer, Unsigned) | (Unsigned, Integer) => compare_ordered(op, &left.wide()?, &right.wide()?, rows),
+        (Integer, Unsigned) | (Unsigned, Integer) => {
+            compare_ordered(op, &left.wide_integers()?, &right.wide_integers()?, rows)
+        }
         (Boolean, Boolean) => match op {
             BinaryOp::Equal => map2(&left.booleans()?, &right.booleans()?, rows, |a, b| a == b),
             BinaryOp::NotEqual => map2(&left.booleans()?, &right.booleans()?, rows, |a, b| a != b),

@@ -59,22 +59,22 @@ fn specialize(expr: &Expr) -> (SeriesProgram, Vec<Option<Column>>, Program) {
 }
 
 #[track_caller]
-fn assert_selects(expr: Expr, want: [bool; 4]) {
+fn assert_selects(expr: Expr, expected: [bool; 4]) {
     let (program, columns, _) = specialize(&expr);
     let columns: Vec<Option<&Column>> = columns.iter().map(Option::as_ref).collect();
-    let got = program.select(&TIMES, &columns);
-    assert_eq!((0..4).map(|row| got.get(row)).collect::<Vec<_>>(), want, "{expr:?}");
+    let actual = program.select(&TIMES, &columns);
+    assert_eq!((0..4).map(|row| actual.get(row)).collect::<Vec<_>>(), expected, "{expr:?}");
 }
 
 #[track_caller]
-fn assert_evaluates_to(expr: Expr, want: [Option<Value>; 4]) {
+fn assert_evaluates_to(expr: Expr, expected: [Option<Value>; 4]) {
     let (program, columns, compiled) = specialize(&expr);
     let refs: Vec<Option<&Column>> = columns.iter().map(Option::as_ref).collect();
-    let got = program.evaluate(&TIMES, &refs);
-    assert_eq!((0..4).map(|row| got.get(row)).collect::<Vec<_>>(), want, "{expr:?}");
+    let actual = program.evaluate(&TIMES, &refs);
+    assert_eq!((0..4).map(|row| actual.get(row)).collect::<Vec<_>>(), expected, "{expr:?}");
     let types: Vec<_> = columns.iter().map(|column| column.as_ref().map(Column::field_type)).collect();
-    if let Some(field_type) = compiled.type_of(&types) {
-        assert_eq!(got.field_type(), field_type, "{expr:?}");
+    if let Some(field_type) = compiled.result_type(&types) {
+        assert_eq!(actual.field_type(), field_type, "{expr:?}");
     }
 }
 
@@ -166,9 +166,9 @@ fn integer_division_in_select_list_returns_float() {
     let expr = binary(field("i"), BinaryOp::Divide, integer(2));
     let program = Program::compile(&expr, Division::Float).expect("failed to compile the expression");
     let column = column(b"i");
-    let got = program.for_series(&|_| None).evaluate(&TIMES, &[column.as_ref()]);
-    assert_eq!(got.get(0), Some(Value::Float(2.5)));
-    assert_eq!(program.type_of(&[Some(FieldType::Integer)]), Some(FieldType::Float));
+    let actual = program.for_series(&|_| None).evaluate(&TIMES, &[column.as_ref()]);
+    assert_eq!(actual.get(0), Some(Value::Float(2.5)));
+    assert_eq!(program.result_type(&[Some(FieldType::Integer)]), Some(FieldType::Float));
 }
 
 #[test]
@@ -200,12 +200,15 @@ fn tag_conditions_are_evaluated_once_per_series() {
         let program = Program::compile(&expr, Division::Integer).expect("failed to compile the expression");
         program.match_series(&|name| (name == b"host").then_some(Cow::Borrowed(b"a".as_slice())))
     };
-    let is = |name: &str, value: &str| binary(tag(name), BinaryOp::Equal, text(value));
+    let tag_equals = |name: &str, value: &str| binary(tag(name), BinaryOp::Equal, text(value));
     let high = || binary(field("f"), BinaryOp::Greater, integer(2));
-    assert!(matches!(match_series(is("host", "a")), SeriesMatch::All));
-    assert!(matches!(match_series(binary(is("host", "b"), BinaryOp::And, high())), SeriesMatch::None));
-    assert!(matches!(match_series(binary(is("host", "a"), BinaryOp::Or, high())), SeriesMatch::All));
-    let SeriesMatch::Rows(rows) = match_series(binary(is("host", "a"), BinaryOp::And, high())) else {
+    assert!(matches!(match_series(tag_equals("host", "a")), SeriesMatch::All));
+    assert!(matches!(
+        match_series(binary(tag_equals("host", "b"), BinaryOp::And, high())),
+        SeriesMatch::None
+    ));
+    assert!(matches!(match_series(binary(tag_equals("host", "a"), BinaryOp::Or, high())), SeriesMatch::All));
+    let SeriesMatch::Rows(rows) = match_series(binary(tag_equals("host", "a"), BinaryOp::And, high())) else {
         panic!("expected a per-row condition");
     };
     assert!(matches!(rows.root, Node::Binary { op: BinaryOp::Greater, .. }), "the tag test is folded away");
@@ -230,10 +233,10 @@ proptest! {
         let program = Program::compile(&binary(left, op, right), Division::Integer);
         let program = program.expect("failed to compile the expression").for_series(&|_| None);
         let times: Vec<i64> = (0..values.len() as i64).collect();
-        let least = *values.iter().min().expect("no values were generated") as f64;
-        let greatest = *values.iter().max().expect("no values were generated") as f64;
+        let min = *values.iter().min().expect("no values were generated") as f64;
+        let max = *values.iter().max().expect("no values were generated") as f64;
         let column = Column { data: ColumnData::Integer(values), present: None };
         let passed = program.select(&times, &[Some(&column)]).count();
-        prop_assert!(passed == 0 || program.may_pass(&|_| Some((least, greatest))));
+        prop_assert!(passed == 0 || program.may_pass(&|_| Some((min, max))));
     }
 }

@@ -35,10 +35,10 @@ pub struct PartialTable {
     calls: Vec<PartialCall>,
     states: Vec<State>,
     /// The start time of each slot's window, in order of arrival.
-    starts: Vec<i64>,
+    window_starts: Vec<i64>,
     slots: HashMap<i64, usize>,
     /// The most recently used slot. The next lookup is usually for the slot after it.
-    recent: usize,
+    last_slot: usize,
 }
 
 /// The state of one call, with one slot per window.
@@ -53,7 +53,7 @@ enum State {
     Boolean(SelectorState<bool>),
     String(SelectorState<Vec<u8>>),
     /// The sum of a non-numeric type, which never has a value.
-    Never(FieldType),
+    NonNumericSum(FieldType),
 }
 
 struct Totals<T> {
@@ -80,16 +80,16 @@ impl PartialTable {
             range_start,
             calls: calls.to_vec(),
             states,
-            starts: Vec::new(),
+            window_starts: Vec::new(),
             slots: HashMap::new(),
-            recent: 0,
+            last_slot: 0,
         }
     }
 
     /// Returns the memory usage in bytes, excluding the contents of selected strings.
     pub(crate) fn bytes(&self) -> usize {
         // Each window has a start time, a map entry, and a value and timestamp per call.
-        self.starts.len() * (8 + 20 + 17 * self.calls.len())
+        self.window_starts.len() * (8 + 20 + 17 * self.calls.len())
     }
 
     /// Aggregates rows of one series, which must be in ascending time order.
@@ -120,19 +120,19 @@ impl PartialTable {
     /// Returns the slot of the window that starts at `start`, creating it if necessary.
     #[inline]
     pub(crate) fn slot(&mut self, start: i64) -> usize {
-        for near in [self.recent, self.recent + 1] {
-            if self.starts.get(near) == Some(&start) {
-                self.recent = near;
-                return near;
+        for candidate in [self.last_slot, self.last_slot + 1] {
+            if self.window_starts.get(candidate) == Some(&start) {
+                self.last_slot = candidate;
+                return candidate;
             }
         }
-        let new = self.starts.len();
-        let slot = *self.slots.entry(start).or_insert(new);
-        if slot == new {
-            self.starts.push(start);
+        let new_slot = self.window_starts.len();
+        let slot = *self.slots.entry(start).or_insert(new_slot);
+        if slot == new_slot {
+            self.window_starts.push(start);
             self.states.iter_mut().for_each(State::add_slot);
         }
-        self.recent = slot;
+        self.last_slot = slot;
         slot
     }
 
@@ -213,17 +213,17 @@ impl PartialTable {
 
     /// Reserves capacity for `windows` more windows.
     fn reserve(&mut self, windows: usize) {
-        self.starts.reserve(windows);
+        self.window_starts.reserve(windows);
         self.slots.reserve(windows);
     }
 
     /// Merges a range of windows from another table's result for the same calls.
-    fn merge(&mut self, windows: &[i64], partials: &[PartialColumn], part: Range<usize>) {
-        for from in part {
-            let slot = self.slot(windows[from]);
+    fn merge(&mut self, windows: &[i64], partials: &[PartialColumn], range: Range<usize>) {
+        for row in range {
+            let slot = self.slot(windows[row]);
             for (state, partial) in self.states.iter_mut().zip(partials) {
-                state.merge(slot, partial, from);
-                if partial.tied && partial.times.get(from).copied() == state.selected_time(slot) {
+                state.merge(slot, partial, row);
+                if partial.tied && partial.times.get(row).copied() == state.selected_time(slot) {
                     state.mark_tied(slot);
                 }
             }
@@ -232,14 +232,14 @@ impl PartialTable {
 
     /// Returns the window starts and one column per call. Windows without any value are omitted.
     pub fn finish(mut self, descending: bool) -> (Vec<i64>, Vec<PartialColumn>) {
-        let mut order: Vec<usize> = (0..self.starts.len())
+        let mut order: Vec<usize> = (0..self.window_starts.len())
             .filter(|slot| self.states.iter().any(|state| state.is_present(*slot)))
             .collect();
-        order.sort_unstable_by_key(|slot| self.starts[*slot]);
+        order.sort_unstable_by_key(|slot| self.window_starts[*slot]);
         if descending {
             order.reverse();
         }
-        let windows = order.iter().map(|slot| self.starts[*slot]).collect();
+        let windows = order.iter().map(|slot| self.window_starts[*slot]).collect();
         let partials = self.states.iter_mut().map(|state| state.take(&order)).collect();
         (windows, partials)
     }
@@ -253,7 +253,7 @@ pub async fn merge_partials(
     kinds: &[PartialKind],
     descending: bool,
     parts: &[(&[i64], &[PartialColumn])],
-    pace: &YieldBudget,
+    yield_budget: &YieldBudget,
 ) -> (Vec<i64>, Vec<PartialColumn>) {
     let Some((_, template)) = parts.first() else { return (Vec::new(), Vec::new()) };
     if let [(windows, partials)] = parts {
@@ -270,7 +270,7 @@ pub async fn merge_partials(
             let part = from..windows.len().min(from + MERGE_STEP_WINDOWS);
             let values = part.len() * (1 + kinds.len());
             table.merge(windows, partials, part);
-            pace.consume(MERGE_NS * values as u64).await;
+            yield_budget.consume(MERGE_NS * values as u64).await;
         }
     }
     table.finish(descending)
@@ -283,7 +283,7 @@ impl State {
             (PartialKind::Sum, FieldType::Float) => Self::SumFloat(Totals::new()),
             (PartialKind::Sum, FieldType::Integer) => Self::SumInteger(Totals::new()),
             (PartialKind::Sum, FieldType::Unsigned) => Self::SumUnsigned(Totals::new()),
-            (PartialKind::Sum, other) => Self::Never(other),
+            (PartialKind::Sum, other) => Self::NonNumericSum(other),
             (_, FieldType::Float) => Self::Float(SelectorState::new(kind)),
             (_, FieldType::Integer) => Self::Integer(SelectorState::new(kind)),
             (_, FieldType::Unsigned) => Self::Unsigned(SelectorState::new(kind)),
@@ -304,7 +304,7 @@ impl State {
             Self::Unsigned(selected) => selected.add_slot(0),
             Self::Boolean(selected) => selected.add_slot(false),
             Self::String(selected) => selected.add_slot(Vec::new()),
-            Self::Never(_) => {}
+            Self::NonNumericSum(_) => {}
         }
     }
 
@@ -370,38 +370,38 @@ impl State {
         }
     }
 
-    fn merge(&mut self, slot: usize, partial: &PartialColumn, from: usize) {
-        if !partial.values.is_present(from) {
+    fn merge(&mut self, slot: usize, partial: &PartialColumn, row: usize) {
+        if !partial.values.is_present(row) {
             return;
         }
-        let time = partial.times.get(from).copied();
+        let time = partial.times.get(row).copied();
         match (self, &partial.values.data, time) {
             (Self::Count(counts), ColumnData::Integer(values), _) => {
-                counts[slot] = counts[slot].wrapping_add(values[from]);
+                counts[slot] = counts[slot].wrapping_add(values[row]);
             }
             (Self::SumFloat(totals), ColumnData::Float(values), _) => {
-                totals.add(slot, |current| current + values[from]);
+                totals.add(slot, |current| current + values[row]);
             }
             (Self::SumInteger(totals), ColumnData::Integer(values), _) => {
-                totals.add(slot, |current| current.wrapping_add(values[from]));
+                totals.add(slot, |current| current.wrapping_add(values[row]));
             }
             (Self::SumUnsigned(totals), ColumnData::Unsigned(values), _) => {
-                totals.add(slot, |current| current.wrapping_add(values[from]));
+                totals.add(slot, |current| current.wrapping_add(values[row]));
             }
             (Self::Float(current), ColumnData::Float(values), Some(time)) => {
-                current.offer(slot, time, values[from])
+                current.offer(slot, time, values[row])
             }
             (Self::Integer(current), ColumnData::Integer(values), Some(time)) => {
-                current.offer(slot, time, values[from]);
+                current.offer(slot, time, values[row]);
             }
             (Self::Unsigned(current), ColumnData::Unsigned(values), Some(time)) => {
-                current.offer(slot, time, values[from]);
+                current.offer(slot, time, values[row]);
             }
             (Self::Boolean(current), ColumnData::Boolean(values), Some(time)) => {
-                current.offer(slot, time, values[from]);
+                current.offer(slot, time, values[row]);
             }
             (Self::String(current), ColumnData::String(values), Some(time)) => {
-                current.offer_string(slot, time, values.get(from));
+                current.offer_string(slot, time, values.get(row));
             }
             _ => {}
         }
@@ -418,7 +418,7 @@ impl State {
             Self::Unsigned(selected) => selected.present.get(slot),
             Self::Boolean(selected) => selected.present.get(slot),
             Self::String(selected) => selected.present.get(slot),
-            Self::Never(_) => false,
+            Self::NonNumericSum(_) => false,
         }
     }
 
@@ -483,7 +483,7 @@ impl State {
                 order.iter().for_each(|slot| strings.push(&current.values[*slot]));
                 (ColumnData::String(strings), pick(&current.times, order))
             }
-            Self::Never(field_type) => {
+            Self::NonNumericSum(field_type) => {
                 let values = Column::absent(*field_type, order.len());
                 return PartialColumn { values, times: Vec::new(), tied: false };
             }

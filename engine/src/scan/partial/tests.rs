@@ -24,7 +24,7 @@ fn column(field_type: FieldType, values: &[Option<Value>]) -> Column {
 type Rows = Vec<(i64, Option<i64>)>;
 
 /// Computes the expected aggregates of one window with simple loops over all rows of all series.
-fn naive(series: &[Rows], window: Window, start: i64) -> Vec<Option<(i64, Value)>> {
+fn reference_aggregates(series: &[Rows], window: Window, start: i64) -> Vec<Option<(i64, Value)>> {
     let mut present: Vec<(i64, i64)> = series
         .iter()
         .flatten()
@@ -35,16 +35,15 @@ fn naive(series: &[Rows], window: Window, start: i64) -> Vec<Option<(i64, Value)
     if present.is_empty() {
         return vec![None; 6];
     }
-    let least = present.iter().min_by_key(|(time, value)| (*value, *time));
-    let greatest = present.iter().max_by_key(|(time, value)| (*value, -*time));
+    let min = present.iter().min_by_key(|(time, value)| (*value, *time));
+    let max = present.iter().max_by_key(|(time, value)| (*value, -*time));
     let first = present.iter().min_by_key(|(time, value)| (*time, -*value));
     let last = present.iter().max_by_key(|(time, value)| (*time, *value));
     let sum: i64 = present.iter().map(|(_, value)| *value).sum();
-    let mut want = vec![Some((0, Value::Integer(present.len() as i64))), Some((0, Value::Integer(sum)))];
-    want.extend(
-        [least, greatest, first, last].map(|row| row.map(|(time, value)| (*time, Value::Integer(*value)))),
-    );
-    want
+    let mut expected = vec![Some((0, Value::Integer(present.len() as i64))), Some((0, Value::Integer(sum)))];
+    expected
+        .extend([min, max, first, last].map(|row| row.map(|(time, value)| (*time, Value::Integer(*value)))));
+    expected
 }
 
 fn check(series: &[Rows], window: Window, windows: &[i64], partials: &[PartialColumn]) {
@@ -58,11 +57,11 @@ fn check(series: &[Rows], window: Window, windows: &[i64], partials: &[PartialCo
     starts.dedup();
     assert_eq!(windows, starts);
     for (at, start) in starts.iter().enumerate() {
-        let got: Vec<Option<(i64, Value)>> = partials
+        let actual: Vec<Option<(i64, Value)>> = partials
             .iter()
             .map(|partial| Some((partial.times.get(at).copied().unwrap_or(0), partial.values.get(at)?)))
             .collect();
-        assert_eq!(got, naive(series, window, *start));
+        assert_eq!(actual, reference_aggregates(series, window, *start));
     }
     for (partial, is_first) in [(&partials[4], true), (&partials[5], false)] {
         let has_tie = |start: &i64| {
@@ -96,18 +95,18 @@ proptest! {
     fn aggregation_and_merge_match_reference(
         series in prop::collection::vec(rows_strategy(), 0..6),
         every in 1i64..40,
-        cut in 0usize..6,
+        split_index in 0usize..6,
     ) {
         let window = Window { every, offset: 3 };
         let (windows, partials) = build_table(&series, window).finish(false);
         check(&series, window, &windows, &partials);
 
-        let (left, right) = series.split_at(cut.min(series.len()));
+        let (left, right) = series.split_at(split_index.min(series.len()));
         let left = build_table(left, window).finish(false);
         let right = build_table(right, window).finish(true);
         let parts: [(&[i64], &[PartialColumn]); 2] = [(&left.0, &left.1), (&right.0, &right.1)];
-        let pace = YieldBudget::new();
-        let merged = merge_partials(&KINDS, false, &parts, &pace);
+        let yield_budget = YieldBudget::new();
+        let merged = merge_partials(&KINDS, false, &parts, &yield_budget);
         let (windows, partials) = futures_lite::future::block_on(merged);
         check(&series, window, &windows, &partials);
     }
@@ -149,8 +148,8 @@ fn strings_support_every_aggregate_except_sum() {
     table.add_rows(&[1, 3], &[column(FieldType::String, &[text("a"), text("c")])]);
     let (windows, partials) = table.finish(false);
     assert_eq!(windows, vec![9]);
-    let got: Vec<_> = partials.iter().map(|partial| partial.values.get(0)).collect();
-    assert_eq!(got, vec![Some(Value::Integer(4)), None, text("a"), text("c"), text("b"), text("c")]);
+    let actual: Vec<_> = partials.iter().map(|partial| partial.values.get(0)).collect();
+    assert_eq!(actual, vec![Some(Value::Integer(4)), None, text("a"), text("c"), text("b"), text("c")]);
 }
 
 #[test]

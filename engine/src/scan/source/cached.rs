@@ -11,7 +11,7 @@ use crate::shard::CacheView;
 
 impl<D: Disk> Sources<D> {
     /// Describes which part of a cached series to read.
-    pub(super) fn cache_part<'a>(&self, time: TimeRange, fields: &'a [Vec<u8>]) -> ReadSelection<'a> {
+    pub(super) fn cache_selection<'a>(&self, time: TimeRange, fields: &'a [Vec<u8>]) -> ReadSelection<'a> {
         ReadSelection { with_versions: self.has_versions, ..ReadSelection::new(time, Some(fields)) }
     }
 
@@ -28,58 +28,61 @@ impl<D: Disk> Sources<D> {
         let is_too_large = |rows: usize| rows > rows_max(fields.len());
         let lazy_block = |(time_min, time_max, rows)| {
             let body = BlockData::CachedLazy { position };
-            Block { time_min, time_max, rows, source, body }
+            Block { time_min, time_max, rows, source, data: body }
         };
         let (newest, oldest) = match hint {
             // The shortcut to the newest rows ignores versions, so it cannot be used here.
             Some(LimitHint { descending: true, .. }) if self.has_versions => (None, None),
             Some(LimitHint { rows, descending: true }) => (cache.newest(position, time, fields, rows), None),
             Some(LimitHint { rows, .. }) if !is_too_large(rows) => {
-                (None, cache.time_of_first(position, time, rows))
+                (None, cache.first_rows_cutoff(position, time, rows))
             }
             _ => (None, None),
         };
         let last = time.end.min(cache.time_range().end).saturating_sub(1);
         let row_count = cache.row_count(position);
         let (rows, rest) = match (newest, oldest) {
-            (Some(NewestRows { rows, older, rows_scanned }), _) => {
-                self.pace.consume(8 * rows_scanned as u64).await;
-                (Some(rows), Some((older.time_min, older.time_max, older.rows)))
+            (Some(NewestRows { rows, older: unlisted, rows_scanned }), _) => {
+                self.yield_budget.consume(8 * rows_scanned as u64).await;
+                (Some(rows), Some((unlisted.time_min, unlisted.time_max, unlisted.rows)))
             }
             (_, Some(until)) if until < last => {
                 let time = TimeRange::new(time.start, until + 1);
-                let part = self.cache_part(time, fields);
-                (cache.read(position, part, &self.pace).await, Some((until + 1, last, row_count)))
+                let selection = self.cache_selection(time, fields);
+                (
+                    cache.read(position, selection, &self.yield_budget).await,
+                    Some((until + 1, last, row_count)),
+                )
             }
             _ if is_too_large(row_count) => {
-                let spans = cache.spans(position, time, fields, &self.pace).await;
+                let spans = cache.spans(position, time, fields, &self.yield_budget).await;
                 return BlockListing {
                     blocks: spans.into_iter().map(lazy_block).collect(),
                     ..BlockListing::default()
                 };
             }
-            _ => (cache.read(position, self.cache_part(time, fields), &self.pace).await, None),
+            _ => (cache.read(position, self.cache_selection(time, fields), &self.yield_budget).await, None),
         };
         let cells = rows.as_ref().map_or(0, |rows| rows.len() * (rows.fields.len() + 1));
-        self.pace.consume(500 + 20 * cells as u64).await;
-        let (blocks, older) = match rest {
+        self.yield_budget.consume(500 + 20 * cells as u64).await;
+        let (blocks, unlisted) = match rest {
             // The rest is too large for one block. It is split when the cursor reaches it.
             Some((time_min, time_max, rows)) if is_too_large(rows) => {
                 (Vec::new(), Some(TimeRange::new(time_min, time_max.saturating_add(1))))
             }
             rest => (rest.into_iter().map(lazy_block).collect(), None),
         };
-        let mut listed = BlockListing { blocks, unlisted: older, masks: Vec::new() };
-        listed.blocks.extend(rows.and_then(|rows| {
+        let mut listing = BlockListing { blocks, unlisted, masks: Vec::new() };
+        listing.blocks.extend(rows.and_then(|rows| {
             Some(Block {
                 time_min: *rows.times.first()?,
                 time_max: *rows.times.last()?,
                 rows: rows.len(),
                 source,
-                body: BlockData::Cached(Rc::new(rows)),
+                data: BlockData::Cached(Rc::new(rows)),
             })
         }));
-        listed.blocks.sort_unstable_by_key(|block| block.time_min);
-        listed
+        listing.blocks.sort_unstable_by_key(|block| block.time_min);
+        listing
     }
 }

@@ -15,7 +15,7 @@ use std::rc::Rc;
 
 use hashbrown::HashMap;
 
-use self::series::{Feed, MirrorFile};
+use self::series::{MirrorFile, SeriesInput};
 use super::select::matching_positions;
 use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
@@ -77,13 +77,13 @@ impl<D: Disk> ShardSources<D> {
             let mut files = Vec::with_capacity(view.files.len());
             for file in view.files.iter().filter(|file| file.time_range().overlaps(&time)) {
                 let id = file.entry.id;
-                let masking: Vec<Rc<Tombstone>> =
+                let tombstones: Vec<Rc<Tombstone>> =
                     view.tombstones.iter().filter(|tombstone| tombstone.masks_file(id)).cloned().collect();
                 let reader = file.reader().await?;
                 let meta = *reader.meta();
-                let masks: Option<Masks> = (!masking.is_empty()).then(|| {
+                let masks: Option<Masks> = (!tombstones.is_empty()).then(|| {
                     Rc::new(move |key: &[u8]| {
-                        masks(&masking, id, key).map(|mask| mask.for_file(&meta)).collect()
+                        masks(&tombstones, id, key).map(|mask| mask.for_file(&meta)).collect()
                     }) as Masks
                 });
                 files.push(FileSource { reader, masks, pinned: Some(file.clone()) });
@@ -100,7 +100,7 @@ impl<D: Disk> FileSource<D> {
         file_span(&self.reader)
     }
 
-    fn masks_of(&self, key: &[u8]) -> Vec<Mask> {
+    fn masks_for_series(&self, key: &[u8]) -> Vec<Mask> {
         self.masks.as_ref().map_or_else(Vec::new, |masks| masks(key))
     }
 }
@@ -115,10 +115,10 @@ pub(crate) struct Occurrence {
 
 /// A series and its location in each source, oldest source first.
 #[derive(Debug, Clone)]
-pub(crate) struct FoundSeries {
+pub(crate) struct MatchedSeries {
     /// The canonical series key.
     pub key: Vec<u8>,
-    pub occurrences: Vec<SeriesLocation>,
+    pub locations: Vec<SeriesLocation>,
 }
 
 /// The location of a series in one source.
@@ -129,20 +129,20 @@ pub(crate) struct SeriesLocation {
     pub blocks: Option<LazyBlockList>,
 }
 
-impl FoundSeries {
+impl MatchedSeries {
     /// Returns the memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.key.len() + 64 + size_of::<SeriesLocation>() * self.occurrences.len() + self.blocks_bytes()
+        self.key.len() + 64 + size_of::<SeriesLocation>() * self.locations.len() + self.blocks_bytes()
     }
 
     /// Returns the part of [`bytes`](Self::bytes) that [`drop_blocks`](Self::drop_blocks) frees.
     pub(crate) fn blocks_bytes(&self) -> usize {
-        self.occurrences.iter().filter_map(|found| found.blocks.as_ref()).map(LazyBlockList::bytes).sum()
+        self.locations.iter().filter_map(|location| location.blocks.as_ref()).map(LazyBlockList::bytes).sum()
     }
 
     /// Drops the block indexes. They are looked up again when needed.
     pub(crate) fn drop_blocks(&mut self) {
-        self.occurrences.iter_mut().for_each(|found| found.blocks = None);
+        self.locations.iter_mut().for_each(|location| location.blocks = None);
     }
 }
 
@@ -153,7 +153,7 @@ pub(crate) struct Block {
     pub time_max: i64,
     pub rows: usize,
     source: u32,
-    body: BlockData,
+    data: BlockData,
 }
 
 #[derive(Debug, Clone)]
@@ -208,7 +208,7 @@ pub(crate) struct ColumnStats {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AccessPattern {
     /// All blocks.
-    Everything,
+    All,
     /// Usually only the oldest blocks, or none at all.
     Oldest,
     Newest,
@@ -229,10 +229,10 @@ const LIST_NEWEST_NS: u64 = 2_000;
 /// The files and caches that one scan reads. See the module documentation.
 pub(crate) struct Sources<D: Disk> {
     measurement: Vec<u8>,
-    list: Vec<Source<D>>,
+    sources: Vec<Source<D>>,
     /// True if any file stores row versions, which resolve conflicts between rows with equal timestamps.
     has_versions: bool,
-    pub pace: YieldBudget,
+    pub yield_budget: YieldBudget,
 }
 
 enum Source<D: Disk> {
@@ -252,7 +252,7 @@ impl<D: Disk> Sources<D> {
         measurement: &[u8],
         time: TimeRange,
     ) -> Result<Self> {
-        let (mut list, pace) = (Vec::new(), YieldBudget::new());
+        let (mut list, yield_budget) = (Vec::new(), YieldBudget::new());
         for shard in shards {
             for file in shard.files {
                 if !file.span().overlaps(&time) {
@@ -264,10 +264,10 @@ impl<D: Disk> Sources<D> {
                 }
                 let mut fields: HashMap<Vec<u8>, Vec<FieldId>> = HashMap::new();
                 let mut names = HashMap::new();
-                for (number, name, _) in schema.columns_of(measurement) {
-                    fields.entry(name.to_vec()).or_default().push(number);
-                    names.insert(number, name.to_vec());
-                    pace.consume(FIELD_NS).await;
+                for (field_id, name, _) in schema.columns_of(measurement) {
+                    fields.entry(name.to_vec()).or_default().push(field_id);
+                    names.insert(field_id, name.to_vec());
+                    yield_budget.consume(FIELD_NS).await;
                 }
                 list.push(Source::File { file, fields, names });
             }
@@ -279,7 +279,7 @@ impl<D: Disk> Sources<D> {
             Source::File { file, .. } => file.reader.meta().has_versions,
             Source::Cache(_) => false,
         });
-        Ok(Self { measurement: measurement.to_vec(), list, has_versions, pace })
+        Ok(Self { measurement: measurement.to_vec(), sources: list, has_versions, yield_budget })
     }
 
     /// Returns a stream of the measurement's series that match the filter, in key order.
@@ -289,16 +289,16 @@ impl<D: Disk> Sources<D> {
         access: AccessPattern,
     ) -> Result<SeriesStream<D>> {
         let matcher = TagMatcher::optional(filter)?;
-        let mut feeds: Vec<Feed<D>> = self.list.iter().map(|_| Feed::End).collect();
-        let mut mirrors: Vec<Vec<MirrorFile>> = vec![Vec::new(); self.list.len()];
+        let mut inputs: Vec<SeriesInput<D>> = self.sources.iter().map(|_| SeriesInput::End).collect();
+        let mut mirrors: Vec<Vec<MirrorFile>> = vec![Vec::new(); self.sources.len()];
         // The files whose keys are scanned, and their key sets.
         let mut scanned: Vec<(usize, KeySet)> = Vec::new();
         for at in self.access_order(access) {
-            let file = match &self.list[at] {
+            let file = match &self.sources[at] {
                 Source::Cache(cache) => {
-                    let sorted = cache.sorted(&self.pace).await;
+                    let sorted = cache.sorted(&self.yield_budget).await;
                     let positions = cache.measurement_series(&sorted, &self.measurement);
-                    feeds[at] = Feed::Cache { positions, next: 0 };
+                    inputs[at] = SeriesInput::Cache { positions, next: 0 };
                     continue;
                 }
                 Source::File { file, .. } => file,
@@ -312,26 +312,28 @@ impl<D: Disk> Sources<D> {
                 mirrors[*other].push(mirror);
                 continue;
             }
-            feeds[at] = match matching_positions(&file.reader, &self.measurement, filter, &self.pace).await? {
-                None => Feed::all_series(file, &self.measurement, set),
-                Some(positions) => Feed::Selected { positions, next: 0, keys: VecDeque::new() },
+            inputs[at] = match matching_positions(&file.reader, &self.measurement, filter, &self.yield_budget)
+                .await?
+            {
+                None => SeriesInput::all_series(file, &self.measurement, set),
+                Some(positions) => SeriesInput::Selected { positions, next: 0, keys: VecDeque::new() },
             };
             // Scanning the keys also finds the blocks. If all blocks are needed, scanning each file is
             // cheaper than one lookup per series, so the file gets no mirrors.
             if let Some(set) = set
-                && (access != AccessPattern::Everything || matches!(feeds[at], Feed::Selected { .. }))
+                && (access != AccessPattern::All || matches!(inputs[at], SeriesInput::Selected { .. }))
             {
                 scanned.push((at, set));
             }
         }
-        SeriesStream::open(self, feeds, mirrors, matcher).await
+        SeriesStream::open(self, inputs, mirrors, matcher).await
     }
 
     /// Returns the source indexes, starting with the sources that will be read first.
     fn access_order(&self, access: AccessPattern) -> Vec<usize> {
-        let mut order: Vec<usize> = (0..self.list.len()).collect();
+        let mut order: Vec<usize> = (0..self.sources.len()).collect();
         if access == AccessPattern::Newest {
-            order.sort_by_key(|&at| match &self.list[at] {
+            order.sort_by_key(|&at| match &self.sources[at] {
                 Source::File { file, .. } => Reverse(file.span().end),
                 Source::Cache(_) => Reverse(i64::MAX),
             });
@@ -341,7 +343,7 @@ impl<D: Disk> Sources<D> {
 
     /// Returns a range that contains all rows of the occurrence.
     pub(crate) fn span(&self, occurrence: Occurrence) -> TimeRange {
-        match &self.list[occurrence.source as usize] {
+        match &self.sources[occurrence.source as usize] {
             Source::Cache(cache) => cache.time_range(),
             Source::File { file, .. } => file.span(),
         }
@@ -349,7 +351,7 @@ impl<D: Disk> Sources<D> {
 
     /// Lists the blocks of an occurrence that overlap `time`. Blocks beyond the rows in `hint` may be
     /// omitted.
-    pub(crate) async fn list(
+    pub(crate) async fn list_blocks(
         &self,
         location: &SeriesLocation,
         key: &[u8],
@@ -358,49 +360,49 @@ impl<D: Disk> Sources<D> {
         hint: Option<LimitHint>,
     ) -> Result<BlockListing> {
         let Occurrence { source, position } = location.occurrence;
-        match &self.list[source as usize] {
+        match &self.sources[source as usize] {
             Source::Cache(cache) => {
                 Ok(self.list_cached(cache, location.occurrence, field_names, time, hint).await)
             }
             Source::File { file, .. } => {
                 let newest = hint.filter(|hint| hint.descending).map(|hint| hint.rows);
                 let mut older = None;
-                let found: Rc<[BlockEntry]> = match (&location.blocks, newest) {
+                let entries: Rc<[BlockEntry]> = match (&location.blocks, newest) {
                     (Some(lazy_blocks), Some(rows)) => {
                         let newest = file.reader.list_newest_blocks(lazy_blocks, time, rows).await?;
-                        self.pace.consume(LIST_NEWEST_NS).await;
+                        self.yield_budget.consume(LIST_NEWEST_NS).await;
                         older = newest.older;
                         newest.blocks.into()
                     }
                     (Some(lazy_blocks), None) => {
                         let blocks = file.reader.list_blocks(lazy_blocks, time).await?;
-                        self.pace.consume(LIST_BLOCK_NS * blocks.len() as u64).await;
+                        self.yield_budget.consume(LIST_BLOCK_NS * blocks.len() as u64).await;
                         blocks.into()
                     }
                     (None, _) => {
-                        self.pace.consume(5_000).await;
+                        self.yield_budget.consume(5_000).await;
                         let series = file.reader.series_at(position, time).await?;
                         series.map(|series| series.blocks.into()).unwrap_or_default()
                     }
                 };
-                let first = found.iter().position(|entry| entry.overlaps(&time)).unwrap_or(found.len());
+                let first = entries.iter().position(|entry| entry.overlaps(&time)).unwrap_or(entries.len());
                 let end =
-                    found.iter().rposition(|entry| entry.overlaps(&time)).map_or(first, |last| last + 1);
+                    entries.iter().rposition(|entry| entry.overlaps(&time)).map_or(first, |last| last + 1);
                 let blocks = (first..end)
                     .map(|at| Block {
-                        time_min: found[at].min_time,
-                        time_max: found[at].max_time,
-                        rows: found[at].rows as usize,
+                        time_min: entries[at].min_time,
+                        time_max: entries[at].max_time,
+                        rows: entries[at].rows as usize,
                         source,
-                        body: BlockData::File {
-                            entries: found.clone(),
+                        data: BlockData::File {
+                            entries: entries.clone(),
                             at: at as u32,
                             end: end as u32,
                             summaries: OnceCell::new(),
                         },
                     })
                     .collect();
-                Ok(BlockListing { blocks, unlisted: older, masks: file.masks_of(key) })
+                Ok(BlockListing { blocks, unlisted: older, masks: file.masks_for_series(key) })
             }
         }
     }
@@ -409,7 +411,7 @@ impl<D: Disk> Sources<D> {
     /// `Some(None)` if the block does not have the column.
     pub(crate) fn column_stats(&self, block: &Block, field: &[u8]) -> Option<Option<ColumnStats>> {
         let (BlockData::File { entries, at, summaries, .. }, Source::File { file, fields, .. }) =
-            (&block.body, &self.list[block.source as usize])
+            (&block.data, &self.sources[block.source as usize])
         else {
             return None;
         };
@@ -424,13 +426,13 @@ impl<D: Disk> Sources<D> {
                 summaries.get_or_init(|| decoded.into())
             }
         };
-        let mut found = ids.iter().flat_map(|number| {
-            let first = summaries.partition_point(|summary| summary.field < *number);
-            summaries[first..].iter().take_while(move |summary| summary.field == *number)
+        let mut field_summaries = ids.iter().flat_map(|field_id| {
+            let first = summaries.partition_point(|summary| summary.field < *field_id);
+            summaries[first..].iter().take_while(move |summary| summary.field == *field_id)
         });
-        let Some(summary) = found.next() else { return Some(None) };
+        let Some(summary) = field_summaries.next() else { return Some(None) };
         // If the field has several types in this block, the rows must be read.
-        if found.next().is_some() { None } else { Some(Some(ColumnStats::from_summary(summary))) }
+        if field_summaries.next().is_some() { None } else { Some(Some(ColumnStats::from_summary(summary))) }
     }
 
     /// Returns the first or last value of a column of an unread file block, provided that every row has a
@@ -446,7 +448,7 @@ impl<D: Disk> Sources<D> {
 
     /// Returns the first or last row of a block whose rows were already copied from the cache.
     pub(crate) fn cached_edge_row(&self, block: &Block, is_last: bool) -> Option<Rows> {
-        let BlockData::Cached(rows) = &block.body else { return None };
+        let BlockData::Cached(rows) = &block.data else { return None };
         let at = if is_last { rows.len().checked_sub(1)? } else { 0 };
         Some(rows.slice(at, at + 1))
     }
@@ -482,7 +484,9 @@ impl<D: Disk> Sources<D> {
     /// Reads the given fields of a block.
     pub(crate) async fn read(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
         let rows = self.read_block(block, field_names).await?;
-        self.pace.consume((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1)).await;
+        self.yield_budget
+            .consume((COLUMN_READ_NS + rows.len() as u64) * (rows.columns.len() as u64 + 1))
+            .await;
         Ok(rows)
     }
 
@@ -492,21 +496,22 @@ impl<D: Disk> Sources<D> {
         if !self.has_versions {
             return self.read(block, field_names).await;
         }
-        let mut rows = self.read(block, &[field_names, &versions::names_for(field_names)].concat()).await?;
-        if let Source::File { file, .. } = &self.list[block.source as usize] {
-            rows.set_version_floor(file.pinned.as_ref().map_or((0, 0), |held| held.entry.floor));
+        let mut rows =
+            self.read(block, &[field_names, &versions::column_names_for(field_names)].concat()).await?;
+        if let Source::File { file, .. } = &self.sources[block.source as usize] {
+            rows.set_version_floor(file.pinned.as_ref().map_or((0, 0), |shard_file| shard_file.entry.floor));
         }
         Ok(rows)
     }
 
     async fn read_block(&self, block: &Block, field_names: &[Vec<u8>]) -> Result<Rows> {
-        match (&block.body, &self.list[block.source as usize]) {
+        match (&block.data, &self.sources[block.source as usize]) {
             (BlockData::Cached(rows), _) => Ok(Rows::clone(rows)),
             (BlockData::CachedLazy { position }, Source::Cache(cache)) => {
                 let time = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
-                let part = self.cache_part(time, field_names);
-                let rows = cache.read(*position, part, &self.pace).await.unwrap_or_default();
-                self.pace.consume(500 + 20 * (rows.len() * (rows.fields.len() + 1)) as u64).await;
+                let selection = self.cache_selection(time, field_names);
+                let rows = cache.read(*position, selection, &self.yield_budget).await.unwrap_or_default();
+                self.yield_budget.consume(500 + 20 * (rows.len() * (rows.fields.len() + 1)) as u64).await;
                 Ok(rows)
             }
             (BlockData::File { entries, at, end, .. }, Source::File { file, fields, names }) => {
@@ -514,11 +519,12 @@ impl<D: Disk> Sources<D> {
                     field_names.iter().filter_map(|name| fields.get(name)).flatten().copied().collect();
                 ids.sort_unstable();
                 let blocks = &entries[*at as usize..*end as usize];
-                let read = file.reader.read_with_prefetch(blocks, ColumnSelection::Fields(&ids)).await?;
-                self.pace.consume(COLUMN_READ_NS * read.columns.len() as u64).await;
-                let mut rows = Rows { times: read.times, fields: Vec::new(), columns: Vec::new() };
-                for (number, column) in read.columns {
-                    let Some(name) = names.get(&number) else { continue };
+                let block_rows =
+                    file.reader.read_with_prefetch(blocks, ColumnSelection::Fields(&ids)).await?;
+                self.yield_budget.consume(COLUMN_READ_NS * block_rows.columns.len() as u64).await;
+                let mut rows = Rows { times: block_rows.times, fields: Vec::new(), columns: Vec::new() };
+                for (field_id, column) in block_rows.columns {
+                    let Some(name) = names.get(&field_id) else { continue };
                     rows.fields.push(Field { name: name.clone(), field_type: column.field_type() });
                     rows.columns.push(column);
                 }
@@ -530,31 +536,36 @@ impl<D: Disk> Sources<D> {
     }
 
     pub(crate) fn file_count(&self) -> u64 {
-        self.list.iter().filter(|source| matches!(source, Source::File { .. })).count() as u64
+        self.sources.iter().filter(|source| matches!(source, Source::File { .. })).count() as u64
     }
 
     /// Returns whether any file has tombstones.
     pub(crate) fn has_masks(&self) -> bool {
-        self.list.iter().any(|source| matches!(source, Source::File { file, .. } if file.masks.is_some()))
+        self.sources.iter().any(|source| matches!(source, Source::File { file, .. } if file.masks.is_some()))
     }
 
     /// Returns the number of rows that a series has in caches.
-    pub(crate) fn cached_rows(&self, series: &FoundSeries) -> u64 {
-        let rows =
-            series.occurrences.iter().map(|found| match &self.list[found.occurrence.source as usize] {
-                Source::Cache(cache) => cache.row_count(found.occurrence.position) as u64,
+    pub(crate) fn cached_rows(&self, series: &MatchedSeries) -> u64 {
+        let rows = series.locations.iter().map(|location| {
+            match &self.sources[location.occurrence.source as usize] {
+                Source::Cache(cache) => cache.row_count(location.occurrence.position) as u64,
                 Source::File { .. } => 0,
-            });
+            }
+        });
         rows.sum()
     }
 
     /// Returns the number and total size of the series' blocks within `time`, for each file that has the
     /// series.
-    pub(crate) async fn file_blocks(&self, series: &FoundSeries, time: TimeRange) -> Result<Vec<(u64, u64)>> {
+    pub(crate) async fn file_blocks(
+        &self,
+        series: &MatchedSeries,
+        time: TimeRange,
+    ) -> Result<Vec<(u64, u64)>> {
         let mut counts = Vec::new();
-        for found in &series.occurrences {
-            if let Source::File { .. } = &self.list[found.occurrence.source as usize] {
-                let blocks = self.list(found, &series.key, &[], time, None).await?.blocks;
+        for location in &series.locations {
+            if let Source::File { .. } = &self.sources[location.occurrence.source as usize] {
+                let blocks = self.list_blocks(location, &series.key, &[], time, None).await?.blocks;
                 counts.push((blocks.len() as u64, blocks.iter().map(Block::file_bytes).sum()));
             }
         }
@@ -562,15 +573,15 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Calls `visit` with the key of every series of the measurement that has rows in a cache.
-    pub(crate) async fn each_cached_key(&self, mut each: impl FnMut(&[u8])) {
-        for source in &self.list {
+    pub(crate) async fn for_each_cached_key(&self, mut visit: impl FnMut(&[u8])) {
+        for source in &self.sources {
             let Source::Cache(cache) = source else { continue };
-            let sorted = cache.sorted(&self.pace).await;
+            let sorted = cache.sorted(&self.yield_budget).await;
             for position in cache.measurement_series(&sorted, &self.measurement) {
                 if cache.row_count(position) > 0 {
-                    cache.with_key(position, &mut each);
+                    cache.with_key(position, &mut visit);
                 }
-                self.pace.consume(200).await;
+                self.yield_budget.consume(200).await;
             }
         }
     }
@@ -579,16 +590,16 @@ impl<D: Disk> Sources<D> {
     /// across files.
     pub(crate) async fn tag_values_of_files(&self, key: &[u8], max: usize) -> Result<Vec<Vec<u8>>> {
         let mut values = Vec::new();
-        for source in &self.list {
+        for source in &self.sources {
             let Source::File { file, .. } = source else { continue };
-            let mut found = file.reader.tag_values(&self.measurement, key).await?;
+            let mut cursor = file.reader.tag_values(&self.measurement, key).await?;
             let mut count = 0;
             while count < max
-                && let Some(value) = found.next().await?
+                && let Some(value) = cursor.next().await?
             {
                 values.push(value.to_vec());
                 count += 1;
-                self.pace.consume(100).await;
+                self.yield_budget.consume(100).await;
             }
         }
         Ok(values)
@@ -598,15 +609,15 @@ impl<D: Disk> Sources<D> {
 impl Block {
     /// Returns the block's rows if they are already in memory, or else the block itself.
     pub(crate) fn into_rows(self) -> std::result::Result<Rows, Self> {
-        match self.body {
+        match self.data {
             BlockData::Cached(rows) => Ok(Rc::unwrap_or_clone(rows)),
-            body => Err(Self { body, ..self }),
+            body => Err(Self { data: body, ..self }),
         }
     }
 
     /// Returns the size of the block on disk, or 0 for a cache block.
     pub(crate) fn file_bytes(&self) -> u64 {
-        match &self.body {
+        match &self.data {
             BlockData::Cached(_) | BlockData::CachedLazy { .. } => 0,
             BlockData::File { entries, at, .. } => entries[*at as usize].data_length,
         }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Block, BlockData, FoundSeries, Source, Sources};
+use super::{Block, BlockData, MatchedSeries, Source, Sources};
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
 use crate::error::Result;
@@ -22,17 +22,17 @@ enum Remaining {
 
 impl<D: Disk> Sources<D> {
     /// Returns whether the series has a row that is not deleted.
-    pub(crate) async fn is_alive(&self, series: &FoundSeries) -> Result<bool> {
-        for found in &series.occurrences {
-            let Source::File { file, .. } = &self.list[found.occurrence.source as usize] else {
+    pub(crate) async fn has_live_rows(&self, series: &MatchedSeries) -> Result<bool> {
+        for location in &series.locations {
+            let Source::File { file, .. } = &self.sources[location.occurrence.source as usize] else {
                 return Ok(true);
             };
-            if file.masks_of(&series.key).is_empty() {
+            if file.masks_for_series(&series.key).is_empty() {
                 return Ok(true);
             }
-            let listed = self.list(found, &series.key, &[], TimeRange::ALL, None).await?;
-            for block in &listed.blocks {
-                if !matches!(self.remaining(block, &listed.masks).await?, Remaining::Nothing) {
+            let listing = self.list_blocks(location, &series.key, &[], TimeRange::ALL, None).await?;
+            for block in &listing.blocks {
+                if !matches!(self.remaining(block, &listing.masks).await?, Remaining::Nothing) {
                     return Ok(true);
                 }
             }
@@ -44,7 +44,7 @@ impl<D: Disk> Sources<D> {
     /// remains, all of its fields are added.
     pub(crate) async fn add_remaining_fields(
         &self,
-        series: &FoundSeries,
+        series: &MatchedSeries,
         fields: &mut BTreeSet<(Vec<u8>, FieldType)>,
     ) -> Result<()> {
         let mut add = |name: &Vec<u8>, field_type| {
@@ -52,17 +52,17 @@ impl<D: Disk> Sources<D> {
                 fields.insert((name.clone(), field_type));
             }
         };
-        for found in &series.occurrences {
-            let Source::File { file, names, .. } = &self.list[found.occurrence.source as usize] else {
+        for location in &series.locations {
+            let Source::File { file, names, .. } = &self.sources[location.occurrence.source as usize] else {
                 continue;
             };
             if file.masks.is_none() {
                 continue;
             }
-            let listed = self.list(found, &series.key, &[], TimeRange::ALL, None).await?;
-            for block in &listed.blocks {
-                let BlockData::File { entries, at, .. } = &block.body else { continue };
-                match self.remaining(block, &listed.masks).await? {
+            let listing = self.list_blocks(location, &series.key, &[], TimeRange::ALL, None).await?;
+            for block in &listing.blocks {
+                let BlockData::File { entries, at, .. } = &block.data else { continue };
+                match self.remaining(block, &listing.masks).await? {
                     Remaining::Nothing => {}
                     Remaining::Edge => {
                         for summary in file.reader.summaries(&entries[*at as usize])? {
@@ -94,7 +94,7 @@ impl<D: Disk> Sources<D> {
         if masks.iter().any(covers) {
             return Ok(Remaining::Nothing);
         }
-        let Source::File { fields, .. } = &self.list[block.source as usize] else {
+        let Source::File { fields, .. } = &self.sources[block.source as usize] else {
             return Ok(Remaining::Edge);
         };
         let mut rows = self.read(block, &fields.keys().cloned().collect::<Vec<_>>()).await?;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::iter;
 
-use super::{FileSource, FoundSeries, Occurrence, SeriesLocation, Source, Sources};
+use super::{FileSource, MatchedSeries, Occurrence, SeriesLocation, Source, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::SeriesPosition;
@@ -16,7 +16,7 @@ use crate::tsm::{KeySet, KeySetBuilder, SeriesCursor, SeriesEntry};
 
 /// A stream of series in key order, returned by [`Sources::series`].
 pub(crate) struct SeriesStream<D: Disk> {
-    feeds: Vec<Feed<D>>,
+    inputs: Vec<SeriesInput<D>>,
     /// For each source, the files that have the same series.
     mirrors: Vec<Vec<MirrorFile>>,
     matcher: TagMatcher,
@@ -47,7 +47,7 @@ impl MirrorFile {
 }
 
 /// The remaining series of one source.
-pub(super) enum Feed<D: Disk> {
+pub(super) enum SeriesInput<D: Disk> {
     Cache {
         positions: Vec<SeriesPosition>,
         next: usize,
@@ -56,11 +56,11 @@ pub(super) enum Feed<D: Disk> {
     All {
         cursor: Box<SeriesCursor<D>>,
         /// The key of the series without tags, until the cursor has checked for it.
-        bare: Option<Vec<u8>>,
+        untagged_key: Option<Vec<u8>>,
         /// The measurement followed by a comma, which is the prefix of all other keys.
         prefix: Vec<u8>,
         /// Computes the file's key set during the scan, if it is not known yet.
-        walk: Option<Box<KeySetBuilder>>,
+        key_set_builder: Option<Box<KeySetBuilder>>,
     },
     /// Series selected through the postings. Their keys are read in batches.
     Selected {
@@ -74,14 +74,23 @@ pub(super) enum Feed<D: Disk> {
 /// Number of keys read per batch for selected positions, roughly the series of one index page.
 const KEY_BATCH_SIZE: usize = 128;
 
-impl<D: Disk> Feed<D> {
-    pub(super) fn all_series(file: &FileSource<D>, measurement: &[u8], known: Option<KeySet>) -> Self {
+impl<D: Disk> SeriesInput<D> {
+    pub(super) fn all_series(
+        file: &FileSource<D>,
+        measurement: &[u8],
+        cached_key_set: Option<KeySet>,
+    ) -> Self {
         let mut prefix = Vec::new();
         series_key::escape_measurement_into(&mut prefix, measurement);
-        let bare = prefix.clone();
+        let untagged_key = prefix.clone();
         prefix.push(b',');
-        let walk = known.is_none().then(Box::default);
-        Self::All { cursor: Box::new(file.reader.cursor(&bare)), bare: Some(bare), prefix, walk }
+        let key_set_builder = cached_key_set.is_none().then(Box::default);
+        Self::All {
+            cursor: Box::new(file.reader.cursor(&untagged_key)),
+            untagged_key: Some(untagged_key),
+            prefix,
+            key_set_builder,
+        }
     }
 }
 
@@ -89,50 +98,50 @@ impl<D: Disk> SeriesStream<D> {
     /// Creates the stream and looks up the first series of every source.
     pub(super) async fn open(
         sources: &Sources<D>,
-        feeds: Vec<Feed<D>>,
+        inputs: Vec<SeriesInput<D>>,
         mirrors: Vec<Vec<MirrorFile>>,
         matcher: TagMatcher,
     ) -> Result<Self> {
         let match_cost = matcher.cost();
         let (heads, entry) = Default::default();
-        let mut stream = Self { feeds, mirrors, matcher, match_cost, heads, entry };
-        for source in 0..sources.list.len() {
+        let mut stream = Self { inputs, mirrors, matcher, match_cost, heads, entry };
+        for source in 0..sources.sources.len() {
             stream.advance(sources, source as u32).await?;
         }
         Ok(stream)
     }
 
-    pub(crate) async fn next(&mut self, sources: &Sources<D>) -> Result<Option<FoundSeries>> {
-        let Some((key, mut occurrences)) = self.heads.pop_first() else { return Ok(None) };
-        for found in &occurrences {
-            let source = found.occurrence.source;
-            if !matches!(self.feeds[source as usize], Feed::End) {
+    pub(crate) async fn next(&mut self, sources: &Sources<D>) -> Result<Option<MatchedSeries>> {
+        let Some((key, mut locations)) = self.heads.pop_first() else { return Ok(None) };
+        for location in &locations {
+            let source = location.occurrence.source;
+            if !matches!(self.inputs[source as usize], SeriesInput::End) {
                 self.advance(sources, source).await?;
             }
         }
-        occurrences.sort_unstable_by_key(|found| found.occurrence);
-        Ok(Some(FoundSeries { key, occurrences }))
+        locations.sort_unstable_by_key(|location| location.occurrence);
+        Ok(Some(MatchedSeries { key, locations }))
     }
 
     /// Adds the next matching series of a source to `heads`.
     async fn advance(&mut self, sources: &Sources<D>, source: u32) -> Result<()> {
-        let feed = &mut self.feeds[source as usize];
+        let input = &mut self.inputs[source as usize];
         let mirrors = &self.mirrors[source as usize];
-        match (&sources.list[source as usize], &mut *feed) {
-            (Source::Cache(cache), Feed::Cache { positions, next }) => {
+        match (&sources.sources[source as usize], &mut *input) {
+            (Source::Cache(cache), SeriesInput::Cache { positions, next }) => {
                 while let Some(&position) = positions.get(*next) {
                     *next += 1;
-                    self.match_cost.charge(&sources.pace, 300).await;
+                    self.match_cost.charge(&sources.yield_budget, 300).await;
                     if cache.row_count(position) == 0 {
                         continue;
                     }
                     let occurrence = Occurrence { source, position };
-                    let found = SeriesLocation { occurrence, blocks: None };
+                    let location = SeriesLocation { occurrence, blocks: None };
                     let (matcher, heads) = (&self.matcher, &mut self.heads);
                     let is_match = cache.with_key(position, |key| {
                         let is_match = matcher.matches_key(key);
                         if is_match {
-                            add_head(heads, key, found, &[]);
+                            add_head(heads, key, location, &[]);
                         }
                         is_match
                     });
@@ -141,18 +150,23 @@ impl<D: Disk> SeriesStream<D> {
                     }
                 }
             }
-            (Source::File { file, .. }, Feed::All { cursor, bare, prefix, walk }) => loop {
-                self.match_cost.charge(&sources.pace, 500).await;
+            (
+                Source::File { file, .. },
+                SeriesInput::All { cursor, untagged_key, prefix, key_set_builder },
+            ) => loop {
+                self.match_cost.charge(&sources.yield_budget, 500).await;
                 let series = &mut self.entry;
                 let next = cursor.next_lazy(series).await?;
-                let is_ended = next.is_none() || (bare.is_none() && !series.key.starts_with(prefix));
-                let Some(unlisted) = next.filter(|_| !is_ended) else {
-                    if let Some(set) = walk.take().and_then(|walk| walk.finish()) {
+                let is_ended = next.is_none() || (untagged_key.is_none() && !series.key.starts_with(prefix));
+                let Some(lazy_blocks) = next.filter(|_| !is_ended) else {
+                    if let Some(set) =
+                        key_set_builder.take().and_then(|key_set_builder| key_set_builder.finish())
+                    {
                         file.reader.cache_key_set(&sources.measurement, set);
                     }
                     break;
                 };
-                if let Some(bare_key) = bare.take() {
+                if let Some(bare_key) = untagged_key.take() {
                     // Other measurements (`m!`) may sort between `m` and `m,…`.
                     if series.key != bare_key && !series.key.starts_with(prefix) {
                         **cursor = file.reader.cursor(prefix);
@@ -162,21 +176,21 @@ impl<D: Disk> SeriesStream<D> {
                         **cursor = file.reader.cursor(prefix);
                     }
                 }
-                if let Some(walk) = walk {
-                    walk.add(series.position, &series.key);
+                if let Some(key_set_builder) = key_set_builder {
+                    key_set_builder.add(series.position, &series.key);
                 }
                 if self.matcher.matches_key(&series.key) {
                     let occurrence = Occurrence { source, position: series.position };
-                    let found = SeriesLocation { occurrence, blocks: Some(unlisted) };
-                    add_head(&mut self.heads, &series.key, found, mirrors);
+                    let location = SeriesLocation { occurrence, blocks: Some(lazy_blocks) };
+                    add_head(&mut self.heads, &series.key, location, mirrors);
                     return Ok(());
                 }
             },
-            (Source::File { file, .. }, Feed::Selected { positions, next, keys }) => {
+            (Source::File { file, .. }, SeriesInput::Selected { positions, next, keys }) => {
                 if keys.is_empty() && *next < positions.len() {
                     let batch = &positions[*next..positions.len().min(*next + KEY_BATCH_SIZE)];
                     *keys = file.reader.keys_at(batch).await?.into();
-                    sources.pace.consume(100 * batch.len() as u64).await;
+                    sources.yield_budget.consume(100 * batch.len() as u64).await;
                 }
                 if let Some(key) = keys.pop_front() {
                     let occurrence = Occurrence { source, position: positions[*next] };
@@ -187,7 +201,7 @@ impl<D: Disk> SeriesStream<D> {
             }
             _ => {}
         }
-        *feed = Feed::End;
+        *input = SeriesInput::End;
         Ok(())
     }
 }
@@ -195,15 +209,15 @@ impl<D: Disk> SeriesStream<D> {
 fn add_head(
     heads: &mut BTreeMap<Vec<u8>, Vec<SeriesLocation>>,
     key: &[u8],
-    found: SeriesLocation,
+    location: SeriesLocation,
     mirrors: &[MirrorFile],
 ) {
-    let position = found.occurrence.position;
-    let all = iter::once(found).chain(mirrors.iter().map(|mirror| mirror.locate(position)));
+    let position = location.occurrence.position;
+    let locations = iter::once(location).chain(mirrors.iter().map(|mirror| mirror.locate(position)));
     match heads.get_mut(key) {
-        Some(known) => known.extend(all),
+        Some(existing) => existing.extend(locations),
         None => {
-            heads.insert(key.to_vec(), all.collect());
+            heads.insert(key.to_vec(), locations.collect());
         }
     }
 }

@@ -47,24 +47,24 @@ async fn write_file(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource
 async fn collect_series(
     sources: &Sources<SimDisk>,
     filter: Option<&TagFilter>,
-    reads: AccessPattern,
+    access_pattern: AccessPattern,
 ) -> Vec<(Vec<u8>, Vec<(u32, Option<Value>)>)> {
-    let mut stream = sources.series(filter, reads).await.expect("failed to open the series stream");
-    let mut all = Vec::new();
+    let mut stream = sources.series(filter, access_pattern).await.expect("failed to open the series stream");
+    let mut results = Vec::new();
     while let Some(series) = stream.next(sources).await.expect("failed to read the next series") {
         let mut values = Vec::new();
-        for found in &series.occurrences {
-            let wanted = [b"f".to_vec()];
+        for location in &series.locations {
+            let field_names = [b"f".to_vec()];
             let listed = sources
-                .list(found, &series.key, &wanted, TimeRange::ALL, None)
+                .list_blocks(location, &series.key, &field_names, TimeRange::ALL, None)
                 .await
                 .expect("failed to list blocks");
-            let rows = sources.read(&listed.blocks[0], &wanted).await.expect("failed to read a block");
-            values.push((found.occurrence.source, rows.columns[0].get(0)));
+            let rows = sources.read(&listed.blocks[0], &field_names).await.expect("failed to read a block");
+            values.push((location.occurrence.source, rows.columns[0].get(0)));
         }
-        all.push((series.key, values));
+        results.push((series.key, values));
     }
-    all
+    results
 }
 
 proptest! {
@@ -82,10 +82,10 @@ proptest! {
             let disk = SimDisk::new(1);
             disk.create_dir_all("data").await.expect("failed to create the data directory");
             let mut sources = Vec::new();
-            let mut want = std::collections::BTreeMap::<Vec<u8>, Vec<(u32, Option<Value>)>>::new();
+            let mut expected = std::collections::BTreeMap::<Vec<u8>, Vec<(u32, Option<Value>)>>::new();
             for (number, set) in files.iter().enumerate() {
                 let keys = build_keys(&sets[set % sets.len()]);
-                let is_wanted = |key: &&Vec<u8>| {
+                let is_match = |key: &&Vec<u8>| {
                     let tag = crate::model::series_key::tag_value(key, b"t");
                     let measurement = crate::model::series_key::measurement_escaped(key);
                     measurement == b"m" && value.is_none_or(|value| tag.as_deref() == Some(&[b'a' + value]))
@@ -94,23 +94,23 @@ proptest! {
                 let has_measurement =
                     keys.iter().any(|key| crate::model::series_key::measurement_escaped(key) == b"m");
                 if has_measurement {
-                    for key in keys.iter().filter(is_wanted) {
+                    for key in keys.iter().filter(is_match) {
                         let at = keys.iter().position(|other| other == key).expect("key not found");
                         let value = Some(Value::Integer(number as i64 * 100 + at as i64));
-                        want.entry(key.clone()).or_default().push((sources.len() as u32, value));
+                        expected.entry(key.clone()).or_default().push((sources.len() as u32, value));
                     }
                     sources.push(write_file(&disk, number as i64, &keys).await);
                 }
             }
             let sources = Sources::open(vec![ShardSources::from_files(sources)], b"m", TimeRange::ALL).await;
             let sources = sources.expect("failed to open the sources");
-            let want: Vec<_> = want.into_iter().collect();
-            use AccessPattern::{Everything, Newest, Oldest};
-            for reads in [Newest, Newest, Oldest, Everything] {
-                let found = collect_series(&sources, filter.as_ref(), reads).await;
-                prop_assert_eq!(&found, &want, "{:?}", reads);
+            let expected: Vec<_> = expected.into_iter().collect();
+            use AccessPattern::{All, Newest, Oldest};
+            for access_pattern in [Newest, Newest, Oldest, All] {
+                let actual = collect_series(&sources, filter.as_ref(), access_pattern).await;
+                prop_assert_eq!(&actual, &expected, "{:?}", access_pattern);
                 // An unfiltered scan records each file's key set for the next iteration.
-                collect_series(&sources, None, reads).await;
+                collect_series(&sources, None, access_pattern).await;
             }
             Ok(())
         })?;
@@ -128,21 +128,21 @@ fn regex_filter_yields_after_every_value_and_key() {
     });
     // All series match, so the keys are scanned after the tag values.
     let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".to_owned() };
-    let count_yields = |is_over: fn() -> bool| {
-        set_preemption_check(is_over);
-        let mut found = 0;
+    let count_yields = |should_yield: fn() -> bool| {
+        set_preemption_check(should_yield);
+        let mut series_count = 0;
         let mut scan = Box::pin(async {
             let mut stream = sources
                 .series(Some(&filter), AccessPattern::Oldest)
                 .await
                 .expect("failed to open the series stream");
             while stream.next(&sources).await.expect("failed to read the next series").is_some() {
-                found += 1;
+                series_count += 1;
             }
         });
         let yield_count = (0..).take_while(|_| block_on(poll_once(&mut scan)).is_none()).count();
         drop(scan);
-        assert_eq!(found, keys.len());
+        assert_eq!(series_count, keys.len());
         yield_count
     };
     assert!(

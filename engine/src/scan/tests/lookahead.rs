@@ -16,31 +16,35 @@ fn lookahead_order(rows: Vec<Row>, descending: bool) -> Vec<(Option<i64>, Row)> 
     keyed.into_iter().map(|(before, _, row)| (before.map(time_of), row)).collect()
 }
 
-fn check_lookahead_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
+fn check_lookahead_rows(case: &Case, sources: Vec<ShardSources<SimDisk>>) {
     let mut request = request(ScanOutput::Rows { limit: case.limit, lookahead: true });
-    case.fill(&mut request);
-    let chunks = block_on(run(views, request)).expect("scan failed");
-    let got = collect_rows(&chunks, 5);
-    let want = all_rows(case);
-    assert_eq!(got.len(), want.len());
-    for ((values, got), (expected_values, rows)) in got.into_iter().zip(want) {
+    case.apply_to(&mut request);
+    let chunks = block_on(run(sources, request)).expect("scan failed");
+    let actual = collect_rows(&chunks, 5);
+    let expected = all_rows(case);
+    assert_eq!(actual.len(), expected.len());
+    for ((values, actual), (expected_values, rows)) in actual.into_iter().zip(expected) {
         assert_eq!(values, expected_values);
-        let all = lookahead_order(rows, case.descending);
-        let previous_times = || all.iter().filter_map(|(before, _)| *before);
+        let expected_rows = lookahead_order(rows, case.descending);
+        let previous_times = || expected_rows.iter().filter_map(|(before, _)| *before);
         // With a limit, the output must include the successors of the first `limit` rows, and of any rows
         // with the same timestamp as the last of those.
-        let needed = match case.limit {
-            0 => all.len(),
+        let required_count = match case.limit {
+            0 => expected_rows.len(),
             limit => {
                 let end = previous_times().nth(limit as usize - 1).unwrap_or(i64::MAX);
-                all.iter().filter(|(before, _)| before.is_none_or(|before| before <= end)).count()
+                expected_rows.iter().filter(|(before, _)| before.is_none_or(|before| before <= end)).count()
             }
         };
-        assert!(got.len() >= needed, "expected at least {needed} rows, got {}", got.len());
-        let sent: Vec<Row> = all.into_iter().map(|(_, row)| row).collect();
-        assert_eq!(got[..needed], sent[..needed]);
+        assert!(
+            actual.len() >= required_count,
+            "expected at least {required_count} rows, got {}",
+            actual.len()
+        );
+        let rows_in_order: Vec<Row> = expected_rows.into_iter().map(|(_, row)| row).collect();
+        assert_eq!(actual[..required_count], rows_in_order[..required_count]);
         // The scan may also return further rows that it had already buffered.
-        assert!(got[needed..].iter().all(|row| sent[needed..].contains(row)));
+        assert!(actual[required_count..].iter().all(|row| rows_in_order[required_count..].contains(row)));
     }
 }
 

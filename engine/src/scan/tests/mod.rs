@@ -51,7 +51,7 @@ fn key(series: usize) -> Vec<u8> {
     }
 }
 
-fn fields_of(write: &Write) -> Vec<(&'static str, Value)> {
+fn field_values(write: &Write) -> Vec<(&'static str, Value)> {
     let mut fields = Vec::new();
     if let Some(seed) = write.float {
         fields.push(("f", Value::Float(f64::from(seed) / 4.0)));
@@ -68,7 +68,7 @@ fn fields_of(write: &Write) -> Vec<(&'static str, Value)> {
 fn insert(shard: &Shard<SimDisk>, writes: &[Write]) {
     let mut builder = BatchBuilder::new();
     for write in writes {
-        let fields = fields_of(write);
+        let fields = field_values(write);
         if fields.is_empty() {
             continue;
         }
@@ -104,12 +104,12 @@ fn step_strategy() -> impl Strategy<Value = Step> {
         40 => write_strategy().prop_map(Step::Write),
         1 => Just(Step::Snapshot),
         1 => (0usize..3, 0i64..120, 0i64..60)
-            .prop_map(|(series, start, length)| Step::Delete(series, TimeRange::new(start, start + length))),
+            .prop_map(|(host, start, length)| Step::Delete(host, TimeRange::new(start, start + length))),
     ]
 }
 
-fn is_deleted(key: &[u8], series: usize) -> bool {
-    series_key::tag_value(key, b"host").as_deref() == Some(format!("h{series}").as_bytes())
+fn has_host(key: &[u8], host: usize) -> bool {
+    series_key::tag_value(key, b"host").as_deref() == Some(format!("h{host}").as_bytes())
 }
 
 fn build_model(steps: &[Step]) -> Model {
@@ -117,14 +117,14 @@ fn build_model(steps: &[Step]) -> Model {
     for step in steps {
         match step {
             Step::Write(write) => {
-                let fields = fields_of(write);
+                let fields = field_values(write);
                 if !fields.is_empty() {
                     model.entry(key(write.series)).or_default().entry(write.time).or_default().extend(fields);
                 }
             }
             Step::Snapshot => {}
-            Step::Delete(series, time) => {
-                for (_, rows) in model.iter_mut().filter(|(key, _)| is_deleted(key, *series)) {
+            Step::Delete(host, time) => {
+                for (_, rows) in model.iter_mut().filter(|(key, _)| has_host(key, *host)) {
                     rows.retain(|at, _| !time.contains(*at));
                 }
             }
@@ -191,8 +191,8 @@ async fn build_shards_with_block_rows(steps: &[Step], block_rows: usize) -> Vec<
             }
             let path = format!("data/{number}-{}.tsm", files.len());
             files.extend(write_file(&disk, &path, &std::mem::take(&mut cached), block_rows).await);
-            if let Step::Delete(series, time) = step {
-                deletes.push((*series, *time, files.len()));
+            if let Step::Delete(host, time) = step {
+                deletes.push((*host, *time, files.len()));
             }
         }
         let deletes = Rc::new(deletes);
@@ -202,7 +202,7 @@ async fn build_shards_with_block_rows(steps: &[Step], block_rows: usize) -> Vec<
             .map(|(at, reader)| {
                 let deletes = deletes.clone();
                 let masks: Masks = Rc::new(move |key: &[u8]| {
-                    let masking = deletes.iter().filter(|delete| delete.2 > at && is_deleted(key, delete.0));
+                    let masking = deletes.iter().filter(|delete| delete.2 > at && has_host(key, delete.0));
                     masking.map(|delete| delete.1.into()).collect()
                 });
                 FileSource { reader, masks: Some(masks), pinned: None }
@@ -249,8 +249,8 @@ fn request(output: ScanOutput) -> ScanRequest {
     }
 }
 
-async fn run(views: Vec<ShardSources<SimDisk>>, request: ScanRequest) -> Result<Vec<ScanChunk>> {
-    let mut scan: Scan<SimDisk> = Scan::from_sources(views, request, None).await?;
+async fn run(sources: Vec<ShardSources<SimDisk>>, request: ScanRequest) -> Result<Vec<ScanChunk>> {
+    let mut scan: Scan<SimDisk> = Scan::from_sources(sources, request, None).await?;
     let mut chunks = Vec::new();
     while let Some(chunk) = scan.next().await? {
         chunks.push(chunk);
@@ -264,23 +264,23 @@ type Row = (i64, Vec<u8>, Vec<Option<Value>>);
 
 /// Groups result rows by tag set, preserving their order.
 fn collect_rows(chunks: &[ScanChunk], columns: usize) -> Vec<(Vec<Vec<u8>>, Vec<Row>)> {
-    let mut all: Vec<(Vec<Vec<u8>>, Vec<Row>)> = Vec::new();
+    let mut tag_sets: Vec<(Vec<Vec<u8>>, Vec<Row>)> = Vec::new();
     for chunk in chunks {
-        let ScanChunk::Rows { group, times, columns: got, series, series_keys } = chunk else {
+        let ScanChunk::Rows { group, times, columns: chunk_columns, series, series_keys } = chunk else {
             panic!("expected a row chunk");
         };
-        assert!(!times.is_empty() && got.len() == columns && series.len() == times.len());
-        assert!(got.iter().all(|column| column.len() == times.len()));
-        if all.last().is_none_or(|(values, _)| *values != group.values) {
-            all.push((group.values.clone(), Vec::new()));
+        assert!(!times.is_empty() && chunk_columns.len() == columns && series.len() == times.len());
+        assert!(chunk_columns.iter().all(|column| column.len() == times.len()));
+        if tag_sets.last().is_none_or(|(values, _)| *values != group.values) {
+            tag_sets.push((group.values.clone(), Vec::new()));
         }
-        let rows = &mut all.last_mut().expect("no tag set was started").1;
+        let rows = &mut tag_sets.last_mut().expect("no tag set was started").1;
         for (at, time) in times.iter().enumerate() {
-            let values = got.iter().map(|column| column.get(at)).collect();
+            let values = chunk_columns.iter().map(|column| column.get(at)).collect();
             rows.push((*time, series_keys[series[at] as usize].clone(), values));
         }
     }
-    all
+    tag_sets
 }
 
 /// Returns the row filter with this number. [`passes`] is its reference implementation.
@@ -323,7 +323,7 @@ struct Case {
 }
 
 impl Case {
-    fn fill(&self, request: &mut ScanRequest) {
+    fn apply_to(&self, request: &mut ScanRequest) {
         request.time = TimeRange::new(self.time.0, self.time.1);
         request.rows = condition(self.condition);
         request.series =
@@ -388,21 +388,21 @@ fn case_strategy() -> impl Strategy<Value = Case> {
         })
 }
 
-fn check_rows(case: &Case, views: Vec<ShardSources<SimDisk>>) {
+fn check_rows(case: &Case, sources: Vec<ShardSources<SimDisk>>) {
     let mut request = request(ScanOutput::Rows { limit: case.limit, lookahead: false });
-    case.fill(&mut request);
+    case.apply_to(&mut request);
     request.budget_bytes = case.budget;
-    let chunks = block_on(run(views, request)).expect("scan failed");
-    let mut want = all_rows(case);
+    let chunks = block_on(run(sources, request)).expect("scan failed");
+    let mut expected = all_rows(case);
     if case.limit > 0 {
-        want.iter_mut().for_each(|(_, rows)| rows.truncate(case.limit as usize));
+        expected.iter_mut().for_each(|(_, rows)| rows.truncate(case.limit as usize));
     }
-    assert_eq!(collect_rows(&chunks, 5), want);
+    assert_eq!(collect_rows(&chunks, 5), expected);
 }
 
 /// Returns the expected result of a row scan without a limit.
 fn all_rows(case: &Case) -> Vec<(Vec<Vec<u8>>, Vec<Row>)> {
-    let mut want = Vec::new();
+    let mut expected = Vec::new();
     for (values, rows) in case.expected() {
         let rows: Vec<Row> = rows
             .into_iter()
@@ -417,9 +417,9 @@ fn all_rows(case: &Case) -> Vec<(Vec<Vec<u8>>, Vec<Row>)> {
                 (time, key, values)
             })
             .collect();
-        want.push((values, rows));
+        expected.push((values, rows));
     }
-    want
+    expected
 }
 
 proptest! {
@@ -475,9 +475,9 @@ fn scan_enforces_budget_and_releases_memory() {
     let error = block_on(async { run(build_shards(&plain_writes(100)).await, small).await });
     assert!(matches!(error, Err(Error::Budget { max: 1000, .. })), "{error:?}");
 
-    let views = block_on(build_shards(&plain_writes(100)));
+    let sources = block_on(build_shards(&plain_writes(100)));
     let scan =
-        block_on(Scan::from_sources(views, request(ScanOutput::Rows { limit: 0, lookahead: false }), None));
+        block_on(Scan::from_sources(sources, request(ScanOutput::Rows { limit: 0, lookahead: false }), None));
     let mut scan = scan.expect("failed to start the scan");
     while block_on(scan.next()).expect("scan failed").is_some() {}
     assert_eq!(scan.used_bytes(), 0);
@@ -523,9 +523,9 @@ async fn shard_with_many_series(series: u32, rows: i64) -> Vec<ShardSources<SimD
 /// Runs a scan and returns its rows and peak memory usage.
 fn rows_and_peak(
     request: &ScanRequest,
-    views: &[ShardSources<SimDisk>],
+    sources: &[ShardSources<SimDisk>],
 ) -> (Vec<(Vec<Vec<u8>>, Vec<Row>)>, u64) {
-    let mut scan = block_on(Scan::from_sources(views.to_vec(), request.clone(), None))
+    let mut scan = block_on(Scan::from_sources(sources.to_vec(), request.clone(), None))
         .expect("failed to start the scan");
     let mut chunks = Vec::new();
     while let Some(chunk) = block_on(scan.next()).expect("scan failed") {
@@ -537,26 +537,30 @@ fn rows_and_peak(
 
 #[test]
 fn high_cardinality_scan_stays_ordered_and_within_budget() {
-    let views = block_on(shard_with_many_series(3_000, 4));
+    let sources = block_on(shard_with_many_series(3_000, 4));
     for (dimensions, descending) in [(vec![], false), (vec![], true), (vec![b"host".to_vec()], false)] {
-        let mut large = request(ScanOutput::Rows { limit: 0, lookahead: false });
-        large.columns = vec![field("i", FieldType::Integer)];
-        (large.dimensions, large.descending, large.budget_bytes) = (dimensions, descending, 64 << 20);
-        let (all, unbounded) = rows_and_peak(&large, &views);
-        assert_eq!(all.iter().map(|(_, rows)| rows.len()).sum::<usize>(), 12_000);
-        let small = ScanRequest { budget_bytes: 100_000, ..large };
-        assert!(unbounded > 3 * small.budget_bytes, "a peak of {unbounded} bytes does not stress the budget");
-        let (bounded, peak) = rows_and_peak(&small, &views);
-        assert!(bounded == all, "the budget must not affect the rows or their order");
-        assert!(peak <= small.budget_bytes);
+        let mut large_request = request(ScanOutput::Rows { limit: 0, lookahead: false });
+        large_request.columns = vec![field("i", FieldType::Integer)];
+        (large_request.dimensions, large_request.descending, large_request.budget_bytes) =
+            (dimensions, descending, 64 << 20);
+        let (unbounded_rows, unbounded_peak) = rows_and_peak(&large_request, &sources);
+        assert_eq!(unbounded_rows.iter().map(|(_, rows)| rows.len()).sum::<usize>(), 12_000);
+        let small_request = ScanRequest { budget_bytes: 100_000, ..large_request };
+        assert!(
+            unbounded_peak > 3 * small_request.budget_bytes,
+            "a peak of {unbounded_peak} bytes does not stress the budget"
+        );
+        let (bounded_rows, peak) = rows_and_peak(&small_request, &sources);
+        assert!(bounded_rows == unbounded_rows, "the budget must not affect the rows or their order");
+        assert!(peak <= small_request.budget_bytes);
     }
 }
 
 #[test]
 fn limit_one_memory_is_independent_of_series_count() {
-    let mut first = request(ScanOutput::Rows { limit: 1, lookahead: false });
-    first.columns = vec![field("i", FieldType::Integer)];
-    let (rows, peak) = rows_and_peak(&first, &block_on(shard_with_many_series(20_000, 2)));
+    let mut limit_one = request(ScanOutput::Rows { limit: 1, lookahead: false });
+    limit_one.columns = vec![field("i", FieldType::Integer)];
+    let (rows, peak) = rows_and_peak(&limit_one, &block_on(shard_with_many_series(20_000, 2)));
     assert_eq!(rows[0].1.len(), 1);
     assert!(peak < 1_000, "LIMIT 1 used {peak} bytes");
 }
@@ -572,7 +576,7 @@ fn rows_without_a_field_of_the_requested_type_are_dropped() {
 #[test]
 fn newest_rows_of_long_cached_series_are_read_separately() {
     block_on(async {
-        let mut checked = 0;
+        let mut checked_count = 0;
         for cache in build_shards(&plain_writes(300)).await.into_iter().map(|shard| shard.cache) {
             for &position in cache.sorted(&YieldBudget::new()).await.iter() {
                 let rows = cache.read(position, ReadSelection::ALL, &YieldBudget::new()).await;
@@ -588,42 +592,42 @@ fn newest_rows_of_long_cached_series_are_read_separately() {
                 let older = newest.older;
                 assert!(older.time_min <= rows.times[0] && rows.times[split - 1] <= older.time_max);
                 assert!(older.time_max < rows.times[split]);
-                checked += 1;
+                checked_count += 1;
             }
         }
-        assert!(checked > 0);
+        assert!(checked_count > 0);
     });
 }
 
 #[test]
 fn first_rows_of_long_cached_series_are_read_separately() {
     block_on(async {
-        let (pace, mut checked) = (YieldBudget::new(), 0);
+        let (yield_budget, mut checked_count) = (YieldBudget::new(), 0);
         for cache in build_shards(&plain_writes(1_500)).await.into_iter().map(|shard| shard.cache) {
-            for &position in cache.sorted(&pace).await.iter() {
-                let all = cache
-                    .read(position, ReadSelection::ALL, &pace)
+            for &position in cache.sorted(&yield_budget).await.iter() {
+                let all_rows = cache
+                    .read(position, ReadSelection::ALL, &yield_budget)
                     .await
                     .expect("series is missing from the cache");
-                for start in [0, all.len() / 2] {
-                    let time = TimeRange::new(all.times[start], i64::MAX);
-                    let Some(until) = cache.time_of_first(position, time, 3) else {
-                        assert!(all.len() < 80);
+                for start in [0, all_rows.len() / 2] {
+                    let time = TimeRange::new(all_rows.times[start], i64::MAX);
+                    let Some(until) = cache.first_rows_cutoff(position, time, 3) else {
+                        assert!(all_rows.len() < 80);
                         continue;
                     };
                     let first = cache
                         .read(
                             position,
                             ReadSelection::new(TimeRange::new(time.start, until + 1), None),
-                            &pace,
+                            &yield_budget,
                         )
                         .await;
-                    assert_eq!(first, Some(all.slice(start, start + 16)));
-                    checked += 1;
+                    assert_eq!(first, Some(all_rows.slice(start, start + 16)));
+                    checked_count += 1;
                 }
             }
         }
-        assert!(checked > 0);
+        assert!(checked_count > 0);
     });
 }
 
@@ -705,10 +709,10 @@ fn schema_queries_omit_deleted_series() {
         build_model(&deleted).into_iter().filter(|(_, rows)| !rows.is_empty()).map(|(key, _)| key).collect();
     assert_eq!(keys.len(), 4);
     assert_eq!(query(&deleted, SchemaQueryKind::Series, None), SchemaQueryReply::Series(keys));
-    let all: Vec<Step> = (0..3).map(|host| Step::Delete(host, TimeRange::ALL)).collect();
-    let nothing = [cached, all].concat();
+    let delete_all: Vec<Step> = (0..3).map(|host| Step::Delete(host, TimeRange::ALL)).collect();
+    let all_deleted = [cached, delete_all].concat();
     assert_eq!(
-        query(&nothing, SchemaQueryKind::Measurements, None),
+        query(&all_deleted, SchemaQueryKind::Measurements, None),
         SchemaQueryReply::Measurements(Vec::new())
     );
     let SchemaQueryReply::Cost(cost) = query(&in_files, SchemaQueryKind::Cost, None) else {

@@ -13,7 +13,7 @@ const KINDS: [PartialKind; 6] = [
 
 /// Computes a partial aggregate of one window with simple loops. Row order is irrelevant because all floats
 /// here are exact.
-fn naive_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, Value)> {
+fn reference_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, Value)> {
     let number = |value: &Value| match value {
         Value::Float(value) => *value,
         Value::Integer(value) => *value as f64,
@@ -48,7 +48,7 @@ fn naive_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, Value
 
 fn check_partials(
     case: &Case,
-    views: Vec<ShardSources<SimDisk>>,
+    sources: Vec<ShardSources<SimDisk>>,
     window: Option<Window>,
     kinds: &[PartialKind],
 ) {
@@ -59,9 +59,9 @@ fn check_partials(
         .flat_map(|(_, column)| kinds.iter().map(|kind| PartialCall { column: *column, kind: *kind }))
         .collect();
     let mut request = request(ScanOutput::Partials { window, calls: calls.clone() });
-    case.fill(&mut request);
-    let chunks = block_on(run(views, request)).expect("scan failed");
-    let mut want = Vec::new();
+    case.apply_to(&mut request);
+    let chunks = block_on(run(sources, request)).expect("scan failed");
+    let mut expected = Vec::new();
     for (values, rows) in case.expected() {
         let mut windows: BTreeMap<i64, Vec<_>> = BTreeMap::new();
         for (time, _, row) in &rows {
@@ -82,16 +82,16 @@ fn check_partials(
                     };
                     let present: Vec<(i64, Value)> =
                         rows.iter().filter_map(|(time, row)| Some((*time, value(row)?))).collect();
-                    kinds.iter().map(move |kind| naive_partial(*kind, &present)).collect::<Vec<_>>()
+                    kinds.iter().map(move |kind| reference_partial(*kind, &present)).collect::<Vec<_>>()
                 })
                 .collect();
             // A window is omitted if no call has a value, as with the sum of strings.
             if partials.iter().any(Option::is_some) {
-                want.push((values.clone(), start, partials));
+                expected.push((values.clone(), start, partials));
             }
         }
     }
-    let mut got = Vec::new();
+    let mut actual = Vec::new();
     for chunk in &chunks {
         let ScanChunk::Partials { group, windows, partials } = chunk else {
             panic!("expected a partial aggregate chunk")
@@ -101,10 +101,10 @@ fn check_partials(
                 .iter()
                 .map(|partial| Some((partial.times.get(at).copied().unwrap_or(0), partial.values.get(at)?)))
                 .collect();
-            got.push((group.values.clone(), *start, values));
+            actual.push((group.values.clone(), *start, values));
         }
     }
-    assert_eq!(got, want);
+    assert_eq!(actual, expected);
 }
 
 proptest! {
@@ -117,9 +117,9 @@ proptest! {
         mut case in case_strategy(),
         every in prop::option::of(prop_oneof![1i64..90, Just(1_000)]),
         kind in 0usize..8,
-        has_rest: bool,
+        has_random_steps: bool,
     ) {
-        case.steps.truncate(if has_rest { 12 } else { 0 });
+        case.steps.truncate(if has_random_steps { 12 } else { 0 });
         case.steps.splice(0..0, dense);
         case.condition = if case.condition == 1 { 1 } else { 0 };
         let window = every.map(|every| Window { every, offset: 7 });

@@ -31,10 +31,10 @@ pub(in crate::store) struct Backlog {
     pub unflushed: UnflushedEntries,
     /// True until the backlog has been drained.
     pub is_pending: bool,
-    pub waiting: VecDeque<DeferredWrite>,
-    pub waiting_bytes: u64,
+    pub deferred_writes: VecDeque<DeferredWrite>,
+    pub deferred_bytes: u64,
     /// The error that prevented the WAL entries from being applied.
-    pub failed: Option<Error>,
+    pub error: Option<Error>,
 }
 
 impl UnflushedEntries {
@@ -45,7 +45,7 @@ impl UnflushedEntries {
 
     /// Adds an entry of `bytes` bytes.
     pub(crate) fn add_entry(&mut self, sequence: u64, bytes: usize) {
-        let first = self.sequences.as_ref().map_or(sequence, |known| *known.start());
+        let first = self.sequences.as_ref().map_or(sequence, |range| *range.start());
         self.sequences = Some(first..=sequence);
         self.records_since_first = self.records_since_first.max(1);
         self.records = self.records_since_first;
@@ -65,6 +65,6 @@ impl Backlog {
 
     /// Returns the bytes waiting to be applied, both in the WAL and in memory.
     pub(crate) fn bytes(&self) -> u64 {
-        self.unflushed.bytes + self.waiting_bytes
+        self.unflushed.bytes + self.deferred_bytes
     }
 }

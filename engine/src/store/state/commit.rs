@@ -12,7 +12,7 @@ use crate::task::Signal;
 use crate::wal::Entry;
 
 /// A write or delete queued for the commit loop.
-pub(in crate::store) struct Pending {
+pub(in crate::store) struct PendingCommit {
     pub work: Work,
     pub bytes: usize,
     /// Write pool capacity, released once the rows are charged to a cache.
@@ -25,7 +25,7 @@ pub(in crate::store) enum Work {
     Delete { shards: Vec<ShardRef>, body: Vec<u8>, tombstone: Tombstone },
 }
 
-impl Pending {
+impl PendingCommit {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes as u64
     }

@@ -32,13 +32,13 @@ use crate::task::{LocalMutex, Signal, YieldBudget};
 use crate::tsm::BlockCache;
 use crate::wal::Wal;
 use backlog::Backlog;
-use commit::Pending;
+use commit::PendingCommit;
 use compaction::RunningCompaction;
 use export::Export;
 use removal::Removals;
 use replay::{OrphanWal, ReplayedWal};
 use scrub::ScrubState;
-use wal_tail::{ClockIndex, InheritedWrites};
+use wal_tail::{HlcIndex, OrphanWalWrites};
 
 /// One core's store.
 pub struct Store<D: Disk>(pub(super) Rc<Inner<D>>);
@@ -58,14 +58,14 @@ pub(super) struct Inner<D: Disk> {
     /// An ordered map keeps per-shard work deterministic for a given simulation seed.
     pub shards: RefCell<BTreeMap<ShardId, Rc<Shard<D>>>>,
     /// Shards dropped since startup. In-flight writes must not recreate them.
-    pub dropped: RefCell<HashSet<ShardId>>,
+    pub dropped_shards: RefCell<HashSet<ShardId>>,
     /// The dropped shards whose files have all been removed.
-    pub removed: RefCell<HashSet<ShardId>>,
+    pub removed_shards: RefCell<HashSet<ShardId>>,
     pub fields: Rc<RefCell<FieldTypes>>,
     pub field_corruptions: CorruptionLog,
     pub type_authority: FieldTypeAuthority<D>,
     /// Writes and deletes waiting to be appended to the WAL, in arrival order.
-    pub queue: RefCell<VecDeque<Pending>>,
+    pub queue: RefCell<VecDeque<PendingCommit>>,
     pub queued: Signal,
     /// True while the commit loop holds requests that it has not completed.
     pub is_committing: Cell<bool>,
@@ -83,7 +83,7 @@ pub(super) struct Inner<D: Disk> {
     pub is_compacting: Cell<bool>,
     pub scrubbing: RefCell<ScrubState<D>>,
     /// Files that no manifest lists any more. They are removed once their last reader is gone.
-    pub replaced: RefCell<Vec<Rc<ShardFile<D>>>>,
+    pub replaced_files: RefCell<Vec<Rc<ShardFile<D>>>>,
     pub removals: Removals<D>,
     /// Files pinned by exports in progress.
     pub exports: RefCell<Vec<Export<D>>>,
@@ -95,8 +95,8 @@ pub(super) struct Inner<D: Disk> {
     /// Shards whose entries in this core's WAL belong to other cores.
     pub foreign_shards: RefCell<Vec<ShardId>>,
     /// Total size of all shard caches.
-    pub cached: Cell<CacheSize>,
-    pub background: Signal,
+    pub cache_size: Cell<CacheSize>,
+    pub background_signal: Signal,
     /// The count of `background_signal` when the last step began.
     pub background_seen: Cell<u64>,
     pub capacity_freed: Signal,
@@ -115,11 +115,11 @@ pub(super) struct Inner<D: Disk> {
     /// See [`Store::set_watermark`].
     pub watermark: Cell<u64>,
     /// See [`Store::set_joining`].
-    pub joining: RefCell<HashSet<ShardId>>,
-    pub clock_index: RefCell<ClockIndex>,
-    pub inherited: RefCell<InheritedWrites>,
+    pub joining_shards: RefCell<HashSet<ShardId>>,
+    pub hlc_index: RefCell<HlcIndex>,
+    pub orphan_writes: RefCell<OrphanWalWrites>,
     /// The highest HLC timestamp in the WALs replayed at startup.
-    pub replayed_clock: Cell<u64>,
+    pub max_replayed_hlc: Cell<u64>,
     /// When this core's WAL was last written.
     pub wal_written_at_ns: Cell<u64>,
     /// One result for each WAL replayed at startup.

@@ -13,17 +13,17 @@ pub(in crate::store) type Write = (ShardRef, Vec<u8>);
 /// Maps HLC timestamps to the next WAL sequence number at that time. Holds about one pair per second, oldest
 /// first.
 #[derive(Debug, Default)]
-pub(in crate::store) struct ClockIndex(VecDeque<(u64, u64)>);
+pub(in crate::store) struct HlcIndex(VecDeque<(u64, u64)>);
 
 /// The last writes from the WALs of cores that no longer exist, keyed by HLC timestamp.
 #[derive(Debug, Default)]
-pub(in crate::store) struct InheritedWrites(pub BTreeMap<u64, Vec<Write>>);
+pub(in crate::store) struct OrphanWalWrites(pub BTreeMap<u64, Vec<Write>>);
 
-impl InheritedWrites {
+impl OrphanWalWrites {
     pub(crate) fn insert(&mut self, shard: ShardRef, batch: &[u8]) {
-        let Some((clock, _)) = Batch::peek_version(batch) else { return };
-        self.0.entry(clock).or_default().push((shard, batch.to_vec()));
-        let last = self.0.last_key_value().map_or(0, |(clock, _)| *clock);
+        let Some((hlc, _)) = Batch::peek_version(batch) else { return };
+        self.0.entry(hlc).or_default().push((shard, batch.to_vec()));
+        let last = self.0.last_key_value().map_or(0, |(hlc, _)| *hlc);
         self.remove_before(last.saturating_sub(ORPHAN_TAIL_NS));
     }
 
@@ -32,27 +32,27 @@ impl InheritedWrites {
     }
 }
 
-impl ClockIndex {
+impl HlcIndex {
     /// Records that `next_sequence` is the next sequence number at `hlc`, and drops the pairs that
     /// `replicated_before` makes obsolete. Returns the first sequence number to retain, which is 0 until
     /// `replicated_before` reaches the first recorded timestamp.
-    pub(crate) fn record(&mut self, clock: u64, next: u64, settled: u64) -> u64 {
+    pub(crate) fn record(&mut self, hlc: u64, next_sequence: u64, replicated_before: u64) -> u64 {
         if self.0.is_empty() {
             self.0.push_back((0, 0));
         }
         match self.0.back_mut() {
-            Some((last, sequence)) if *sequence == next => *last = clock,
-            _ => self.0.push_back((clock, next)),
+            Some((last, sequence)) if *sequence == next_sequence => *last = hlc,
+            _ => self.0.push_back((hlc, next_sequence)),
         }
-        while self.0.get(1).is_some_and(|(clock, _)| *clock <= settled) {
+        while self.0.get(1).is_some_and(|(hlc, _)| *hlc <= replicated_before) {
             self.0.pop_front();
         }
-        self.first_after(settled)
+        self.first_after(replicated_before)
     }
 
     /// Returns a sequence number such that all earlier records were written before `hlc`.
-    pub(crate) fn first_after(&self, clock: u64) -> u64 {
-        let recorded = self.0.iter().rev().find(|(recorded, _)| *recorded <= clock);
+    pub(crate) fn first_after(&self, hlc: u64) -> u64 {
+        let recorded = self.0.iter().rev().find(|(recorded, _)| *recorded <= hlc);
         recorded.map_or(0, |(_, sequence)| *sequence)
     }
 }
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn records_are_retained_until_replicated() {
-        let mut index = ClockIndex::default();
+        let mut index = HlcIndex::default();
         assert_eq!(index.record(100, 5, 0), 0, "no write is known to be replicated yet");
         assert_eq!(index.record(200, 9, 90), 0);
         assert_eq!(index.record(300, 9, 150), 5, "records written between 100 and 200 may be needed");
@@ -76,16 +76,16 @@ mod tests {
 
     #[test]
     fn only_the_tail_of_an_orphaned_wal_is_retained() {
-        let (mut inherited, shard) =
-            (InheritedWrites::default(), ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
+        let (mut orphan_writes, shard) =
+            (OrphanWalWrites::default(), ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
         for second in [3, 1, 20, 18, 30] {
-            inherited.insert(shard, BatchBuilder::new().finish(second * 1_000_000_000, 1).as_bytes());
+            orphan_writes.insert(shard, BatchBuilder::new().finish(second * 1_000_000_000, 1).as_bytes());
         }
-        let seconds = |inherited: &InheritedWrites| {
-            inherited.0.keys().map(|clock| clock / 1_000_000_000).collect::<Vec<_>>()
+        let seconds = |orphan_writes: &OrphanWalWrites| {
+            orphan_writes.0.keys().map(|hlc| hlc / 1_000_000_000).collect::<Vec<_>>()
         };
-        assert_eq!(seconds(&inherited), [18, 20, 30]);
-        inherited.remove_before(19_000_000_000);
-        assert_eq!(seconds(&inherited), [20, 30]);
+        assert_eq!(seconds(&orphan_writes), [18, 20, 30]);
+        orphan_writes.remove_before(19_000_000_000);
+        assert_eq!(seconds(&orphan_writes), [20, 30]);
     }
 }

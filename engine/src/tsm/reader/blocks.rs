@@ -78,23 +78,25 @@ impl<D: Disk> TsmReader<D> {
             return self.decode_inline(block, selection);
         }
         let (groups, _) = self.or_corrupt(block.page_offset(), block.chunks())?;
-        let chosen = select_columns(&groups, selection);
-        if chosen.is_empty() {
+        let selected = select_columns(&groups, selection);
+        if selected.is_empty() {
             return Ok(BlockRows::default());
         }
         if block.data_length <= WHOLE_BLOCK_BYTES_MAX && matches!(selection, ColumnSelection::Fields(_)) {
-            let whole = self.load_whole_block(blocks).await?;
-            self.check_selected(block, &groups, selection, &whole)?;
-            let decoded = decode_chosen(&chosen, |chunk| Ok(&whole.bytes[chunk.at..chunk.at + chunk.length]));
+            let block_bytes = self.load_whole_block(blocks).await?;
+            self.verify_selected_chunks(block, &groups, selection, &block_bytes)?;
+            let decoded =
+                decode_selected(&selected, |chunk| Ok(&block_bytes.bytes[chunk.at..chunk.at + chunk.length]));
             return self.or_corrupt(block.data_at, decoded);
         }
-        let chunks = self.fetch(block, &chosen, matches!(selection, ColumnSelection::Fields(_))).await?;
-        let decoded = decode_chosen(&chosen, |chunk| {
+        let chunks =
+            self.read_chunks(block, &selected, matches!(selection, ColumnSelection::Fields(_))).await?;
+        let decoded = decode_selected(&selected, |chunk| {
             if chunk.length == 0 {
                 return Ok(&[][..]);
             }
-            let found = chunks.binary_search_by_key(&chunk.at, |(at, _)| *at);
-            found.map(|at| &*chunks[at].1).map_err(|_| DecodeError("block: missing chunk"))
+            let index = chunks.binary_search_by_key(&chunk.at, |(at, _)| *at);
+            index.map(|at| &*chunks[at].1).map_err(|_| DecodeError("block: missing chunk"))
         });
         self.or_corrupt(block.data_at, decoded)
     }
@@ -122,89 +124,89 @@ impl<D: Disk> TsmReader<D> {
         let mut first_block = None;
         for block in &blocks[..count] {
             let at = (block.data_at - first.data_at) as usize;
-            let whole = BlockBytes::unverified(&bytes[at..at + block.data_length as usize]);
-            inner.cache.put(inner.cache_file, block.data_at, CacheEntry::Block(whole.clone()));
-            first_block.get_or_insert(whole);
+            let block_bytes = BlockBytes::unverified(&bytes[at..at + block.data_length as usize]);
+            inner.cache.put(inner.cache_file, block.data_at, CacheEntry::Block(block_bytes.clone()));
+            first_block.get_or_insert(block_bytes);
         }
         first_block.ok_or_else(|| Error::Invalid("BUG: no block to read".to_owned()))
     }
 
     /// Verifies the selected chunks of a block, skipping those that were verified earlier.
-    fn check_selected(
+    fn verify_selected_chunks(
         &self,
         block: &BlockEntry,
         groups: &[GroupChunks],
         selection: ColumnSelection<'_>,
-        whole: &BlockBytes,
+        block_bytes: &BlockBytes,
     ) -> Result<()> {
-        let check = |number: usize, chunk: &Chunk| {
-            if !whole.is_checked(number) {
-                self.check_chunk(block, chunk, &whole.bytes[chunk.at..chunk.at + chunk.length])?;
-                whole.set_checked(number);
+        let check = |chunk_index: usize, chunk: &Chunk| {
+            if !block_bytes.is_verified(chunk_index) {
+                self.verify_chunk(block, chunk, &block_bytes.bytes[chunk.at..chunk.at + chunk.length])?;
+                block_bytes.mark_verified(chunk_index);
             }
             Ok(())
         };
-        let mut number = 0;
+        let mut chunk_index = 0;
         for group in groups {
-            let times = number;
+            let times_index = chunk_index;
             let mut is_selected = false;
             for column in &group.columns {
-                number += 1;
+                chunk_index += 1;
                 if selection.contains(column.shape.field) {
                     is_selected = true;
-                    check(number, &column.chunk)?;
+                    check(chunk_index, &column.chunk)?;
                 }
             }
             if is_selected {
-                check(times, &group.times)?;
+                check(times_index, &group.times)?;
             }
-            number += 1;
+            chunk_index += 1;
         }
         Ok(())
     }
 
     /// Returns the verified bytes of the selected chunks, sorted by offset within the block.
-    async fn fetch(
+    async fn read_chunks(
         &self,
         block: &BlockEntry,
-        chosen: &[(&GroupChunks, Vec<&ColumnChunk>)],
+        selected: &[(&GroupChunks, Vec<&ColumnChunk>)],
         should_cache: bool,
     ) -> Result<Vec<(usize, Rc<[u8]>)>> {
         let inner = &*self.inner;
-        let mut found = Vec::new();
-        let mut missing: Vec<Chunk> = Vec::new();
-        let selection = chosen.iter().flat_map(|(group, columns)| {
+        let mut chunks = Vec::new();
+        let mut uncached_chunks: Vec<Chunk> = Vec::new();
+        let selection = selected.iter().flat_map(|(group, columns)| {
             std::iter::once(group.times).chain(columns.iter().map(|column| column.chunk))
         });
         for chunk in selection.filter(|chunk| chunk.length > 0) {
             match inner.cache.get(inner.cache_file, block.data_at + chunk.at as u64) {
                 Some(CacheEntry::Bytes(bytes)) if bytes.len() == chunk.length => {
-                    found.push((chunk.at, bytes))
+                    chunks.push((chunk.at, bytes))
                 }
-                _ => missing.push(chunk),
+                _ => uncached_chunks.push(chunk),
             }
         }
         // The chunks are ordered by offset, so each run of nearby chunks takes one read.
-        for run in missing.chunk_by(|a, b| b.at - (a.at + a.length) <= GAP_BYTES_MAX) {
+        for run in uncached_chunks.chunk_by(|a, b| b.at - (a.at + a.length) <= GAP_BYTES_MAX) {
             let start = run[0].at;
             let end = run[run.len() - 1].at + run[run.len() - 1].length;
             let bytes = self.read(block.data_at + start as u64, end - start).await?;
             for chunk in run {
                 let chunk_bytes = &bytes[chunk.at - start..chunk.at - start + chunk.length];
-                self.check_chunk(block, chunk, chunk_bytes)?;
+                self.verify_chunk(block, chunk, chunk_bytes)?;
                 let chunk_bytes: Rc<[u8]> = chunk_bytes.into();
                 if should_cache {
                     let offset = block.data_at + chunk.at as u64;
                     inner.cache.put(inner.cache_file, offset, CacheEntry::Bytes(chunk_bytes.clone()));
                 }
-                found.push((chunk.at, chunk_bytes));
+                chunks.push((chunk.at, chunk_bytes));
             }
         }
-        found.sort_unstable_by_key(|(at, _)| *at);
-        Ok(found)
+        chunks.sort_unstable_by_key(|(at, _)| *at);
+        Ok(chunks)
     }
 
-    fn check_chunk(&self, block: &BlockEntry, chunk: &Chunk, bytes: &[u8]) -> Result<()> {
+    fn verify_chunk(&self, block: &BlockEntry, chunk: &Chunk, bytes: &[u8]) -> Result<()> {
         if chunk.crc.is_some_and(|crc| !checksum::verify(bytes, crc)) {
             return Err(self.corrupted(block.data_at + chunk.at as u64, "chunk: checksum mismatch"));
         }
@@ -212,12 +214,12 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Verifies every chunk of a block, given its data.
-    fn check_block(&self, block: &BlockEntry, bytes: &[u8]) -> Result<()> {
+    fn verify_block(&self, block: &BlockEntry, bytes: &[u8]) -> Result<()> {
         let (groups, _) = self.or_corrupt(block.page_offset(), block.chunks())?;
         for group in &groups {
             for chunk in std::iter::once(&group.times).chain(group.columns.iter().map(|column| &column.chunk))
             {
-                self.check_chunk(block, chunk, &bytes[chunk.at..chunk.at + chunk.length])?;
+                self.verify_chunk(block, chunk, &bytes[chunk.at..chunk.at + chunk.length])?;
             }
         }
         Ok(())
@@ -230,7 +232,7 @@ impl<D: Disk> TsmReader<D> {
             return Ok(self.chunks(block)?.1);
         }
         let bytes = self.read(block.data_at, block.data_length as usize).await?;
-        self.check_block(block, &bytes)?;
+        self.verify_block(block, &bytes)?;
         Ok(bytes)
     }
 
@@ -264,7 +266,7 @@ impl<D: Disk> TsmReader<D> {
             }
             let at = (block.data_at - start) as usize;
             let data = &bytes[at..at + block.data_length as usize];
-            self.check_block(block, data)?;
+            self.verify_block(block, data)?;
             run.push(data.to_vec());
         }
         Ok(run)
@@ -294,7 +296,7 @@ impl<D: Disk> TsmReader<D> {
         selection: ColumnSelection<'_>,
     ) -> Result<BlockRows> {
         let (groups, bytes) = self.or_corrupt(block.page_offset(), block.chunks())?;
-        let decoded = decode_chosen(&select_columns(&groups, selection), |chunk| {
+        let decoded = decode_selected(&select_columns(&groups, selection), |chunk| {
             bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("block: chunk is out of bounds"))
         });
         self.or_corrupt(block.page_offset(), decoded)
@@ -308,7 +310,7 @@ impl<D: Disk> TsmReader<D> {
         selection: ColumnSelection<'_>,
     ) -> Result<BlockRows> {
         let (groups, _) = self.or_corrupt(block.page_offset(), block.chunks())?;
-        let decoded = decode_chosen(&select_columns(&groups, selection), |chunk| {
+        let decoded = decode_selected(&select_columns(&groups, selection), |chunk| {
             bytes.get(chunk.at..chunk.at + chunk.length).ok_or(DecodeError("block: chunk is out of bounds"))
         });
         self.or_corrupt(if block.is_inline { block.page_offset() } else { block.data_at }, decoded)
@@ -336,16 +338,16 @@ fn select_columns<'a>(
         .collect()
 }
 
-fn decode_chosen<'b>(
-    chosen: &[(&GroupChunks, Vec<&ColumnChunk>)],
-    bytes_of: impl Fn(&Chunk) -> Result<&'b [u8], DecodeError>,
+fn decode_selected<'b>(
+    selected: &[(&GroupChunks, Vec<&ColumnChunk>)],
+    chunk_bytes: impl Fn(&Chunk) -> Result<&'b [u8], DecodeError>,
 ) -> Result<BlockRows, DecodeError> {
-    let mut groups = Vec::with_capacity(chosen.len());
-    for (group, columns) in chosen {
-        let times = decode_times(group, bytes_of(&group.times)?)?;
+    let mut groups = Vec::with_capacity(selected.len());
+    for (group, columns) in selected {
+        let times = decode_times(group, chunk_bytes(&group.times)?)?;
         let mut decoded = Vec::with_capacity(columns.len());
         for column in columns {
-            let values = decode_group_column(column, group.rows, bytes_of(&column.chunk)?)?;
+            let values = decode_group_column(column, group.rows, chunk_bytes(&column.chunk)?)?;
             decoded.push((column.shape.field, values));
         }
         groups.push(BlockRows { times, columns: decoded });

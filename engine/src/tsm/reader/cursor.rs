@@ -16,13 +16,13 @@ pub struct SeriesCursor<D: Disk> {
     use_cache: bool,
     /// Prefetched pages, starting with the next one.
     prefetched: VecDeque<Rc<IndexPage>>,
-    page_at: usize,
+    page_index: usize,
     page: Option<Rc<IndexPage>>,
     /// The byte offset and index of the next series within the page.
-    at: usize,
+    offset: usize,
     index_in_page: u32,
     key: Vec<u8>,
-    from: Vec<u8>,
+    start_key: Vec<u8>,
     time: TimeRange,
 }
 
@@ -38,12 +38,12 @@ impl<D: Disk> TsmReader<D> {
             use_cache: true,
             prefetched: VecDeque::new(),
             reader: self.clone(),
-            page_at: self.inner.top.page_for(from),
+            page_index: self.inner.top.page_for_key(from),
             page: None,
-            at: 0,
+            offset: 0,
             index_in_page: 0,
             key: Vec::new(),
-            from: from.to_vec(),
+            start_key: from.to_vec(),
             time: TimeRange::ALL,
         }
     }
@@ -58,9 +58,9 @@ impl<D: Disk> TsmReader<D> {
 
     /// Looks up a series by position.
     pub(crate) async fn series_at(&self, position: u32, time: TimeRange) -> Result<Option<SeriesEntry>> {
-        let Some(page_at) = self.inner.top.page_at(position) else { return Ok(None) };
+        let Some(page_index) = self.inner.top.page_for_position(position) else { return Ok(None) };
         let mut cursor = self.cursor(b"");
-        (cursor.page_at, cursor.time) = (page_at, time);
+        (cursor.page_index, cursor.time) = (page_index, time);
         cursor.skip_to(position).await?;
         Ok(cursor.next().await?.filter(|series| series.position == position))
     }
@@ -90,9 +90,9 @@ impl<D: Disk> SeriesCursor<D> {
     /// Returns `None` at the end.
     pub async fn next_lazy(&mut self, series: &mut SeriesEntry) -> Result<Option<LazyBlockList>> {
         let Some((page, entries)) = self.step(series).await? else { return Ok(None) };
-        let rest =
+        let continuation =
             if entries.end < page.series_end() { None } else { self.skip_continuation(series).await? };
-        Ok(Some(LazyBlockList { page, entries, rest }))
+        Ok(Some(LazyBlockList { page, entries, continuation }))
     }
 
     /// Skips the remaining entries of the last series in the current page. Returns their location if the
@@ -100,7 +100,7 @@ impl<D: Disk> SeriesCursor<D> {
     async fn skip_continuation(&mut self, series: &SeriesEntry) -> Result<Option<Rc<Continuation>>> {
         let pages = &self.reader.inner.top.pages;
         let continues = |at: usize| pages.get(at).is_some_and(|page| page.continues);
-        let first = self.page_at + 1;
+        let first = self.page_index + 1;
         if !continues(first) {
             return Ok(None);
         }
@@ -108,20 +108,20 @@ impl<D: Disk> SeriesCursor<D> {
         while pages[last].series == 0 && continues(last + 1) {
             last += 1;
         }
-        while self.page_at < last {
+        while self.page_index < last {
             self.next_page();
         }
-        let between = first..last;
+        let intermediate_pages = first..last;
         let Some(page) = self.load().await? else { return Ok(None) };
         let (entries, next) = self.step_continuation(&page, series)?;
-        (self.at, self.index_in_page) = (next, 1);
-        Ok(Some(Rc::new(Continuation { between, page, entries })))
+        (self.offset, self.index_in_page) = (next, 1);
+        Ok(Some(Rc::new(Continuation { intermediate_pages, page, entries })))
     }
 
     /// Reads the continuation of `series` at the start of a newly loaded page. Returns the byte range of its
     /// entries and the offset of the next series.
     fn step_continuation(&mut self, page: &IndexPage, series: &SeriesEntry) -> Result<(Range<usize>, usize)> {
-        let step = self.reader.or_corrupt(page.offset, page.step(self.at, &mut self.key))?;
+        let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
         step.filter(|_| self.key == series.key)
             .ok_or_else(|| self.reader.corrupted(page.offset, "index page: continuation key mismatch"))
     }
@@ -132,14 +132,14 @@ impl<D: Disk> SeriesCursor<D> {
         series.blocks.clear();
         loop {
             let Some(page) = self.load().await? else { return Ok(None) };
-            let step = self.reader.or_corrupt(page.offset, page.step(self.at, &mut self.key))?;
+            let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
             let Some((entries, next)) = step else {
                 self.next_page();
                 continue;
             };
             let position = page.first_position + self.index_in_page;
-            (self.at, self.index_in_page) = (next, self.index_in_page + 1);
-            if self.key < self.from {
+            (self.offset, self.index_in_page) = (next, self.index_in_page + 1);
+            if self.key < self.start_key {
                 continue;
             }
             series.position = position;
@@ -165,7 +165,7 @@ impl<D: Disk> SeriesCursor<D> {
         self.next_page();
         loop {
             let pages = &self.reader.inner.top.pages;
-            let Some(entry) = pages.get(self.page_at) else { return Ok(()) };
+            let Some(entry) = pages.get(self.page_index) else { return Ok(()) };
             if !entry.continues {
                 return Ok(());
             }
@@ -177,7 +177,7 @@ impl<D: Disk> SeriesCursor<D> {
             let Some(page) = self.load().await? else { return Ok(()) };
             let (entries, next) = self.step_continuation(&page, series)?;
             self.reader.or_corrupt(page.offset, page.blocks(entries, &mut series.blocks))?;
-            (self.at, self.index_in_page) = (next, 1);
+            (self.offset, self.index_in_page) = (next, 1);
             if next < page.series_end() {
                 return Ok(());
             }
@@ -188,23 +188,23 @@ impl<D: Disk> SeriesCursor<D> {
     async fn skip_to(&mut self, position: u32) -> Result<()> {
         let Some(page) = self.load().await? else { return Ok(()) };
         while page.first_position + self.index_in_page < position {
-            let step = self.reader.or_corrupt(page.offset, page.step(self.at, &mut self.key))?;
+            let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
             let Some((_, next)) = step else { break };
-            (self.at, self.index_in_page) = (next, self.index_in_page + 1);
+            (self.offset, self.index_in_page) = (next, self.index_in_page + 1);
         }
         Ok(())
     }
 
     async fn load(&mut self) -> Result<Option<Rc<IndexPage>>> {
         if self.page.is_none() {
-            if self.page_at >= self.reader.inner.top.pages.len() {
+            if self.page_index >= self.reader.inner.top.pages.len() {
                 return Ok(None);
             }
             let page = match self.use_cache {
-                true => self.reader.page(self.page_at).await?,
+                true => self.reader.page(self.page_index).await?,
                 false => self.read_ahead().await?,
             };
-            (self.at, self.index_in_page) = (page.series_start(), 0);
+            (self.offset, self.index_in_page) = (page.series_start(), 0);
             self.key.clear();
             self.page = Some(page);
         }
@@ -213,11 +213,11 @@ impl<D: Disk> SeriesCursor<D> {
 
     async fn read_ahead(&mut self) -> Result<Rc<IndexPage>> {
         if self.prefetched.is_empty() {
-            self.prefetched = self.reader.read_pages(self.page_at).await?;
+            self.prefetched = self.reader.read_pages(self.page_index).await?;
         }
         match self.prefetched.pop_front() {
             Some(page) => Ok(page),
-            None => self.reader.read_page(self.page_at).await,
+            None => self.reader.read_page(self.page_index).await,
         }
     }
 
@@ -226,6 +226,6 @@ impl<D: Disk> SeriesCursor<D> {
         if self.page.take().is_none() {
             self.prefetched.pop_front();
         }
-        self.page_at += 1;
+        self.page_index += 1;
     }
 }

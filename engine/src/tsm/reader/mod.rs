@@ -84,14 +84,14 @@ pub struct LazyBlockList {
     page: Rc<IndexPage>,
     entries: Range<usize>,
     /// Set if the entries continue in later pages.
-    rest: Option<Rc<Continuation>>,
+    continuation: Option<Rc<Continuation>>,
 }
 
 /// The block entries of a series that follow the page in which it starts.
 #[derive(Debug)]
 struct Continuation {
     /// Indexes of the intermediate pages, which contain only this series.
-    between: Range<usize>,
+    intermediate_pages: Range<usize>,
     /// The page in which the series ends.
     page: Rc<IndexPage>,
     entries: Range<usize>,
@@ -100,9 +100,12 @@ struct Continuation {
 impl LazyBlockList {
     /// Returns the memory usage in bytes. A page's size is divided evenly among its series.
     pub(crate) fn bytes(&self) -> usize {
-        let share_of = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
-        let rest = self.rest.as_ref().map_or(0, |rest| size_of::<Continuation>() + share_of(&rest.page));
-        share_of(&self.page) + rest
+        let bytes_per_series = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
+        let rest = self
+            .continuation
+            .as_ref()
+            .map_or(0, |rest| size_of::<Continuation>() + bytes_per_series(&rest.page));
+        bytes_per_series(&self.page) + rest
     }
 }
 
@@ -163,16 +166,16 @@ impl<D: Disk> TsmReader<D> {
     /// Opens a file. This takes one read, or two if the top level is large.
     pub async fn open(disk: &D, path: &str, cache: Rc<BlockCache>) -> Result<Self> {
         let file = OpenFile::open(disk, path, cache.open_files()).await?;
-        let corrupted = |offset, what: DecodeError| {
+        let corrupted = |offset, error: DecodeError| {
             cache.record_corruption(path);
-            Error::Corrupted { file: path.to_owned(), offset, what: what.0.to_owned() }
+            Error::Corrupted { file: path.to_owned(), offset, what: error.0.to_owned() }
         };
         let length = file.length().await?;
         let tail_at = length.saturating_sub(TAIL_BYTES);
         let tail = file.read_at(tail_at, (length - tail_at) as usize).await?;
         let footer_at = length.saturating_sub(FOOTER_BYTES as u64);
         let footer = Footer::from_bytes(&tail[tail.len().saturating_sub(FOOTER_BYTES)..], length)
-            .map_err(|what| corrupted(footer_at, what))?;
+            .map_err(|error| corrupted(footer_at, error))?;
         let section = footer.top;
         let read;
         let top = if section.offset >= tail_at {
@@ -185,7 +188,7 @@ impl<D: Disk> TsmReader<D> {
         if top.len() != section.length as usize || !checksum::verify(top, section.crc) {
             return Err(corrupted(section.offset, DecodeError("top-level index: checksum mismatch")));
         }
-        let top = TopLevel::take(top, length).map_err(|what| corrupted(section.offset, what))?;
+        let top = TopLevel::take(top, length).map_err(|error| corrupted(section.offset, error))?;
         let cache_file = cache.open_file(path);
         let (schema, key_sets) = Default::default();
         let inner = Inner { path: path.to_owned(), file, footer, top, schema, key_sets, cache, cache_file };
@@ -211,13 +214,13 @@ impl<D: Disk> TsmReader<D> {
     }
 
     /// Records the file as corrupt and returns the corresponding error.
-    pub fn corrupted(&self, offset: u64, what: &str) -> Error {
+    pub fn corrupted(&self, offset: u64, description: &str) -> Error {
         self.inner.cache.record_corruption(&self.inner.path);
-        Error::Corrupted { file: self.inner.path.clone(), offset, what: what.to_owned() }
+        Error::Corrupted { file: self.inner.path.clone(), offset, what: description.to_owned() }
     }
 
     fn or_corrupt<T>(&self, offset: u64, result: Result<T, DecodeError>) -> Result<T> {
-        result.map_err(|what| self.corrupted(offset, what.0))
+        result.map_err(|error| self.corrupted(offset, error.0))
     }
 
     async fn read(&self, offset: u64, length: usize) -> Result<Vec<u8>> {
@@ -228,10 +231,10 @@ impl<D: Disk> TsmReader<D> {
         Ok(bytes)
     }
 
-    async fn read_checked(&self, offset: u64, length: u32, crc: u32, what: &str) -> Result<Vec<u8>> {
+    async fn read_verified(&self, offset: u64, length: u32, crc: u32, section_name: &str) -> Result<Vec<u8>> {
         let bytes = self.read(offset, length as usize).await?;
         if !checksum::verify(&bytes, crc) {
-            return Err(self.corrupted(offset, &format!("{what}: checksum mismatch")));
+            return Err(self.corrupted(offset, &format!("{section_name}: checksum mismatch")));
         }
         Ok(bytes)
     }
@@ -252,7 +255,7 @@ impl<D: Disk> TsmReader<D> {
     async fn read_page(&self, at: usize) -> Result<Rc<IndexPage>> {
         let entry = &self.inner.top.pages[at];
         let bytes = self.read(entry.offset, entry.length as usize).await?;
-        self.check_page(at, bytes)
+        self.decode_page(at, bytes)
     }
 
     /// Reads the page at index `at` and the pages that closely follow it, in a single read.
@@ -269,16 +272,17 @@ impl<D: Disk> TsmReader<D> {
             (end, count) = (next_end, count + 1);
         }
         let bytes = self.read(start, (end - start) as usize).await?;
-        let mut read = VecDeque::with_capacity(count);
+        let mut decoded_pages = VecDeque::with_capacity(count);
         for (at, entry) in pages.iter().enumerate().skip(at).take(count) {
             let from = (entry.offset - start) as usize;
-            read.push_back(self.check_page(at, bytes[from..from + entry.length as usize].to_vec())?);
+            decoded_pages
+                .push_back(self.decode_page(at, bytes[from..from + entry.length as usize].to_vec())?);
         }
-        Ok(read)
+        Ok(decoded_pages)
     }
 
     /// Verifies, decompresses and parses an index page.
-    fn check_page(&self, at: usize, bytes: Vec<u8>) -> Result<Rc<IndexPage>> {
+    fn decode_page(&self, at: usize, bytes: Vec<u8>) -> Result<Rc<IndexPage>> {
         let entry = &self.inner.top.pages[at];
         if !checksum::verify(&bytes, entry.crc) {
             return Err(self.corrupted(entry.offset, "index page: checksum mismatch"));
@@ -297,17 +301,17 @@ impl<D: Disk> TsmReader<D> {
     /// are not filtered.
     pub(crate) async fn list_blocks(&self, lazy: &LazyBlockList, time: TimeRange) -> Result<Vec<BlockEntry>> {
         let mut blocks = Vec::new();
-        let LazyBlockList { page, entries, rest } = lazy;
+        let LazyBlockList { page, entries, continuation: rest } = lazy;
         self.or_corrupt(page.offset, page.blocks(entries.clone(), &mut blocks))?;
         let Some(rest) = rest else { return Ok(blocks) };
-        for at in rest.between.clone() {
+        for at in rest.intermediate_pages.clone() {
             let entry = &self.inner.top.pages[at];
             if entry.max_time < time.start || entry.min_time >= time.end {
                 continue;
             }
             let page = self.page(at).await?;
             let mut key = Vec::new();
-            let step = self.or_corrupt(page.offset, page.step(page.series_start(), &mut key))?;
+            let step = self.or_corrupt(page.offset, page.decode_series(page.series_start(), &mut key))?;
             let Some((entries, _)) = step.filter(|_| key == entry.key) else {
                 return Err(self.corrupted(page.offset, "index page: continuation key mismatch"));
             };
@@ -325,18 +329,18 @@ impl<D: Disk> TsmReader<D> {
         time: TimeRange,
         rows: usize,
     ) -> Result<NewestBlocks> {
-        let LazyBlockList { page, entries, rest } = lazy;
+        let LazyBlockList { page, entries, continuation: rest } = lazy;
         let Some(rest) = rest else {
             return self.or_corrupt(page.offset, page.newest_blocks(entries.clone(), time, rows));
         };
         let newest =
             self.or_corrupt(rest.page.offset, rest.page.newest_blocks(rest.entries.clone(), time, rows))?;
-        let found: usize = newest.blocks.iter().map(|block| block.rows as usize).sum();
-        if found < rows || newest.blocks.is_empty() {
+        let row_count: usize = newest.blocks.iter().map(|block| block.rows as usize).sum();
+        if row_count < rows || newest.blocks.is_empty() {
             return Ok(NewestBlocks { blocks: self.list_blocks(lazy, time).await?, older: None });
         }
         // The blocks in all earlier pages are older than the ones found.
-        let start = self.inner.top.pages[rest.between.start - 1].min_time;
+        let start = self.inner.top.pages[rest.intermediate_pages.start - 1].min_time;
         let end = newest.older.map_or(newest.blocks[0].min_time, |older| older.end);
         let older = TimeRange::new(start, end);
         Ok(NewestBlocks { blocks: newest.blocks, older: older.overlaps(&time).then_some(older) })
@@ -357,17 +361,17 @@ impl<D: Disk> TsmReader<D> {
         let mut keys = Vec::with_capacity(positions.len());
         let mut rest = positions;
         while let Some(&position) = rest.first() {
-            let Some(page_at) = self.inner.top.page_at(position) else {
+            let Some(page_index) = self.inner.top.page_for_position(position) else {
                 return Err(Error::Invalid(format!("BUG: no series {position} in {}", self.inner.path)));
             };
-            let page = self.page(page_at).await?;
+            let page = self.page(page_index).await?;
             let (mut at, mut current_position, mut key) =
                 (page.series_start(), page.first_position, Vec::new());
             let before = rest.len();
-            while let Some(&wanted) = rest.first()
-                && let Some((_, next)) = self.or_corrupt(page.offset, page.step(at, &mut key))?
+            while let Some(&target_position) = rest.first()
+                && let Some((_, next)) = self.or_corrupt(page.offset, page.decode_series(at, &mut key))?
             {
-                if current_position == wanted {
+                if current_position == target_position {
                     keys.push(key.clone());
                     rest = &rest[1..];
                 }
@@ -389,7 +393,7 @@ impl<D: Disk> TsmReader<D> {
             return Ok(schema.clone());
         }
         let section = self.inner.footer.schema;
-        let bytes = self.read_checked(section.offset, section.length, section.crc, "schema").await?;
+        let bytes = self.read_verified(section.offset, section.length, section.crc, "schema").await?;
         let schema = Rc::new(self.or_corrupt(section.offset, Schema::take(&bytes, section.offset))?);
         // Another task may have loaded the schema first, in which case its copy is retained.
         let _ = self.inner.schema.set(schema.clone());
@@ -402,7 +406,7 @@ impl<D: Disk> TsmReader<D> {
         if let Some(CacheEntry::TagPage(page)) = inner.cache.get(inner.cache_file, entry.offset) {
             return Ok(page);
         }
-        let bytes = self.read_checked(entry.offset, entry.length, entry.crc, "tag page").await?;
+        let bytes = self.read_verified(entry.offset, entry.length, entry.crc, "tag page").await?;
         let page = Rc::new(TagPage::new(bytes));
         inner.cache.put(inner.cache_file, entry.offset, CacheEntry::TagPage(page.clone()));
         Ok(page)
@@ -422,16 +426,16 @@ impl<D: Disk> TsmReader<D> {
         let length = pages.iter().map(|page| page.length as usize).sum();
         let bytes = self.read(start, length).await?;
         let mut rest = bytes.as_slice();
-        let mut read = Vec::with_capacity(pages.len());
+        let mut verified_pages = Vec::with_capacity(pages.len());
         for page in pages {
             let (bytes, tail) = rest.split_at(page.length as usize);
             if !checksum::verify(bytes, page.crc) {
                 return Err(self.corrupted(page.offset, "tag page: checksum mismatch"));
             }
-            read.push(bytes.to_vec());
+            verified_pages.push(bytes.to_vec());
             rest = tail;
         }
-        Ok(read)
+        Ok(verified_pages)
     }
 
     /// Calls `visit` with each key and posting list in `page`, the tag page at index `at`. Returns the sum of
@@ -461,8 +465,8 @@ impl<D: Disk> TsmReader<D> {
     /// Returns the positions of all series of a measurement.
     pub async fn measurement_positions(&self, measurement: &[u8]) -> Result<Positions> {
         let schema = self.schema().await?;
-        let Some(number) = schema.measurement(measurement) else { return Ok(Vec::new()) };
-        self.find_postings(&schema, &key_prefix(number, None)).await
+        let Some(measurement_id) = schema.measurement(measurement) else { return Ok(Vec::new()) };
+        self.find_postings(&schema, &key_prefix(measurement_id, None)).await
     }
 
     /// Returns the positions of the series that have exactly this tag value.
@@ -489,11 +493,11 @@ impl<D: Disk> TsmReader<D> {
 
     /// Verifies one index page and all of its blocks, bypassing the block cache. Returns the number of bytes
     /// read.
-    pub(crate) async fn verify_page(&self, at: usize, pace: &YieldBudget) -> Result<u64> {
+    pub(crate) async fn verify_page(&self, at: usize, yield_budget: &YieldBudget) -> Result<u64> {
         let page = self.read_page(at).await?;
-        let mut read = page.bytes.len() as u64;
+        let mut bytes_read = page.bytes.len() as u64;
         let (mut from, mut key, mut series, mut blocks) = (page.series_start(), Vec::new(), 0, Vec::new());
-        while let Some((entries, next)) = self.or_corrupt(page.offset, page.step(from, &mut key))? {
+        while let Some((entries, next)) = self.or_corrupt(page.offset, page.decode_series(from, &mut key))? {
             self.or_corrupt(page.offset, page.blocks(entries, &mut blocks))?;
             from = next;
             series += 1;
@@ -505,20 +509,21 @@ impl<D: Disk> TsmReader<D> {
         while let Some(first) = rest.first() {
             if first.is_inline {
                 let decoded = self.decode_inline(first, ColumnSelection::All)?;
-                pace.consume((decoded.times.len() * (1 + decoded.columns.len())) as u64).await;
+                yield_budget.consume((decoded.times.len() * (1 + decoded.columns.len())) as u64).await;
                 rest = &rest[1..];
                 continue;
             }
             let run = self.read_run_bytes(rest).await?;
             for (bytes, block) in run.iter().zip(rest) {
                 let decoded = self.decode_block(block, bytes, ColumnSelection::All)?;
-                read += block.data_length;
-                pace.consume(block.data_length + (decoded.times.len() * (1 + decoded.columns.len())) as u64)
+                bytes_read += block.data_length;
+                yield_budget
+                    .consume(block.data_length + (decoded.times.len() * (1 + decoded.columns.len())) as u64)
                     .await;
             }
             rest = &rest[run.len()..];
         }
-        Ok(read)
+        Ok(bytes_read)
     }
 
     /// Verifies the header, the schema and the tag pages. Returns the number of bytes read.
@@ -527,13 +532,13 @@ impl<D: Disk> TsmReader<D> {
             return Err(self.corrupted(0, "header: not a Tidemark TSM file"));
         }
         let section = self.inner.footer.schema;
-        let bytes = self.read_checked(section.offset, section.length, section.crc, "schema").await?;
+        let bytes = self.read_verified(section.offset, section.length, section.crc, "schema").await?;
         let schema = self.or_corrupt(section.offset, Schema::take(&bytes, section.offset))?;
-        let mut read = (MAGIC.len() + bytes.len()) as u64;
+        let mut bytes_read = (MAGIC.len() + bytes.len()) as u64;
         let mut positions = Vec::new();
         for page in &schema.tag_pages {
-            read += u64::from(page.length);
-            let bytes = self.read_checked(page.offset, page.length, page.crc, "tag page").await?;
+            bytes_read += u64::from(page.length);
+            let bytes = self.read_verified(page.offset, page.length, page.crc, "tag page").await?;
             let visited = visit_page(&bytes, |_, bytes| {
                 positions.clear();
                 EncodedPositions { bytes, series: self.meta().series }.decode(&mut positions)?;
@@ -541,7 +546,7 @@ impl<D: Disk> TsmReader<D> {
             });
             self.or_corrupt(page.offset, visited)?;
         }
-        Ok(read)
+        Ok(bytes_read)
     }
 
     /// Verifies the whole file, which can take a long time. See `scrub.rs` for incremental verification.
@@ -555,8 +560,8 @@ impl<D: Disk> TsmReader<D> {
 }
 
 fn tag_prefix(schema: &Schema, measurement: &[u8], key: &[u8]) -> Option<[u8; KEY_PREFIX_BYTES]> {
-    let number = schema.measurement(measurement)?;
-    let keys = &schema.measurements[number as usize].tag_keys;
+    let measurement_id = schema.measurement(measurement)?;
+    let keys = &schema.measurements[measurement_id as usize].tag_keys;
     let at = keys.iter().position(|other| other == key)?;
-    Some(key_prefix(number, Some(at as u16)))
+    Some(key_prefix(measurement_id, Some(at as u16)))
 }

@@ -85,9 +85,9 @@ impl Wire {
         self.links.as_ref().is_none_or(|links| links[direction].is_open(cx))
     }
 
-    fn chunk_len(&mut self, wanted: usize) -> usize {
+    fn chunk_len(&mut self, requested: usize) -> usize {
         let max_len = self.faults.chunk_bytes_max.max(1) as u64;
-        wanted.min((self.random() % max_len) as usize + 1)
+        requested.min((self.random() % max_len) as usize + 1)
     }
 }
 
@@ -275,22 +275,22 @@ mod tests {
             block_on(async {
                 let (mut client, mut server) = pair(seed, Faults { chunk_bytes_max: 7, ..Faults::default() });
                 let sent: Vec<u8> = (0..5000u32).map(|n| n as u8).collect();
-                let mut got = Vec::new();
+                let mut received = Vec::new();
                 zip(
                     async {
                         client.write_all(&sent).await.unwrap();
                         client.close().await.unwrap();
                     },
-                    async { server.read_to_end(&mut got).await.unwrap() },
+                    async { server.read_to_end(&mut received).await.unwrap() },
                 )
                 .await;
-                assert_eq!(got, sent, "seed {seed}");
+                assert_eq!(received, sent, "seed {seed}");
             });
         }
     }
 
     #[test]
-    fn a_cut_pipe_is_an_error_on_both_ends() {
+    fn cut_pipe_returns_errors_on_both_ends() {
         block_on(async {
             let faults = Faults { cut_after_bytes: Some(10), delay_percent: 0, ..Faults::default() };
             let (mut client, mut server) = pair(1, faults);

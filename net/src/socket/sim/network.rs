@@ -67,12 +67,12 @@ impl Network {
 
     /// Opens or closes the link from one host to another. The reverse direction is unaffected.
     pub fn set_link_open(&self, from: IpAddr, to: IpAddr, is_open: bool) {
-        let link = self.road(from, to);
+        let link = self.link(from, to);
         link.is_closed.set(!is_open);
         link.waiting.take().into_iter().for_each(Waker::wake);
     }
 
-    fn road(&self, from: IpAddr, to: IpAddr) -> Rc<Link> {
+    fn link(&self, from: IpAddr, to: IpAddr) -> Rc<Link> {
         Rc::clone(self.0.links.borrow_mut().entry((from, to)).or_default())
     }
 }
@@ -87,7 +87,7 @@ impl Connector for HostConnector {
     fn connect(&self, address: SocketAddr) -> Connecting {
         let (network, host) = (self.network.clone(), self.host);
         Box::pin(async move {
-            let links = [network.road(host, address.ip()), network.road(address.ip(), host)];
+            let links = [network.link(host, address.ip()), network.link(address.ip(), host)];
             for link in &links {
                 link.wait_until_open().await;
             }
@@ -112,9 +112,9 @@ mod tests {
     fn closed_link_delays_bytes_until_reopened() {
         block_on(async {
             let network = Network::new(1, Faults { delay_percent: 0, ..Faults::default() });
-            let [here, there] = [1, 2].map(|host| IpAddr::from([10, 0, 0, host]));
-            let address = SocketAddr::new(there, 8088);
-            let connector = network.connector(here);
+            let [client_host, server_host] = [1, 2].map(|host| IpAddr::from([10, 0, 0, host]));
+            let address = SocketAddr::new(server_host, 8088);
+            let connector = network.connector(client_host);
             assert_eq!(
                 connector.connect(address).await.err().unwrap().kind(),
                 io::ErrorKind::ConnectionRefused
@@ -123,14 +123,14 @@ mod tests {
             let (client, server) = zip(connector.connect(address), listener.accept()).await;
             let (mut client, mut server) = (client.unwrap(), server.unwrap());
 
-            network.set_link_open(here, there, false);
+            network.set_link_open(client_host, server_host, false);
             client.write_all(b"x").await.unwrap();
             let mut byte = [0];
             assert!(poll_once(server.read(&mut byte)).await.is_none());
             assert!(poll_once(connector.connect(address)).await.is_none());
             server.write_all(b"y").await.unwrap();
             assert_eq!(client.read(&mut byte).await.unwrap(), 1, "the reverse link is open");
-            network.set_link_open(here, there, true);
+            network.set_link_open(client_host, server_host, true);
             assert_eq!((server.read(&mut byte).await.unwrap(), byte), (1, *b"x"));
         });
     }

@@ -27,9 +27,13 @@ fn run<T>(task: impl Future<Output = T> + Send) -> T {
 fn async_client_writes_and_queries() {
     let rows =
         r#"{"results":[{"series":[{"name":"m","columns":["time","v"],"values":[[1,1],[2,"x"],[3,3]]}]}]}"#;
-    let refused = http_response(400, "", r#"{"error":"no"}"#);
-    let mock =
-        Mock::new(vec![http_response(204, "", ""), http_response(200, "", rows), refused.clone(), refused]);
+    let rejection = http_response(400, "", r#"{"error":"no"}"#);
+    let mock = Mock::new(vec![
+        http_response(204, "", ""),
+        http_response(200, "", rows),
+        rejection.clone(),
+        rejection,
+    ]);
     let client = Client::new(&mock.url).asynchronous();
     run(async {
         client.write([point(1)]).await.unwrap();

@@ -67,11 +67,11 @@ fn incomplete_response_is_an_error() {
 
 #[test]
 fn failed_statement_returns_the_server_error() {
-    let refused = |status, message: &str| Err(Error::Refused { status, message: message.into() });
+    let rejection = |status, message: &str| Err(Error::Refused { status, message: message.into() });
     assert_eq!(
         query_rows(http_response(400, "", r#"{"error":"error parsing query"}"#)),
-        refused(400, "error parsing query")
+        rejection(400, "error parsing query")
     );
     let failed = r#"{"results":[{"statement_id":0,"error":"database not found: d"}]}"#;
-    assert_eq!(query_rows(http_response(200, "", failed)), refused(200, "database not found: d"));
+    assert_eq!(query_rows(http_response(200, "", failed)), rejection(200, "database not found: d"));
 }

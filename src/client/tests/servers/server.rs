@@ -103,9 +103,9 @@ fn example(name: &str, arguments: &[&str]) -> String {
         "{} is missing: run `cargo test` without a target filter to build it",
         program.display()
     );
-    let done = Command::new(program).args(arguments).output().unwrap();
-    assert!(done.status.success(), "{name}: {}", String::from_utf8_lossy(&done.stderr));
-    String::from_utf8(done.stdout).unwrap()
+    let output = Command::new(program).args(arguments).output().unwrap();
+    assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
 }
 
 #[test]
@@ -303,11 +303,8 @@ fn https_requires_a_trusted_certificate() {
     server.with_database("d").write([Point::new("m").field("n", 1)]).unwrap();
 
     let untrusting = Client::new(&server.url.replace("http:", "https:")).database("d");
-    let refused = untrusting.write([Point::new("m").field("n", 1)]);
-    assert!(
-        matches!(&refused, Err(Error::Invalid(message)) if message.contains("certificate")),
-        "{refused:?}"
-    );
+    let result = untrusting.write([Point::new("m").field("n", 1)]);
+    assert!(matches!(&result, Err(Error::Invalid(message)) if message.contains("certificate")), "{result:?}");
     assert!(matches!(untrusting.add_root_certificate(b"no certificate"), Err(Error::Invalid(_))));
 }
 
@@ -319,7 +316,7 @@ fn basic_auth_requires_the_correct_password() {
     let point = Point::new("m").field("n", 1);
     server.with_database("d").write([&point]).unwrap();
     for unauthorized in [Client::new(&server.url), Client::new(&server.url).basic_auth("admin", "")] {
-        let refused = unauthorized.database("d").write([&point]);
-        assert!(matches!(refused, Err(Error::Refused { status: 401, .. })), "{refused:?}");
+        let result = unauthorized.database("d").write([&point]);
+        assert!(matches!(result, Err(Error::Refused { status: 401, .. })), "{result:?}");
     }
 }

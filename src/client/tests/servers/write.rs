@@ -54,10 +54,10 @@ fn rejection_is_not_retried_and_keeps_the_message() {
         assert_eq!(Client::new(&mock.url).database("d").write([point()]), Err(want));
         assert_eq!(mock.requests().len(), 1);
     };
-    let refused = |status, message: &str| Error::Refused { status, message: message.into() };
-    check(400, r#"{"error":"unable to parse"}"#, refused(400, "unable to parse"));
-    check(404, "not here\n", refused(404, "not here"));
-    check(302, "", refused(302, "the server responded with status 302"));
+    let rejection = |status, message: &str| Error::Refused { status, message: message.into() };
+    check(400, r#"{"error":"unable to parse"}"#, rejection(400, "unable to parse"));
+    check(404, "not here\n", rejection(404, "not here"));
+    check(302, "", rejection(302, "the server responded with status 302"));
     let partial = "partial write: points beyond retention policy dropped=1";
     check(
         400,

@@ -51,13 +51,13 @@ const PROGRESS_TTL_NS: u64 = 4_000_000_000;
 
 /// Polls all nodes and publishes the progress to every core. Runs on core 0 until shutdown. `record_gaps`
 /// records writes that a node is missing.
-pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, record_gaps: GapRecorder) {
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore, record_gaps: GapRecorder) {
     let (runtime, local_node) = (cores.runtime().clone(), NodeId(cores.node()));
     let mut tracker = WatermarkTracker {
         local_node,
         startup: Startup {
-            clock: cores.started(),
-            last_write: cores.replayed_clock(),
+            timestamp: cores.start_timestamp(),
+            last_write_timestamp: cores.replayed_timestamp(),
             monotonic_ns: runtime.monotonic_ns(),
         },
         members: BTreeMap::new(),
@@ -109,11 +109,11 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, rec
             let progress = tracker.compute_progress(&cluster_meta, runtime.monotonic_ns(), is_reachable);
             let unreachable = unreachable_nodes(&cluster_meta, local_node, &*nodes, runtime.monotonic_ns());
             let (has_leader, valid_until_ns) =
-                (meta.leader() != Leader::Unknown, Some(polled_ns + PROGRESS_TTL_NS));
+                (meta_store.leader() != Leader::Unknown, Some(polled_ns + PROGRESS_TTL_NS));
             publish_progress(&cores, ClusterProgress { has_leader, unreachable, valid_until_ns, ..progress })
                 .await;
             for (node, since) in tracker.nodes_to_re_replicate(runtime.monotonic_ns(), is_reachable) {
-                let clock = cores.version().0;
+                let timestamp = cores.version().0;
                 let is_reachable = node == local_node || is_reachable(node);
                 match re_replicate(&cores, node, since).await {
                     Ok(count) => {
@@ -128,7 +128,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, rec
                         tracker.record_re_replication(
                             node,
                             count,
-                            clock,
+                            timestamp,
                             runtime.monotonic_ns(),
                             is_reachable,
                         );
@@ -152,7 +152,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta: MetaStore, rec
                 &cores,
                 ClusterProgress {
                     watermark: tracker.watermark,
-                    settled: u64::MAX,
+                    replicated_until: u64::MAX,
                     ..ClusterProgress::default()
                 },
             )
@@ -192,7 +192,7 @@ async fn recover_removed_node(
         else {
             continue;
         };
-        let replicated = meta.shards_of(node).filter(|(_, shard, _)| shard.owners.len() > 1);
+        let replicated = meta.shards_on(node).filter(|(_, shard, _)| shard.owners.len() > 1);
         let gaps = replicated.map(|(group, shard, _)| Gap {
             shard: shard.id,
             group: group.id,
@@ -241,9 +241,9 @@ struct WatermarkTracker {
 /// When this node started.
 struct Startup {
     /// The HLC timestamp at startup.
-    clock: u64,
+    timestamp: u64,
     /// The HLC timestamp of the previous incarnation's last write, or 0 if there is none.
-    last_write: u64,
+    last_write_timestamp: u64,
     /// The monotonic time at startup.
     monotonic_ns: u64,
 }
@@ -254,7 +254,7 @@ struct Member {
     /// The latest status and the monotonic time of its arrival.
     status: Option<(ReplicationStatus, u64)>,
     /// The HLC timestamp of the first status received.
-    first_clock: u64,
+    first_timestamp: u64,
     /// The node's writes below this timestamp that reached this node are replicated or hinted. Re-replication
     /// starts here.
     replicated_until: u64,
@@ -284,11 +284,12 @@ impl Member {
 
 impl WatermarkTracker {
     fn new_member(&self) -> Member {
-        let window_start = self.startup.last_write.saturating_sub(REPLICATION_WINDOW_NS);
-        let replicated_until = if self.startup.last_write > 0 { window_start } else { self.startup.clock };
+        let window_start = self.startup.last_write_timestamp.saturating_sub(REPLICATION_WINDOW_NS);
+        let replicated_until =
+            if self.startup.last_write_timestamp > 0 { window_start } else { self.startup.timestamp };
         Member {
             status: None,
-            first_clock: 0,
+            first_timestamp: 0,
             replicated_until,
             is_dormant: false,
             has_restarted: false,
@@ -311,7 +312,7 @@ impl WatermarkTracker {
             member.recovered_ns = Some(now_ns);
         }
         if member.status.is_none() {
-            member.first_clock = status.clock;
+            member.first_timestamp = status.clock;
         }
         if !member.has_restarted {
             member.replicated_until = status.replicated_until;
@@ -342,7 +343,7 @@ impl WatermarkTracker {
         &mut self,
         node: NodeId,
         count: u64,
-        clock: u64,
+        timestamp: u64,
         now_ns: u64,
         is_reachable: bool,
     ) {
@@ -352,7 +353,7 @@ impl WatermarkTracker {
         member.replicated_until = match &member.status {
             Some((status, _)) if is_reachable => status.replicated_until,
             // An unreachable node may still be sending writes, so later ones must be checked again.
-            _ => clock,
+            _ => timestamp,
         };
         member.is_dormant = !is_reachable && count == 0;
     }
@@ -380,7 +381,7 @@ impl WatermarkTracker {
         let received_until = self.received_until(meta).unwrap_or(0);
         // A lagging node may have to fetch its missing writes from this node, with their versions.
         let missing = self.statuses().flat_map(|status| {
-            status.pending.iter().map(|(_, clock)| *clock).chain(status.gaps.versions_from)
+            status.pending.iter().map(|(_, timestamp)| *timestamp).chain(status.gaps.versions_from)
         });
         let ceilings = self.statuses().map(|status| status.ceiling);
         self.watermark = self.watermark.max(missing.chain(ceilings).fold(received_until, u64::min));
@@ -408,8 +409,8 @@ impl WatermarkTracker {
         for (node, member) in &mut self.members {
             // A node that has just recovered may appear up to date only because its backlog was not reported
             // yet.
-            let is_new = member.recovered_ns.is_some_and(|since| now_ns < since + ABSENT_NS);
-            if !is_new && !behind.contains(node) {
+            let has_just_recovered = member.recovered_ns.is_some_and(|since| now_ns < since + ABSENT_NS);
+            if !has_just_recovered && !behind.contains(node) {
                 member.recovered_ns = None;
             }
         }
@@ -437,13 +438,13 @@ impl WatermarkTracker {
             behind,
             recovering,
             oldest_missing: lagging,
-            settled: replicated_until,
+            replicated_until,
             dormant: dormant.iter().map(|(node, member)| (**node, member.replicated_until)).collect(),
-            known_index,
-            common_index: self.members.values().map(Member::index).min().unwrap_or(0),
+            reachable_applied_index: known_index,
+            all_applied_index: self.members.values().map(Member::index).min().unwrap_or(0),
             newest_index: self.statuses().map(|status| status.index).max().unwrap_or(0),
             is_in_minority: self.is_in_minority,
-            arrived: received_until,
+            arrived_until: received_until,
             arrived_by_node: statuses.map(|(node, status)| (node, status.received_until)).collect(),
             ..ClusterProgress::default()
         }
@@ -487,21 +488,21 @@ impl WatermarkTracker {
     /// Returns each peer's latest status, with the HLC timestamp of its first one.
     fn peer_statuses(&self) -> impl Iterator<Item = (u64, &ReplicationStatus)> {
         let others = self.members.iter().filter(|(node, _)| **node != self.local_node);
-        others.filter_map(|(_, member)| Some((member.first_clock, &member.status.as_ref()?.0)))
+        others.filter_map(|(_, member)| Some((member.first_timestamp, &member.status.as_ref()?.0)))
     }
 
     /// Returns true if this node has received everything that was pending for it when each peer first
     /// reported.
     fn has_received_backlog(&self) -> bool {
-        self.peer_statuses().all(|(first, status)| {
-            status.oldest_missing_on(self.local_node).is_none_or(|since| since >= first)
+        self.peer_statuses().all(|(first_timestamp, status)| {
+            status.oldest_missing_on(self.local_node).is_none_or(|since| since >= first_timestamp)
         })
     }
 
     /// Returns true if all peers have re-replicated the writes of coordinators that stopped before this node
     /// started.
     fn all_have_re_replicated(&self) -> bool {
-        self.peer_statuses().all(|(_, status)| status.others_replicated_until >= self.startup.clock)
+        self.peer_statuses().all(|(_, status)| status.others_replicated_until >= self.startup.timestamp)
     }
 
     /// Returns the timestamp below which this node has received every write and delete that is pushed to it.

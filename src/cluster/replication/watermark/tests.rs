@@ -3,7 +3,7 @@
 use tidemark_meta::NodeInfo;
 
 use super::*;
-use crate::cores::GapClocks;
+use crate::cores::GapTimestamps;
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -23,18 +23,18 @@ fn cluster_meta(index: u64) -> ClusterMeta {
 /// write.
 fn status(second: u64, pending: &[(u64, u64)]) -> ReplicationStatus {
     let pending = pending.iter().map(|(node, since)| (NodeId(*node), since * SECOND)).collect();
-    let clock = second * SECOND;
+    let timestamp = second * SECOND;
     ReplicationStatus {
         incarnation: 50 * SECOND,
         index: 5,
-        clock,
-        ceiling: clock + 30 * SECOND,
-        replicated_until: clock,
-        others_replicated_until: clock,
+        clock: timestamp,
+        ceiling: timestamp + 30 * SECOND,
+        replicated_until: timestamp,
+        others_replicated_until: timestamp,
         pending,
         lagging: Vec::new(),
-        gaps: GapClocks::default(),
-        received_until: clock,
+        gaps: GapTimestamps::default(),
+        received_until: timestamp,
         is_busy: false,
     }
 }
@@ -44,7 +44,11 @@ struct Case(WatermarkTracker);
 impl Case {
     /// Creates the tracker of node 1, which started at second 100 on all clocks and last wrote at second 90.
     fn new() -> Self {
-        let startup = Startup { clock: 100 * SECOND, last_write: 90 * SECOND, monotonic_ns: 100 * SECOND };
+        let startup = Startup {
+            timestamp: 100 * SECOND,
+            last_write_timestamp: 90 * SECOND,
+            monotonic_ns: 100 * SECOND,
+        };
         let (local_node, members) = (NodeId(1), BTreeMap::new());
         Self(WatermarkTracker {
             local_node,
@@ -98,11 +102,11 @@ fn node_with_its_hints_ranks_above_one_still_waiting() {
     case.receive(101, &[(1, &[]), (2, &[])]);
     for (pending, others_replicated_until, expected) in [(&[(1, 99)][..], 99, 2), (&[], 99, 1), (&[], 101, 0)]
     {
-        let word = ReplicationStatus {
+        let report = ReplicationStatus {
             others_replicated_until: others_replicated_until * SECOND,
             ..status(101, pending)
         };
-        case.0.record_status(NodeId(3), word, 101 * SECOND);
+        case.0.record_status(NodeId(3), report, 101 * SECOND);
         assert_eq!(
             case.0.compute_progress(&cluster_meta(5), 101 * SECOND, |_| true).staleness_of(NodeId(1)),
             expected
@@ -145,12 +149,12 @@ fn gap_holds_back_watermark() {
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
     case.progress_at(110, &[]);
     let (since, versions_from) = (vec![(NodeId(3), 112 * SECOND)], Some(112 * SECOND));
-    let gaps = GapClocks { since, versions_from };
+    let gaps = GapTimestamps { since, versions_from };
     case.receive(120, &[(1, &[]), (3, &[])]);
     case.0.record_status(NodeId(2), ReplicationStatus { gaps, ..status(120, &[]) }, 120 * SECOND);
     let progress = case.0.compute_progress(&cluster_meta(5), 120 * SECOND, |_| true);
     assert_eq!(
-        (progress.watermark, progress.arrived, progress.behind),
+        (progress.watermark, progress.arrived_until, progress.behind),
         (112 * SECOND, 120 * SECOND, vec![NodeId(3)])
     );
 }
@@ -172,12 +176,12 @@ fn minority_is_detected_unless_peers_are_known_to_be_stopped() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
     case.receive(115, &[(1, &[]), (2, &[])]);
-    let at = |second, stopped: &[u64]| {
+    let is_in_minority_at = |second, stopped: &[u64]| {
         case.0.detect_minority(&cluster_meta(5), second * SECOND, |node| stopped.contains(&node.0))
     };
-    assert!(!at(116, &[]), "nodes 1 and 2 form a majority");
-    assert!(at(119, &[]));
-    assert!(!at(119, &[2, 3]), "no other node accepts writes");
+    assert!(!is_in_minority_at(116, &[]), "nodes 1 and 2 form a majority");
+    assert!(is_in_minority_at(119, &[]));
+    assert!(!is_in_minority_at(119, &[2, 3]), "no other node accepts writes");
 }
 
 #[test]
@@ -209,13 +213,16 @@ fn writes_of_stopped_node_are_re_replicated_once() {
     );
     assert_eq!(case.to_re_replicate(202, &[3]), [(2, 110)]);
     assert_eq!(
-        case.0.compute_progress(&cluster_meta(5), 202 * SECOND, |_| true).settled,
+        case.0.compute_progress(&cluster_meta(5), 202 * SECOND, |_| true).replicated_until,
         110 * SECOND,
         "peers must still retain versions"
     );
     case.0.record_re_replication(NodeId(2), 1, 202 * SECOND, 202 * SECOND, true);
     assert_eq!(case.to_re_replicate(203, &[3]), []);
-    assert_eq!(case.0.compute_progress(&cluster_meta(5), 203 * SECOND, |_| true).settled, 202 * SECOND);
+    assert_eq!(
+        case.0.compute_progress(&cluster_meta(5), 203 * SECOND, |_| true).replicated_until,
+        202 * SECOND
+    );
 }
 
 #[test]

@@ -27,8 +27,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 struct Echo {
     runtime: Runtime,
     /// The number of chunks sent and of bytes written.
-    chunks: Cell<usize>,
-    written: Cell<usize>,
+    chunks_sent: Cell<usize>,
+    bytes_written: Cell<usize>,
     callers: RefCell<Vec<NodeId>>,
 }
 
@@ -46,13 +46,13 @@ impl Service for Rc<Echo> {
             match method {
                 RpcMethod::Schema => responder.unsupported(),
                 RpcMethod::Scan => {
-                    while echo.chunks.get() < 100 && responder.send(vec![1; 20_000]).await.is_ok() {
-                        echo.chunks.set(echo.chunks.get() + 1);
+                    while echo.chunks_sent.get() < 100 && responder.send(vec![1; 20_000]).await.is_ok() {
+                        echo.chunks_sent.set(echo.chunks_sent.get() + 1);
                     }
                 }
                 RpcMethod::Write => {
                     echo.runtime.sleep(Duration::from_secs(1)).await;
-                    echo.written.set(echo.written.get() + body.len());
+                    echo.bytes_written.set(echo.bytes_written.get() + body.len());
                     let _ = responder.send(body).await;
                 }
                 _ => {
@@ -91,7 +91,8 @@ fn start(simulation: &Simulation, network: &Network, node: u64, secret: &str) ->
     let auth = RpcAuth { secret: Some(Secret::new(secret.as_bytes())), ..RpcAuth::default() };
     let handshaker = Handshaker::new(runtime.clone(), Rc::new(network.connector(host(node))), auth);
     let (chunks, written, callers) = Default::default();
-    let echo = Rc::new(Echo { runtime: runtime.clone(), chunks, written, callers });
+    let echo =
+        Rc::new(Echo { runtime: runtime.clone(), chunks_sent: chunks, bytes_written: written, callers });
     let server = Server::start(handshaker.clone(), 1 << 20, Rc::new(Rc::clone(&echo)));
     let listener = network.listen(SocketAddr::new(host(node), 8088));
     runtime.spawn(Priority::Control, Rc::clone(&server).accept(listener));
@@ -108,8 +109,9 @@ fn simulate<F: Future<Output = ()> + 'static>(
     for seed in 0..seeds {
         let simulation = Simulation::new(seed);
         let network = Network::new(seed, Faults { delay_percent: 5, ..Faults::default() });
-        let [one, two] = [1, 2].map(|node| start(&simulation, &network, node, secrets[node as usize - 1]));
-        simulation.block_on(test(simulation.runtime(), network, one, two));
+        let [node_1, node_2] =
+            [1, 2].map(|node| start(&simulation, &network, node, secrets[node as usize - 1]));
+        simulation.block_on(test(simulation.runtime(), network, node_1, node_2));
     }
 }
 
@@ -117,94 +119,94 @@ const SECRET: [&str; 2] = ["the same"; 2];
 
 #[test]
 fn unary_and_streaming_rpcs_return_full_responses() {
-    simulate(10, SECRET, |_, _, one, two| async move {
-        assert_eq!(one.peers.state(NodeId(2)), NodeState::Up { reply_ns: 0 }, "no RPC has been sent yet");
+    simulate(10, SECRET, |_, _, node_1, node_2| async move {
+        assert_eq!(node_1.peers.state(NodeId(2)), NodeState::Up { reply_ns: 0 }, "no RPC has been sent yet");
         for bytes in [0, 10, 300_000] {
-            let response = one.peers.call(NodeId(2), RpcMethod::Propose, vec![5; bytes], TIMEOUT).await;
+            let response = node_1.peers.call(NodeId(2), RpcMethod::Propose, vec![5; bytes], TIMEOUT).await;
             assert_eq!(response, Ok(vec![5; bytes]));
         }
-        assert!(two.echo.callers.borrow().iter().all(|from| *from == NodeId(1)));
-        let unknown = one.peers.call(NodeId(2), RpcMethod::Schema, vec![], TIMEOUT).await;
-        assert_eq!(unknown, Err(RpcError::Unsupported));
-        let mut chunks = two.peers.stream(NodeId(1), RpcMethod::Scan, vec![], TIMEOUT).await.unwrap();
+        assert!(node_2.echo.callers.borrow().iter().all(|from| *from == NodeId(1)));
+        let unsupported = node_1.peers.call(NodeId(2), RpcMethod::Schema, vec![], TIMEOUT).await;
+        assert_eq!(unsupported, Err(RpcError::Unsupported));
+        let mut chunks = node_2.peers.stream(NodeId(1), RpcMethod::Scan, vec![], TIMEOUT).await.unwrap();
         let mut count = 0;
         while let Some(chunk) = chunks.next().await.unwrap() {
             assert_eq!(chunk, vec![1; 20_000]);
             count += 1;
         }
         assert_eq!(count, 100);
-        let unknown_node = one.peers.call(NodeId(3), RpcMethod::Raft, vec![], TIMEOUT).await;
+        let unknown_node = node_1.peers.call(NodeId(3), RpcMethod::Raft, vec![], TIMEOUT).await;
         assert!(matches!(unknown_node, Err(RpcError::NotSent(_))), "{unknown_node:?}");
     });
 }
 
 #[test]
 fn cancellation_stops_reads_but_not_writes() {
-    simulate(10, SECRET, |runtime, _, one, two| async move {
-        let mut chunks = one.peers.stream(NodeId(2), RpcMethod::Scan, vec![], TIMEOUT).await.unwrap();
+    simulate(10, SECRET, |runtime, _, node_1, node_2| async move {
+        let mut chunks = node_1.peers.stream(NodeId(2), RpcMethod::Scan, vec![], TIMEOUT).await.unwrap();
         assert!(chunks.next().await.unwrap().is_some());
         runtime.sleep(Duration::from_secs(5)).await;
-        assert!(two.echo.chunks.get() < 100, "backpressure must pause the scan");
+        assert!(node_2.echo.chunks_sent.get() < 100, "backpressure must pause the scan");
         drop(chunks);
-        let short = Duration::from_millis(100);
-        let late = one.peers.call(NodeId(2), RpcMethod::Write, vec![1; 70_000], short).await;
-        assert!(matches!(late, Err(RpcError::Unknown(_))), "{late:?}");
+        let short_timeout = Duration::from_millis(100);
+        let timed_out = node_1.peers.call(NodeId(2), RpcMethod::Write, vec![1; 70_000], short_timeout).await;
+        assert!(matches!(timed_out, Err(RpcError::Unknown(_))), "{timed_out:?}");
         runtime.sleep(Duration::from_secs(2)).await;
-        assert_eq!(two.echo.written.get(), 70_000);
-        assert!(two.echo.chunks.get() < 100);
+        assert_eq!(node_2.echo.bytes_written.get(), 70_000);
+        assert!(node_2.echo.chunks_sent.get() < 100);
     });
 }
 
 #[test]
 fn partitioned_peer_turns_slow_then_unreachable_then_recovers() {
-    simulate(10, SECRET, |runtime, network, one, _two| async move {
-        assert!(one.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await.is_ok());
+    simulate(10, SECRET, |runtime, network, node_1, _two| async move {
+        assert!(node_1.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await.is_ok());
         network.set_link_open(host(2), host(1), false);
-        let lost = one.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT);
-        let watched = async {
+        let lost = node_1.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT);
+        let check_states = async {
             runtime.sleep(Duration::from_millis(200)).await;
-            assert_eq!(one.peers.state(NodeId(2)), NodeState::Slow);
+            assert_eq!(node_1.peers.state(NodeId(2)), NodeState::Slow);
             runtime.sleep(Duration::from_secs(5)).await;
-            assert_eq!(one.peers.state(NodeId(2)), NodeState::Unreachable);
+            assert_eq!(node_1.peers.state(NodeId(2)), NodeState::Unreachable);
         };
-        let (lost, ()) = futures_lite::future::zip(lost, watched).await;
+        let (lost, ()) = futures_lite::future::zip(lost, check_states).await;
         assert!(matches!(lost, Err(RpcError::Unknown(_))), "{lost:?}");
         runtime.sleep(Duration::from_secs(30)).await;
-        assert_eq!(one.peers.state(NodeId(2)), NodeState::Unreachable);
+        assert_eq!(node_1.peers.state(NodeId(2)), NodeState::Unreachable);
         let started_ms = runtime.monotonic_ms();
-        let refused = one.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await;
-        assert!(matches!(refused, Err(RpcError::NotSent(_))), "{refused:?}");
+        let response = node_1.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await;
+        assert!(matches!(response, Err(RpcError::NotSent(_))), "{response:?}");
         assert_eq!(runtime.monotonic_ms(), started_ms, "RPCs to an unreachable node must fail immediately");
         network.set_link_open(host(2), host(1), true);
         runtime.sleep(Duration::from_secs(8)).await;
-        assert!(matches!(one.peers.state(NodeId(2)), NodeState::Up { .. }));
-        assert!(one.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await.is_ok());
+        assert!(matches!(node_1.peers.state(NodeId(2)), NodeState::Up { .. }));
+        assert!(node_1.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await.is_ok());
     });
 }
 
 #[test]
 fn peer_with_wrong_secret_is_rejected() {
-    simulate(3, ["the same", "another"], |runtime, _, one, two| async move {
-        let refused = one.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await;
-        let Err(RpcError::NotSent(reason)) = refused else { panic!("{refused:?}") };
+    simulate(3, ["the same", "another"], |runtime, _, node_1, node_2| async move {
+        let response = node_1.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await;
+        let Err(RpcError::NotSent(reason)) = response else { panic!("{response:?}") };
         assert!(reason.contains("different secrets"), "{reason}");
-        assert!(two.peers.call(NodeId(1), RpcMethod::Raft, vec![1], TIMEOUT).await.is_err());
+        assert!(node_2.peers.call(NodeId(1), RpcMethod::Raft, vec![1], TIMEOUT).await.is_err());
         runtime.sleep(Duration::from_secs(5)).await;
-        assert_eq!(one.peers.state(NodeId(2)), NodeState::Unreachable);
-        assert!(one.echo.callers.borrow().is_empty() && two.echo.callers.borrow().is_empty());
+        assert_eq!(node_1.peers.state(NodeId(2)), NodeState::Unreachable);
+        assert!(node_1.echo.callers.borrow().is_empty() && node_2.echo.callers.borrow().is_empty());
     });
 }
 
 #[test]
 fn shutdown_completes_in_flight_rpcs() {
-    simulate(5, SECRET, |runtime, network, one, two| async move {
-        let writing = one.peers.call(NodeId(2), RpcMethod::Write, vec![1; 10], TIMEOUT);
+    simulate(5, SECRET, |runtime, network, node_1, node_2| async move {
+        let writing = node_1.peers.call(NodeId(2), RpcMethod::Write, vec![1; 10], TIMEOUT);
         let stopping = async {
             runtime.sleep(Duration::from_millis(500)).await;
             network.stop_listening(SocketAddr::new(host(2), 8088));
-            two.server.finish();
+            node_2.server.finish();
             runtime.sleep(Duration::from_millis(100)).await;
-            let later = one.peers.call(NodeId(2), RpcMethod::Write, vec![1; 10], TIMEOUT).await;
+            let later = node_1.peers.call(NodeId(2), RpcMethod::Write, vec![1; 10], TIMEOUT).await;
             assert!(matches!(later, Err(RpcError::NotSent(_))), "{later:?}");
         };
         let (written, ()) = futures_lite::future::zip(writing, stopping).await;
@@ -214,11 +216,12 @@ fn shutdown_completes_in_flight_rpcs() {
 
 #[test]
 fn rpc_by_address_needs_no_node_id() {
-    simulate(3, SECRET, |_, _, one, _| async move {
+    simulate(3, SECRET, |_, _, node_1, _| async move {
         let address = SocketAddr::new(host(2), 8088).to_string();
-        let response = one.peers.call_at(address, RpcMethod::Join, vec![1], TIMEOUT).await;
+        let response = node_1.peers.call_at(address, RpcMethod::Join, vec![1], TIMEOUT).await;
         assert_eq!(response, Ok(vec![1]));
-        let unreachable = one.peers.call_at("10.0.0.9:1".to_owned(), RpcMethod::Join, vec![1], TIMEOUT).await;
+        let unreachable =
+            node_1.peers.call_at("10.0.0.9:1".to_owned(), RpcMethod::Join, vec![1], TIMEOUT).await;
         assert!(matches!(unreachable, Err(RpcError::NotSent(_))), "{unreachable:?}");
     });
 }

@@ -33,8 +33,8 @@ impl Service for EndlessScan {
 }
 
 fn handshaker(runtime: Runtime, node: u64) -> Handshaker {
-    let access = RpcAuth { secret: Some(Secret::new(b"the same")), ..RpcAuth::default() };
-    let handshaker = Handshaker::new(runtime, Rc::new(SocketConnector), access);
+    let auth = RpcAuth { secret: Some(Secret::new(b"the same")), ..RpcAuth::default() };
+    let handshaker = Handshaker::new(runtime, Rc::new(SocketConnector), auth);
     handshaker.set_identity(1, NodeId(node));
     handshaker
 }
@@ -96,7 +96,7 @@ fn writes_complete_while_scans_saturate_bulk_connection() {
     let (latencies, scanned) = client.join().unwrap();
     drop(stop);
     serving.join().unwrap();
-    let [p50, p99] = [WRITES / 2, WRITES * 99 / 100].map(|at| latencies[at]);
+    let [p50, p99] = [WRITES / 2, WRITES * 99 / 100].map(|index| latencies[index]);
     println!("write latency: p50 {p50:?}, p99 {p99:?}, with {} MB of concurrent scans", scanned / 1_000_000);
     assert!(scanned > 1_000_000, "scans transferred only {scanned} bytes");
 }

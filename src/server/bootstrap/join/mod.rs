@@ -77,12 +77,13 @@ pub(crate) async fn open_meta<D: Disk>(
     peers: Option<BootstrapPeers>,
 ) -> Result<(MetaStore, start::InitialState)> {
     let joins = peers.as_ref().is_some_and(|peers| !peers.join.is_empty());
-    let link: Rc<dyn RaftTransport> = match &peers {
+    let transport: Rc<dyn RaftTransport> = match &peers {
         Some(peers) => Rc::new(RpcRaftTransport::new(Rc::clone(&peers.nodes))),
         None => Rc::new(NoTransport),
     };
-    let beginning = if joins { StartMode::Join } else { StartMode::Bootstrap };
-    let opened = MetaStore::open(meta_disk.clone(), "journal", beginning, Rc::clone(&link), runtime).await;
+    let start_mode = if joins { StartMode::Join } else { StartMode::Bootstrap };
+    let opened =
+        MetaStore::open(meta_disk.clone(), "journal", start_mode, Rc::clone(&transport), runtime).await;
     let (mut meta, report) = opened.map_err(error_text)?;
     if let Some((file, offset)) = report.torn_tail {
         tracing::warn!(
@@ -91,24 +92,24 @@ pub(crate) async fn open_meta<D: Disk>(
             "ignoring a torn record at the end of the metadata journal; it was never acknowledged"
         );
     }
-    if joins && meta.is_alone() {
+    if joins && meta.is_single_node() {
         if !meta.current().databases.is_empty() {
             return Err(FOREIGN_DATA.to_owned());
         }
         // The node was an empty single-node cluster, so its metadata can be discarded.
         meta.close().await.map_err(error_text)?;
-        let opened = MetaStore::open(meta_disk, "journal", StartMode::Rejoin, link, runtime).await;
+        let opened = MetaStore::open(meta_disk, "journal", StartMode::Rejoin, transport, runtime).await;
         (meta, _) = opened.map_err(error_text)?;
     }
     let has_data = !data_disk.list("data").await.map_err(error_text)?.is_empty();
     let identity = identity(runtime, data_disk, &meta.current(), meta.member(), has_data).await?;
     let start = Startup { runtime, meta: &meta, descriptor, identity };
-    let known = match &peers {
+    let member_identity = match &peers {
         Some(peers) => {
             let (nodes, address) = (Rc::clone(&peers.nodes), descriptor.tcp_address.clone());
             let service = MetaService::new(meta.clone(), nodes, runtime.clone(), address);
             let _ = peers.meta_service.set(Rc::new(service));
-            match (meta.is_alone(), meta.current().node(identity.node).is_some()) {
+            match (meta.is_single_node(), meta.current().node(identity.node).is_some()) {
                 (true, _) => start.bootstrap(data_disk).await?,
                 (false, true) => start.rejoin(peers),
                 (false, false) => start.join(peers, data_disk, has_data).await?,
@@ -117,8 +118,8 @@ pub(crate) async fn open_meta<D: Disk>(
         None => start.bootstrap(data_disk).await?,
     };
     let is_current = meta.read_index(READ_INDEX_TIMEOUT).await == Some(meta.current().index);
-    let data = meta.current();
-    Ok((meta, start::InitialState { node: known.node, data, is_current }))
+    let cluster_meta = meta.current();
+    Ok((meta, start::InitialState { node: member_identity.node, cluster_meta, is_current }))
 }
 
 /// Loads the node's identity, or creates one.
@@ -129,12 +130,12 @@ async fn identity<D: Disk>(
     member: u64,
     has_data: bool,
 ) -> Result<Identity> {
-    let known = Identity::load(disk).await.map_err(error_text)?;
-    if let Some(known) = known {
+    let saved = Identity::load(disk).await.map_err(error_text)?;
+    if let Some(saved) = saved {
         // A directory without data may join another cluster. The original cluster would recognize the token
         // and assign the same ID.
-        let is_free = !has_data && metadata.cluster_id != known.cluster;
-        return Ok(if is_free { Identity { cluster: 0, node: NodeId(0), ..known } } else { known });
+        let is_unbound = !has_data && metadata.cluster_id != saved.cluster;
+        return Ok(if is_unbound { Identity { cluster: 0, node: NodeId(0), ..saved } } else { saved });
     }
     // The first startup may have stopped after updating the metadata but before saving the identity. Reuse
     // that entry, so that the node is not registered twice.
@@ -144,8 +145,8 @@ async fn identity<D: Disk>(
         return Ok(Identity { token: only.token, cluster: 0, node: only.node });
     }
     // Metadata that predates cluster support lists exactly one node.
-    let first = metadata.nodes.first().filter(|_| metadata.members.is_empty());
-    let node = first.map_or(NodeId(0), |node| node.id);
+    let legacy_node = metadata.nodes.first().filter(|_| metadata.members.is_empty());
+    let node = legacy_node.map_or(NodeId(0), |node| node.id);
     Ok(Identity { token: runtime.random() | 1, cluster: 0, node })
 }
 
@@ -176,26 +177,26 @@ impl Startup<'_> {
     /// Bootstraps a single-node cluster, or resumes one.
     async fn bootstrap<D: Disk>(&self, disk: &D) -> Result<Identity> {
         if self.meta.current().cluster_id == 0 {
-            let found = Command::Bootstrap { cluster_id: self.runtime.random() | 1 };
-            self.meta.propose(found).await.outcome.map_err(|error| error.to_string())?;
+            let command = Command::Bootstrap { cluster_id: self.runtime.random() | 1 };
+            self.meta.propose(command).await.outcome.map_err(|error| error.to_string())?;
         }
         let node = self.register().await.map_err(|error| error.to_string())?;
-        let known = Identity { cluster: self.meta.current().cluster_id, node, ..self.identity };
-        if known != self.identity {
-            known.save(disk).await.map_err(error_text)?;
+        let identity = Identity { cluster: self.meta.current().cluster_id, node, ..self.identity };
+        if identity != self.identity {
+            identity.save(disk).await.map_err(error_text)?;
         }
-        Ok(known)
+        Ok(identity)
     }
 
     /// Registers this node's current details in the metadata if they have changed.
     async fn register(&self) -> std::result::Result<NodeId, MetaError> {
         let JoinRequest { node, token, member, version, .. } = self.request(0);
-        let data = self.meta.current();
-        let is_known = data.node(node.id) == Some(&node)
-            && data.members.iter().any(|info| {
+        let cluster_meta = self.meta.current();
+        let is_registered = cluster_meta.node(node.id) == Some(&node)
+            && cluster_meta.members.iter().any(|info| {
                 (info.node, info.token, info.member, &info.version) == (node.id, token, member, &version)
             });
-        if is_known {
+        if is_registered {
             return Ok(node.id);
         }
         let outcome = self.meta.propose(Command::Join { node, token, member, version }).await.outcome?;
@@ -208,7 +209,7 @@ impl Startup<'_> {
             // Without metadata, only the saved identity shows which cluster the data belongs to.
             0 if has_data && self.identity.cluster == 0 => return Err(FOREIGN_DATA.to_owned()),
             0 => self.identity.cluster,
-            own => own,
+            cluster_id => cluster_id,
         };
         // Save the token first, so that retries are assigned the same node ID.
         self.identity.save(disk).await.map_err(error_text)?;
@@ -234,36 +235,41 @@ impl Startup<'_> {
             || format!("failed to join the cluster: no member admitted this node within {JOIN_TIMEOUT:?}");
         let joined: JoinResult =
             self.runtime.timeout(JOIN_TIMEOUT, joining).await.ok_or_else(timed_out)??;
-        let known = Identity { cluster: joined.cluster, node: joined.node, ..self.identity };
-        known.save(disk).await.map_err(error_text)?;
-        let first = ClusterMeta { cluster_id: joined.cluster, nodes: joined.nodes, ..ClusterMeta::default() };
-        peers.nodes.update_membership(known.node, &first);
+        let identity = Identity { cluster: joined.cluster, node: joined.node, ..self.identity };
+        identity.save(disk).await.map_err(error_text)?;
+        let initial_meta =
+            ClusterMeta { cluster_id: joined.cluster, nodes: joined.nodes, ..ClusterMeta::default() };
+        peers.nodes.update_membership(identity.node, &initial_meta);
         let metadata_received = async {
-            while self.meta.current().node(known.node).is_none() {
+            while self.meta.current().node(identity.node).is_none() {
                 self.runtime.sleep(JOIN_RETRY_INTERVAL / 10).await;
             }
         };
         let timed_out =
             || format!("joined the cluster but did not receive its metadata within {JOIN_TIMEOUT:?}");
         self.runtime.timeout(JOIN_TIMEOUT, metadata_received).await.ok_or_else(timed_out)?;
-        tracing::info!(node = known.node.0, cluster = known.cluster, "joined the cluster");
-        Ok(known)
+        tracing::info!(node = identity.node.0, cluster = identity.cluster, "joined the cluster");
+        Ok(identity)
     }
 
     /// Resumes from local metadata and announces this node's address in the background. Without the
     /// announcement, the cluster may be unable to elect a leader.
     fn rejoin(&self, peers: &BootstrapPeers) -> Identity {
-        let (data, this) = (self.meta.current(), self.identity.node);
-        peers.nodes.update_membership(this, &data);
+        let (cluster_meta, local_node) = (self.meta.current(), self.identity.node);
+        peers.nodes.update_membership(local_node, &cluster_meta);
         let (nodes, runtime, request) =
-            (Rc::clone(&peers.nodes), self.runtime.clone(), self.request(data.cluster_id));
-        let known = data.nodes.iter().filter(|node| node.id != this).map(|node| node.tcp_address.clone());
-        let mut addresses: Vec<String> = peers.join.iter().cloned().chain(known).collect();
+            (Rc::clone(&peers.nodes), self.runtime.clone(), self.request(cluster_meta.cluster_id));
+        let member_addresses = cluster_meta
+            .nodes
+            .iter()
+            .filter(|node| node.id != local_node)
+            .map(|node| node.tcp_address.clone());
+        let mut addresses: Vec<String> = peers.join.iter().cloned().chain(member_addresses).collect();
         let (meta_service, on_removed) = (Rc::clone(&peers.meta_service), Rc::clone(&peers.on_removed));
         self.runtime.spawn(Priority::Control, async move {
             // Notify each peer once. Peers that stay down learn the address from the others.
             for _ in 0..JOIN_TIMEOUT.as_millis() / JOIN_RETRY_INTERVAL.as_millis() {
-                let mut missed = Vec::new();
+                let mut unreached_addresses = Vec::new();
                 for address in addresses {
                     match send_join(&*nodes, &address, &request).await {
                         Ok(JoinResponse::Joined(joined)) => {
@@ -275,10 +281,10 @@ impl Startup<'_> {
                             tracing::error!(address, reason, "a peer rejected this node as a member");
                             return on_removed(REMOVED_ERROR.to_owned());
                         }
-                        Ok(JoinResponse::RetryLater(_)) | Err(_) => missed.push(address),
+                        Ok(JoinResponse::RetryLater(_)) | Err(_) => unreached_addresses.push(address),
                     }
                 }
-                addresses = missed;
+                addresses = unreached_addresses;
                 if addresses.is_empty() {
                     return;
                 }

@@ -25,14 +25,14 @@ type Hosts = Rc<RefCell<BTreeMap<String, MetaServiceSlot>>>;
 struct Network {
     runtime: Runtime,
     hosts: Hosts,
-    this: Cell<NodeId>,
+    local_node: Cell<NodeId>,
     addresses: RefCell<BTreeMap<NodeId, String>>,
 }
 
 #[derive(Default)]
-struct Collected(Vec<u8>);
+struct CollectingResponder(Vec<u8>);
 
-impl Responder for Collected {
+impl Responder for CollectingResponder {
     fn send(
         &mut self,
         chunk: Vec<u8>,
@@ -46,7 +46,7 @@ impl Responder for Collected {
 
 impl Nodes for Network {
     fn local_id(&self) -> NodeId {
-        self.this.get()
+        self.local_node.get()
     }
 
     fn state(&self, _: NodeId) -> NodeState {
@@ -56,20 +56,20 @@ impl Nodes for Network {
     fn call(
         &self,
         node: NodeId,
-        call: RpcMethod,
+        method: RpcMethod,
         body: Vec<u8>,
-        time: Duration,
+        timeout: Duration,
     ) -> LocalFuture<std::result::Result<Vec<u8>, RpcError>> {
         let address = self.addresses.borrow().get(&node).cloned().unwrap_or_default();
-        self.call_at(address, call, body, time)
+        self.call_at(address, method, body, timeout)
     }
 
     fn call_at(
         &self,
         address: String,
-        call: RpcMethod,
+        method: RpcMethod,
         body: Vec<u8>,
-        time: Duration,
+        timeout: Duration,
     ) -> LocalFuture<std::result::Result<Vec<u8>, RpcError>> {
         let meta_service =
             self.hosts.borrow().get(&address).and_then(|meta_service| meta_service.get().cloned());
@@ -78,17 +78,17 @@ impl Nodes for Network {
             runtime.sleep(Duration::from_millis(1)).await;
             let meta_service =
                 meta_service.ok_or_else(|| RpcError::NotSent("connection refused".to_owned()))?;
-            let (mut response, channel) = (Collected::default(), flume::unbounded());
+            let (mut response, channel) = (CollectingResponder::default(), flume::unbounded());
             let dispatcher = RpcDispatcher::new(&channel);
             let meta_core = async { channel.1.recv_async().await.unwrap().run(meta_service).await };
-            let served = zip(dispatcher.dispatch(from, call, body, &mut response), meta_core);
-            let served = runtime.timeout(time, served).await;
+            let served = zip(dispatcher.dispatch(from, method, body, &mut response), meta_core);
+            let served = runtime.timeout(timeout, served).await;
             served.map(|_| response.0).ok_or_else(|| RpcError::Unknown("timed out".to_owned()))
         })
     }
 
-    fn update_membership(&self, this: NodeId, metadata: &ClusterMeta) {
-        self.this.set(this);
+    fn update_membership(&self, local_node: NodeId, metadata: &ClusterMeta) {
+        self.local_node.set(local_node);
         let nodes = metadata.nodes.iter().map(|node| (node.id, node.tcp_address.clone()));
         *self.addresses.borrow_mut() = nodes.collect();
     }
@@ -138,10 +138,10 @@ impl TestCluster {
         let nodes = Rc::new(Network {
             runtime: self.runtime.clone(),
             hosts: Rc::clone(&self.hosts),
-            this: Cell::new(NodeId(0)),
+            local_node: Cell::new(NodeId(0)),
             addresses: RefCell::default(),
         });
-        let about = NodeDescriptor {
+        let descriptor = NodeDescriptor {
             http_address: address.to_owned(),
             tcp_address: address.to_owned(),
             is_meta: true,
@@ -149,18 +149,18 @@ impl TestCluster {
             cores: 1,
         };
         let join = join.iter().map(|address| (*address).to_owned()).collect();
-        let (follows, known) = (Rc::clone(&nodes), Rc::clone(&meta_service));
-        let neighbors =
-            BootstrapPeers { nodes, join, meta_service, on_removed: Rc::new(|why| panic!("{why}")) };
+        let (network, service_slot) = (Rc::clone(&nodes), Rc::clone(&meta_service));
+        let peers =
+            BootstrapPeers { nodes, join, meta_service, on_removed: Rc::new(|reason| panic!("{reason}")) };
         let started =
-            open_meta(&self.runtime, dirs.meta.clone(), &dirs.data, &about, Some(neighbors)).await?;
+            open_meta(&self.runtime, dirs.meta.clone(), &dirs.data, &descriptor, Some(peers)).await?;
         // Propagate metadata changes, as the core services do in production.
-        let (applied, this) = (started.0.updates(), started.1.node);
+        let (updates, local_node) = (started.0.updates(), started.1.node);
         self.runtime.spawn(Priority::Control, async move {
-            while applied.recv_async().await.is_ok() {
-                follows.update_membership(
-                    this,
-                    &known.get().expect("the meta store is not open").meta_with_current_addresses(),
+            while updates.recv_async().await.is_ok() {
+                network.update_membership(
+                    local_node,
+                    &service_slot.get().expect("the meta store is not open").meta_with_current_addresses(),
                 );
             }
         });
@@ -189,18 +189,18 @@ fn joined_node_gets_metadata_and_a_stable_id() {
         let (first, _) = cluster.start("a", &[], &Dirs::new(1)).await.unwrap();
         first.propose(create("db")).await.outcome.unwrap();
         let dirs = Dirs::new(10);
-        let (second, beginning) = cluster.start("b", &["nowhere", "a"], &dirs).await.unwrap();
-        let id = beginning.node;
-        assert!(id != NodeId(1) && beginning.is_current);
-        assert!(beginning.data.database("db").is_some());
+        let (second, initial_state) = cluster.start("b", &["nowhere", "a"], &dirs).await.unwrap();
+        let id = initial_state.node;
+        assert!(id != NodeId(1) && initial_state.is_current);
+        assert!(initial_state.cluster_meta.database("db").is_some());
         second.propose(create("through b")).await.outcome.unwrap();
         assert!(first.current().database("through b").is_some());
         drop(second);
 
         // The node keeps its ID after losing its meta directory.
         let dirs = Dirs { meta: SimDisk::new(20), data: dirs.data.crash() };
-        let (_, beginning) = cluster.start("b", &["a"], &dirs).await.unwrap();
-        assert_eq!(beginning.node, id);
+        let (_, initial_state) = cluster.start("b", &["a"], &dirs).await.unwrap();
+        assert_eq!(initial_state.node, id);
         let members = first.current().members.iter().map(|info| info.node).collect::<Vec<_>>();
         assert_eq!(members, [NodeId(1), id]);
     });
@@ -222,8 +222,8 @@ fn node_with_foreign_data_cannot_join() {
         let (other, _) = cluster.start("c", &[], &dirs).await.unwrap();
         other.propose(create("db")).await.outcome.unwrap();
         drop(other);
-        let refused = cluster.start("c", &["a"], &dirs.after_power_cut()).await.err();
-        assert_eq!(refused.as_deref(), Some(FOREIGN_DATA));
+        let error = cluster.start("c", &["a"], &dirs.after_power_cut()).await.err();
+        assert_eq!(error.as_deref(), Some(FOREIGN_DATA));
     });
 }
 
@@ -242,11 +242,11 @@ fn cluster_recovers_after_all_addresses_change() {
         drop(nodes);
 
         // Restart two of the three nodes at new addresses.
-        let again: Vec<Dirs> = dirs.iter().map(Dirs::after_power_cut).collect();
-        let (second, beginning) = cluster.start("y", &["z"], &again[1]).await.unwrap();
-        assert_eq!((beginning.node, beginning.is_current), (NodeId(2), false), "no quorum yet");
-        assert!(beginning.data.database("db").is_some(), "local metadata is served");
-        let (third, _) = cluster.start("z", &["y"], &again[2]).await.unwrap();
+        let restarted_dirs: Vec<Dirs> = dirs.iter().map(Dirs::after_power_cut).collect();
+        let (second, initial_state) = cluster.start("y", &["z"], &restarted_dirs[1]).await.unwrap();
+        assert_eq!((initial_state.node, initial_state.is_current), (NodeId(2), false), "no quorum yet");
+        assert!(initial_state.cluster_meta.database("db").is_some(), "local metadata is served");
+        let (third, _) = cluster.start("z", &["y"], &restarted_dirs[2]).await.unwrap();
         third.propose(create("new")).await.outcome.unwrap();
         cluster.runtime.sleep(Duration::from_secs(1)).await;
         let address = second.current().node(NodeId(3)).map(|node| node.tcp_address.clone());
