@@ -19,8 +19,8 @@
 //! client may be writing to a recreated database.
 
 mod acks;
-mod registrars;
 mod retry_filter;
+mod type_authority;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -46,8 +46,8 @@ use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{Cores, CounterValues, GapTimestamps, InFlightWrites, TaggedStats};
 use acks::AckTracker;
-use registrars::AuthorityClient;
 use retry_filter::RetryFilter;
+use type_authority::AuthorityClient;
 
 /// Limit on the bytes in flight to one node, the same as between two cores. Further writes become hints
 /// immediately.
