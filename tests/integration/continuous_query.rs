@@ -204,12 +204,14 @@ fn create_sum(client: &Client, dimensions: &str) {
 fn node_restart_does_not_recompute_unchanged_windows() {
     let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, MANUAL_RUNS, |_| {});
     let leader = start("");
-    let mut follower = start(&leader.bind_address);
     let client = leader.client();
-    client.query("", "CREATE DATABASE db WITH REPLICATION 2");
+    client.query("", "CREATE DATABASE db WITH REPLICATION 1");
     create_sum(&client, "time(1m)");
     let points = format!("m v=1 {}\nm v=2 {}", 20 * MINUTE, 20 * MINUTE + 1);
-    wait_until("both nodes have the points", || client.write("db=db&consistency=all", &points).status == 204);
+    assert_eq!(client.write("db=db", &points).status, 204);
+    // The follower owns no replica of these points. Otherwise it would send them again after its restart,
+    // because they are recent, and they would count as late.
+    let mut follower = start(&leader.bind_address);
     let write_late = |follower: &Node, minute: i64, run: i64| {
         wait_until("the follower's late point is computed", || {
             follower.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
