@@ -197,7 +197,8 @@ mod tests {
             split_offsets in prop::collection::vec(any::<prop::sample::Index>(), 0..6),
         ) {
             let body = lines.join("\n") + &newline;
-            let mut split_offsets: Vec<_> = split_offsets.iter().map(|cut| cut.index(body.len() + 1)).collect();
+            let mut split_offsets: Vec<_> =
+                split_offsets.iter().map(|cut| cut.index(body.len() + 1)).collect();
             split_offsets.sort_unstable();
             check(body.as_bytes(), &split_offsets);
         }

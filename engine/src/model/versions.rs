@@ -428,11 +428,15 @@ mod tests {
             let (mut part, since, end, replicated) = (rows.clone(), deleted.2, stripped.1, stripped.0);
             part.set_version_floor((3, 1));
             part.retain_versions(&((since, 0)..(end, 0)), (replicated, 0));
-            let effective_version = |version: u64| if version == 0 { replicated.saturating_sub(1) } else { version };
-            let is_within = |version: u64| effective_version(version) >= since && (version == 0 || version < end);
+            let effective_version =
+                |version: u64| if version == 0 { replicated.saturating_sub(1) } else { version };
+            let is_within =
+                |version: u64| effective_version(version) >= since && (version == 0 || version < end);
             let expected = model.iter().filter(|(_, (version, _))| is_within(*version));
             let expected: Model =
-                expected.map(|(key, (version, value))| (key.clone(), (effective_version(*version), *value))).collect();
+                expected
+                    .map(|(key, (version, value))| (key.clone(), (effective_version(*version), *value)))
+                    .collect();
             prop_assert!(part.is_in_order());
             prop_assert_eq!(read(&part), expected);
 

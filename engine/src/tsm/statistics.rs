@@ -271,7 +271,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn statistics_round_trip(integers in prop::collection::vec(any::<i64>(), 1..50), decimal_places in 0u8..16) {
+        fn statistics_round_trip(
+            integers in prop::collection::vec(any::<i64>(), 1..50),
+            decimal_places in 0u8..16,
+        ) {
             let count = integers.len();
             check(Values::Integer(&integers), FieldType::Integer, count, None);
             let unsigned: Vec<u64> = integers.iter().map(|&value| value as u64).collect();

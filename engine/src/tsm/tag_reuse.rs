@@ -161,7 +161,8 @@ mod tests {
             extra_keys in prop::collection::btree_set((0u8..4, 0u16..400, 0u8..6), 0..3),
         ) {
             let source_keys: BTreeSet<Vec<u8>> = source_keys.into_iter().map(key).collect();
-            let all_keys: BTreeSet<Vec<u8>> = extra_keys.into_iter().map(key).chain(source_keys.clone()).collect();
+            let all_keys: BTreeSet<Vec<u8>> =
+                extra_keys.into_iter().map(key).chain(source_keys.clone()).collect();
             block_on(async {
                 let disk = disk().await;
                 let reader = write(&disk, "data/1.tsm", &source_keys, None).await;

@@ -623,9 +623,11 @@ mod tests {
                 4 => part(0x0200, &bytes),
                 _ => part(0x0210, &[&[0, 5][..], user.as_bytes(), &bytes].concat()),
             };
-            let _ = Decoder::default().read(&datagram, &settings_requiring(SecurityLevel::None), SecurityLevel::None);
+            let _ = Decoder::default()
+                .read(&datagram, &settings_requiring(SecurityLevel::None), SecurityLevel::None);
             datagram.truncate(cut);
-            let _ = Decoder::default().read(&datagram, &settings_requiring(SecurityLevel::None), SecurityLevel::None);
+            let _ = Decoder::default()
+                .read(&datagram, &settings_requiring(SecurityLevel::None), SecurityLevel::None);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Finds the measurements that a delete leaves without series in a shard group, so that their field types can
 //! be freed.
 //!
-//! A delete of whole measurements frees their types itself ([`DeleteTarget::clears_field_types_in`]). After any
-//! other delete, every shard of the group must be checked, and the shards may be on several nodes. The
+//! A delete of whole measurements frees their types itself ([`DeleteTarget::clears_field_types_in`]). After
+//! any other delete, every shard of the group must be checked, and the shards may be on several nodes. The
 //! coordinator therefore lists the affected measurements before the delete, and checks afterwards which of
 //! them are gone.
 //!

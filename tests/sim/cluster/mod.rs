@@ -656,7 +656,8 @@ fn run_seeds() {
     println!("{count} seeds from {first_seed}: {totals:?}, {faults:?}");
     assert!(
         failed_seeds.is_empty(),
-        "failed seeds: {failed_seeds:?}\nreplay: TIDEMARK_CLUSTER_SEED={} cargo test --features sim --test sim \
+        "failed seeds: {failed_seeds:?}\nreplay: TIDEMARK_CLUSTER_SEED={} \
+         cargo test --features sim --test sim \
          cluster_survives_random_faults -- --nocapture",
         failed_seeds[0]
     );
