@@ -75,7 +75,7 @@ impl Case {
         (progress.watermark / SECOND, progress.behind.into_iter().map(|node| node.0).collect())
     }
 
-    fn to_re_replicate(&mut self, second: u64, unreachable: &[u64]) -> Vec<(u64, u64)> {
+    fn re_replications(&mut self, second: u64, unreachable: &[u64]) -> Vec<(u64, u64)> {
         let nodes = self.0.nodes_to_re_replicate(second * SECOND, |node| !unreachable.contains(&node.0));
         nodes.into_iter().map(|(node, since)| (node.0, since / SECOND)).collect()
     }
@@ -198,27 +198,27 @@ fn writes_of_stopped_node_are_re_replicated_once() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
     case.progress_at(110, &[]);
-    assert_eq!(case.to_re_replicate(112, &[3]), [], "node 3 may recover shortly");
-    assert_eq!(case.to_re_replicate(113, &[3]), [(3, 110)]);
+    assert_eq!(case.re_replications(112, &[3]), [], "node 3 may recover shortly");
+    assert_eq!(case.re_replications(113, &[3]), [(3, 110)]);
     case.0.record_re_replication(NodeId(3), 2, 113 * SECOND, 113 * SECOND, false);
-    assert_eq!(case.to_re_replicate(120, &[3]), []);
-    assert_eq!(case.to_re_replicate(128, &[3]), [(3, 113)], "the previous pass found writes");
+    assert_eq!(case.re_replications(120, &[3]), []);
+    assert_eq!(case.re_replications(128, &[3]), [(3, 113)], "the previous pass found writes");
     case.0.record_re_replication(NodeId(3), 0, 128 * SECOND, 128 * SECOND, false);
-    assert_eq!(case.to_re_replicate(200, &[3]), []);
+    assert_eq!(case.re_replications(200, &[3]), []);
     // Node 2 restarts before it is detected as down.
     case.0.record_status(
         NodeId(2),
         ReplicationStatus { incarnation: 201 * SECOND, ..status(202, &[]) },
         202 * SECOND,
     );
-    assert_eq!(case.to_re_replicate(202, &[3]), [(2, 110)]);
+    assert_eq!(case.re_replications(202, &[3]), [(2, 110)]);
     assert_eq!(
         case.0.compute_progress(&cluster_meta(5), 202 * SECOND, |_| true).replicated_until,
         110 * SECOND,
         "peers must still retain versions"
     );
     case.0.record_re_replication(NodeId(2), 1, 202 * SECOND, 202 * SECOND, true);
-    assert_eq!(case.to_re_replicate(203, &[3]), []);
+    assert_eq!(case.re_replications(203, &[3]), []);
     assert_eq!(
         case.0.compute_progress(&cluster_meta(5), 203 * SECOND, |_| true).replicated_until,
         202 * SECOND
@@ -239,9 +239,9 @@ fn restarted_node_re_replicates_for_itself_and_restarted_peers() {
         101 * SECOND,
     );
     case.receive(101, &[(3, &[])]);
-    assert_eq!(case.to_re_replicate(101, &[]), [(1, 75), (2, 75)], "node 3 never restarted");
+    assert_eq!(case.re_replications(101, &[]), [(1, 75), (2, 75)], "node 3 never restarted");
     case.0.record_re_replication(NodeId(1), 5, 101 * SECOND, 101 * SECOND, true);
-    assert_eq!(case.to_re_replicate(101, &[]), [(2, 75)]);
+    assert_eq!(case.re_replications(101, &[]), [(2, 75)]);
 }
 
 #[test]
@@ -249,7 +249,7 @@ fn writes_of_unobserved_incarnation_are_re_replicated() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
     case.0.record_re_replication(NodeId(3), 0, 113 * SECOND, 113 * SECOND, false);
-    assert_eq!(case.to_re_replicate(200, &[3]), []);
+    assert_eq!(case.re_replications(200, &[3]), []);
     case.0.wake(NodeId(3), 200 * SECOND);
-    assert_eq!(case.to_re_replicate(203, &[3]), [(3, 113)]);
+    assert_eq!(case.re_replications(203, &[3]), [(3, 113)]);
 }
