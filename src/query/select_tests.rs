@@ -416,7 +416,7 @@ fn poll_to_completion<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)
         .expect("future never completed")
 }
 
-/// Each open source may hold a thousand rows and buffers that belong to other cores.
+/// Closing a source may free 1,000 rows as well as other cores' buffers, so cleanup must yield.
 #[test]
 fn canceled_query_closes_its_sources_incrementally() {
     let source = source("m v=1 10", "");
@@ -595,7 +595,7 @@ fn a_field_compared_with_a_missing_tag_matches_nothing() {
     }
 }
 
-/// Runs a query with a memory limit of 1 MiB and returns the values of its first column.
+/// Runs a query with a memory limit of 1 MiB and returns its first value column.
 fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Cell>, QueryError> {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
     let control = Control::new(Limits { budget_bytes: 1 << 20, ..Limits::default() });

@@ -1,4 +1,7 @@
 //! Reads the sources of a SELECT once per [`ReadMode`] that its calls need, and merges those streams.
+//!
+//! A call is a function call in the select list, such as `mean(v)`. A source is a measurement or subquery in
+//! the FROM clause.
 
 use std::cmp::Ordering;
 use std::rc::Rc;

@@ -1,4 +1,8 @@
 //! Evaluates the function calls of a SELECT for one series, from rows or partial aggregates.
+//!
+//! A partial aggregate is one core's result for a window, such as its sum and count for a mean. Auxiliary
+//! columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -258,9 +262,9 @@ impl<'a> CallState<'a> {
 
 /// Reproduces the way InfluxDB ends a call's output early.
 ///
-/// If a window has points but produces no result (a hole), InfluxDB's iterator reports end of stream. Its
-/// consumer may poll again without noticing: a fill polls once for every window that it generates, and the
-/// emitter reads one row ahead. That many consecutive holes are tolerated after a result.
+/// If a window has points but produces no result (a hole), InfluxDB's iterator reports end of stream. The
+/// iterator's consumer may still poll again: a fill polls once for every window that it generates, and
+/// InfluxDB's row emitter reads one row ahead. After a result, each of these extra polls skips one hole.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EarlyTermination {
     pub is_ended: bool,

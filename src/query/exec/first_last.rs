@@ -1,4 +1,5 @@
-//! Resolves ties between series for `first` and `last` without an interval, when the cores aggregate.
+//! Chooses the result of `first` and `last` when several series have a point at the selected timestamp (a
+//! tie). Applies to queries without `GROUP BY time` whose aggregation is pushed down to the cores.
 //!
 //! The cores prefer the larger value among all tied rows. InfluxDB builds a heap of each series' first row
 //! and prefers the larger value among the top two only (see [`super::read_mode`]). The first rows are

@@ -2,6 +2,10 @@
 //! window.
 //!
 //! Each core returns its chunks in order, so only one chunk per core is buffered.
+//!
+//! A group is one GROUP BY tag set. A partial aggregate is one core's result for a window, such as its sum
+//! and count for a mean. Lookahead rows are sent early so that rows with equal timestamps can be ordered as
+//! in InfluxDB; see [`super::tie_order`].
 
 use std::cmp::Ordering;
 use std::rc::Rc;

@@ -4,6 +4,8 @@
 //! two exceptions that count against the query's memory budget. A subquery that groups by more tags than its
 //! outer query buffers each outer series to sort it by time, and functions buffer the windows that they need.
 //!
+//! A partial aggregate is one core's result for a window, such as its sum and count for a mean.
+//!
 //! - [`call_streams`] opens one stream per `read_mode` that the calls need, and [`sources`] reads the sources
 //!   of each stream. A source that is a subquery is another [`SelectStream`].
 //! - `scan` starts the scan of a measurement. [`series_limit`] and [`selector_columns`] restrict it.

@@ -1,4 +1,7 @@
 //! Computes the output columns of a SELECT.
+//!
+//! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
 
 use tidemark_engine::model::{Column, ColumnData, FieldType};
 

@@ -10,6 +10,9 @@
 //! Without an interval, `first` and `last` consider one row per series, from the first (or last) shard group
 //! that has any. The result is the better of the top two rows in InfluxDB's heap, regardless of the other
 //! rows.
+//!
+//! A call is a function call in the select list. In partial aggregation, each core aggregates its own rows
+//! and the query merges the results.
 
 use std::borrow::Cow;
 use std::collections::HashSet;

@@ -6,6 +6,9 @@
 //! time.
 //!
 //! Each running subquery buffers one outer series at a time.
+//!
+//! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;

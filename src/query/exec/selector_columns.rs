@@ -1,4 +1,5 @@
-//! Optimizes a single selector with auxiliary columns, such as `last(x), *` or `max(x), host`.
+//! Optimizes a single selector with auxiliary columns (other fields and tags of the selected point), such as
+//! `last(x), *` or `max(x), host`.
 //!
 //! 1. The cores find the timestamp of each tag set's selected point, using only statistics and the newest
 //!    rows.

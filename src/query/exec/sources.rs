@@ -3,6 +3,10 @@
 //! Measurements with different names are read in sequence. If several sources may return the same series (a
 //! repeated measurement, or subqueries), their rows are merged with the same heap as in InfluxDB, so that
 //! ties have the same order.
+//!
+//! Ties are rows with equal timestamps. A partial aggregate is one core's result for a window, such as its
+//! sum and count for a mean. Auxiliary columns are the fields and tags that are selected outside any function
+//! call, such as `host` in `SELECT max(v), host`.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;

@@ -9,6 +9,9 @@
 //! series, and first rows are sent immediately. About one row per series is buffered.
 //!
 //! Ties are further ordered by the auxiliary columns, up to the first that is not a string.
+//!
+//! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

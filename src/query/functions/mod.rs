@@ -6,6 +6,9 @@
 //! * `holt_winters`: forecasting;
 //! * [`fill`]: values for empty windows;
 //! * [`order`]: sorting rows by value as InfluxDB does.
+//!
+//! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
 
 pub(crate) mod fill;
 pub(crate) mod holt_winters;

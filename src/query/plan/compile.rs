@@ -3,6 +3,9 @@
 //!
 //! The result holds the time range, interval, fill and sort direction of the query and its subqueries. `time`
 //! is removed from the fields, and `DISTINCT f` becomes `distinct(f)`.
+//!
+//! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
 //! Aggregate pushdown: decides which calls the cores can compute and splits them into partial aggregates.
+//!
+//! A partial aggregate is one core's result for a window, such as its sum and count for a mean.
 
 use hashbrown::{HashMap, HashSet};
 use tidemark_engine::scan::request::{PartialCall, PartialKind};

@@ -1,4 +1,4 @@
-//! Substitutes literals for calls that have no input but still produce a fill value.
+//! Substitutes literals (placeholders) for function calls that have no input but still produce a fill value.
 
 use tidemark_influxql::ast::{Expr, Field};
 

@@ -1,4 +1,7 @@
 //! Builds the [`Plan`] of a resolved SELECT and of its subqueries.
+//!
+//! Auxiliary columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
 
 use std::borrow::Cow;
 

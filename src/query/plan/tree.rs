@@ -1,4 +1,8 @@
 //! The plan tree, which the planner builds and the executor runs.
+//!
+//! A partial aggregate is one core's result for a window, such as its sum and count for a mean. Auxiliary
+//! columns are the fields and tags that are selected outside any function call, such as `host` in
+//! `SELECT max(v), host`.
 
 use tidemark_engine::model::{FieldType, TagFilter};
 use tidemark_engine::scan::request::{Expr as ScanExpr, ScanColumn};
