@@ -30,7 +30,8 @@ impl Cores {
         }
     }
 
-    /// Registers fields with the shard group's type authority core and returns their authoritative types.
+    /// Registers fields with the core that decides the shard group's field types (its type authority core).
+    /// Returns the assigned types.
     pub(crate) async fn register_fields(
         &self,
         group: ShardGroupId,
@@ -56,8 +57,8 @@ impl Cores {
         }
     }
 
-    /// Frees a measurement's field types in a shard group on all cores. The type authority goes first,
-    /// because other cores would otherwise fetch the types from it again.
+    /// Frees a measurement's field types in a shard group on all cores. The core that decides the types goes
+    /// first, because other cores would otherwise fetch them from it again.
     pub(crate) async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let forget = |core| {
             self.execute(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
@@ -91,8 +92,8 @@ impl Cores {
         }
     }
 
-    /// Makes a core store hints, for all other owners, of the writes that it received from node `from` at or
-    /// after HLC timestamp `since`. Returns the number of writes.
+    /// Re-replicates the writes that `core` received from node `from` at or after HLC timestamp `since`, by
+    /// queuing hints for the other replicas. Returns the number of writes.
     pub(crate) async fn re_replicate(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
         match self.call(core, CoreRequest::ReReplicate { from, since }).await? {
             CoreReply::ReReplicated(count) => count,
@@ -137,7 +138,8 @@ impl Cores {
         }
     }
 
-    /// Replaces a core's watches for late points. Returns the time ranges that the previous watches recorded.
+    /// Sets the time ranges in which a core tracks late writes for continuous queries. Returns the ranges
+    /// that received late writes since the last call.
     pub(crate) async fn exchange_late(
         &self,
         core: usize,
@@ -186,7 +188,7 @@ impl Cores {
         }
     }
 
-    /// Returns the node's history since `since_ms`. The node retains one hour.
+    /// Returns the node's metric samples since `since_ms`. The node retains one hour.
     pub(crate) async fn history(&self, since_ms: i64) -> Result<NodeHistory> {
         match self.call(0, CoreRequest::History { since_ms }).await? {
             CoreReply::History(history) => Ok(*history),

@@ -1,5 +1,5 @@
-//! Tracks versioned writes that have not reached all their replicas. Replication watermarks are derived from
-//! this state.
+//! Tracks versioned writes that have not reached all their replicas. The replication watermark, the timestamp
+//! below which all writes are fully replicated, is derived from this state.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

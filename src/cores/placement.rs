@@ -1,4 +1,5 @@
-//! Assigns shards and field type authority to the cores of a node.
+//! Chooses the core that owns each shard, and the core that decides each shard group's field types (its type
+//! authority core).
 //!
 //! The assignment is never persisted, so a restart with a different number of cores just redistributes the
 //! shards.

@@ -25,7 +25,8 @@ pub enum CoreRequest {
     Write {
         writes: Vec<ShardWrite>,
     },
-    /// Registers fields and returns their authoritative types. Sent to the shard group's type authority core.
+    /// Registers fields and returns their assigned types. Sent to the core that decides the shard group's
+    /// field types (its type authority core).
     RegisterFields {
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
@@ -74,7 +75,8 @@ pub enum CoreRequest {
     KillQuery {
         id: u64,
     },
-    /// Replaces the watches for late points. Returns the time ranges that the previous watches recorded.
+    /// Sets the time ranges in which a core tracks late writes for continuous queries. Returns the ranges
+    /// that received late writes since the last call.
     ExchangeLate(Vec<LateWatch>),
     /// Runs the matching continuous queries as if the current time were `time`. An empty `database` or `name`
     /// matches everything. Core 0 only.
@@ -89,7 +91,7 @@ pub enum CoreRequest {
     TaggedStats,
     /// Returns the cost statistics of the statements that the core coordinated.
     StatementStats,
-    /// Returns the node's history since `since_ms`, up to one hour. Core 0 only.
+    /// Returns the node's metric samples since `since_ms`, up to one hour. Core 0 only.
     History {
         since_ms: i64,
     },

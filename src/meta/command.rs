@@ -92,7 +92,8 @@ pub enum Command {
         time: TimeRange,
         shards_per_node: u32,
     },
-    /// Makes another owner the group's field type authority if the current one is unreachable.
+    /// Makes another owner the group's field type authority (the node that assigns field types) if the
+    /// current one is unreachable.
     MoveTypeAuthority {
         group: ShardGroupId,
         unreachable: Vec<NodeId>,

@@ -1,7 +1,7 @@
 //! Tracks late points: writes to windows that a continuous query has already computed.
 //!
 //! A [`LateWatch`] identifies a query's source and the time up to which it has been computed. Each core
-//! records the earlier time ranges that receive writes, and returns them as [`LateRanges`]s when it receives
+//! records the earlier time ranges that receive writes, and returns them as [`LateRanges`] when it receives
 //! new watches. A write is checked only after it is stored, so if a query advances its watch before reading,
 //! each point is either visible to the query or recorded as late.
 //!
@@ -273,7 +273,8 @@ pub(crate) struct LateRecorder<'a> {
     /// The time when the request was received, in nanoseconds.
     now: i64,
     generation: u64,
-    /// For each shape id, the watches that match its measurement, each with the last range seen.
+    /// For each shape (a measurement with its field names and types), by id: the watches that match its
+    /// measurement, each with the last range seen.
     watches_by_shape: Vec<Option<Vec<(usize, TimeRange)>>>,
 }
 

@@ -6,8 +6,9 @@
 //!    per shard. Missing shard groups are created.
 //! 4. Send the batches to all shard owners concurrently, and wait until they are durable.
 //! 5. If points were dropped, report the reason for the first such line.
-//! 6. Record late points ([`late_points`]) and copy points to subscriptions ([`subscription_tap`]). The
-//!    caller records rejected lines ([`rejects`]), because only it knows the client.
+//! 6. Record writes to windows that a continuous query has already computed ([`late_points`]), and copy
+//!    points to subscriptions ([`subscription_tap`]). The caller records rejected lines ([`rejects`]),
+//!    because only it knows the client.
 //!
 //! Points from other protocols ([`Points`]) enter at step 3.
 //!
@@ -276,7 +277,7 @@ impl<B: Backend> Writer<B> {
         result.and(self.send(request, router).await)
     }
 
-    /// Parses the body again if late-point watches or subscriptions need its points (step 6).
+    /// Parses the body again if late-write tracking or subscriptions need its points (step 6).
     async fn notify_observers(&self, request: &WriteRequest<'_>, body: Body<'_>, buffers: &mut WriteBuffers) {
         if self.late_tracker.is_empty() && self.taps.is_empty() {
             return;

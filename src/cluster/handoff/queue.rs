@@ -1,4 +1,7 @@
 //! An on-disk hint queue: a growing journal, plus an in-memory summary of each segment.
+//!
+//! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
+//! exist for it.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};

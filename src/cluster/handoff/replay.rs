@@ -4,6 +4,10 @@
 //! replica stores it, it is written once to a separate queue, where it blocks no other hints, and is retried
 //! in place. That queue is subject to `max-size` and `max-age`. Like any other, it holds back the watermark,
 //! without which a late delivery would be ignored as a duplicate.
+//!
+//! The replication watermark is the timestamp below which all writes are on all their replicas. A gap is a
+//! range of writes that a replica is missing and must fetch from other replicas, because no hints exist for
+//! it.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -37,7 +37,7 @@ struct Cluster {
 impl Cluster {
     fn handle_write(&self, node: u64, body: &[u8]) -> Vec<u8> {
         let mut response = Vec::new();
-        for request in decode_batches(body).expect("batches") {
+        for request in decode_batches(body).expect("malformed write") {
             if request.write.shard.0 == self.rejected_shard.get() {
                 ReplicaWriteResult::Rejected("no".to_owned()).put(&mut response);
                 continue;
@@ -81,13 +81,15 @@ impl Nodes for MockNodes {
         let is_oversized = |request: &ReplicaWrite| {
             request.write.shard.0 == self.0.oversized_shard.get() && !self.0.large.borrow().contains(&node.0)
         };
-        if method == RpcMethod::Write && decode_batches(&body).expect("batches").iter().any(is_oversized) {
+        if method == RpcMethod::Write
+            && decode_batches(&body).expect("malformed write").iter().any(is_oversized)
+        {
             return Box::pin(async { Err(RpcError::TooLarge) });
         }
         let response = self.0.up_nodes.borrow().contains(&node.0).then(|| match method {
             RpcMethod::Write => self.0.handle_write(node.0, &body),
             RpcMethod::ReportGaps => {
-                let (node, gaps): (NodeId, Vec<Gap>) = decode_exact(&body).expect("gaps");
+                let (node, gaps): (NodeId, Vec<Gap>) = decode_exact(&body).expect("malformed gap report");
                 self.0.reported.borrow_mut().extend(gaps.into_iter().map(|gap| (node.0, gap)));
                 vec![0]
             }
@@ -139,7 +141,7 @@ fn cluster_meta(nodes: u64) -> ClusterMeta {
         shards_per_node: 2,
         unreachable: Vec::new(),
     });
-    commands.iter().for_each(|command| drop(apply(&mut meta, command).expect("applies")));
+    commands.iter().for_each(|command| drop(apply(&mut meta, command).expect("failed to apply a command")));
     meta
 }
 
@@ -202,11 +204,11 @@ impl Fixture {
             }),
             received_until: Rc::new(move |_| progress_cluster.received_until.get()),
         };
-        HintQueues::open(self.disk.clone(), context, limits).await.expect("opens")
+        HintQueues::open(self.disk.clone(), context, limits).await.expect("failed to open the hint queues")
     }
 
     async fn queues_on_disk(&self) -> Vec<(NodeId, u64)> {
-        queue::list_queues(&self.disk).await.expect("lists")
+        queue::list_queues(&self.disk).await.expect("failed to list hint queues")
     }
 }
 
@@ -214,7 +216,7 @@ impl Fixture {
 async fn enqueue(queues: &HintQueues<SimDisk>, node: u64, shard: u64, version: u64, bytes: usize) {
     let batch = batch(version, bytes);
     let entry = Entry::Write { shard: ShardId(shard), group: ShardGroupId(1), batch: batch.as_bytes() };
-    queues.enqueue(NodeId(node), &[entry]).await.expect("hint is queued");
+    queues.enqueue(NodeId(node), &[entry]).await.expect("failed to queue the hint");
 }
 
 fn run<F: Future<Output = ()> + 'static>(nodes: u64, test: impl FnOnce(Fixture) -> F) {
@@ -277,7 +279,7 @@ fn appends_are_group_committed_and_apply_backpressure() {
         fixture.runtime.sleep(Duration::from_millis(1)).await;
         fixture.disk.resume();
         for _ in 1..=100 {
-            completions.recv_async().await.expect("hint is queued");
+            completions.recv_async().await.expect("failed to queue the hint");
         }
         assert!(fixture.disk.writes() - writes_before < 10, "appends were not grouped");
         fixture.cluster.up_nodes.borrow_mut().push(2);
@@ -359,7 +361,7 @@ fn oversized_hint_is_kept_until_a_replica_stores_it() {
             assert_eq!(fixture.disk.writes(), writes, "the hint was rewritten");
             // The backoff allows about 20 retries in an hour, of four RPCs each.
             assert!(sum_statistic(&queues, "writeNodeReq") < 120, "the hint was retried too often");
-            queues.close().await.expect("closes");
+            queues.close().await.expect("failed to close the hint queues");
 
             fixture.disk = fixture.disk.crash();
             let queues = fixture.queues((0, 1), LIMITS).await;
@@ -398,12 +400,12 @@ fn hints_for_removed_node_go_to_current_owners() {
         fixture.cluster.up_nodes.borrow_mut().extend([2, 3]);
         fixture.runtime.sleep(Duration::from_secs(60)).await;
         let meta = fixture.view.current();
-        let (_, shard) = meta.live_shards().next().expect("a shard");
+        let (_, shard) = meta.live_shards().next().expect("the metadata has no shard");
         for owner in &shard.owners {
             assert_eq!(fixture.cluster.accepted_by(owner.node.0), [1], "node {}", owner.node);
         }
         assert!(fixture.queues_on_disk().await.iter().all(|(node, _)| *node != NodeId(9)));
-        assert!(fixture.disk.list("hints/9").await.expect("lists").is_empty());
+        assert!(fixture.disk.list("hints/9").await.expect("failed to list hint queues").is_empty());
     });
 }
 
@@ -421,7 +423,7 @@ fn hints_over_size_or_age_limit_become_reported_gaps() {
         assert!(sum_statistic(&queues, "queueBytes") <= 12 << 20);
         fixture.runtime.sleep(2 * age_max).await;
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (20, 0));
-        queues.close().await.expect("closes");
+        queues.close().await.expect("failed to close the hint queues");
 
         let queues = fixture.queues((0, 1), LIMITS).await;
         let first = BASE_TIMESTAMP + 1;
@@ -451,7 +453,7 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
             since: BASE_TIMESTAMP + 5,
             until: BASE_TIMESTAMP + 9,
         };
-        queues.gap_recorder()(NodeId(1), vec![gap]).await.expect("gap is recorded");
+        queues.gap_recorder()(NodeId(1), vec![gap]).await.expect("failed to record the gap");
         fixture.cluster.received_until.set(BASE_TIMESTAMP + 7);
         fixture.cluster.up_nodes.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
@@ -472,7 +474,7 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
         );
 
         // After a restart with fewer cores, another core takes over the gap.
-        queues.close().await.expect("closes");
+        queues.close().await.expect("failed to close the hint queues");
         fixture.disk = fixture.disk.crash();
         let queues = fixture.queues((0, 1), LIMITS).await;
         assert_eq!(Hints::gaps(&queues).since, [(NodeId(1), BASE_TIMESTAMP + 5)]);

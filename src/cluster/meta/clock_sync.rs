@@ -1,11 +1,11 @@
 //! Keeps the hybrid logical clock (HLC) from going backward across restarts, regardless of the wall clock.
 //!
-//! A replica treats a write below its watermark as a duplicate. If a node started with its clock behind, its
-//! writes would be acknowledged and then discarded. Before serving, a node therefore adopts the clock of any
-//! peer whose clock is initialized. If no peer responds, it starts from its *ceiling*: a persisted upper
-//! bound that is some seconds ahead and that no [watermark](crate::cluster::replication::watermark) passes.
-//! The ceiling is the last resort, because writes from a node that is ahead win over later writes until its
-//! peers have observed its clock.
+//! A replica treats a write as a duplicate if it is below the watermark, the timestamp below which all writes
+//! are fully replicated. If a node started with its clock behind, its writes would be acknowledged and then
+//! discarded. Before serving, a node therefore adopts the clock of any peer whose clock is initialized. If no
+//! peer responds, it starts from its *ceiling*: a persisted upper bound that is some seconds ahead and that
+//! no [watermark](crate::cluster::replication::watermark) passes. The ceiling is the last resort, because
+//! writes from a node that is ahead win over later writes until its peers have observed its clock.
 //!
 //! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
 //! timestamp, or `None` if its clock is not initialized yet.

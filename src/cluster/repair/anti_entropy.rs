@@ -1,4 +1,5 @@
-//! Anti-entropy: detects and repairs divergence that hinted handoff and gap repair missed.
+//! Anti-entropy: detects and repairs divergence that remains after hinted handoff and gap repair (which
+//! fetches writes whose hints were dropped).
 //!
 //! Historical, fully compacted shards are checked one at a time. The shard's first owner collects a digest
 //! from every replica, including its own. If two consecutive rounds show the same mismatch, it merges each

@@ -10,6 +10,8 @@
 //! [`RpcMethod::ImportFiles`]: the request is the shard ID, the shard group ID and an [`ImportRequest`],
 //! tagged with a `u8` (0 `Fields`, 1 `Chunk`, 2 `Finish`). The response is encoded like that of
 //! [`RpcMethod::ShardFiles`].
+//!
+//! The replication watermark is the timestamp below which all writes are on all their replicas.
 
 use std::time::Duration;
 
@@ -162,7 +164,9 @@ pub(crate) async fn list(
                     return Ok((owner, manifest));
                 }
                 Ok(_) => {
-                    last_error = ReplicaError::Unavailable(format!("node {owner} has not caught up yet"))
+                    last_error = ReplicaError::Unavailable(format!(
+                        "cannot back up the shard from node {owner}: its replica has not caught up yet"
+                    ))
                 }
                 Err(error) => last_error = error,
             }

@@ -26,6 +26,9 @@
 //!                                                       or 2 with the value count and the checksum
 //! ```
 //!
+//! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
+//! exist for it. The replication watermark is the timestamp below which all writes are on all their replicas.
+//!
 //! [`Store::import_replica`]: tidemark_engine::store::Store::import_replica
 
 use std::collections::VecDeque;
@@ -375,8 +378,8 @@ pub(crate) async fn fetch_newer(
     node: NodeId,
     timestamp_range: (u64, u64),
 ) -> Result<u64, String> {
-    let core =
-        local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
+    let core = local_core(cores, shard.shard, shard.group)
+        .ok_or("failed to fetch missing writes: the shard no longer exists on this node")?;
     let replica = SourceReplica { cores, nodes, node, shard, core };
     // Check first, so that the source does not export a file that this node cannot store.
     cores.execute(core, CoreRequest::CheckWritable).await.map_err(|error| error.to_string())?;

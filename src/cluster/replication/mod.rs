@@ -1,7 +1,8 @@
 //! Replicates writes and tracks how far each replica has progressed.
 //!
-//! It defines the types that `handoff` and `repair` share: a [`gap`] in a replica, and a node's replication
-//! [`status`]. It must not know how hints are stored or how missing writes are fetched.
+//! This module defines the types that `handoff` and `repair` share: a [`gap`] (a range of writes that a
+//! replica is missing), and a node's replication [`status`]. It must not know how hints are stored or how
+//! missing writes are fetched.
 
 pub(crate) mod field_types;
 pub(crate) mod gap;

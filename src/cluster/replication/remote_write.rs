@@ -17,6 +17,9 @@
 //!
 //! The epoch is the shard's ownership epoch as the sender knows it. A replica that knows a newer epoch
 //! returns it. A replica whose metadata is older than the epoch waits briefly to catch up.
+//!
+//! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
+//! exist for it.
 
 use std::cell::RefCell;
 use std::rc::Rc;

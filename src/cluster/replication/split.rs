@@ -86,7 +86,8 @@ fn merge_duplicates(batch: &Batch) -> Option<Batch> {
     for rows in rows.chunk_by(|a, b| point_of(a) == point_of(b)) {
         let ((series, timestamp), measurement) =
             (point_of(&rows[0]), batch.shape(rows[0].shape).measurement());
-        // A point with more fields than a shape can hold needs several rows, which share no field.
+        // A row's shape (its measurement with its field names and types) holds a limited number of fields. A
+        // point with more needs several rows, which share no field.
         for fields in last_values(batch, rows).chunks(u16::MAX.into()) {
             let (names, values): (Vec<_>, Vec<_>) = fields.iter().copied().unzip();
             let shape = *shapes

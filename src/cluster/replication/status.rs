@@ -1,5 +1,9 @@
 //! The replication status that each node reports, from which [`watermark`](super::watermark) derives the
 //! progress of the cluster.
+//!
+//! The replication watermark is the timestamp below which all writes are on all their replicas. A gap is a
+//! range of writes that a replica is missing and must fetch from other replicas, because no hints exist for
+//! it.
 
 use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;

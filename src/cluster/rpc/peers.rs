@@ -98,7 +98,7 @@ impl Inner {
     ) -> Result<PendingResponse, RpcError> {
         let OutboundRequest { body, is_unary, timeout_ms } = request;
         let connected = self.handshaker.runtime.timeout(timeout, peer.link(method).client()).await;
-        let timed_out = || Err(format!("no connection within {timeout:?}"));
+        let timed_out = || Err(format!("timed out connecting to the node after {timeout:?}"));
         let client = connected.unwrap_or_else(timed_out).map_err(RpcError::NotSent)?;
         let is_urgent = method.priority() == Priority::Control;
         let request = Request { method: method.number(), is_urgent, body, timeout_ms };

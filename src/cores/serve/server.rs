@@ -210,8 +210,8 @@ impl<D: Disk> Server<D> {
         Ok(outcomes)
     }
 
-    /// Registers fields with the shard group's type authority core. Caches and returns their authoritative
-    /// types.
+    /// Registers fields with the core that decides the shard group's field types (its type authority core).
+    /// Caches and returns the assigned types.
     pub(super) async fn register_fields(
         &self,
         group: ShardGroupId,

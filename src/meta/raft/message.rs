@@ -65,7 +65,11 @@ pub(crate) fn decode_entries(bytes: &mut &[u8]) -> Result<Vec<Entry>, Malformed>
     let entries: Vec<Entry> = (0..count).map(|_| decode_entry(bytes)).collect::<Result<_, _>>()?;
     let is_consecutive =
         |pair: &[Entry]| pair[0].index.checked_add(1) == Some(pair[1].index) && pair[0].term <= pair[1].term;
-    if entries.windows(2).all(is_consecutive) { Ok(entries) } else { Err(Malformed("entries out of order")) }
+    if entries.windows(2).all(is_consecutive) {
+        Ok(entries)
+    } else {
+        Err(Malformed("Raft log entries are out of order"))
+    }
 }
 
 pub(crate) fn encode_hard_state(out: &mut Vec<u8>, state: &HardState) {

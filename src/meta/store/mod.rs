@@ -188,7 +188,8 @@ impl ReplayState {
         match (*kind, self.state.is_some()) {
             (KIND_COMMAND, false) => {
                 let command = codec::decode_command(rest)?;
-                apply(&mut self.meta, &command).map_err(|_| Malformed("stored command failed to apply"))?;
+                apply(&mut self.meta, &command)
+                    .map_err(|_| Malformed("failed to replay a stored metadata command"))?;
             }
             (KIND_META, false) => self.meta = codec::decode_meta(rest)?,
             (KIND_SNAPSHOT, _) => {

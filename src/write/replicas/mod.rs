@@ -17,6 +17,8 @@
 //! Joining and leaving owners receive every write but do not count toward the consistency level. A batch
 //! whose shard was dropped is not acknowledged, because this node's metadata may have been stale and the
 //! client may be writing to a recreated database.
+//!
+//! A shard group's type authority is the node that decides the types of its new fields.
 
 mod acks;
 mod retry_filter;

@@ -1,4 +1,6 @@
 //! Resolves field types through a shard group's type authority, and replaces the authority if it fails.
+//!
+//! A shard group's type authority is the node that decides the types of its new fields.
 
 use std::time::Duration;
 

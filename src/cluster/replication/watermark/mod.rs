@@ -15,6 +15,9 @@
 //! An unreachable node holds back all watermarks until it recovers or is removed, because it may have hints
 //! or writes that no other node has. A gap also holds them back, because its repair needs row versions to
 //! resolve conflicts.
+//!
+//! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
+//! exist for it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
