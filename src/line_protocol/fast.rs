@@ -14,6 +14,8 @@
 //! Invariant: the fast path either parses a line exactly as the slow path (`line`) would, or declines it.
 //! Possible errors, escapes and anything else unusual return [`FastResult::Fallback`], and the line is parsed
 //! again.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use tidemark_engine::model::{FieldType, series_key};
 

@@ -1,4 +1,7 @@
 //! The buffers and predictions that the fast path carries from line to line.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order. A raw key is a series key
+//! exactly as the client sent it.
 
 use super::canonical::Canonicalizer;
 use super::predict::CachedTimestamp;

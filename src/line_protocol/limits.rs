@@ -4,7 +4,7 @@
 pub(crate) const KEY_BYTES_MAX: usize = 65_535;
 
 /// The maximum number of fields in a row. A wider line is split into rows with the same timestamp, which are
-/// merged on read. Batches store the field count as a `u16`, and a shape should fit in a page.
+/// merged on read. Batches store the field count as a `u16`, and the field list should fit in a page.
 pub(crate) const ROW_FIELDS_MAX: usize = 4_096;
 
 /// The longest series key and field name on the fast path. Together they stay below the key size limit.

@@ -1,5 +1,7 @@
 //! The parser's main loop. It sends each line through the fast or slow path to a sink, and collects the
 //! errors.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use tidemark_engine::model::series_key;
 

@@ -1,4 +1,6 @@
 //! Precomputed matchers with which the fast path checks that a line has a given shape.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use tidemark_engine::model::FieldType;
 

@@ -4,6 +4,8 @@
 //!
 //! A series key cannot represent a newline, or a backslash before a delimiter. Trailing backslashes are
 //! therefore trimmed from names, and a newline becomes the two characters `\n`.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,6 @@
 //! The memory that a parser reuses from one body to the next.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use super::fast_state::FastPath;
 use super::line::Line;

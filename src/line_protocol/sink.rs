@@ -1,4 +1,6 @@
 //! The output of the parser: points, rejections and the [`Sink`] that receives them.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use std::fmt;
 

@@ -4,6 +4,8 @@
 //! that is already canonical is stored once in the arena. For any other, the canonical form is stored too,
 //! and all raw keys of a series map to the same series ID. If the cache is too large at the start of a body,
 //! it is cleared.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use hashbrown::HashTable;
 use tidemark_engine::model::{FieldType, series_key};

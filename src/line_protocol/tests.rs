@@ -1,5 +1,7 @@
 //! Tests the parser against results recorded from InfluxDB and an independent parser, and compares its fast
 //! and slow paths.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use std::collections::BTreeMap;
 

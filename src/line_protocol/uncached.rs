@@ -4,6 +4,8 @@
 //! the parser bypasses it and only canonicalizes and hashes each key, until `reuse_sampler` detects repeats.
 //! Shapes are still cached. As in `fast`, a line is either parsed exactly as the slow path would parse it, or
 //! declined.
+//!
+//! A shape is a measurement plus the names and types of a line's fields, in order.
 
 use tidemark_engine::model::series_key;
 

@@ -82,7 +82,7 @@ pub(crate) fn run(session: &mut Session, line: &str) -> Result {
             let file = (!argument.is_empty()).then_some(argument);
             match session.output.redirect(file) {
                 Ok(()) => Ok(()),
-                Err(error) => session.fail(&format!("{argument}: {error}")),
+                Err(error) => session.fail(&format!("failed to redirect output to {argument}: {error}")),
             }
         }
         unknown => session.fail(&format!("unknown command {unknown}; type \\? for help")),
@@ -166,7 +166,7 @@ fn run_file(session: &mut Session, path: &str) -> Result {
     let contents = std::fs::read(path).map_err(|error| error.to_string()).and_then(text::decode);
     let text = match contents {
         Ok(text) => text,
-        Err(error) => return session.fail(&format!("{path}: {error}")),
+        Err(error) => return session.fail(&format!("failed to read script {path}: {error}")),
     };
     session.script_depth += 1;
     let result = script::run(session, &text);

@@ -122,7 +122,12 @@ impl Staged {
         let mut target = OutputKind::Export.create(&self.target)?;
         let copied = io::copy(&mut self.file, &mut target).and_then(|_| target.file.sync_all());
         self.keep_on_drop = copied.is_err();
-        copied.map_err(|error| io::Error::other(format!("{error}; the export is in {}", self.path.display())))
+        copied.map_err(|error| {
+            io::Error::other(format!(
+                "failed to copy the export: {error}; the export is in {}",
+                self.path.display()
+            ))
+        })
     }
 
     fn sync_directory(&self) -> io::Result<()> {

@@ -3,6 +3,8 @@
 //!
 //! The evidence is an extended attribute. Earlier releases did not set it and some file systems have none, so
 //! content that begins like the shell's output counts too.
+//!
+//! A heading is a comment such as `# DDL` or `# DML` that describes the following lines of an import file.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
@@ -174,7 +176,7 @@ fn is_header(columns: &str) -> bool {
         || STARTS.iter().any(|start| columns.starts_with(start))
 }
 
-/// Returns whether a line has the shape of line protocol with a timestamp.
+/// Returns whether a line looks like line protocol with a timestamp.
 fn is_point(line: &str) -> bool {
     let Some((point, time)) = line.rsplit_once(' ') else { return false };
     let line = point.replace("\\ ", "_");

@@ -3,6 +3,8 @@
 //! An unterminated quote must not consume the rest of the file. Several physical lines are therefore joined
 //! only if they form a valid point. Otherwise the first one is returned alone, and reading continues with the
 //! second.
+//!
+//! A heading is a comment such as `# DDL` or `# DML` that describes the following lines of an import file.
 
 use std::io;
 

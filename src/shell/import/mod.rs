@@ -2,7 +2,7 @@
 //!
 //! 1. [`source`] decodes a plain or gzip file, and [`lines`] splits it into lines. Both track the offset.
 //! 2. Statements before `# DML` are executed. Later lines are batched by database and retention policy. A
-//!    file without headings is treated as line protocol for the `-database` flag.
+//!    file without headings (`# DDL`, `# DML`) is treated as line protocol for the `-database` flag.
 //! 3. Each batch is written, with retries while the server is overloaded or unreachable.
 //! 4. A rejected batch is logged. With `-rejects`, it is bisected and the bad lines are saved by [`rejects`].
 //! 5. With `-resume`, [`resume`] saves the acknowledged position after every batch.

@@ -55,7 +55,7 @@ pub(crate) fn load(path: &Path, identity: &Identity) -> Result<Position, String>
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Position::default()),
-        Err(error) => return Err(format!("{}: {error}", path.display())),
+        Err(error) => return Err(format!("failed to read resume file {}: {error}", path.display())),
     };
     let mut position: Position = serde_json::from_str(&text)
         .map_err(|error| format!("resume file {} is corrupt: {error}", path.display()))?;

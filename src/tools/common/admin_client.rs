@@ -70,7 +70,7 @@ impl Target {
             group.shards.iter().flat_map(|shard| shard.owners.iter().map(move |owner| (owner.node, shard)));
         let owners: BTreeMap<NodeId, &ShardInfo> = owner_shards.collect();
         let mut owners: Vec<_> = owners.into_iter().collect();
-        // Contact the field type authority first.
+        // Contact the node that decides field types first.
         owners.sort_by_key(|(owner, _)| *owner != group.type_authority);
         let mut accepted = proposed.to_vec();
         for (owner, shard) in owners {

@@ -33,7 +33,7 @@ pub fn is_data_directory(path: &Path) -> bool {
 pub(crate) fn read_metadata(dir: &Path) -> Result<ClusterMeta> {
     let path = dir.join(METADATA_FILE);
     let bytes = fs::read(&path).map_err(with_path(&path))?;
-    decode_meta(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))
+    decode_meta(&bytes).map_err(|error| format!("failed to decode {}: {}", path.display(), error.0))
 }
 
 pub(crate) type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);

@@ -78,7 +78,7 @@ fn require_empty(dir: &Path) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => true,
         Err(error) => return Err(with_path(dir)(error)),
     };
-    if is_empty { Ok(()) } else { Err(format!("{} is not empty", dir.display())) }
+    if is_empty { Ok(()) } else { Err(format!("cannot export: {} is not empty", dir.display())) }
 }
 
 /// Creates the output directory with private `meta` and `data` subdirectories. Returns their intended owner.

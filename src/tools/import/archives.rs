@@ -98,7 +98,8 @@ fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
         let path = dir.join(&manifest.meta.file_name);
         let bytes = fs::read(&path).map_err(with_path(&path))?;
         let decoded = PortableMeta::read(&bytes);
-        metadata = Some(decoded.map_err(|error| format!("{}: {}", path.display(), error.0))?);
+        metadata =
+            Some(decoded.map_err(|error| format!("failed to decode {}: {}", path.display(), error.0))?);
     }
     let metadata = metadata.ok_or_else(|| format!("{}: no backup found", dir.display()))?;
     Ok(Backups { metadata, shards, notes, missing_files: missing }.warn_if_merged())
@@ -107,7 +108,8 @@ fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
 fn legacy(dir: &Path, meta: &str, names: &[String]) -> Result<Backups> {
     let path = dir.join(meta);
     let bytes = fs::read(&path).map_err(with_path(&path))?;
-    let metadata = read_legacy_meta(&bytes).map_err(|error| format!("{}: {}", path.display(), error.0))?;
+    let metadata = read_legacy_meta(&bytes)
+        .map_err(|error| format!("failed to decode {}: {}", path.display(), error.0))?;
     let mut shards = BTreeMap::<u64, Vec<PathBuf>>::new();
     for name in names.iter().filter(|name| !name.starts_with("meta.")) {
         // Database and policy names may contain dots, so parse the numbers from the end.

@@ -103,8 +103,8 @@ impl Source {
         let dirs = Dirs::find(path)?;
         let file = dirs.meta.join("meta.db");
         let bytes = fs::read(&file).map_err(with_path(&file))?;
-        let metadata =
-            InfluxMeta::read(&bytes).map_err(|error| format!("{}: {}", file.display(), error.0))?;
+        let metadata = InfluxMeta::read(&bytes)
+            .map_err(|error| format!("failed to decode {}: {}", file.display(), error.0))?;
         let mut notes = Vec::new();
         let mut shards_on_disk = dirs.shards(&mut notes)?;
         let mut groups = Vec::new();

@@ -23,8 +23,8 @@ const REPLAY_MEMORY_BYTES: u64 = 256 << 20;
 /// Segment size of the new WAL, which receives no writes.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Replays the WAL entries of `shards` into TSM files and returns any corruption found. For `watermark`, see
-/// [`Store::set_watermark`].
+/// Replays the WAL entries of `shards` into TSM files and returns any corruption found. `watermark` is the
+/// HLC timestamp below which all replicated writes have arrived (see [`Store::set_watermark`]).
 async fn replay(
     disk: &BlockingDisk,
     wals: Vec<u64>,
