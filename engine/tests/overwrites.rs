@@ -4,6 +4,9 @@
 //! Events arrive late or twice, interleaved with snapshots, compactions, power losses and restarts. After
 //! each step, a scan must match a model that applies the events received so far in version order. All
 //! replicas therefore converge.
+//!
+//! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID, and the higher version wins.
+//! The replication *watermark* is the lowest version that may still arrive from another node.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Tests that deferring WAL replay at startup is invisible to clients.
+//!
+//! The *backlog* holds the durable writes that have not yet been applied to the caches after startup.
 
 use futures_lite::future::block_on;
 use tidemark_engine::disk::sim::SimDisk;

@@ -1,6 +1,9 @@
 //! The shard manifest: a small file that lists the shard's TSM files, the tombstones that mask them, and the
 //! last WAL sequence numbers that they contain.
 //!
+//! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID, and the higher version wins.
+//! The replication *watermark* is the lowest version that may still arrive from another node.
+//!
 //! The manifest is replaced atomically: it is written under a temporary name, synced and renamed, and then
 //! the directory is synced. After a crash at any point, startup finds either the old or the new manifest. A
 //! TSM file is written before the first manifest that lists it, and removed only after a manifest that omits

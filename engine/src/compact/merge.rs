@@ -1,5 +1,8 @@
 //! Incrementally merges adjacent TSM files into one, dropping the rows that tombstones mask.
 //!
+//! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID, and the higher version wins.
+//! The replication *watermark* is the lowest version that may still arrive from another node.
+//!
 //! 1. The series of all inputs are visited in key order.
 //! 2. A series with one small block per file takes the fast path in `small.rs`. Otherwise its blocks are
 //!    processed in order of start time. A block is copied without decoding if it overlaps no other block or

@@ -1,6 +1,8 @@
 //! In-memory index of one shard's active series. It maps series keys to positions, and stores the sorted
 //! order of the keys and the shapes of their rows.
 //!
+//! A *shape* is a measurement and the ordered list of fields that a row has.
+//!
 //! Positions are assigned in order of arrival and stay valid for the life of the index; keys are never
 //! removed. When most series have become idle, the shard builds a new index from the remaining ones. Existing
 //! readers keep using the old index.

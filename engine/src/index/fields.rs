@@ -6,6 +6,8 @@
 //!
 //! These types only determine which writes are accepted. Stored values retain their own types (see
 //! `model/mixed_types.rs`).
+//!
+//! A *shape* is a measurement and the ordered list of fields that a row has.
 
 use std::cell::RefCell;
 

@@ -57,7 +57,8 @@ struct ActiveSegment<F> {
     offset: u64,
     /// Whether the file grows with each record instead of being preallocated.
     is_growing: bool,
-    /// Whether free space for it, beyond [`JournalOptions::free_bytes_min`], was checked at creation.
+    /// Whether the disk had space for this segment, in addition to [`JournalOptions::free_bytes_min`], when
+    /// the segment was created.
     is_space_checked: bool,
     /// Whether a write failed or was canceled. If so, the next record goes to a new segment.
     is_abandoned: bool,
@@ -74,7 +75,7 @@ pub(super) struct RecoveredState {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Calls `on_record` with the sequence and body of each record, then opens the journal for appending.
+    /// Calls `on_record` with each record's sequence number and body, then opens the journal for appending.
     pub async fn open(
         disk: D,
         dir: &str,
@@ -172,8 +173,8 @@ impl<D: Disk> Journal<D> {
         ignore_failed_removal(self.remove_superseded().await)
     }
 
-    /// Releases the segments whose records all have sequences less than `below`, oldest first. If a removal
-    /// fails, the journal remains writable and the next call retries it.
+    /// Releases the segments whose records all have sequence numbers less than `below`, oldest first. If a
+    /// removal fails, the journal remains writable and the next call retries it.
     pub async fn release(&self, below: u64) -> Result<()> {
         let _guard = self.maintenance_lock.lock().await;
         self.remove_superseded().await?;
@@ -207,8 +208,8 @@ impl<D: Disk> Journal<D> {
         self.next_segment(0).await
     }
 
-    /// Like [`Journal::roll`], but starts a zero-length segment, whose name preserves the epoch and sequence.
-    /// Idle cores call this to free disk space, so it does not require any.
+    /// Like [`Journal::roll`], but starts a zero-length segment, whose name preserves the epoch and sequence
+    /// number. Needs no free disk space, because idle cores call it to free space.
     pub async fn roll_to_empty(&self) -> Result<()> {
         let _guard = self.write_lock.lock().await;
         self.check_writable()?;
@@ -327,7 +328,7 @@ impl<D: Disk> Journal<D> {
         self.check_free_space(if needs_segment { self.options.segment_bytes } else { 0 }).await
     }
 
-    /// Returns the sequence that the next record will get.
+    /// Returns the sequence number that the next record will get.
     pub fn next_sequence(&self) -> u64 {
         self.state.borrow().next_sequence
     }
@@ -653,7 +654,8 @@ impl<D: Disk> Journal<D> {
 /// Abandons the active segment when dropped. Call `mem::forget` on success.
 ///
 /// A failed or canceled write may still reach the disk, so nothing else may be written to that file. An
-/// interrupted rollover may have created the next segment, whose name excludes later sequences from this one.
+/// interrupted rollover may have created the next segment. That segment's name holds its first sequence
+/// number, so replay would ignore later records in the current segment.
 struct AbandonSegmentGuard<'a, D: Disk> {
     journal: &'a Journal<D>,
 }

@@ -1,4 +1,7 @@
 //! Reads a shard's cached rows series by series, across the sealed and hot generations.
+//!
+//! New rows go to the *hot* generation of the cache. A *sealed* generation accepts no new rows and is waiting
+//! to be written to a file. A *shape* is a measurement and the ordered list of fields that a row has.
 
 use std::cell::RefCell;
 use std::collections::HashSet;

@@ -9,6 +9,9 @@
 //!
 //! A delete removes rows from the cache before it returns. Rows in files are masked by tombstones, and
 //! [`ShardView::masks`] returns the deleted ranges of a series in a file.
+//!
+//! A *shape* is a measurement and the ordered list of fields that a row has. The replication *watermark* is
+//! the lowest version that may still arrive from another node.
 
 mod cache_view;
 mod directory;

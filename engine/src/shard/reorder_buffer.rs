@@ -7,6 +7,8 @@
 //! Buffering is invisible to readers because every read flushes the buffer first. A batch is therefore
 //! buffered only if inserting it has no effect other than adding all of its rows: it must have no new series
 //! or shapes, and it must fit in the cache.
+//!
+//! A *shape* is a measurement and the ordered list of fields that a row has.
 
 use std::cell::RefCell;
 use std::rc::Rc;

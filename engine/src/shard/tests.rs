@@ -1,4 +1,6 @@
 //! Tests of cache reads during concurrent changes, and of new-series detection.
+//!
+//! A *shape* is a measurement and the ordered list of fields that a row has.
 
 use futures_lite::future::{block_on, poll_once};
 

@@ -186,7 +186,7 @@ impl<D: Disk> Store<D> {
         candidates.max_by_key(|shard| shard.charged_size.get()).cloned()
     }
 
-    /// Writes a shard's cache to a level-1 file. The caller must hold `structure_lock`.
+    /// Writes a shard's cache to a level-1 file. The caller must hold `shard_files_lock`.
     pub(super) async fn snapshot(&self, shard: &Rc<Shard<D>>) -> Result<()> {
         let inner = &*self.0;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;

@@ -33,7 +33,7 @@ impl<D: Disk> Store<D> {
         backlog.unflushed = unflushed;
     }
 
-    /// Waits until the backlog is drained. The caller must not hold `structure_lock`.
+    /// Waits until the backlog is drained. The caller must not hold `shard_files_lock`.
     pub(super) async fn wait_for_backlog(&self) -> Result<()> {
         let inner = &*self.0;
         let is_done = || !inner.backlog.borrow().is_pending || inner.is_closed.get();

@@ -2,7 +2,7 @@
 //!
 //! When a shard has many series with few rows each, both the snapshot and the compaction that follows it
 //! seconds later cost time per series. For a cold shard the two are combined by treating the sealed
-//! generation as the newest compaction input. The whole operation holds `structure_lock` so that no delete
+//! generation as the newest compaction input. The whole operation holds `shard_files_lock` so that no delete
 //! can interleave, which is why its size is bounded. If the files are corrupt or memory is short, it falls
 //! back to an ordinary snapshot.
 
@@ -47,7 +47,7 @@ impl<D: Disk> Store<D> {
             && !is_compacting
     }
 
-    /// Compacts the shard's cache and files into one file. The caller must hold `structure_lock`.
+    /// Compacts the shard's cache and files into one file. The caller must hold `shard_files_lock`.
     pub(super) async fn compact_cache(&self, shard: &Rc<Shard<D>>) -> Result<()> {
         let inner = &*self.0;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;

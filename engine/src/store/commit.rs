@@ -1,5 +1,7 @@
 //! The store's write path. Writes are type-checked and queued. The commit loop appends all queued writes to
 //! the WAL as one record, applies them to the caches, and wakes the callers.
+//!
+//! The *backlog* holds the durable writes that have not yet been applied to the caches after startup.
 
 use std::cell::Cell;
 use std::rc::Rc;

@@ -194,7 +194,7 @@ impl<D: Disk> Store<D> {
     /// Returns the shard's file set before and after adding a tombstone for `files`, or `None` if nothing has
     /// to change in memory or on disk.
     ///
-    /// The caller must hold `structure_lock`, except during startup.
+    /// The caller must hold `shard_files_lock`, except during startup.
     async fn with_tombstone(
         &self,
         shard: &Shard<D>,

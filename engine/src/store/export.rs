@@ -1,5 +1,8 @@
 //! Exports a shard, either as a point-in-time set of its files or as a new file with the rows in a version
 //! range. Exported files are pinned while the receiver fetches them in chunks.
+//!
+//! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID, and the higher version wins.
+//! The replication *watermark* is the lowest version that may still arrive from another node.
 
 use std::ops::Range;
 use std::rc::Rc;

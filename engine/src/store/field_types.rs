@@ -1,4 +1,6 @@
 //! Looks up, registers and removes field types.
+//!
+//! The *field type authority* is the core that decides a shard group's field types.
 
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -3,6 +3,9 @@
 //!
 //! Uploading a part or a whole file is idempotent, so a sender can retry without knowing the outcome of its
 //! last attempt.
+//!
+//! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID, and the higher version wins.
+//! The replication *watermark* is the lowest version that may still arrive from another node.
 
 use std::rc::Rc;
 

@@ -1,4 +1,8 @@
 //! Opens and closes the store.
+//!
+//! The *field type authority* is the core that decides a shard group's field types. The *backlog* holds the
+//! durable writes that have not yet been applied to the caches after startup. The replication *watermark* is
+//! the lowest version that may still arrive from another node.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;

@@ -12,6 +12,8 @@
 //!
 //! To write a batch, call `unknown_fields`, then `register_fields` on the core that is the group's field type
 //! authority, then `cache_field_types`, and finally `write`.
+//!
+//! The *field type authority* is the core that decides a shard group's field types.
 
 mod background;
 mod backlog;

@@ -1,4 +1,7 @@
 //! The settings and callbacks with which a store is opened.
+//!
+//! The *field type authority* is the core that decides a shard group's field types. The replication
+//! *watermark* is the lowest version that may still arrive from another node.
 
 use std::rc::Rc;
 

@@ -83,7 +83,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Removes the replaced files and dropped shards that are no longer in use. The caller must hold
-    /// `structure_lock`.
+    /// `shard_files_lock`.
     pub(super) async fn remove_unused(&self, now_ns: u64) -> Result<()> {
         let inner = &*self.0;
         match inner.removals.retry_ns.get() {

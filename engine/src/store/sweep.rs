@@ -6,6 +6,8 @@
 //! A directory is removed only if the cluster metadata has allocated its ID and no longer lists it as live.
 //! Lost or outdated metadata therefore never causes data to be deleted. Files that the engine did not create
 //! are left in place, along with their directory.
+//!
+//! The *field type authority* is the core that decides a shard group's field types.
 
 use hashbrown::HashMap;
 

@@ -18,6 +18,8 @@
 //!
 //! As a result, any versioned row that is older than an unversioned row is at or below the floor, and no
 //! other older row can still arrive.
+//!
+//! A *shape* is a measurement and the ordered list of fields that a row has.
 
 use std::ops::Range;
 

@@ -1,5 +1,7 @@
 //! Reads recent writes back from the WAL. A coordinator may stop after sending a write to only some replicas,
 //! in which case the replicas that have the write re-replicate it.
+//!
+//! HLC stands for hybrid logical clock.
 
 use super::Store;
 use super::state::wal_tail::Write;

@@ -10,6 +10,8 @@
 //!    exist.
 //!
 //! The WAL does not interpret batches, assign shards to cores or schedule snapshots.
+//!
+//! A shard's *low watermark* is the lowest WAL sequence number that it has not yet snapshotted.
 
 mod entry;
 mod rate;

@@ -2,6 +2,8 @@
 //!
 //! The store pulls one group at a time and may snapshot in between, because a whole WAL may not fit in the
 //! cache.
+//!
+//! A shard's *low watermark* is the lowest WAL sequence number that it has not yet snapshotted.
 
 use std::ops::RangeInclusive;
 

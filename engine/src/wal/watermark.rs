@@ -1,5 +1,6 @@
-//! Tracks which sequences of each shard would need replay. This determines when a segment can be released,
-//! and which shard pins it.
+//! Tracks the WAL sequence numbers that each shard has not yet snapshotted. The lowest of them is the shard's
+//! *low watermark*, which is unrelated to the replication watermark. Low watermarks determine when a segment
+//! can be released, and which shard pins it.
 //!
 //! One span per shard and segment is enough, because only whole segments are released.
 
@@ -22,7 +23,7 @@ struct Span {
 }
 
 impl Watermarks {
-    /// Records a durable entry for the shard. Sequences must be passed in ascending order.
+    /// Records a durable entry for the shard. Sequence numbers must be passed in ascending order.
     pub(super) fn record(&mut self, shard: ShardId, epoch: u64, sequence: u64) {
         let spans = self.shards.entry(shard).or_default();
         match spans.back_mut() {

@@ -45,7 +45,7 @@ impl Completion {
 }
 
 impl Work {
-    /// Appends the WAL entries for this work to `entries`.
+    /// Appends this operation's WAL entries to `entries`.
     pub(crate) fn entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
         match self {
             Self::Write { writes } => entries.extend(writes.iter().map(|write| Entry::Write {

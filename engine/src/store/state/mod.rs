@@ -2,6 +2,10 @@
 //!
 //! Each child module defines the state of one activity and knows nothing about the store. The module of the
 //! same name in `store` implements the activity, except that `background` runs compactions.
+//!
+//! The *field type authority* is the core that decides a shard group's field types. The *backlog* holds the
+//! durable writes that have not yet been applied to the caches after startup. The replication *watermark* is
+//! the lowest version that may still arrive from another node.
 
 pub(super) mod backlog;
 pub(super) mod commit;
@@ -112,7 +116,7 @@ pub(super) struct Inner<D: Disk> {
     /// Set when closing has finished. All work stops.
     pub is_closed: Cell<bool>,
     pub now_ns: Cell<u64>,
-    /// See [`Store::set_watermark`].
+    /// The replication watermark; see [`Store::set_watermark`].
     pub watermark: Cell<u64>,
     /// See [`Store::set_joining`].
     pub joining_shards: RefCell<HashSet<ShardId>>,

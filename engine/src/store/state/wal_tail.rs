@@ -1,4 +1,6 @@
 //! Locates recent writes by HLC timestamp, so that they can be replicated again.
+//!
+//! HLC stands for hybrid logical clock.
 
 use std::collections::{BTreeMap, VecDeque};
 
