@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn hash_matches_only_its_password() {
-        let hash = hash("failed to hash the password", [7; 16]).expect("hashes");
+        let hash = hash("secret", [7; 16]).expect("failed to hash the password");
         assert!(hash.starts_with("$argon2id$"));
         assert!(verify("secret", &hash));
         assert!(!verify("Secret", &hash));
