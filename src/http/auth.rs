@@ -26,8 +26,9 @@ struct Claims {
 }
 
 impl Claims {
-    /// Checks `exp` and `nbf` against `now`, in seconds. RFC 7519 allows fractions, which `jsonwebtoken`
-    /// cannot read with this build's `serde_json` features, and it ignores an `nbf` that it cannot read.
+    /// Checks `exp` and `nbf` against `now`, in seconds. This is not left to `jsonwebtoken`: with this
+    /// build's `serde_json` features it cannot read the fractional times that RFC 7519 allows, and it ignores
+    /// an unreadable `nbf`.
     fn check_times(&self, now: f64) -> Result<(), &'static str> {
         let expires = self.exp.as_ref().and_then(serde_json::Value::as_f64);
         if now >= expires.ok_or("token expiration required")? {

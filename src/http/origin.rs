@@ -1,6 +1,6 @@
 //! Protection against cross-site requests. A page of another website can make a browser send requests from
-//! inside its network, with the Basic credentials that it has cached. Such a page may query. It may run
-//! statements that change something only with valid credentials that it supplies itself.
+//! inside the browser's network, with cached Basic credentials. Such a page may run read-only queries. To
+//! change anything, the page must supply valid credentials itself.
 
 use http::header::{ACCEPT, HOST, HeaderName, ORIGIN, REFERER, USER_AGENT};
 use http::{HeaderMap, Method};
@@ -105,7 +105,7 @@ pub(crate) fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
     }
 }
 
-/// Strips the port from an authority.
+/// Strips the port from `host:port`.
 fn host_of(authority: &str) -> &str {
     match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,

@@ -2,8 +2,8 @@
 
 use crate::error::ApiError;
 
-/// Boolean safety parameters. An invalid value is an error instead of being ignored. See
-/// [`Parameters::is_enabled`].
+/// Boolean parameters that turn on a protection, and are therefore parsed strictly: an invalid value is an
+/// error. See [`Parameters::is_enabled`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SafetyParameter {
     /// Rejects statements that change data or metadata.

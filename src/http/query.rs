@@ -40,14 +40,14 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 pub(crate) const INLINE_PARSE_BYTES_MAX: usize = 32 << 10;
 
 /// After this many statements, a request counts as long-running. Statements mostly run in other tasks, so the
-/// request's own CPU time grows slowly: without this limit, 2,000 of them tripled write scheduling delays for
-/// a third of a second.
+/// request's own CPU time grows slowly. Without this limit, a request with 2,000 statements tripled write
+/// scheduling delays for a third of a second.
 const SHORT_STATEMENTS_MAX: usize = 16;
 
 /// Maximum parameters in a long URL or form. Even an empty one takes 48 bytes, which no pool accounts for.
 const PARAMETERS_MAX: usize = 10_000;
 
-const TOO_MANY_LONG: &str = "too many long queries at once";
+const TOO_MANY_LONG: &str = "too many large queries are being parsed; retry later";
 
 type BoundParameters = tidemark_influxql::Parameters;
 
@@ -135,7 +135,8 @@ impl Http {
         parsed.map_err(|error| ApiError::bad_request(format!("error parsing query: {error}")))
     }
 
-    /// Resolves the statements of a query. That copies them, so the helper thread does it for a long query.
+    /// Resolves the statements of a query against the request's default database and retention policy.
+    /// Resolving copies the statements, so a large query is resolved on the helper thread.
     async fn resolve_statements(
         &self,
         query: Query,
@@ -216,8 +217,8 @@ impl Http {
         }
     }
 
-    /// Parses a query string or a form. A long one goes to the helper thread, as a copy; the caller holds the
-    /// original's reservation meanwhile.
+    /// Parses a query string or a form. Long input is copied to the helper thread, while the caller holds the
+    /// memory reservation for the original.
     pub(crate) async fn parse_parameters(&self, text: &[u8]) -> Result<Parameters, ApiError> {
         if text.len() <= INLINE_PARSE_BYTES_MAX {
             return Ok(Parameters::parse(&String::from_utf8_lossy(text)));

@@ -1,4 +1,5 @@
-//! Tracks the databases that recently rejected lines, whose request bodies are buffered and not streamed.
+//! Tracks the databases that recently rejected lines. While a database is on this list ("watched"), its write
+//! bodies are buffered instead of streamed, so that the text of rejected lines can be recorded.
 
 use std::cell::RefCell;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use hashbrown::HashMap;
 /// How long after a rejection a database's bodies are buffered.
 const WATCH_DURATION: Duration = Duration::from_secs(3600);
 
-/// Minimum time between renewals of a watch, which lasts this much longer to compensate. Each renewal is
-/// broadcast to all cores, so it must be rate-limited.
+/// Minimum time between renewals of a watch. Each renewal is broadcast to all cores, so renewals must be
+/// rate-limited. A watch is extended by this interval to cover the skipped renewals.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum watched databases. For others, rejected lines are recorded only from short bodies.

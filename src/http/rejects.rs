@@ -16,7 +16,8 @@ impl Http {
         self.reject_watch.covers(database, self.cores.runtime().monotonic_ns())
     }
 
-    /// Watches `database` after a rejection on any core. Returns whether the watch was started or renewed.
+    /// Starts buffering bodies for `database` after a rejection on any core. Returns whether the buffering
+    /// period was started or renewed.
     pub(crate) fn watch_rejects(&self, database: &str) -> bool {
         self.reject_watch.begin(database, self.cores.runtime().monotonic_ns())
     }

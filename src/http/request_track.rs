@@ -10,7 +10,7 @@ use crate::cores::{Cores, SenderCount};
 /// Maximum distinct senders tracked.
 const SENDERS_MAX: usize = 10_000;
 
-/// One per core.
+/// The request counts of one core.
 #[derive(Default)]
 pub(crate) struct RequestTracker {
     sessions: Cell<u32>,

@@ -103,7 +103,7 @@ impl Acceptor {
             let accepted = match listener.accept().await {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "accept failed");
+                    tracing::warn!(%error, "failed to accept an HTTP connection");
                     cores.runtime().sleep(ACCEPT_RETRY).await;
                     continue;
                 }

@@ -541,7 +541,7 @@ where
             let accepted = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "accept failed");
+                    tracing::warn!(%error, "failed to accept an input connection");
                     task_runtime.sleep(ACCEPT_RETRY).await;
                     continue;
                 }

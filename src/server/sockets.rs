@@ -14,7 +14,7 @@ use super::{bootstrap, inputs};
 pub(crate) struct Sockets {
     pub http: Option<OwnedFd>,
     pub unix: Option<OwnedFd>,
-    /// The RPC socket.
+    /// The socket for RPCs from other nodes. It is bound by `rpc_listener::bind`, not by [`bind`].
     pub rpc: Option<OwnedFd>,
     pub inputs: inputs::InputSockets,
 }
@@ -44,7 +44,8 @@ pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Optio
         let bind = |path| uring::bind_unix(path, mode, group);
         let socket = wait_until_free(bind, path.as_path(), BIND_TIMEOUT);
         // Core 0 accepts connections and distributes them to the other cores.
-        sockets[0].unix = Some(socket.map_err(|error| format!("{}: {error}", path.display()))?);
+        sockets[0].unix =
+            Some(socket.map_err(|error| format!("failed to bind Unix socket {}: {error}", path.display()))?);
     }
     for (core, inputs) in sockets.iter_mut().zip(inputs::bind(config, cores)?) {
         core.inputs = inputs;

@@ -31,8 +31,8 @@ pub(crate) enum NodeRequest {
     Report(Topic),
     /// Lists rejected lines for a database, or for all databases if the name is empty.
     Rejects(String),
-    /// Replaces the node's watches for late points. Returns the time ranges that the previous watches
-    /// recorded.
+    /// Sets the time ranges in which the node tracks late writes for continuous queries. Returns the ranges
+    /// written since the previous request.
     ExchangeLate(Vec<LateWatch>),
 }
 

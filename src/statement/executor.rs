@@ -36,7 +36,7 @@ use crate::write::{WriteBackend, Writer};
 /// One query may hold the core's query pool divided by this value.
 const QUERY_POOL_SHARE: u64 = 2;
 
-/// The warning for a query that read a shard whose owners were all down and have not caught up yet.
+/// The warning for a query that read a shard whose replicas were all down and may still be missing writes.
 const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
 
 /// Maximum length of a statement in query listings and logs.

@@ -11,7 +11,7 @@ use crate::cores::{StatementExample, StatementStats};
 /// remain.
 const STATEMENTS_MAX: usize = 500;
 
-/// Maximum length of an example. Limits the examples of a core to 2 MB.
+/// Maximum length of the example statement stored with an entry. Limits the examples of a core to 2 MB.
 const EXAMPLE_BYTES_MAX: usize = 4 << 10;
 
 #[derive(Default)]

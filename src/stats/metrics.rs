@@ -271,7 +271,7 @@ mod tests {
             }
         }
         let (old, new) = ("process_cpu_seconds", "process_cpu_seconds_total");
-        let seconds = text.lines().find_map(|line| line.strip_prefix(new)).expect("the CPU time");
+        let seconds = text.lines().find_map(|line| line.strip_prefix(new)).expect("no CPU time metric");
         check(format!("# TYPE {new} counter\n{new}{seconds}\n"));
         check(format!("# HELP {old} deprecated: use {new}\n# TYPE {old} gauge\n{old}{seconds}\n"));
     }

@@ -192,8 +192,8 @@ mod tests {
     fn influxdb_statistics_sum_all_cores() {
         let all = statistics(&cores(), &config());
         let value = |name: &str, value: &str| {
-            let statistic = all.iter().find(|entry| entry.name == name).expect("a statistic");
-            statistic.values.iter().find(|(key, _)| *key == value).expect("a value").1
+            let statistic = all.iter().find(|entry| entry.name == name).expect("statistic not found");
+            statistic.values.iter().find(|(key, _)| *key == value).expect("statistic value not found").1
         };
         for (name, field, sum) in [
             ("httpd", "req", 3_002),
@@ -216,7 +216,7 @@ mod tests {
         ] {
             assert_eq!(value(name, field), sum, "{name} {field}");
         }
-        let httpd = all.iter().find(|entry| entry.name == "httpd").expect("the httpd statistic");
+        let httpd = all.iter().find(|entry| entry.name == "httpd").expect("no httpd statistic");
         assert_eq!(
             (httpd.key.as_str(), &httpd.tags[..]),
             ("httpd:127.0.0.1:8086", &[("bind", "127.0.0.1:8086".to_owned())][..])
@@ -231,7 +231,7 @@ mod tests {
     #[test]
     fn metrics_are_per_core_counters_or_gauges() {
         let metrics = metrics(&cores());
-        let metric = |name: &str| metrics.iter().find(|entry| entry.name == name).expect("a metric");
+        let metric = |name: &str| metrics.iter().find(|entry| entry.name == name).expect("metric not found");
         let counter = metric("tidemark_store_points_total");
         assert_eq!((&counter.values[..], counter.is_gauge), (&[1_040, 2_040][..], false));
         let gauge = metric("tidemark_requests_active");

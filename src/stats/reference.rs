@@ -77,7 +77,7 @@ fn reference_page_is_current() {
     }
     let _ = write!(page, "\n{STATISTICS}");
     if std::env::var_os("TIDEMARK_REGENERATE").is_some_and(|value| value == "1") {
-        std::fs::write(path(PAGE), &page).expect("the page is writable");
+        std::fs::write(path(PAGE), &page).expect("failed to write the metrics page");
     }
     assert!(read(PAGE) == page, "{PAGE} is stale: run this test with TIDEMARK_REGENERATE=1");
 }
@@ -85,7 +85,7 @@ fn reference_page_is_current() {
 #[test]
 fn documented_statistics_match_the_code() {
     let config = tidemark_config::EffectiveConfig::load(None, |_| None).and_then(|keys| keys.config());
-    let config = config.expect("the defaults are valid");
+    let config = config.expect("failed to load the default configuration");
     let shard = ShardStats {
         shard: ShardId(1),
         dir: String::new(),

@@ -65,7 +65,7 @@ pub(crate) fn serves(path: &str, headers: &HeaderMap) -> bool {
     path.starts_with(PATH_PREFIX) || path == "/ui" || (path == "/" && accepts("text/html"))
 }
 
-/// Returns the methods that a path of the console accepts. A query is posted, because it may hold a password.
+/// Returns the methods that a console path accepts. Queries use POST, because they may hold a password.
 pub(crate) fn methods(path: &str) -> &'static [Method] {
     match path.strip_prefix(API) {
         Some("parse") => &[Method::POST],

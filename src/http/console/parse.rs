@@ -55,7 +55,8 @@ impl Http {
             describe(&text, &parameters, now)
         } else {
             let description = runtime.offload(move || describe(&text, &parameters, now)).await;
-            description.ok_or_else(|| ApiError::overload("too many long queries at once"))?
+            description
+                .ok_or_else(|| ApiError::overload("too many large queries are being parsed; retry later"))?
         };
         description.map_err(|error| ApiError::bad_request(format!("error parsing query: {error}")))
     }

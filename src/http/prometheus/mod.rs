@@ -195,7 +195,7 @@ struct WriteTotals {
     written: u64,
     dropped: u64,
     reason: Option<String>,
-    /// The first error other than a partial write. After it, the stored points are unknown.
+    /// The first error other than a partial write. If set, it is unknown which points were stored.
     failure: Option<WriteError>,
 }
 

@@ -20,7 +20,8 @@ type FileStamp = Option<(SystemTime, u64)>;
 /// Watches the auth file for one listener on one core. Checks happen only when datagrams arrive.
 pub(crate) struct AuthFile {
     path: String,
-    /// The stamp at the last read. `None` before the first check, which always reads the file.
+    /// The file's modification time and length at the last read. `None` before the first check, which always
+    /// reads the file.
     last_stamp: RefCell<Option<FileStamp>>,
     next_check_ns: Cell<u64>,
 }

@@ -1,5 +1,5 @@
-//! Timers that wake the executor without waking a task. They recover from a missed wakeup even if the task
-//! that should have recovered from it was missed too.
+//! Timers that wake the executor without waking a task. glommio can sleep although a task is runnable (a
+//! missed wakeup). These timers end such a sleep even if the wakeup of the periodic timer task is missed too.
 
 use std::cell::RefCell;
 use std::future::Future;

@@ -1,5 +1,6 @@
-//! A core's heartbeat and housekeeping tick. Periodic tasks share the same ticks, so that they wake the core
-//! together. Ticks are less frequent while the core is idle.
+//! A core's heartbeat and housekeeping tick. The heartbeat is a local timer that wakes the core in case
+//! glommio went to sleep with a runnable task (a missed wakeup). Periodic tasks share the same ticks, so that
+//! they wake the core together. Ticks are less frequent while the core is idle.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -131,7 +132,7 @@ mod tests {
             for wait in waits {
                 wait.await;
             }
-            // Without the wakeup, they would wait for almost the whole interval.
+            // Without the early wakeup, waiting tasks would sleep for almost the whole interval.
             assert!(start.elapsed() < IDLE_INTERVAL * 3 / 4, "the waiters were not woken");
             assert!(heartbeat.waiters.borrow().is_empty());
             assert_eq!((heartbeat.interval(), heartbeat.idle_beats.get()), (HOUSEKEEPING_INTERVAL, 0));

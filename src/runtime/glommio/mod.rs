@@ -489,7 +489,7 @@ mod tests {
                 core.mark_long_query().await;
                 let after = core.is_long_query();
                 let other = core.clone();
-                // The mark must not carry over to the next query.
+                // One query marking itself as long must not affect the next query.
                 let next = core.run(Priority::Query, async move {
                     futures_lite::future::yield_now().await;
                     other.is_long_query()

@@ -1,5 +1,7 @@
 //! Gives a query longer time slices than competing work until it has run long enough to count as a long
 //! query.
+//!
+//! A [`Ticker`] is a periodic timer that runs while the core has work, to recover from missed wakeups.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -15,12 +17,12 @@ use super::spawn::spawn_into;
 use super::ticker::{Ticker, TickerGuard, with_ticker};
 use crate::LocalFuture;
 
-/// A query that has run for this long on a core is demoted behind shorter ones. Under ingest load the rest of
-/// it then takes seven times as long, so interactive queries must finish within this time even on a slow
+/// A query that has run for this long on a core moves to the long-query queue, where it runs seven times
+/// slower under ingest load. Interactive queries must therefore finish within this time even on a slow
 /// machine.
 pub(crate) const SHORT_QUERY_MAX: Duration = Duration::from_millis(8);
 
-/// A short query that yields while still runnable is polled again until it has run for this long in a row.
+/// Time slice of a short query. After a yield, the query is polled again until the slice is used up.
 const SHORT_QUERY_SLICE: Duration = Duration::from_micros(750);
 
 /// A query in the interactive queue. It moves to the queue for long queries once it has run for

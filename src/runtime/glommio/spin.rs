@@ -26,7 +26,7 @@ pub(crate) struct Spinner {
     queue: TaskQueueHandle,
     until: Cell<Instant>,
     is_ticking: Cell<bool>,
-    /// The ticker for non-query work.
+    /// The periodic timer that runs while the core has non-query work.
     other_work_ticker: Rc<Ticker>,
 }
 

@@ -1,5 +1,5 @@
-//! Timers that run while a core has work, to recover from missed wakeups. Also yields the CPU to other
-//! threads.
+//! Tickers: periodic timers that run while a core has work, to recover from wakeups that glommio misses. A
+//! ticker also yields the CPU to other threads.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};

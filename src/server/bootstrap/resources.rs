@@ -159,8 +159,9 @@ fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), String> {
     ))
 }
 
-/// Fails if a configured directory is a backup or is among its shards, which a server would delete.
-/// A directory that a server already uses is exempt: there, a backup was written into the server's directory.
+/// Fails if a configured directory is a backup or is inside a backup's shard data, because a server would
+/// delete those shards. A directory that a server already uses is exempt, because in that case the backup was
+/// written into the server's directory.
 fn reject_backup_dirs(config: &Config) -> Result<(), String> {
     let (data, meta) = (&config.data.dir, &config.meta.dir);
     let (wal, hints) = (&config.data.wal_dir, &config.hinted_handoff.dir);
@@ -237,7 +238,8 @@ pub(crate) fn group_id(group: &str) -> Result<Option<u32>, String> {
     if let Ok(id) = group.parse() {
         return Ok(Some(id));
     }
-    let groups = fs::read_to_string("/etc/group").map_err(|error| format!("/etc/group: {error}"))?;
+    let groups =
+        fs::read_to_string("/etc/group").map_err(|error| format!("failed to read /etc/group: {error}"))?;
     let ids = groups.lines().filter_map(|line| {
         let mut parts = line.split(':');
         (parts.next()? == group).then(|| parts.nth(1)?.parse().ok())?
@@ -324,7 +326,7 @@ mod tests {
         fs::create_dir_all(&meta).unwrap();
         fs::write(meta.join("meta.db"), "").unwrap();
         assert!(reject_influxdb_dirs(&data, &meta).unwrap_err().contains("meta.db belongs to an InfluxDB"));
-        // An earlier version started there.
+        // An earlier Tidemark version has already run in this directory.
         fs::create_dir_all(meta.join("journal")).unwrap();
         assert_eq!(reject_influxdb_dirs(&data, &meta), Ok(()));
     }

@@ -35,7 +35,8 @@ pub(crate) fn wal_ids(dir: &Path) -> Vec<u64> {
 /// has no data yet.
 pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
     let with_path = |error: io::Error| format!("{}: {error}", link.display());
-    let wal = fs::canonicalize(wal).map_err(|error| format!("{}: {error}", wal.display()))?;
+    let wal = fs::canonicalize(wal)
+        .map_err(|error| format!("cannot resolve WAL directory {}: {error}", wal.display()))?;
     let is_empty = wal_ids(&wal).is_empty() && !is_new;
     if fs::canonicalize(link).is_ok_and(|target| target == wal) {
         if is_empty {
@@ -155,7 +156,7 @@ fn same_inode(one: &Path, other: &Path) -> bool {
 fn write_stamps(data: &Path, wal: &Path) -> io::Result<()> {
     let mut stamp = format!("{:016x} ", RandomState::new().hash_one(0)).into_bytes();
     stamp.extend_from_slice(data.as_os_str().as_bytes());
-    // The data directory comes first, so that it stops matching older copies of the WAL in any case.
+    // Stamp the data directory first, so that it stops matching old WAL copies even if the next write fails.
     for path in [data.join(DATA_STAMP), wal.join(WAL_STAMP)] {
         let mut file = File::create(path)?;
         file.write_all(&stamp)?;

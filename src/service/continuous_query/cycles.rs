@@ -1,8 +1,8 @@
 //! Finds the continuous queries that read their own results, directly or through other queries.
 //!
-//! A recomputed result is a late point for the queries that read it, so in a cycle one late point would cause
-//! recomputation forever. A regular expression or `:MEASUREMENT` is assumed to match every measurement of its
-//! retention policy.
+//! A late point (one written to an already computed window) makes a query recompute that window. The new
+//! result is in turn a late point for the queries that read it, so in a cycle the recomputation would never
+//! end. A regular expression or `:MEASUREMENT` is assumed to match every measurement of its retention policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,5 @@
-//! Determines how many earlier windows the result of a window depends on.
+//! Determines a continuous query's history: how many earlier windows the result of a window depends on. This
+//! decides which results to recompute after a late point (a write to an already computed window).
 //!
 //! `moving_average(sum(v), 3)` depends on two earlier windows. As in InfluxDB, a statement reads only one
 //! window before its time range, so it must start one window before the first result that it should produce:
@@ -22,7 +23,7 @@ const WINDOWS_MAX: u64 = 1_000;
 pub struct History {
     /// The number of earlier windows that a result depends on.
     pub windows: u64,
-    /// The number of windows at the start of a statement's range that get no result.
+    /// The warm-up: the number of windows at the start of a statement's range that get no result.
     pub warm_up: u64,
 }
 

@@ -1,5 +1,8 @@
 //! Runs continuous queries. Each window is computed when it ends, and again if it receives late points.
 //!
+//! A late point is a point written to a window that the schedule will not compute again. A watch tells a core
+//! in which source and time range to track late points for one query.
+//!
 //! The service runs on core 0 of the leader. Every `run-interval`, it performs a round:
 //!
 //! 1. Determine which queries are due, and for which windows ([`schedule`]).
@@ -343,7 +346,8 @@ impl Service {
         for _ in 0..STATEMENTS_MAX {
             let Some(range) = self.next_range(job, now) else { break };
             let part = job.definition.newest_part(range, WINDOWS_MAX);
-            // Overlap the parts of a range, so that no result is lost to a warm-up between them.
+            // Overlap consecutive statements, because the first windows of a statement (its warm-up) get no
+            // result.
             let start = job.definition.warm_up_start(part.start).max(range.start);
             match self.execute(job, TimeRange::new(start, part.end), now).await {
                 Ok(()) => {}

@@ -1,5 +1,8 @@
 //! Collects the late points that other nodes received.
 //!
+//! A late point is a point written to a window that a continuous query has already computed. A watch tells a
+//! node in which source and time range to track late points for one query.
+//!
 //! The node that receives a write records the time ranges of its late points. In every round, before it runs
 //! any query, the leader sends the new watches to each other node and collects the recorded ranges. A node
 //! that misses rounds keeps recording, and returns its ranges when it is reachable again.

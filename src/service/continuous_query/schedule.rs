@@ -38,7 +38,8 @@ pub(crate) struct Definition {
     run_interval: i64,
     /// `RESAMPLE FOR`, or by default the longer of the window interval and the run interval.
     look_back: i64,
-    /// `None` if the history is unbounded. Late points are then ignored.
+    /// How many earlier windows a result depends on, or `None` if that is unbounded. Late points are then
+    /// ignored.
     history: Option<History>,
 }
 
@@ -148,7 +149,8 @@ impl Definition {
     pub(crate) fn recompute_range(&self, late: TimeRange, last_run: i64) -> TimeRange {
         let mut limit = self.closed_before(last_run);
         if self.history.is_some_and(|history| history.warm_up > 0) {
-            // A scheduled run produces no results for its first windows, so they cannot be left to it.
+            // A scheduled run produces no results for its first windows, so those windows must be recomputed
+            // here.
             limit = limit.max(self.windows.start_of(last_run));
         }
         let Some(history) = self.history.filter(|_| late.start < limit) else { return TimeRange::new(0, 0) };

@@ -14,7 +14,10 @@
 //! A delete that commits after the coordinator has stopped waiting was not started on any node, and is
 //! removed from the list.
 //!
-//! A measurement's field types in a shard group are freed with its last series there. See [`emptied`].
+//! When a measurement's last series in a shard group is deleted, its field types in that group are freed, so
+//! that later writes may use other types. See [`emptied`].
+//!
+//! An incarnation is one run of a node's process, from startup to exit.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -94,7 +97,8 @@ impl Deletes {
 
     async fn run_on_cluster(&self, target: DeleteTarget) -> Result<()> {
         let (coordinator, version) = (self.local_node(), self.cores.version());
-        // The nodes that hold data are not known until the delete commits, so mark it in flight to all.
+        // The nodes that hold data are not known until the delete commits, so record it as in flight to every
+        // node.
         let nodes = self.cores.view().current().nodes.iter().map(|node| node.id).collect::<Vec<_>>();
         let in_flight: Vec<_> =
             nodes.into_iter().map(|node| self.cores.in_flight().begin(node, version)).collect();
@@ -248,7 +252,7 @@ impl Deletes {
         }
     }
 
-    /// Returns whether a delete from this incarnation is still pending although no core waits for it.
+    /// Returns whether a delete started by this process is still pending although no core waits for it.
     async fn committed_too_late(&self, delete: &PendingDelete) -> bool {
         let timestamp = delete.version.0;
         timestamp > self.cores.start_timestamp()
