@@ -92,7 +92,7 @@ impl From<f64> for Value {
 /// Preserves the shortest decimal form: `21.3f32` becomes 21.3, not 21.299999237060547.
 impl From<f32> for Value {
     fn from(number: f32) -> Self {
-        // Rounding twice, to `f64` and back to `f32`, can give a neighbor of the number.
+        // Rounding twice, to `f64` and back to `f32`, can produce an adjacent `f32`, so check the round trip.
         let decimal = number.to_string().parse::<f64>().ok().filter(|decimal| *decimal as f32 == number);
         Self::Float(decimal.unwrap_or(number.into()))
     }

@@ -16,7 +16,7 @@ fn tidemarkd(arguments: &[&str]) -> Command {
 
 #[test]
 fn config_accepts_values_that_influxdb_accepts() {
-    let file = tempfile::NamedTempFile::new().expect("a file");
+    let file = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
     // The setting is a line of the section, or an environment variable if the section is empty.
     let check = |section: &str, setting: &str, expected: &str| {
         let mut command = tidemarkd(&["config", "-config"]);
@@ -25,8 +25,9 @@ fn config_accepts_values_that_influxdb_accepts() {
             "" => _ = command.envs(setting.split_once('=')),
             _ => text += &format!("[{section}]\n{setting}\n"),
         }
-        std::fs::write(file.path(), text).expect("written");
-        let output = stdout_of_success(&command.arg(file.path()).output().expect("it runs"));
+        std::fs::write(file.path(), text).expect("failed to write the configuration");
+        let output =
+            stdout_of_success(&command.arg(file.path()).output().expect("failed to run the command"));
         assert!(output.contains(expected), "{setting}: {output}");
     };
     check("", "INFLUXDB_HTTP_ENQUEUED_WRITE_TIMEOUT=30000000000", "\"30000000000ns\"");
@@ -50,13 +51,14 @@ fn config_accepts_values_that_influxdb_accepts() {
 }
 
 fn closed_pipe() -> PipeWriter {
-    std::io::pipe().expect("a pipe").1
+    std::io::pipe().expect("failed to create a pipe").1
 }
 
 #[test]
 fn closed_pipe_does_not_change_exit_code() {
     let check = |mut command: Command, expected| {
-        let status = command.stdout(closed_pipe()).stderr(closed_pipe()).status().expect("it runs");
+        let status =
+            command.stdout(closed_pipe()).stderr(closed_pipe()).status().expect("failed to run the command");
         assert_eq!(status.code(), Some(expected), "{command:?}");
     };
     check(tidemarkd(&["help"]), 0);
@@ -79,8 +81,11 @@ fn closed_pipe_does_not_change_exit_code() {
 
 #[test]
 fn output_to_a_full_disk_is_an_error() {
-    let full = File::options().write(true).open("/dev/full").expect("the device exists");
-    let output = tidemarkd(&["config", "-config", "/dev/null"]).stdout(full).output().expect("it runs");
+    let full = File::options().write(true).open("/dev/full").expect("failed to open /dev/full");
+    let output = tidemarkd(&["config", "-config", "/dev/null"])
+        .stdout(full)
+        .output()
+        .expect("failed to run the command");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
 }
 
@@ -88,7 +93,7 @@ fn output_to_a_full_disk_is_an_error() {
 fn every_spelling_of_version_prints_the_commit() {
     let expected = format!("(git: {} {})", tidemark::BUILD_BRANCH, tidemark::BUILD_COMMIT);
     for argument in ["version", "-version", "--version"] {
-        let output = stdout_of_success(&tidemarkd(&[argument]).output().expect("it runs"));
+        let output = stdout_of_success(&tidemarkd(&[argument]).output().expect("failed to run the command"));
         assert!(output.starts_with("Tidemark v") && output.contains(&expected), "{output}");
     }
     let mut git = Command::new("git");
@@ -99,9 +104,12 @@ fn every_spelling_of_version_prints_the_commit() {
 
 #[test]
 fn old_command_names_run_the_new_commands() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let run = |line: &str| {
-        let output = tidemarkd(&Vec::from_iter(line.split(' '))).current_dir(&dir).output().expect("it runs");
+        let output = tidemarkd(&Vec::from_iter(line.split(' ')))
+            .current_dir(&dir)
+            .output()
+            .expect("failed to run the command");
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
     for (old, new) in [
@@ -116,10 +124,11 @@ fn old_command_names_run_the_new_commands() {
 
 #[test]
 fn octal_integer_socket_mode_is_rejected() {
-    let file = tempfile::NamedTempFile::new().expect("a file");
+    let file = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
     let text = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n[http]\nunix-socket-permissions = 0o660\n";
-    std::fs::write(file.path(), text).expect("written");
-    let output = tidemarkd(&["config", "-config"]).arg(file.path()).output().expect("it runs");
+    std::fs::write(file.path(), text).expect("failed to write the configuration");
+    let output =
+        tidemarkd(&["config", "-config"]).arg(file.path()).output().expect("failed to run the command");
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && error.contains("unix-socket-permissions"), "{error}");
 }

@@ -1,4 +1,5 @@
 //! Tests of continuous queries: scheduled runs, recomputation for late points, and resuming after a restart.
+//! A late point is one that is written to a window whose result has already been computed.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -8,7 +9,7 @@ const SECOND: i64 = 1_000_000_000;
 const MINUTE: i64 = 60 * SECOND;
 
 fn now() -> i64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as i64
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is before 1970").as_nanos() as i64
 }
 
 fn run_query_at(client: &Client, name: &str, time: i64) {
@@ -20,10 +21,15 @@ fn run_query_at(client: &Client, name: &str, time: i64) {
 /// Returns the rows of a measurement as (window start in minutes, value).
 fn windows(client: &Client, measurement: &str) -> Vec<(i64, f64)> {
     let response = client.query("db", &format!("SELECT * FROM {measurement}"));
-    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
     rows.iter()
-        .map(|row| (row[0].as_i64().expect("a time") / MINUTE, row[1].as_f64().expect("a number")))
+        .map(|row| {
+            (
+                row[0].as_i64().expect("time is not an integer") / MINUTE,
+                row[1].as_f64().expect("value is not a number"),
+            )
+        })
         .collect()
 }
 
@@ -75,7 +81,7 @@ fn failed_run_is_reported_and_retried() {
     assert!(!client.query("", "SHOW DIAGNOSTICS").contains("database not found"));
 }
 
-/// The window usually ends before the service first sees the query.
+/// The window usually ends before the continuous query service loads the new query.
 #[test]
 fn window_containing_the_creation_time_is_computed() {
     let node = Node::start("[continuous_queries]\nrun-interval = \"1s\"\n");
@@ -145,7 +151,7 @@ fn continuous_query_resumes_after_a_kill() {
 /// Returns the number of time ranges that would be recomputed after a restart.
 fn pending_ranges(client: &Client) -> u64 {
     let response = client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'");
-    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
     json["results"][0]["series"][0]["values"][0][3].as_u64().unwrap_or(0)
 }
 
@@ -180,7 +186,8 @@ fn late_points_on_any_node_trigger_recomputation() {
         "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1s) END",
     );
     for (node, minute) in [(&leader, 10), (&follower, 20)] {
-        // Retry, because a node detects late points only after it has received the time ranges to watch.
+        // Retry, because a node detects late points only after it has received the time ranges in which to
+        // track them.
         wait_until("the late point's window is computed", || {
             node.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
             windows(&client, "n").contains(&(minute, 7.0))
@@ -286,7 +293,8 @@ fn check_delayed_replication(hint_settings: &str, before_stop: impl Fn(&Node)) -
     create_sum(&leader.client(), "time(1m)");
     run_query_at(&leader.client(), "cq", 10 * MINUTE);
 
-    // One point is on time, and one is late. The follower forgets both when it stops.
+    // One point is on time, and one is late. Stopping the follower discards its in-memory record of which
+    // windows need recomputing.
     leader.stop();
     let points = format!("m v=10 {}\nm v=7 {}", 10 * MINUTE + 1, 5 * MINUTE);
     wait_until("the follower accepts the points", || {
@@ -322,8 +330,8 @@ fn points_delivered_by_gap_repair_trigger_recomputation() {
     assert!(log.contains("fetched missing writes"), "{log}");
 }
 
-/// Stores the results of `field` for ten windows with the values 0 to 9, and adds 90 to window 5 with a late
-/// point. Returns the stored results from window 4 on.
+/// Writes 0 to 9, one value per window, backfills `field`, then writes a late point of 90 to window 5.
+/// Returns the stored results from window 4 on.
 fn results_after_late_point(field: &str) -> Vec<f64> {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();
@@ -356,7 +364,8 @@ fn late_point_keeps_the_results_of_a_dropped_shard_group() {
     let client = node.client();
     client.query("", "CREATE DATABASE db; CREATE RETENTION POLICY sums ON db DURATION INF REPLICATION 1");
     client.write("db=db", &format!("m v=5 {}", 10 * MINUTE));
-    let shards: serde_json::Value = serde_json::from_str(&client.query("", "SHOW SHARDS")).expect("JSON");
+    let shards: serde_json::Value =
+        serde_json::from_str(&client.query("", "SHOW SHARDS")).expect("response is not JSON");
     let databases = shards["results"][0]["series"].as_array().expect("no databases");
     let shard = &databases.iter().find(|series| series["name"] == "db").expect("no shards")["values"][0][0];
     let select = "SELECT sum(v) INTO sums.n FROM m GROUP BY time(1m)";

@@ -247,7 +247,7 @@ fn export_influxdb_does_not_write_outside_its_directory() {
     let mut metadata = decode_meta(&fs::read(&path).expect("failed to read the file"))
         .expect("failed to decode the metadata");
     Arc::make_mut(&mut metadata.databases[0]).name = "../../escaped".to_owned();
-    fs::write(&path, encode_meta(&metadata)).expect("written");
+    fs::write(&path, encode_meta(&metadata)).expect("failed to write the metadata file");
     assert!(
         stderr_of_failure(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"]))
             .contains("invalid name")

@@ -16,7 +16,7 @@ const LIMITS: &str = "[engine]\nmemory = \"512m\"\n[coordinator]\nquery-timeout 
 /// Twice the memory limit, to allow for code, stacks and send buffers.
 const RESIDENT_BYTES_MAX: u64 = 1 << 30;
 
-/// `query-timeout` plus a margin for a machine that is busy with other tests.
+/// Far above `query-timeout`, because other tests may load the machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn node_with_data(limits: &str) -> Node {

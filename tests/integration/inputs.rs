@@ -10,9 +10,9 @@ const COLLECTD_LOAD: &str =
     "0000000668000001000c0000000059682f00000200096c6f616400000400096c6f6164000006000f000101000000000000f83f";
 
 fn send(port: u16, text: &str) -> String {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-    stream.write_all(text.as_bytes()).expect("sent");
-    stream.shutdown(std::net::Shutdown::Write).expect("closed");
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
+    stream.write_all(text.as_bytes()).expect("failed to send");
+    stream.shutdown(std::net::Shutdown::Write).expect("failed to half-close the connection");
     let mut response = String::new();
     let _ = stream.read_to_string(&mut response);
     response
@@ -41,8 +41,8 @@ fn graphite_accepts_tcp_and_udp() {
     client.query_until("g", "SELECT * FROM \"other.x\"", r#"[[1500000000500000000,"x",2]]"#);
     let stats = client.query("", "SHOW STATS FOR 'graphite'");
     assert!(stats.contains("\"pointsParseFail\"") && stats.contains("\"proto\":\"udp\""), "{stats}");
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("a port");
-    socket.send_to(b"a.b 7 1500000000", ("127.0.0.1", udp)).expect("sent");
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("failed to bind a UDP socket");
+    socket.send_to(b"a.b 7 1500000000", ("127.0.0.1", udp)).expect("failed to send");
     client.query_until("u", "SELECT * FROM \"a.b\"", "[[1500000000000000000,7]]");
 }
 
@@ -118,10 +118,10 @@ fn opentsdb_http_put_is_durable_when_acknowledged() {
 
 #[test]
 fn collectd_accepts_only_validly_signed_packets() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
-        std::fs::write(&path, text).expect("written");
+        std::fs::write(&path, text).expect("failed to write the file");
         path.display().to_string()
     };
     let (types, users) = (file("types", "load v:GAUGE:0:U\n"), file("users", "# all\nalice: w0nderl4nd\n"));
@@ -135,23 +135,23 @@ fn collectd_accepts_only_validly_signed_packets() {
     // unsigned, then with one signature bit flipped, then with the valid signature.
     let unsigned = COLLECTD_LOAD;
     let signature = "ea63387bc52ad8f76247abba6c31f83a0f7832d68f2538d54bc37847d9b7f92a616c696365";
-    let socket = UdpSocket::bind("127.0.0.1:0").expect("bound");
+    let socket = UdpSocket::bind("127.0.0.1:0").expect("failed to bind a UDP socket");
     for datagram in [unsigned.to_owned(), format!("02000029{}{unsigned}", signature.replacen("ea", "eb", 1))]
     {
-        socket.send_to(&decode_hex(&datagram), ("127.0.0.1", port)).expect("sent");
+        socket.send_to(&decode_hex(&datagram), ("127.0.0.1", port)).expect("failed to send");
     }
     // 143 bytes received, one value dropped, one invalid packet, and no points written.
     client.query_until("", "SHOW STATS FOR 'collectd'", r#""values":[[0,0,143,1,1,0,0,0]]"#);
     socket
         .send_to(&decode_hex(&format!("02000029{signature}{unsigned}")), ("127.0.0.1", port))
-        .expect("sent");
+        .expect("failed to send");
     client.query_until("collectd", "SELECT * FROM load_v", r#"[[1500000000000000000,"h","load",1.5]]"#);
     // The auth file is reloaded when it changes, at most once per second.
     let (rejected, points) = (4, 5);
     let count = |at: usize| -> u64 {
         let stats = client.query("", "SHOW STATS FOR 'collectd'");
-        let values = stats.split_once("\"values\":[[").expect("values").1;
-        values.split(',').nth(at).and_then(|value| value.parse().ok()).expect("a number")
+        let values = stats.split_once("\"values\":[[").expect("no collectd statistics").1;
+        values.split(',').nth(at).and_then(|value| value.parse().ok()).expect("statistic is not a number")
     };
     for (users, is_known) in [("bob: bu1lder\n", false), ("alice: w0nderl4nd\n", true)] {
         file("users", users);
@@ -159,7 +159,7 @@ fn collectd_accepts_only_validly_signed_packets() {
             let before = [rejected, points].map(count);
             socket
                 .send_to(&decode_hex(&format!("02000029{signature}{unsigned}")), ("127.0.0.1", port))
-                .expect("sent");
+                .expect("failed to send");
             wait_until("the packet is received", || [rejected, points].map(count) != before);
             (count(rejected) == before[0]) == is_known
         });
@@ -167,7 +167,10 @@ fn collectd_accepts_only_validly_signed_packets() {
 }
 
 fn decode_hex(hex: &str) -> Vec<u8> {
-    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex")).collect()
+    (0..hex.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&hex[at..at + 2], 16).expect("invalid hex digit"))
+        .collect()
 }
 
 #[test]
@@ -201,7 +204,7 @@ fn invalid_collectd_security_config_prevents_startup() {
 
 /// Asserts that a node with this listener enabled fails to start and prints `expected`.
 fn assert_startup_fails(section: &str, expected: &str) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let config = dir.path().join("config");
     let text = format!(
         "bind-address = \"127.0.0.1:0\"\n[meta]\ndir = \"{0}/m\"\n[data]\ndir = \"{0}/d\"\n[http]\n\
@@ -209,7 +212,7 @@ fn assert_startup_fails(section: &str, expected: &str) {
          {section}enabled = true\n",
         dir.path().display()
     );
-    std::fs::write(&config, text).expect("written");
+    std::fs::write(&config, text).expect("failed to write the file");
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_tidemarkd"))
         .args(["run", "-config"])
         .arg(&config)
@@ -259,14 +262,15 @@ fn graceful_shutdown_writes_what_every_listener_received() {
     for port in ports {
         node.client().query("", &format!("CREATE DATABASE d{port}"));
     }
-    let (socket, mut streams) = (UdpSocket::bind("127.0.0.1:0").expect("bound"), Vec::new());
+    let (socket, mut streams) =
+        (UdpSocket::bind("127.0.0.1:0").expect("failed to bind a UDP socket"), Vec::new());
     for ((_, _, is_stream, bytes), port) in listeners.into_iter().zip(ports) {
         if is_stream {
-            let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("connected");
-            stream.write_all(bytes).expect("sent");
+            let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
+            stream.write_all(bytes).expect("failed to send");
             streams.push(stream);
         } else {
-            socket.send_to(bytes, ("127.0.0.1", port)).expect("sent");
+            socket.send_to(bytes, ("127.0.0.1", port)).expect("failed to send");
         }
     }
     node.stop();

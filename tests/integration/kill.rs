@@ -1,5 +1,5 @@
 //! Sends SIGKILL at random times under load. Every acknowledged write and delete must survive, and no
-//! unwritten data may appear.
+//! data may appear that was never written.
 //!
 //! `TIDEMARK_KILL_CYCLES` sets the number of kills (default 20). `TIDEMARK_KILL_SEED` reproduces a run's load
 //! and kill times, as far as scheduling allows.

@@ -124,7 +124,7 @@ fn wide_line(fields: usize, time: usize) -> String {
 /// Returns a hinted handoff statistic for the node's only peer.
 fn hint_statistic(node: &Node, name: &str) -> Option<u64> {
     let response = node.client().query("", "SHOW STATS FOR 'hh_processor'");
-    let json: serde_json::Value = serde_json::from_str(&response).expect("JSON");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
     let series = &json["results"][0]["series"][0];
     series["values"][0][series["columns"].as_array()?.iter().position(|column| column == name)?].as_u64()
 }

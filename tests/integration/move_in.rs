@@ -142,10 +142,10 @@ fn influxdb_data_survives_import_and_export() {
     create_source(&from);
     let plan = stdout_of_success(&tidemarkd(
         &node,
-        &["import-influxdb", "-dry-run", from.to_str().expect("valid UTF-8")],
+        &["import-influxdb", "-dry-run", from.to_str().expect("path is not UTF-8")],
     ));
     assert!(plan.contains("plant.autogen: 2 shard groups") && plan.contains("about 20 values"), "{plan}");
-    let output = tidemarkd(&node, &["import-influxdb", from.to_str().expect("valid UTF-8")]);
+    let output = tidemarkd(&node, &["import-influxdb", from.to_str().expect("path is not UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     // Two boolean values conflict with the integer field.
     assert_eq!(output.status.code(), Some(1), "{out}{err}");
@@ -174,11 +174,11 @@ fn influxdb_data_survives_import_and_export() {
     assert_eq!(status("root", "secret", "SHOW USERS"), 200);
     node.stop();
 
-    let output = tidemarkd(&node, &["export-influxdb", to.to_str().expect("valid UTF-8")]);
+    let output = tidemarkd(&node, &["export-influxdb", to.to_str().expect("path is not UTF-8")]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let mut reimported = Node::start("");
     reimported.stop();
-    let output = tidemarkd(&reimported, &["import-influxdb", to.to_str().expect("valid UTF-8")]);
+    let output = tidemarkd(&reimported, &["import-influxdb", to.to_str().expect("path is not UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{out}{err}");
     reimported.restart();
@@ -228,8 +228,8 @@ fn import_reports_corruption_with_file_and_offset() {
     let path = dir.path().join("data/plant/autogen/2/000000001-000000001.tsm");
     let mut bytes = fs::read(&path).expect("failed to read the file");
     bytes[12] ^= 1;
-    fs::write(&path, &bytes).expect("written");
-    let output = tidemarkd(&node, &["import-influxdb", dir.path().to_str().expect("valid UTF-8")]);
+    fs::write(&path, &bytes).expect("failed to write the corrupted file");
+    let output = tidemarkd(&node, &["import-influxdb", dir.path().to_str().expect("path is not UTF-8")]);
     let out = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(1), "{out}");
     assert!(out.contains("autogen/2/000000001-000000001.tsm at byte 5: block checksum mismatch"), "{out}");

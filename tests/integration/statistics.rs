@@ -3,12 +3,12 @@
 use crate::support::{Client, Node};
 
 fn vars(client: &Client) -> serde_json::Value {
-    serde_json::from_str(&client.request("GET", "/debug/vars", &[], b"").body).expect("JSON")
+    serde_json::from_str(&client.request("GET", "/debug/vars", &[], b"").body).expect("response is not JSON")
 }
 
 /// Sums `value` over all statistics called `name`.
 fn sum(vars: &serde_json::Value, name: &str, value: &str) -> i64 {
-    let members = vars.as_object().expect("an object").values();
+    let members = vars.as_object().expect("/debug/vars is not a JSON object").values();
     let named = members.filter(|member| member["name"] == name);
     named.filter_map(|member| member["values"][value].as_i64()).sum()
 }
@@ -33,10 +33,14 @@ fn databases_and_shards_have_statistics() {
     assert_eq!(sum(&before, "shard", "writePointsDropped"), 1);
     assert!(sum(&before, "tsm1_cache", "memBytes") > 0);
 
-    let shard = before.as_object().expect("an object").iter().find(|(_, member)| member["name"] == "shard");
-    let (key, shard) = shard.expect("a shard");
-    let (tags, path) = (&shard["tags"], shard["tags"]["path"].as_str().expect("a path"));
-    assert_eq!(*key, format!("shard:{path}:{}", tags["id"].as_str().expect("an id")));
+    let shard = before
+        .as_object()
+        .expect("/debug/vars is not a JSON object")
+        .iter()
+        .find(|(_, member)| member["name"] == "shard");
+    let (key, shard) = shard.expect("no shard statistics");
+    let (tags, path) = (&shard["tags"], shard["tags"]["path"].as_str().expect("no path tag"));
+    assert_eq!(*key, format!("shard:{path}:{}", tags["id"].as_str().expect("no id tag")));
     assert_eq!((&tags["database"], &tags["retentionPolicy"]), (&"db".into(), &"autogen".into()));
     assert!(path.contains("/data/"), "{path}");
 
@@ -62,7 +66,7 @@ fn shard_statistics_are_reported_after_restart() {
     assert_eq!(after["database:db"]["values"]["numSeries"], 3);
     assert_eq!(after["database:db"]["values"]["numMeasurements"], 2);
     assert_eq!(sum(&after, "shard", "writePointsOk"), 0);
-    let members = after.as_object().expect("an object").values();
+    let members = after.as_object().expect("/debug/vars is not a JSON object").values();
     let paths: Vec<&str> = members.filter_map(|member| member["tags"]["path"].as_str()).collect();
     assert!(!paths.is_empty() && paths.iter().any(|path| std::path::Path::new(path).is_dir()), "{paths:?}");
 }

@@ -1,5 +1,5 @@
-//! Crash and restart simulation of a single node. Each incarnation starts from the disk that the previous one
-//! left, runs a workload, and ends with a random shutdown or fault.
+//! Crash and restart simulation of a single node. Each incarnation (one process lifetime) starts from the
+//! disk that the previous one left, runs a workload, and ends with a random shutdown or fault.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;

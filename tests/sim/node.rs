@@ -130,6 +130,7 @@ impl NodeServices for CoreServices {
         Box::pin(async { Err("continuous queries are not simulated".to_owned()) })
     }
 
+    /// Returns the timestamps of this core's gaps: writes that replicas lack because hints were dropped.
     fn gaps(&self) -> GapTimestamps {
         self.writer.get().map_or_else(GapTimestamps::default, |writer| writer.backend().gaps())
     }

@@ -1,4 +1,4 @@
-//! Tests of how a shard owner handles writes from other nodes.
+//! Tests of how a shard owner (a node that stores a replica of the shard) handles writes from other nodes.
 
 use std::net::IpAddr;
 use std::rc::Rc;

@@ -1,5 +1,5 @@
 //! Connection handshake: identifies the nodes, negotiates the protocol version and verifies the shared
-//! secret.
+//! secret. It also sets the connection's lane, which is its traffic class: low latency or bulk.
 //!
 //! Both sides send a hello message with this layout. Integers are little-endian.
 //!

@@ -80,7 +80,7 @@ impl<S: Side> Shared<S> {
         }
     }
 
-    /// Runs the keepalive check. See [`Wire::tick`].
+    /// Runs the keepalive check. See [`FramedConnection::tick`].
     pub(crate) fn tick(&self, expects_response: bool) {
         let now_ms = self.now_ms();
         let result = self.with(|side| {

@@ -1,4 +1,5 @@
-//! An HTTP workload of writes, overwrites, deletes and queries, verified against the oracle.
+//! An HTTP workload of writes, overwrites, deletes and queries, verified against the oracle (a model of
+//! the data that the server may hold).
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Nodes, clients, loads and disks for the tests.
+//! Test helpers: server processes, HTTP clients, workloads, and network and disk fault injection.
 
 pub mod client;
 pub mod load;

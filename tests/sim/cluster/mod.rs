@@ -117,7 +117,7 @@ pub struct World {
     /// The node targeted by the current fault.
     faulty_node: Cell<usize>,
     is_bootstrapped: Cell<bool>,
-    /// Set in some runs, so that outages outlast the hints.
+    /// Set in some runs, so that hints expire during outages.
     hint_max_age: Option<Duration>,
     is_verbose: bool,
 }
@@ -277,7 +277,8 @@ impl World {
         self.stats.borrow_mut().shards_moved += u64::from(moved.is_ok());
     }
 
-    /// Returns the number of cores that have recorded gaps or fail to report their status.
+    /// Returns the number of cores that have gaps (dropped hints that still need repair) or that fail to
+    /// report their status.
     async fn cores_with_gaps(&self) -> u64 {
         let mut count = 0;
         for node_index in 0..NODES {
@@ -407,7 +408,7 @@ impl World {
             u64::from(written.is_err_and(|error| error.contains("already exists as type")));
     }
 
-    /// Returns the contents of a batch that a query started at `start_ns` may observe.
+    /// Returns the states of a batch that a query started at `start_ns` may observe.
     fn allowed_contents(&self, writer: u64, number: u64, start_ns: u64) -> Vec<BatchState> {
         let history = self.history.borrow();
         let operations = history.get(&(writer, number)).map_or(&[][..], |operations| operations);
