@@ -1,4 +1,5 @@
-//! Sorts slightly late rows while they are read.
+//! Sorts slightly late rows while they are read. A *shape* is a measurement plus the ordered list of fields
+//! that a row has.
 //!
 //! When two cores parse two requests concurrently, a few rows of a series can arrive after newer rows from
 //! the other request.

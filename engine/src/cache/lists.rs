@@ -1,4 +1,5 @@
-//! The row lists of a generation, indexed by series position.
+//! The row lists of a generation, indexed by series position. A *generation* holds the rows that a shard
+//! cached between two snapshots.
 //!
 //! The lists are stored in pages, because a single vector would be copied repeatedly as it grows to millions
 //! of series.

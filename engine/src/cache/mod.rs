@@ -1,4 +1,5 @@
-//! The write cache: one generation of a shard's rows that are not yet in TSM files.
+//! The write cache: one generation of a shard's rows that are not yet in TSM files. A *shape* is a
+//! measurement plus the ordered list of fields that a row has.
 //!
 //! Writes go to the shard's *hot* generation. A snapshot *seals* it and starts a new one. Both share the
 //! [`ActiveIndex`], so series and shape positions are valid in either. A sealed generation may accept late

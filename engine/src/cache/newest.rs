@@ -1,6 +1,8 @@
 //! Finds the newest rows of a series without decoding the rest, for queries such as `last()`.
 //!
-//! Chunks are searched backward from the tail until no earlier chunk can contain a newer row.
+//! A *generation* holds the rows that a shard cached between two snapshots. It stores a series' rows in a
+//! linked list of *chunks*, which are searched backward from the tail until no earlier chunk can contain a
+//! newer row.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,6 @@
-//! Sorts the out-of-order rows of a series by reference, before their values are decoded.
+//! Sorts the out-of-order rows of a series by reference, before their values are decoded. A *shape* is a
+//! measurement plus the ordered list of fields that a row has. The cache stores a series' rows in a linked
+//! list of *chunks*.
 
 use std::ops::Range;
 

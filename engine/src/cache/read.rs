@@ -1,4 +1,5 @@
-//! Reads the cached rows of a series, either in one call or incrementally.
+//! Reads the cached rows of a series, either in one call or incrementally. A *shape* is a measurement plus
+//! the ordered list of fields that a row has. The cache stores a series' rows in a linked list of *chunks*.
 
 use super::late::ReorderBuffer;
 use super::out_of_order::{OutOfOrderRows, RowLocation};

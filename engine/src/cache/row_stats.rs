@@ -1,6 +1,7 @@
-//! Collects the timestamps and shapes of a series' rows without decoding their values.
+//! Collects the timestamps and shapes of a series' rows without decoding their values. A *shape* is a
+//! measurement plus the ordered list of fields that a row has.
 //!
-//! Callers use them to split the time range into parts that each fit in memory as columns.
+//! Callers use these statistics to split the time range into parts that each fit in memory as columns.
 
 use super::Cache;
 use super::read::RowCursor;

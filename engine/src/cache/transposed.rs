@@ -1,4 +1,5 @@
-//! Transposes cached rows into columns.
+//! Transposes cached rows into columns. A *shape* is a measurement plus the ordered list of fields that a row
+//! has.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;

@@ -90,13 +90,13 @@ pub(crate) fn take_scaled(bytes: &mut &[u8]) -> Result<u64> {
     if head & 0x80 != 0 {
         let rest = take_varint(bytes)?;
         if rest >> 59 != 0 {
-            return Err(DecodeError("scaled number overflows 64 bits"));
+            return Err(DecodeError("the mantissa of a scaled varint overflows 64 bits"));
         }
         mantissa |= rest << 5;
     }
     mantissa
         .checked_mul(1000u64.pow(u32::from(head & 3)))
-        .ok_or(DecodeError("scaled number overflows 64 bits"))
+        .ok_or(DecodeError("the value of a scaled varint overflows 64 bits"))
 }
 
 #[cfg(test)]

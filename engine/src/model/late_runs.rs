@@ -1,4 +1,5 @@
-//! Sorts slightly late runs of rows in place, after they have been decoded into columns.
+//! Sorts slightly late runs of rows in place, after they have been decoded into columns. A *late run* is a
+//! sequence of rows that arrived after rows with newer timestamps.
 //!
 //! Such runs occur when two cores parse two requests concurrently, so that the rows of one request arrive
 //! after newer rows of the other.

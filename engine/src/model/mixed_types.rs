@@ -5,8 +5,8 @@
 //! its name and type, and a field has one column per type.
 //!
 //! Invariant: a row has at most one value per field name. A later write of the same field and timestamp
-//! replaces the earlier value, regardless of type. One version column per name is therefore enough for all of
-//! its types.
+//! replaces the earlier value, regardless of type. One version column (see versions.rs) per name is therefore
+//! enough for all of its types.
 
 use hashbrown::{HashMap, HashSet};
 use smallvec::{SmallVec, smallvec};

@@ -2,8 +2,8 @@
 //!
 //! The whole engine follows one merge rule. Rows with the same timestamp become one row, and the last value
 //! written to each field wins. A field that is absent from the later row keeps its earlier value. If rows
-//! carry versions, the versions determine which value is last (see versions.rs). The rule also applies across
-//! field types (see mixed_types.rs).
+//! carry versions (the write's hybrid logical clock timestamp and node ID), the versions determine which
+//! value is last (see versions.rs). The rule also applies across field types (see mixed_types.rs).
 
 use std::collections::HashMap;
 use std::ops::Range;

@@ -1,4 +1,5 @@
 //! Versions resolve conflicting writes of a point, because replicas may receive batches in different orders.
+//! A version is the write's hybrid logical clock (HLC) timestamp and node ID.
 //!
 //! The higher version wins, field by field. Rows that may still conflict with another write store their
 //! versions in extra columns, so any code that moves, slices or stores rows preserves them. The names of

@@ -1,4 +1,6 @@
-//! Computes partial aggregates per window for the series of one tag set.
+//! Computes partial aggregates per window for the series of one tag set. A *tag set* is the group of series
+//! that have the same values for the `GROUP BY` tags. A *call* is one aggregate function in the query, such
+//! as `sum(value)`.
 //!
 //! Each series is read from its cursor in time order. A block that overlaps no other block and fits in one
 //! window is aggregated from its statistics where possible, and only the columns that are still needed are

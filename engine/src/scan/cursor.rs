@@ -10,7 +10,7 @@
 //!
 //! An input's blocks are listed from the file's index only when the cursor reaches the file's time range.
 //! Inputs are ordered from oldest to newest. For equal timestamps the newer input's field wins or, if rows
-//! have versions, the higher version.
+//! have versions (the write's hybrid logical clock timestamp and node ID), the higher version wins.
 //!
 //! A descending cursor returns items in reverse order, but the rows within an item are always ascending.
 

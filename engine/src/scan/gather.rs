@@ -1,4 +1,5 @@
-//! Gathers rows from several chunks in a given order. This is the last step of a merge.
+//! Gathers rows from several chunks (batches of rows in columnar form) in a given order. This is the last
+//! step of a merge.
 //!
 //! The caller determines the order first, so that each column can be copied in one simple loop.
 

@@ -1,5 +1,6 @@
 //! Returns the rows of one tag set in time order. All series are merged at once if memory allows. Otherwise
-//! [`MultiPassReader`] continues after the last row returned.
+//! [`MultiPassReader`] continues after the last row returned. A *tag set* is the group of series that have
+//! the same values for the `GROUP BY` tags.
 
 use super::passes::{MultiPassReader, Position};
 use super::request::{ScanChunk, ScanGroup};

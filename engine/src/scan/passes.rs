@@ -1,9 +1,10 @@
-//! Returns the rows of a tag set in time order when its series do not all fit in memory.
+//! Returns the rows of a tag set in time order when its series do not all fit in memory. A *tag set* is the
+//! group of series that have the same values for the `GROUP BY` tags.
 //!
 //! The reader makes repeated passes over the series. Each pass retains the rows that follow those already
-//! returned, up to half of the free budget. Later rows are skipped, usually without being read, and are found
-//! again by a later pass. Memory use therefore depends only on the budget, and the number of passes on the
-//! ratio of data size to budget.
+//! returned, up to half of the scan's free memory budget. Later rows are skipped, usually without being read,
+//! and are found again by a later pass. Memory use therefore depends only on the budget, and the number of
+//! passes on the ratio of data size to budget.
 
 use std::collections::BinaryHeap;
 use std::rc::Rc;

@@ -8,7 +8,8 @@
 //! * A [`SchemaQuery`] returns one [`SchemaQueryReply`], which lists measurements, fields, tags or series, or
 //!   holds the counts for `EXPLAIN`.
 //!
-//! Names are unescaped bytes.
+//! A *tag set* is the group of series that have the same values for the `GROUP BY` tags. Names are unescaped
+//! bytes.
 
 use crate::model::{Column, FieldType, ShardRef, TagFilter, TimeRange, Value, Window};
 

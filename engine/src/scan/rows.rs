@@ -1,4 +1,5 @@
-//! Merges the rows of one tag set by time and series key.
+//! Merges the rows of one tag set by time and series key. A *tag set* is the group of series that have the
+//! same values for the `GROUP BY` tags.
 //!
 //! There are two strategies here. A third, [`super::passes`], handles tag sets with too many series for one
 //! merge.

@@ -1,4 +1,5 @@
-//! Executes schema queries using the shards' file schemas, tag postings and active series.
+//! Executes schema queries, such as `SHOW TAG KEYS`, using the shards' file schemas, tag postings and
+//! in-memory index of recently written series. A *source* is a TSM file or a shard's cache.
 //!
 //! Without deletes or a series filter, a file's schema and postings are sufficient. Otherwise the series are
 //! visited in key order, and fully deleted ones are skipped. The time range selects whole files and caches,

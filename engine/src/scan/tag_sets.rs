@@ -1,9 +1,10 @@
-//! Groups the series of a scan into tag sets, in scan order.
+//! Groups the series of a scan into tag sets, in scan order. A *tag set* is the group of series that have the
+//! same values for the `GROUP BY` tags.
 //!
-//! Without dimensions there is one tag set, and its series are streamed. Otherwise all series are scanned and
-//! collected by tag set, using up to half of the free budget. Later tag sets that do not fit are evicted, and
-//! are collected by another pass once the earlier ones are done. If a single tag set is too large, its series
-//! are looked up and streamed when the scan reaches it.
+//! Without `GROUP BY` tags there is one tag set, and its series are streamed. Otherwise all series are
+//! scanned and collected by tag set, using up to half of the scan's free memory budget. Later tag sets that
+//! do not fit are evicted, and are collected by another pass once the earlier ones are done. If a single tag
+//! set is too large, its series are looked up and streamed when the scan reaches it.
 
 use std::collections::{BTreeMap, VecDeque};
 

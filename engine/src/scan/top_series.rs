@@ -1,4 +1,5 @@
-//! Selects the first N series in a given order, using memory only for those N.
+//! Selects the first N series in a given order, using memory only for those N. A *tag set* is the group of
+//! series that have the same values for the `GROUP BY` tags.
 
 use std::collections::BTreeMap;
 

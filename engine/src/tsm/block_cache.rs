@@ -1,5 +1,5 @@
-//! A per-core, size-limited cache of TSM pages, blocks and chunks. Entries are reference-counted, so an
-//! evicted entry stays alive while a reader uses it.
+//! A per-core, size-limited cache of TSM pages, blocks and chunks (the encoded columns of a block). Entries
+//! are reference-counted, so an evicted entry stays alive while a reader uses it.
 //!
 //! Eviction uses the CLOCK (second chance) algorithm.
 

@@ -1,5 +1,6 @@
 //! The footer occupies the last [`FOOTER_BYTES`] of a file. It locates the sections and summarizes the
-//! contents.
+//! contents. The *top level* is the sparse index that locates the index pages. A *cold* file uses the slower,
+//! more compact encoding for rarely read data.
 //!
 //! ```text
 //!   0  8 bytes  "TideTSM1"

@@ -1,5 +1,7 @@
 //! The block index. Pages of about [`PAGE_BYTES`] hold sorted, prefix-compressed series keys and their block
-//! entries. A sparse top level locates the pages and is the only part that a reader keeps in memory.
+//! entries. A sparse top level locates the pages and is the only part that a reader keeps in memory. A
+//! block's *shape* lists its column groups and their columns, and its *chunk table* describes each encoded
+//! column. An *inline* block is small enough to be stored in the page itself.
 //!
 //! Each page directly follows the blocks that it describes, so a writer holds only one page and the top
 //! level, regardless of the number of series. A series whose entries do not fit in a page continues as the

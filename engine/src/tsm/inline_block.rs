@@ -1,5 +1,5 @@
-//! Decodes small inline blocks directly from their index page. In a shard with millions of short series
-//! nearly every block is inline, and a compaction processes each of them.
+//! Decodes *inline* blocks, which are small enough to be stored in their index page. In a shard with millions
+//! of short series nearly every block is inline, and a compaction processes each of them.
 //!
 //! A *plain* block is an inline block with one group, no nulls and no statistics. Its chunk table is just one
 //! length per chunk (see `block.rs`), so its rows can be appended to existing columns without intermediate

@@ -1,5 +1,5 @@
-//! Reads a tag page, either sequentially or by key lookup through restart points. See `tags.rs` for the
-//! format.
+//! Reads a tag page (one page of a file's inverted tag index), either sequentially or by key lookup through
+//! restart points. See `tags.rs` for the format.
 
 use std::cell::OnceCell;
 use std::cmp::Ordering;

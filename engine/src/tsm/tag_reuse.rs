@@ -1,4 +1,4 @@
-//! Reuses the tag pages of a compaction input.
+//! Reuses the tag pages (the inverted tag index) of a compaction input.
 //!
 //! If the output has the same series at the same positions as the input, the input's tag pages are copied
 //! unchanged. If the two diverge, the postings of the series up to that point are loaded from those pages.

@@ -1,5 +1,6 @@
 //! Writes a TSM file. Block data and index pages are written as they fill, followed by the tag pages, schema,
-//! top level and footer. The file has a temporary name until it is durable.
+//! top level (the sparse index that locates the index pages) and footer. The file has a temporary name until
+//! it is durable.
 //!
 //! Series must be written in ascending key order, and the rows of a series in ascending time order, including
 //! across calls. The writer holds a write buffer, one index page, the top level and the tag postings in

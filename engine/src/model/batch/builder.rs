@@ -1,4 +1,4 @@
-//! Builds a batch point by point.
+//! Builds a batch point by point. A *shape* is a measurement plus the ordered list of fields that a row has.
 
 use super::values::copy_values;
 use super::{Batch, EMPTY_TIME_SPAN, HEADER_BYTES, Header, RowBase, extend_time_span, le_u16};

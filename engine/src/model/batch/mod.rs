@@ -1,5 +1,6 @@
-//! Write batches. Mailboxes, the WAL, replication and hints all use the same encoding, which is specified in
-//! docs/internals/formats/batch.md.
+//! Write batches. Messages between cores, the WAL, replication and hints all use the same encoding, which is
+//! specified in docs/internals/formats/batch.md. A *shape* is a measurement plus the ordered list of fields
+//! that a row has.
 //!
 //! [`BatchBuilder`] builds a batch point by point. [`Batch::from_bytes`] validates all lengths once, so
 //! reading a [`Batch`] cannot fail. Series keys are prefix-compressed and rows are delta-encoded, so both

@@ -1,4 +1,5 @@
-//! Encoding of a row's values. They are concatenated without type tags, because the shape gives the types.
+//! Encoding of a row's values. They are concatenated without type tags, because the shape gives the types. A
+//! *shape* is a measurement plus the ordered list of fields that a row has.
 
 use crate::model::field::{FieldType, Value};
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};

@@ -2,7 +2,7 @@
 //! docs/internals/protocol/queries.md.
 //!
 //! Columns are written in their in-memory layout; everything else uses the standard binary codec. Decoding
-//! validates that every column of a chunk has one value per row.
+//! validates that every column of a chunk (one batch of scan results) has one value per row.
 
 use super::request::*;
 use crate::model::binary::{BinaryCodec, Malformed, take_byte};

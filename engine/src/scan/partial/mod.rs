@@ -1,4 +1,6 @@
-//! Partial aggregates, which each core computes and the coordinator merges.
+//! Partial aggregates, which each core computes and the coordinator merges. A *tag set* is the group of
+//! series that have the same values for the `GROUP BY` tags. A *call* is one aggregate function in the query,
+//! such as `sum(value)`.
 //!
 //! A [`PartialTable`] covers one tag set. It has one slot per window, and one mergeable state per call and
 //! slot. Rows, block statistics and the results of other tables can be added in any series order, but the

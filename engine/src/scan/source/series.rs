@@ -1,4 +1,5 @@
-//! Merges the series of all sources into one stream in key order, with each series' locations.
+//! Merges the series of all sources into one stream in key order, with each series' locations. A *source* is
+//! a TSM file or a shard's cache.
 //!
 //! If several files are known to have the same series of the measurement (the same [`KeySet`]), only one of
 //! them is scanned. The others are its *mirrors*, whose positions are computed from the scanned file's.

@@ -1,4 +1,5 @@
-//! Reads, verifies and caches blocks, either whole or by column.
+//! Reads, verifies and caches blocks, either whole or by column. A *chunk* is one encoded column of a block,
+//! and the *chunk table* describes a block's chunks. An *inline* block is stored in its index page.
 
 use std::rc::Rc;
 

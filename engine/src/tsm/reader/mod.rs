@@ -1,5 +1,6 @@
-//! Reads a TSM file. Opening it reads only the footer and the top level. Everything else is read on demand,
-//! verified against its checksum, and stored in the core's block cache.
+//! Reads a TSM file. Opening it reads only the footer and the top level (the sparse index that locates the
+//! index pages). Everything else is read on demand, verified against its checksum, and stored in the core's
+//! block cache.
 
 mod blocks;
 mod cursor;
