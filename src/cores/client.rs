@@ -59,7 +59,7 @@ impl Cores {
 
     /// Frees a measurement's field types in a shard group on all cores. The core that decides the types goes
     /// first, because other cores would otherwise fetch them from it again.
-    pub(crate) async fn forget_measurement(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
+    pub(crate) async fn drop_field_types(&self, group: ShardGroupId, measurement: &[u8]) -> Result<()> {
         let forget = |core| {
             self.execute(core, CoreRequest::ForgetMeasurement { group, measurement: measurement.to_vec() })
         };
@@ -85,7 +85,7 @@ impl Cores {
     }
 
     /// Runs a shard file operation on a core. [`FileRequest`] describes the response of each operation.
-    pub(crate) async fn file(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
+    pub(crate) async fn run_file_request(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
         match self.call(core, CoreRequest::File(request)).await? {
             CoreReply::File(response) => response,
             _ => Err(unexpected_reply()),
@@ -140,13 +140,13 @@ impl Cores {
 
     /// Sets the time ranges in which a core tracks late writes for continuous queries. Returns the ranges
     /// that received late writes since the last call.
-    pub(crate) async fn exchange_late(
+    pub(crate) async fn exchange_late_watches(
         &self,
         core: usize,
         watches: Vec<LateWatch>,
     ) -> Result<Vec<LateRanges>> {
         match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
-            CoreReply::Late(marks) => Ok(marks),
+            CoreReply::Late(ranges) => Ok(ranges),
             _ => Err(unexpected_reply()),
         }
     }
@@ -165,7 +165,11 @@ impl Cores {
     }
 
     /// Starts or stops counting requests per client on a core, and returns the counts so far.
-    pub(crate) async fn count_senders(&self, core: usize, is_start: bool) -> Result<Vec<SenderCount>> {
+    pub(crate) async fn count_client_requests(
+        &self,
+        core: usize,
+        is_start: bool,
+    ) -> Result<Vec<SenderCount>> {
         match self.call(core, CoreRequest::CountSenders(is_start)).await? {
             CoreReply::Senders(counts) => Ok(counts),
             _ => Err(unexpected_reply()),
@@ -197,7 +201,7 @@ impl Cores {
     }
 
     /// Returns the node's rejected lines, newest first. An empty name selects all databases.
-    pub(crate) async fn rejects(&self, database: String) -> Result<Vec<Reject>> {
+    pub(crate) async fn rejected_lines(&self, database: String) -> Result<Vec<Reject>> {
         match self.call(0, CoreRequest::Rejects { database }).await? {
             CoreReply::Rejects(rejects) => rejects,
             _ => Err(unexpected_reply()),

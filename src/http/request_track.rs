@@ -63,7 +63,7 @@ impl TrackingSession {
     pub(crate) async fn begin(cores: &Cores) -> Self {
         let mut session = Self { cores: cores.clone(), baselines: Vec::new(), is_ended: false };
         for core in 0..cores.count() {
-            session.baselines.push(cores.count_senders(core, true).await.unwrap_or_default());
+            session.baselines.push(cores.count_client_requests(core, true).await.unwrap_or_default());
         }
         session
     }
@@ -73,7 +73,7 @@ impl TrackingSession {
         let mut totals = BTreeMap::<String, (u64, u64)>::new();
         self.is_ended = true;
         for (core, before) in self.baselines.iter().enumerate() {
-            for count in self.cores.count_senders(core, false).await.unwrap_or_default() {
+            for count in self.cores.count_client_requests(core, false).await.unwrap_or_default() {
                 let baseline = before.iter().find(|baseline| baseline.client == count.client);
                 let (writes, queries) =
                     baseline.map_or((0, 0), |baseline| (baseline.writes, baseline.queries));
@@ -95,7 +95,7 @@ impl Drop for TrackingSession {
         let (cores, started_cores) = (self.cores.clone(), self.baselines.len());
         self.cores.runtime().spawn(Priority::Control, async move {
             for core in 0..started_cores {
-                let _ = cores.count_senders(core, false).await;
+                let _ = cores.count_client_requests(core, false).await;
             }
         });
     }

@@ -41,10 +41,10 @@ fn values(source: &MemorySource, query: &str) -> String {
 }
 
 #[test]
-fn consecutive_percentile_holes_end_the_result() {
+fn consecutive_windows_without_a_percentile_end_the_result() {
     // Each word is a series and each letter a window: V has a percentile, E has too few points for one, and N
     // has no points. In the expected output, `-` marks a null.
-    for (series, rest, expected) in [
+    for (series, clauses, expected) in [
         ("VEV", "fill(none)", "s0:0,2"),
         ("VEEV", "fill(none)", "s0:0"),
         ("EV", "fill(none)", ""),
@@ -57,14 +57,14 @@ fn consecutive_percentile_holes_end_the_result() {
         ("VEE EEV", "ORDER BY time DESC", "s1:2,1-,0-"),
     ] {
         let mut lines = String::new();
-        for (at, windows) in series.split(' ').enumerate() {
+        for (series_index, windows) in series.split(' ').enumerate() {
             for (window, kind) in windows.bytes().enumerate() {
                 let points = [(b'V', 10), (b'E', 1)]
                     .iter()
                     .find(|(letter, _)| *letter == kind)
                     .map_or(0, |entry| entry.1);
                 (0..points).for_each(|point| {
-                    lines += &format!("m,t=s{at} v={point} {}\n", window * 100 + point);
+                    lines += &format!("m,t=s{series_index} v={point} {}\n", window * 100 + point);
                 });
             }
         }
@@ -73,7 +73,7 @@ fn consecutive_percentile_holes_end_the_result() {
             &source(&lines, ""),
             &format!(
                 "SELECT percentile(v, 10) FROM m WHERE time >= 0s AND time < {end}s \
-                 GROUP BY time(100s), t {rest}"
+                 GROUP BY time(100s), t {clauses}"
             ),
         );
         let json: serde_json::Value = serde_json::from_str(&text).expect("failed to parse the JSON response");
@@ -89,7 +89,7 @@ fn consecutive_percentile_holes_end_the_result() {
             )
         };
         let entry = json["results"][0]["series"].as_array().into_iter().flatten().map(windows);
-        assert_eq!(entry.collect::<Vec<_>>().join(" "), expected, "{series} {rest}");
+        assert_eq!(entry.collect::<Vec<_>>().join(" "), expected, "{series} {clauses}");
     }
 }
 
@@ -101,7 +101,7 @@ fn two_policies() -> MemorySource {
 }
 
 #[test]
-fn ties_across_sources_follow_heap_order() {
+fn ties_across_sources_are_ordered_like_influxdb() {
     let source = two_policies();
     for (query, expected) in [
         ("SELECT v FROM other.m, m", "[[10,15],[10,2],[20,12],[20,3],[30,13],[30,4],[40,14"),
@@ -123,13 +123,16 @@ fn ties_across_sources_follow_heap_order() {
 }
 
 #[test]
-fn typed_calls_on_missing_fields_are_filled() {
+fn fill_applies_to_fixed_type_functions_of_missing_fields() {
     let source = two_policies();
     let calls = "mean(nothing), count(nothing) + 1, last(nothing), derivative(last(nothing)), mean(v)";
-    let rest = "FROM m WHERE time >= 0s AND time < 40s GROUP BY time(20s)";
-    let filled = values(&source, &format!("SELECT {calls} {rest} fill(7)"));
+    let clauses = "FROM m WHERE time >= 0s AND time < 40s GROUP BY time(20s)";
+    let filled = values(&source, &format!("SELECT {calls} {clauses} fill(7)"));
     assert_eq!(filled, "[[0,7,8,null,7,2],[20,7,8,null,7,3.5");
-    assert_eq!(values(&source, &format!("SELECT mean(nothing), mean(v) {rest}")), "[[0,null,2],[20,null,3.5");
+    assert_eq!(
+        values(&source, &format!("SELECT mean(nothing), mean(v) {clauses}")),
+        "[[0,null,2],[20,null,3.5"
+    );
 }
 
 #[test]
@@ -184,7 +187,7 @@ fn each_call_orders_ties_by_its_own_field() {
 }
 
 #[test]
-fn first_and_last_pick_from_the_top_two_heap_rows() {
+fn first_and_last_break_timestamp_ties_like_influxdb() {
     let source = shared_times();
     for (query, expected) in [
         ("SELECT first(v) FROM t", "[[10,9"),
@@ -203,7 +206,7 @@ fn first_and_last_pick_from_the_top_two_heap_rows() {
 }
 
 #[test]
-fn raw_subquery_merges_an_outer_tag_set_in_one_heap() {
+fn raw_subquery_orders_ties_across_inner_series_like_influxdb() {
     let source = shared_times();
     for (query, expected) in [
         (
@@ -237,13 +240,13 @@ fn missing_column_stops_tie_breaking_and_is_filled() {
 }
 
 #[test]
-fn hole_ends_a_nested_call_despite_sibling_calls() {
+fn window_without_a_percentile_ends_a_nested_call() {
     // The first window has too few points for the percentile.
     let lines: String = (0..30).map(|at| format!("p v={at},w={at} {}\n", 10 + at * 3)).collect();
     let source = source(&lines, "");
-    let rest = "FROM p WHERE time >= 0s AND time < 100s GROUP BY time(20s)";
+    let clauses = "FROM p WHERE time >= 0s AND time < 100s GROUP BY time(20s)";
     assert_eq!(
-        values(&source, &format!("SELECT difference(percentile(v, 8)), difference(max(w)) {rest}")),
+        values(&source, &format!("SELECT difference(percentile(v, 8)), difference(max(w)) {clauses}")),
         "[[20,null,6],[40,null,7],[60,null,7],[80,null,6"
     );
 }
@@ -251,26 +254,26 @@ fn hole_ends_a_nested_call_despite_sibling_calls() {
 #[test]
 fn call_with_values_only_beyond_the_limit_is_filled() {
     let source = source("m v=1 10\nm v=2 20\nm v=3 30\nm w=4 40", "");
-    let rest = "FROM m WHERE time >= 10s AND time < 60s GROUP BY time(10s)";
-    let rows = values(&source, &format!("SELECT count(v), count(w), last(w) {rest} LIMIT 2"));
+    let clauses = "FROM m WHERE time >= 10s AND time < 60s GROUP BY time(10s)";
+    let rows = values(&source, &format!("SELECT count(v), count(w), last(w) {clauses} LIMIT 2"));
     assert_eq!(rows, "[[10,1,0,null],[20,1,0,null");
-    let rows = values(&source, &format!("SELECT count(v), count(w), last(w) {rest} fill(9) LIMIT 2"));
+    let rows = values(&source, &format!("SELECT count(v), count(w), last(w) {clauses} fill(9) LIMIT 2"));
     assert_eq!(rows, "[[10,1,9,9],[20,1,9,9");
-    let rows = values(&source, &format!("SELECT sum(v), sum(w) {rest} fill(none) LIMIT 2"));
+    let rows = values(&source, &format!("SELECT sum(v), sum(w) {clauses} fill(none) LIMIT 2"));
     assert_eq!(rows, "[[10,1,null],[20,2,null],[40,null,4");
 }
 
 #[test]
-fn percentile_holes_delay_its_column_among_sibling_calls() {
+fn windows_without_a_percentile_delay_only_that_column() {
     // Eight windows; those before the last have too few points for the percentile.
     let lines: String = (0..7)
         .map(|window| format!("m v={window},w=1 {}\n", window * 10))
         .chain((0..10).map(|point| format!("m v={point},w=1 {}\n", 70 + point)))
         .collect();
     let source = source(&lines, "");
-    let rest = "FROM m WHERE time >= 0s AND time < 80s GROUP BY time(10s)";
+    let clauses = "FROM m WHERE time >= 0s AND time < 80s GROUP BY time(10s)";
     assert_eq!(
-        values(&source, &format!("SELECT last(w), percentile(v, 10) {rest}")),
+        values(&source, &format!("SELECT last(w), percentile(v, 10) {clauses}")),
         "[[0,1,null],[10,1,null],[20,1,null],[30,1,null],\
          [0,null,null],[10,null,null],[20,null,null],[30,null,null],\
          [40,1,null],[50,1,null],[60,1,null],[70,1,0"
@@ -306,11 +309,11 @@ fn query_chunks(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, V
 #[test]
 fn long_result_is_split_into_ordered_chunks() {
     let source = source("m v=1 0\nm v=2 2047\nm v=3 2048\nm v=4 8191\nm v=5 8192\nm v=6 19999", "");
-    let rest = "FROM m WHERE time >= 0s AND time < 20000s GROUP BY time(1s) fill(0)";
+    let clauses = "FROM m WHERE time >= 0s AND time < 20000s GROUP BY time(1s) fill(0)";
     // Chunks have fewer rows when there are more columns.
     for (calls, lengths) in [(1, vec![8_192, 8_192, 3_616]), (31, [vec![2_048; 9], vec![1_568]].concat())] {
         let calls = vec!["sum(v)"; calls].join(", ");
-        let (chunks, _) = query_chunks(&source, &format!("SELECT {calls} {rest}"));
+        let (chunks, _) = query_chunks(&source, &format!("SELECT {calls} {clauses}"));
         assert_eq!(chunks.iter().map(|chunk| chunk.1.len()).collect::<Vec<_>>(), lengths);
         let times = chunks.iter().flat_map(|chunk| &chunk.1).copied();
         assert!(times.eq(0..20_000));
@@ -374,10 +377,10 @@ fn limit_stops_the_scan_of_a_single_series() {
 #[test]
 fn inner_series_are_regrouped_per_outer_series() {
     let source = shared_times();
-    let sums = |rest: &str| {
+    let sums = |clauses: &str| {
         let (chunks, _) = query_chunks(
             &source,
-            &format!("SELECT sum(x) FROM (SELECT max(v) AS x FROM t GROUP BY h, r) {rest}"),
+            &format!("SELECT sum(x) FROM (SELECT max(v) AS x FROM t GROUP BY h, r) {clauses}"),
         );
         chunks.into_iter().map(|(tags, _, values)| format!("{tags}={}", values.join(" "))).collect::<Vec<_>>()
     };
@@ -607,7 +610,7 @@ fn values_within_a_mebibyte(source: &MemorySource, query: &str) -> Result<Vec<Ce
 }
 
 #[test]
-fn limit_bounds_the_fill_under_a_transformation() {
+fn limit_caps_filled_windows_with_a_transformation() {
     let source = source("m v=1 1000\nm v=4 1002\nm v=2 1003\nm v=9 1007\nm v=5 1008\nm v=6 1009", "");
     for call in [
         "derivative(mean(v))",
@@ -628,9 +631,13 @@ fn limit_bounds_the_fill_under_a_transformation() {
                 ("ASC", "time >= 998s AND time < 1020s", "time >= 998s AND time < 1000w"),
                 ("DESC", "time >= 990s AND time < 1012s", "time >= -1000w AND time < 1012s"),
             ] {
-                let query = |range: &str, page: &str| {
-                    let rest = format!("GROUP BY time(1s) fill({fill}) ORDER BY time {order} {page}");
-                    values_within_a_mebibyte(&source, &format!("SELECT {call} FROM m WHERE {range} {rest}"))
+                let query = |range: &str, limit_clause: &str| {
+                    let clauses =
+                        format!("GROUP BY time(1s) fill({fill}) ORDER BY time {order} {limit_clause}");
+                    values_within_a_mebibyte(
+                        &source,
+                        &format!("SELECT {call} FROM m WHERE {range} {clauses}"),
+                    )
                 };
                 let reference_values = query(short, "").expect("the reference query failed");
                 let expected: Vec<Cell> = reference_values.into_iter().skip(1).take(2).collect();
@@ -643,17 +650,18 @@ fn limit_bounds_the_fill_under_a_transformation() {
 #[test]
 fn transformation_skips_null_windows() {
     let source = source("m v=1 1000\nm v=4 1001", "");
-    let rest = "FROM m WHERE time > -1000w AND time < 1000w GROUP BY time(1s)";
-    for page in ["", "fill(linear)", "fill(previous) LIMIT 1"] {
-        let query = format!("SELECT difference(mean(v)) {rest} {page}");
+    let clauses = "FROM m WHERE time > -1000w AND time < 1000w GROUP BY time(1s)";
+    for extra_clauses in ["", "fill(linear)", "fill(previous) LIMIT 1"] {
+        let query = format!("SELECT difference(mean(v)) {clauses} {extra_clauses}");
         assert_eq!(values_within_a_mebibyte(&source, &query), Ok(vec![Cell::Float(3.0)]), "{query}");
     }
-    let unlimited = values_within_a_mebibyte(&source, &format!("SELECT difference(mean(v)) {rest} fill(0)"));
+    let unlimited =
+        values_within_a_mebibyte(&source, &format!("SELECT difference(mean(v)) {clauses} fill(0)"));
     assert!(matches!(unlimited, Err(QueryError::MemoryLimitExceeded { .. })), "{unlimited:?}");
 }
 
 #[test]
-fn limit_stops_the_scan_under_raw_transformations() {
+fn limit_stops_the_scan_with_transformations_of_raw_fields() {
     let lines: String = (0..20_000).map(|at| format!("m v={at},w={at} {at}\n")).collect();
     let source = source(&lines, "");
     for calls in ["difference(v)", "difference(v), cumulative_sum(w)"] {
@@ -665,7 +673,7 @@ fn limit_stops_the_scan_under_raw_transformations() {
 }
 
 #[test]
-fn limit_counts_each_measurement_of_a_subquery() {
+fn limit_applies_per_measurement_of_a_subquery() {
     let source = source("a v=1 1\na v=2 2\na v=3 3\nb v=4 1\nb v=6 2\nb v=8 3", "");
     for (field, expected) in [("v", ["1", "4"]), ("difference(v)", ["1", "2"])] {
         let (chunks, _) = query_chunks(&source, &format!("SELECT {field} FROM (SELECT v FROM a, b) LIMIT 1"));
@@ -674,7 +682,7 @@ fn limit_counts_each_measurement_of_a_subquery() {
 }
 
 #[test]
-fn an_outer_limit_bounds_the_fill_of_a_subquery() {
+fn outer_limit_caps_filled_windows_of_a_subquery() {
     let source = source(
         "m,h=a v=1,w=3 1000\nm,h=a v=4 1002\nm,h=a v=2,w=1 1003\n\
          m,h=b v=9 1001\nm,h=b v=5,w=2 1008\nn,h=a v=6 1004",

@@ -105,7 +105,7 @@ pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
             encode(&late_points::exchange_on_all_cores(cores, &watches).await)
         }
         NodeRequest::Report(topic) => node_status::local_report(cores, topic).await.into_bytes(),
-        NodeRequest::Rejects(database) => encode(&cores.rejects(database).await.ok()),
+        NodeRequest::Rejects(database) => encode(&cores.rejected_lines(database).await.ok()),
     })
 }
 
@@ -184,7 +184,8 @@ impl ClusterQueries {
 
     pub(crate) async fn rejects(&self, meta: &ClusterMeta, database: &str) -> Result<Rejects> {
         let local_node = NodeId(self.cores.node());
-        let mut all_rejects = self.cores.rejects(database.to_owned()).await.map_err(QueryError::Engine)?;
+        let mut all_rejects =
+            self.cores.rejected_lines(database.to_owned()).await.map_err(QueryError::Engine)?;
         let others: Vec<&NodeInfo> = meta.nodes.iter().filter(|node| node.id != local_node).collect();
         let requests = others
             .iter()

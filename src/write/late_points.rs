@@ -120,7 +120,7 @@ impl LateWatch {
 pub(crate) async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateRanges> {
     let mut marks = Vec::new();
     for core in 0..cores.count() {
-        match cores.exchange_late(core, watches.to_vec()).await {
+        match cores.exchange_late_watches(core, watches.to_vec()).await {
             Ok(recorded) => marks.extend(recorded),
             Err(error) => tracing::warn!(core, %error, "failed to collect the late points of a core"),
         }

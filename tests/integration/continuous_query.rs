@@ -176,7 +176,9 @@ fn queries_run_after_restart_without_a_metadata_change() {
 #[test]
 fn late_points_on_any_node_trigger_recomputation() {
     let configuration = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"100ms\"\n";
-    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, configuration, |_| {});
+    let start = |join_address: &str| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, configuration, |_| {})
+    };
     let leader = start("");
     let follower = start(&leader.bind_address);
     let client = leader.client();
@@ -209,7 +211,9 @@ fn create_sum(client: &Client, dimensions: &str) {
 
 #[test]
 fn node_restart_does_not_recompute_unchanged_windows() {
-    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, MANUAL_RUNS, |_| {});
+    let start = |join_address: &str| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, MANUAL_RUNS, |_| {})
+    };
     let leader = start("");
     let client = leader.client();
     client.query("", "CREATE DATABASE db WITH REPLICATION 1");
@@ -282,8 +286,9 @@ fn late_point_does_not_recompute_the_next_offset_window() {
 /// that the windows are recomputed. Returns the leader's log.
 fn check_delayed_replication(hint_settings: &str, before_stop: impl Fn(&Node)) -> String {
     let configuration = format!("{MANUAL_RUNS}[hinted-handoff]\n{hint_settings}");
-    let start =
-        |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, &configuration, |_| {});
+    let start = |join_address: &str| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, &configuration, |_| {})
+    };
     let mut leader = start("");
     let mut follower = start(&leader.bind_address);
     leader.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
@@ -323,7 +328,7 @@ fn points_delivered_as_hints_trigger_recomputation() {
 }
 
 #[test]
-fn points_delivered_by_gap_repair_trigger_recomputation() {
+fn points_repaired_after_hint_expiry_trigger_recomputation() {
     let log = check_delayed_replication("max-age = \"1ms\"\npurge-interval = \"100ms\"\n", |follower| {
         wait_until("the hints are dropped", || follower.log().contains("dropped hints"));
     });
@@ -336,7 +341,7 @@ fn results_after_late_point(field: &str) -> Vec<f64> {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    let points: String = (0..10).map(|at| format!("m v={at} {}\n", (10 + at) * MINUTE)).collect();
+    let points: String = (0..10).map(|index| format!("m v={index} {}\n", (10 + index) * MINUTE)).collect();
     client.write("db=db", &points);
     let select = format!("SELECT {field} INTO n FROM m");
     client.query("db", &format!("{select} WHERE time >= 10m AND time < 20m GROUP BY time(1m)"));

@@ -35,7 +35,8 @@ const BATCH_LINES: u64 = 1_000;
 fn ingest(client: &Client, stop: &AtomicBool) -> u64 {
     let mut batches = 0;
     while !stop.load(Ordering::Relaxed) {
-        let line = |at: u64| format!("flow,host=h{} v={batches} {}", at % 100, batches * 1_000_000 + at);
+        let line =
+            |index: u64| format!("flow,host=h{} v={batches} {}", index % 100, batches * 1_000_000 + index);
         let body = (0..BATCH_LINES).map(line).collect::<Vec<_>>().join("\n");
         let reply = client.write("db=db", &body);
         assert_eq!(reply.status, 204, "{}", reply.body);

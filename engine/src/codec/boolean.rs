@@ -34,7 +34,7 @@ fn put_bitmap(values: &[bool], out: &mut Vec<u8>) {
     out.extend(
         values
             .chunks(8)
-            .map(|bits| bits.iter().enumerate().fold(0, |byte, (at, &bit)| byte | u8::from(bit) << at)),
+            .map(|bits| bits.iter().enumerate().fold(0, |byte, (index, &bit)| byte | u8::from(bit) << index)),
     );
 }
 

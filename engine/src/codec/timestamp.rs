@@ -238,7 +238,7 @@ mod tests {
     const SECOND: i64 = 1_000_000_000;
 
     #[test]
-    fn regular_timestamps_take_no_bytes_and_a_gap_few() {
+    fn regular_timestamps_take_no_bytes_and_gaps_take_few_bytes() {
         let grid: Vec<i64> = (0..1000).map(|row| 1_700_000_000 * SECOND + row * 10 * SECOND).collect();
         assert_eq!(check(&grid).len(), 0);
         let gap: Vec<i64> =

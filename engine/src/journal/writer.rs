@@ -98,7 +98,7 @@ impl<D: Disk> Journal<D> {
         let live_bytes = recovered.segments.iter().map(|segment| segment.used_bytes).sum();
         let mut sealed: VecDeque<Segment> = recovered.segments.into();
         let mut active = None;
-        if let (Some(at), Some(segment)) =
+        if let (Some(resume_offset), Some(segment)) =
             (recovered.resume_offset, sealed.pop_back_if(|_| recovered.resume_offset.is_some()))
         {
             let path = format!("{dir}/{}", segment.name());
@@ -106,7 +106,7 @@ impl<D: Disk> Journal<D> {
             active = Some(ActiveSegment {
                 segment,
                 file,
-                offset: at,
+                offset: resume_offset,
                 is_growing: !options.is_preallocated,
                 is_space_checked: true,
                 is_abandoned: false,
@@ -360,7 +360,7 @@ impl<D: Disk> Journal<D> {
         if !self.fits_in_active_segment(length) {
             self.next_segment(length).await?;
         }
-        let (file, segment, at, sequence) = {
+        let (file, segment, offset, sequence) = {
             let state = self.state.borrow();
             let active = state.active.as_ref().ok_or(Error::Closed)?;
             (active.file.clone(), active.segment.id, active.offset, state.next_sequence)
@@ -370,11 +370,11 @@ impl<D: Disk> Journal<D> {
         let is_marker = encoded.is_marker();
         let buffer = encoded.seal(position);
         let abandon_guard = AbandonSegmentGuard { journal: self };
-        let written = file.write_at(at, buffer).await;
+        let written = file.write_at(offset, buffer).await;
         match written {
             Ok(_) => {
                 std::mem::forget(abandon_guard);
-                self.record_append(length, is_marker);
+                self.advance_after_append(length, is_marker);
                 Ok(RecordLocation { sequence, segment })
             }
             Err(error) => Err(self.handle_io_error(error)),
@@ -405,7 +405,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    fn record_append(&self, length: u64, is_marker: bool) {
+    fn advance_after_append(&self, length: u64, is_marker: bool) {
         let mut state = self.state.borrow_mut();
         state.next_sequence += 1;
         state.is_tail_confirmed = is_marker;
@@ -556,7 +556,7 @@ impl<D: Disk> Journal<D> {
         // A leftover file with this name could be longer than the new snapshot.
         self.disk.remove_file(path).await?;
         let file = self.disk.open(path, OpenMode::Write).await?;
-        let mut at = 0;
+        let mut offset = 0;
         for (position, encoded) in encoded.into_iter().enumerate() {
             // The file gets its final name only after all its records are durable.
             let record_position = RecordPosition {
@@ -565,8 +565,8 @@ impl<D: Disk> Journal<D> {
                 durable_sequence: durable,
             };
             let length = encoded.padded_len() as u64;
-            file.write_at(at, encoded.seal(record_position)).await?;
-            at += length;
+            file.write_at(offset, encoded.seal(record_position)).await?;
+            offset += length;
         }
         file.sync().await?;
         file.close().await

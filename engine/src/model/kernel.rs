@@ -388,7 +388,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn kernels_equal_plain_loops(
+        fn kernels_match_scalar_loops(
             rows in prop::collection::vec((-4i64..4, any::<bool>()), 0..1_200),
             dense: bool,
             bounds in (0usize..600, 0usize..1_200),

@@ -550,7 +550,7 @@ mod tests {
     proptest! {
         /// Appending sources from oldest to newest and sorting them matches a map written row by row.
         #[test]
-        fn merged_rows_equal_a_map(
+        fn merged_rows_match_a_reference_map(
             sources in prop::collection::vec(
                 prop::collection::vec(
                     (0i64..30, prop::collection::vec((0usize..5, any::<u8>()), 1..4)),

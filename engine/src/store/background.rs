@@ -52,7 +52,7 @@ impl<D: Disk> Store<D> {
         if self.0.is_closing.get() {
             return Err(Error::Closed);
         }
-        self.0.background_seen.set(self.0.background_signal.count());
+        self.0.last_background_signal_count.set(self.0.background_signal.count());
         // Leave the caches and files alone. The WAL has everything that the next startup needs.
         if self.read_only_error().is_some() {
             return Ok(Step::IdleUntil(now_ns.saturating_add(IDLE_NS)));
@@ -64,7 +64,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         inner.now_ns.set(inner.now_ns.get().max(now_ns));
         self.wait_for_backlog().await?;
-        let _guard = inner.structure_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         self.expire_exports(now_ns);
         self.remove_unused(now_ns).await?;
         if let Some(shard) = self.shard_to_snapshot() {
@@ -128,7 +128,7 @@ impl<D: Disk> Store<D> {
     /// Waits until background work becomes available ahead of the time that the last step returned.
     pub async fn wait_for_background_work(&self) {
         // Include signals raised during the last step, which may have arrived after it checked for work.
-        self.0.background_signal.after(self.0.background_seen.get()).await;
+        self.0.background_signal.after(self.0.last_background_signal_count.get()).await;
     }
 
     /// Returns whether memory use or the WAL size requires a snapshot.

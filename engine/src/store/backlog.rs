@@ -126,7 +126,7 @@ impl<D: Disk> Store<D> {
                 // Applying a batch can take a millisecond, so let other tasks run.
                 yield_now().await;
             }
-            let guard = inner.structure_lock.lock().await;
+            let guard = inner.shard_files_lock.lock().await;
             self.snapshot_while_over_limit().await?;
             drop(guard);
         }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use futures_lite::future::{yield_now, zip};
 
-use super::state::commit::{Completion, PendingCommit, Work};
+use super::state::commit::{CommitOperation, Completion, PendingCommit};
 use super::{ShardWrite, Store, WriteOutcome};
 use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
@@ -45,9 +45,9 @@ impl Drop for CapacityWaiter<'_> {
 
 /// Returns the lowest version in a commit group.
 fn version_min(group: &[PendingCommit]) -> Option<Version> {
-    let work_version = |work: &Work| match work {
-        Work::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
-        Work::Delete { tombstone, .. } => tombstone.predicate.before,
+    let work_version = |work: &CommitOperation| match work {
+        CommitOperation::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
+        CommitOperation::Delete { tombstone, .. } => tombstone.predicate.before,
     };
     group.iter().filter_map(|pending| work_version(&pending.work)).min()
 }
@@ -85,7 +85,7 @@ impl<D: Disk> Store<D> {
         })?;
         let outcomes = writes.iter_mut().map(|write| self.remove_type_conflicts(write)).collect();
         writes.retain(|write| write.batch.row_count() > 0);
-        self.enqueue(Work::Write { writes }, bytes, Some(reservation)).await?;
+        self.enqueue(CommitOperation::Write { writes }, bytes, Some(reservation)).await?;
         Ok(outcomes)
     }
 
@@ -159,10 +159,15 @@ impl<D: Disk> Store<D> {
         tombstone: Tombstone,
     ) -> Result<()> {
         let bytes = body.len() * shards.len();
-        self.enqueue(Work::Delete { shards, body, tombstone }, bytes, None).await
+        self.enqueue(CommitOperation::Delete { shards, body, tombstone }, bytes, None).await
     }
 
-    async fn enqueue(&self, work: Work, bytes: usize, reservation: Option<Reservation>) -> Result<()> {
+    async fn enqueue(
+        &self,
+        work: CommitOperation,
+        bytes: usize,
+        reservation: Option<Reservation>,
+    ) -> Result<()> {
         let completion = Rc::new(Completion::default());
         self.0.queue.borrow_mut().push_back(PendingCommit {
             work,
@@ -223,7 +228,7 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let mut entries = Vec::new();
         for pending in &group {
-            pending.work.entries(&mut entries);
+            pending.work.append_wal_entries(&mut entries);
         }
         let appended = match inner.wal.get() {
             _ if entries.is_empty() => Ok(0),
@@ -259,7 +264,7 @@ impl<D: Disk> Store<D> {
         let wal_id = inner.options.wal_id;
         let (mut rows_rejected, mut is_first_of_shard, mut backlog_error) = (0, false, None);
         match pending.work {
-            Work::Write { writes } => {
+            CommitOperation::Write { writes } => {
                 let is_deferred = self.should_defer_writes();
                 // This fails if the WAL entries found at startup could not be applied.
                 let drained = if is_deferred { Ok(()) } else { self.wait_for_backlog().await };
@@ -274,7 +279,7 @@ impl<D: Disk> Store<D> {
                     rows_rejected += self.apply_write(write, sequence).dropped;
                 }
             }
-            Work::Delete { shards, tombstone, .. } => {
+            CommitOperation::Delete { shards, tombstone, .. } => {
                 for shard in shards {
                     if inner.dropped_shards.borrow().contains(&shard.shard) {
                         self.forget_in_wal(shard.shard);

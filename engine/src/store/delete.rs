@@ -56,7 +56,7 @@ impl<D: Disk> Store<D> {
             return Err(Error::Invalid("the delete condition is nested too deeply".to_owned()));
         }
         self.wait_for_backlog().await?;
-        let _guard = inner.structure_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         // If older rows may still arrive from peers, create the shard even if it is empty, so that it can
         // record the delete.
         let expects_late_rows = |shard: &ShardRef| {

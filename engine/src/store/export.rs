@@ -119,7 +119,7 @@ impl<D: Disk> Store<D> {
 
     pub(super) async fn flush_shard(&self, shard: &Rc<Shard<D>>) -> Result<FileSet<D>> {
         let inner = &*self.0;
-        let _guard = inner.structure_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         // There may be two generations to flush: one already sealed, and one written since.
         for _ in 0..2 {
             if shard.needs_snapshot() {

@@ -104,7 +104,7 @@ impl<D: Disk> Store<D> {
     pub async fn import_as_oldest(&self, shard: ShardRef, upload_id: u64) -> Result<()> {
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         let path = shard.incoming_path(upload_id);
-        let _guard = inner.structure_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let file = inner.disk.open(&path, OpenMode::Write).await?;
         let synced = file.sync().await;
@@ -172,7 +172,7 @@ impl<D: Disk> Store<D> {
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         // Flush these deletes so that a replay does not apply them to the imported files.
         self.flush_shard(&shard).await?;
-        let _guard = inner.structure_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*file_set.manifest).clone();
         let (mut entries, mut ids) = (Vec::with_capacity(source_manifest.files.len()), HashMap::new());
@@ -217,7 +217,7 @@ impl<D: Disk> Store<D> {
     /// version wins. Later local deletes are applied to the file.
     pub async fn import_versions(&self, shard: ShardRef, source_manifest: &Manifest) -> Result<()> {
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
-        let _guard = inner.structure_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let mut manifest = (*file_set.manifest).clone();
         for file in &source_manifest.files {

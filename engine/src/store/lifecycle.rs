@@ -55,7 +55,7 @@ impl<D: Disk> Store<D> {
             applying: Cell::new(None),
             backlog: RefCell::default(),
             backlog_drained: Signal::new(),
-            structure_lock: LocalMutex::new(),
+            shard_files_lock: LocalMutex::new(),
             compaction: RefCell::new(None),
             is_compacting: Cell::new(false),
             scrubbing: RefCell::default(),
@@ -67,7 +67,7 @@ impl<D: Disk> Store<D> {
             foreign_shards: RefCell::new(Vec::new()),
             cache_size: Cell::default(),
             background_signal: Signal::new(),
-            background_seen: Cell::new(0),
+            last_background_signal_count: Cell::new(0),
             capacity_freed: Signal::new(),
             capacity_waiters: Cell::new(0),
             yield_budget: YieldBudget::new(),
@@ -127,7 +127,7 @@ impl<D: Disk> Store<D> {
         if snapshot && self.read_only_error().is_none() {
             self.wait_for_backlog().await?;
         }
-        let _guard = inner.structure_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         let running = inner.compaction.borrow_mut().take();
         if let Some(running) = running {
             running.merge.abandon().await?;

@@ -33,7 +33,7 @@ impl<D: Disk> Store<D> {
         inner.dropped_shards.borrow_mut().insert(shard.shard);
         dropped.is_dropped.set(true);
         self.record_schema_change();
-        let _guard = inner.structure_lock.lock().await;
+        let _guard = inner.shard_files_lock.lock().await;
         self.uncharge(&dropped);
         self.forget_in_wal(shard.shard);
         self.cancel_exports(shard.shard);

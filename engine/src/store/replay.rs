@@ -294,7 +294,7 @@ impl<D: Disk> Store<D> {
     pub async fn adopt(&self, entries: Vec<ForeignEntry>) -> Result<()> {
         self.drain_backlog().await;
         self.wait_for_backlog().await?;
-        let _guard = self.0.structure_lock.lock().await;
+        let _guard = self.0.shard_files_lock.lock().await;
         let is_unknown = |shard: &ShardRef| (self.0.options.placement)(*shard) == Placement::Unknown;
         let unknown_shards: Vec<ShardRef> =
             entries.iter().map(|entry| entry.shard).filter(is_unknown).collect();

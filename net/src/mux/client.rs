@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::connection::Wire;
+use super::connection::FramedConnection;
 use super::flow::{RequestWindow, ResponseWindow, SendQueue, is_urgent};
 use super::frame::{CONTINUES, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
 use super::handshake::RequestLimits;
@@ -67,7 +67,7 @@ enum ControlFrame {
 /// The client side of a connection.
 #[derive(Debug)]
 pub struct ClientState {
-    pub wire: Wire,
+    pub wire: FramedConnection,
     calls: BTreeMap<u32, Call>,
     /// The next stream ID. This array and the two below are indexed by [`flow_class`].
     next_stream: [u32; 2],
@@ -87,7 +87,7 @@ fn flow_class(stream: u32) -> usize {
 impl ClientState {
     pub fn new(limits: RequestLimits, now_ms: u64) -> Self {
         Self {
-            wire: Wire::new(now_ms),
+            wire: FramedConnection::new(now_ms),
             calls: BTreeMap::new(),
             next_stream: [2, 1],
             waiting: Default::default(),

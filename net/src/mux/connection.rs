@@ -23,7 +23,7 @@ const PING_TIMEOUT_MS: u64 = 10_000;
 
 /// Frame buffers and keepalive state of one connection.
 #[derive(Debug)]
-pub struct Wire {
+pub struct FramedConnection {
     input: Vec<u8>,
     /// Range of `input` that has been received but not parsed.
     unread: std::ops::Range<usize>,
@@ -41,7 +41,7 @@ pub struct Wire {
     is_going_away: bool,
 }
 
-impl Wire {
+impl FramedConnection {
     pub(crate) fn new(now_ms: u64) -> Self {
         Self {
             input: Vec::new(),

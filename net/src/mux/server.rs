@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::client::CALL_HEAD_BYTES;
-use super::connection::Wire;
+use super::connection::FramedConnection;
 use super::flow::{RequestWindow, ResponseWindow, SendQueue, is_urgent};
 use super::frame::{CONTINUES, Header, Kind, LAST, PAYLOAD_BYTES_MAX};
 use super::handshake::RequestLimits;
@@ -48,7 +48,7 @@ enum Completion {
 /// The server side of a connection.
 #[derive(Debug)]
 pub struct ServerState {
-    pub wire: Wire,
+    pub wire: FramedConnection,
     calls: BTreeMap<u32, Call>,
     /// The most recent stream ID of each class (urgent, normal).
     last_stream: [u32; 2],
@@ -69,7 +69,7 @@ impl ServerState {
     /// Creates the state. `limits` must be the limits that this side advertised in the handshake.
     pub fn new(limits: RequestLimits, now_ms: u64) -> Self {
         Self {
-            wire: Wire::new(now_ms),
+            wire: FramedConnection::new(now_ms),
             calls: BTreeMap::new(),
             last_stream: [0; 2],
             request_windows: [limits.urgent_bytes, limits.request_bytes].map(RequestWindow::new),

@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 use super::Clock;
-use super::driver::{Shared, Side, drive_connection};
+use super::driver::{ConnectionSide, Shared, drive_connection};
 use crate::error::Result;
 use crate::mux::client::{ClientEvent, ClientState, OutgoingRequest};
-use crate::mux::connection::Wire;
+use crate::mux::connection::FramedConnection;
 use crate::mux::handshake::Negotiated;
 use crate::mux::{CloseReason, ResetCode};
 use crate::socket::BoxStream;
@@ -70,8 +70,8 @@ impl ResponseBuffer {
     }
 }
 
-impl Side for ClientSide {
-    fn wire(&mut self) -> &mut Wire {
+impl ConnectionSide for ClientSide {
+    fn framed_connection(&mut self) -> &mut FramedConnection {
         &mut self.mux.wire
     }
 

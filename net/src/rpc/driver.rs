@@ -12,7 +12,7 @@ use futures_lite::{AsyncRead, AsyncWrite};
 use super::Clock;
 use crate::error::{Error, Result};
 use crate::mux::CloseReason;
-use crate::mux::connection::Wire;
+use crate::mux::connection::FramedConnection;
 use crate::socket::BoxStream;
 
 /// Number of read and write rounds before the driver yields. At 64 KiB each, they take about 0.25 ms in
@@ -20,8 +20,8 @@ use crate::socket::BoxStream;
 const ROUNDS_PER_POLL: u32 = 8;
 
 /// The client or server side of a connection, including the tasks that wait on it.
-pub trait Side {
-    fn wire(&mut self) -> &mut Wire;
+pub trait ConnectionSide {
+    fn framed_connection(&mut self) -> &mut FramedConnection;
     /// Returns whether any call is open.
     fn is_busy(&self) -> bool;
     /// Processes the received frames.
@@ -35,23 +35,23 @@ pub trait Side {
 }
 
 /// Connection state shared between the driver and the calls.
-pub struct Shared<S: Side> {
+pub struct Shared<S: ConnectionSide> {
     side: RefCell<S>,
     clock: Clock,
-    driver: RefCell<Option<Waker>>,
+    driver_waker: RefCell<Option<Waker>>,
     /// A keepalive failure found by `tick`, which the driver reports on its next poll.
     keepalive_error: Cell<Option<CloseReason>>,
     /// Tracked because a TLS stream buffers written data until it is flushed.
     is_flushed: Cell<bool>,
 }
 
-impl<S: Side> Shared<S> {
+impl<S: ConnectionSide> Shared<S> {
     pub(crate) fn new(side: S, clock: Clock) -> Rc<Self> {
         let (driver, keepalive_error) = Default::default();
         Rc::new(Self {
             side: RefCell::new(side),
             clock,
-            driver,
+            driver_waker: driver,
             keepalive_error,
             is_flushed: Cell::new(true),
         })
@@ -74,7 +74,7 @@ impl<S: Side> Shared<S> {
     }
 
     fn wake(&self) {
-        let driver = self.driver.borrow_mut().take();
+        let driver = self.driver_waker.borrow_mut().take();
         if let Some(driver) = driver {
             driver.wake();
         }
@@ -85,7 +85,7 @@ impl<S: Side> Shared<S> {
         let now_ms = self.now_ms();
         let result = self.with(|side| {
             let expects_response = expects_response || side.is_busy();
-            side.wire().tick(now_ms, expects_response)
+            side.framed_connection().tick(now_ms, expects_response)
         });
         self.keepalive_error.set(result.err());
         if result != Ok(false) {
@@ -94,7 +94,7 @@ impl<S: Side> Shared<S> {
     }
 
     pub(crate) fn poll(&self, stream: &mut BoxStream, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        *self.driver.borrow_mut() = Some(cx.waker().clone());
+        *self.driver_waker.borrow_mut() = Some(cx.waker().clone());
         let mut side = self.side.borrow_mut();
         let result = match self.keepalive_error.get() {
             Some(reason) => Err(reason.into()),
@@ -105,9 +105,9 @@ impl<S: Side> Shared<S> {
             Err(error) => {
                 if let Some(reason) = error.reason {
                     // Send the reason to the peer if the socket accepts it without blocking.
-                    side.wire().go_away(reason);
-                    side.wire().write_control_frames();
-                    let _ = Pin::new(stream).poll_write(cx, side.wire().unsent());
+                    side.framed_connection().go_away(reason);
+                    side.framed_connection().write_control_frames();
+                    let _ = Pin::new(stream).poll_write(cx, side.framed_connection().unsent());
                 }
                 Poll::Ready(Err(error.error))
             }
@@ -120,24 +120,24 @@ impl<S: Side> Shared<S> {
         let (mut may_read, mut may_write) = (true, true);
         for _ in 0..ROUNDS_PER_POLL {
             if may_read {
-                match Pin::new(&mut *stream).poll_read(cx, side.wire().read_buffer())? {
+                match Pin::new(&mut *stream).poll_read(cx, side.framed_connection().read_buffer())? {
                     Poll::Ready(0) if side.is_busy() => {
                         return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
                     }
                     Poll::Ready(0) => return Ok(Poll::Ready(())),
                     Poll::Ready(count) => {
-                        side.wire().mark_received(count, now_ms);
+                        side.framed_connection().mark_received(count, now_ms);
                         side.process_input()?;
                     }
                     Poll::Pending => may_read = false,
                 }
             }
             side.write_frames(now_ms);
-            let has_unsent = !side.wire().unsent().is_empty();
+            let has_unsent = !side.framed_connection().unsent().is_empty();
             if may_write && has_unsent {
-                match Pin::new(&mut *stream).poll_write(cx, side.wire().unsent())? {
+                match Pin::new(&mut *stream).poll_write(cx, side.framed_connection().unsent())? {
                     Poll::Ready(count) => {
-                        side.wire().mark_sent(count);
+                        side.framed_connection().mark_sent(count);
                         self.is_flushed.set(false);
                     }
                     Poll::Pending => may_write = false,
@@ -151,7 +151,7 @@ impl<S: Side> Shared<S> {
                     }
                     self.is_flushed.set(true);
                 }
-                return match side.can_close() && side.wire().unsent().is_empty() {
+                return match side.can_close() && side.framed_connection().unsent().is_empty() {
                     true => Ok(Pin::new(&mut *stream).poll_close(cx)?),
                     false => Ok(Poll::Pending),
                 };
@@ -184,13 +184,13 @@ impl From<io::Error> for Failure {
 
 /// Drives a connection until it closes, then fails all open calls. Dropping the future also fails them. Calls
 /// `after_poll` after each poll.
-pub(crate) async fn drive_connection<S: Side>(
+pub(crate) async fn drive_connection<S: ConnectionSide>(
     shared: Rc<Shared<S>>,
     mut stream: BoxStream,
     mut after_poll: impl FnMut(),
 ) -> Result<()> {
-    struct CloseGuard<S: Side>(Rc<Shared<S>>);
-    impl<S: Side> Drop for CloseGuard<S> {
+    struct CloseGuard<S: ConnectionSide>(Rc<Shared<S>>);
+    impl<S: ConnectionSide> Drop for CloseGuard<S> {
         fn drop(&mut self) {
             self.0.with(|side| side.on_closed("the connection was closed"));
         }

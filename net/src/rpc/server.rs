@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use super::Clock;
-use super::driver::{Shared, Side, drive_connection};
+use super::driver::{ConnectionSide, Shared, drive_connection};
 use crate::error::Result;
-use crate::mux::connection::Wire;
+use crate::mux::connection::FramedConnection;
 use crate::mux::handshake::RequestLimits;
 use crate::mux::server::{ServerEvent, ServerState};
 use crate::mux::{CloseReason, ResetCode};
@@ -61,8 +61,8 @@ impl HandlerState {
     }
 }
 
-impl Side for ServerSide {
-    fn wire(&mut self) -> &mut Wire {
+impl ConnectionSide for ServerSide {
+    fn framed_connection(&mut self) -> &mut FramedConnection {
         &mut self.mux.wire
     }
 

@@ -171,7 +171,8 @@ impl Comparison {
         }
         source.fetch_files(&manifest).await?;
         for file in &decoded.files {
-            let imported = cores.file(core, FileRequest::Install { shard: self.shard, name: file.id }).await;
+            let imported =
+                cores.run_file_request(core, FileRequest::Install { shard: self.shard, name: file.id }).await;
             imported.map_err(|error| error.to_string())?;
         }
         let dropped = cores.propose(Command::DropReplica { group, shard, node }).await;
@@ -188,7 +189,7 @@ async fn fetch_digest(
 ) -> Option<DigestStatus> {
     let bytes = match owner == nodes.local_id() {
         true => cores
-            .file(local_core(cores, shard.shard, shard.group)?, FileRequest::Digest { shard })
+            .run_file_request(local_core(cores, shard.shard, shard.group)?, FileRequest::Digest { shard })
             .await
             .ok()?,
         false => call_owner(nodes, owner, shard, ShardFilesOp::Digest).await.ok()?,

@@ -149,7 +149,7 @@ pub(crate) async fn list(
             let result =
                 match (local_core(cores, shard.shard, shard.group).filter(|_| owner == local_node), nodes) {
                     (Some(core), _) => {
-                        let result = cores.file(core, FileRequest::List { shard }).await;
+                        let result = cores.run_file_request(core, FileRequest::List { shard }).await;
                         result.map_err(|error| ReplicaError::Rejected(local_node, error))
                     }
                     (None, Some(nodes)) => {
@@ -196,7 +196,7 @@ pub(crate) async fn read(
             .await;
     }
     let read = match local_core(cores, shard.shard, shard.group) {
-        Some(core) => cores.file(core, FileRequest::Read { shard, file, offset, length }).await,
+        Some(core) => cores.run_file_request(core, FileRequest::Read { shard, file, offset, length }).await,
         None => Err(Error::Closed),
     };
     read.map_err(|error| ReplicaError::Rejected(owner, error))
@@ -236,5 +236,5 @@ async fn import_locally(cores: &Cores, shard: ShardRef, import_request: ImportRe
         ImportRequest::Finish { name } => FileRequest::Install { shard, name },
     };
     let core = local_core(cores, shard.shard, shard.group).ok_or(Error::Closed)?;
-    cores.file(core, request).await
+    cores.run_file_request(core, request).await
 }

@@ -184,17 +184,20 @@ pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
         Some(core) => {
             let shard = ShardRef { shard, group };
             match op {
-                ShardFilesOp::ListFiles => cores.file(core, FileRequest::List { shard }).await,
-                ShardFilesOp::Digest => cores.file(core, FileRequest::Digest { shard }).await,
+                ShardFilesOp::ListFiles => cores.run_file_request(core, FileRequest::List { shard }).await,
+                ShardFilesOp::Digest => cores.run_file_request(core, FileRequest::Digest { shard }).await,
                 ShardFilesOp::ReadChunk(file, offset, length) => {
-                    cores.file(core, FileRequest::Read { shard, file, offset, length }).await
+                    cores.run_file_request(core, FileRequest::Read { shard, file, offset, length }).await
                 }
                 ShardFilesOp::ExportRange((since, until), token) => {
                     // Read this before the export, because writes that arrive later may not be in the file.
                     let received_until = encode(&cores.cluster_progress().arrived_until);
                     let version_range = (since, 0)..(until.saturating_add(1), 0);
                     let request = FileRequest::ListNewer { shard, span: version_range, token };
-                    cores.file(core, request).await.map(|manifest| [received_until, manifest].concat())
+                    cores
+                        .run_file_request(core, request)
+                        .await
+                        .map(|manifest| [received_until, manifest].concat())
                 }
             }
         }
@@ -361,7 +364,10 @@ async fn fetch(
     let fetched_bytes = replica.fetch_files(&manifest).await?;
     let to_message = |error: tidemark_engine::Error| error.to_string();
     let watermark = Manifest::from_bytes(&manifest).map_or((0, 0), |manifest| manifest.watermark);
-    cores.file(core, FileRequest::InstallReplica { shard, manifest }).await.map_err(to_message)?;
+    cores
+        .run_file_request(core, FileRequest::InstallReplica { shard, manifest })
+        .await
+        .map_err(to_message)?;
     let ShardRef { shard, group } = shard;
     let until = if progress.all_applied_index < info.epoch { OPEN_ENDED } else { cores.version().0 };
     let gap = Gap { shard, group, since: watermark.0, until };
@@ -385,8 +391,10 @@ pub(crate) async fn fetch_newer(
     cores.execute(core, CoreRequest::CheckWritable).await.map_err(|error| error.to_string())?;
     // Skip writes below the local watermark. They were already applied, and rows that overwrote them may no
     // longer have versions.
-    let watermark =
-        cores.file(core, FileRequest::Watermark { shard }).await.map_err(|error| error.to_string())?;
+    let watermark = cores
+        .run_file_request(core, FileRequest::Watermark { shard })
+        .await
+        .map_err(|error| error.to_string())?;
     let watermark = decode_exact::<u64>(&watermark).map_err(|malformed| malformed.0.to_owned())?;
     let timestamp_range = (timestamp_range.0.max(watermark), timestamp_range.1);
     if timestamp_range.0 > timestamp_range.1 {
@@ -398,7 +406,7 @@ pub(crate) async fn fetch_newer(
     let bytes = replica.fetch_files(manifest).await?;
     if bytes > 0 {
         let manifest = manifest.to_vec();
-        let installed = cores.file(core, FileRequest::InstallNewer { shard, manifest }).await;
+        let installed = cores.run_file_request(core, FileRequest::InstallNewer { shard, manifest }).await;
         installed.map_err(|error| error.to_string())?;
     }
     tracing::info!(shard = shard.shard.0, %node, bytes, "fetched missing writes from another replica");
@@ -426,7 +434,8 @@ impl SourceReplica<'_> {
         let decoded =
             Manifest::from_bytes(manifest).map_err(|(_, reason)| format!("malformed manifest: {reason}"))?;
         let to_message = |error: tidemark_engine::Error| error.to_string();
-        let free_space = self.cores.file(self.core, FileRequest::FreeSpace).await.map_err(to_message)?;
+        let free_space =
+            self.cores.run_file_request(self.core, FileRequest::FreeSpace).await.map_err(to_message)?;
         // Use at most half of the free space, to leave the rest for client writes.
         let needed: u64 = decoded.files.iter().map(|file| file.bytes).sum();
         if let Ok(free) = decode_exact::<u64>(&free_space)
@@ -461,7 +470,7 @@ impl SourceReplica<'_> {
                 }
                 bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
                 let request = FileRequest::Put { shard, name: file.id, offset, bytes };
-                self.cores.file(self.core, request).await.map_err(to_message)?;
+                self.cores.run_file_request(self.core, request).await.map_err(to_message)?;
                 offset += length;
                 runtime.sleep(CHUNK_PAUSE).await;
             }

@@ -63,7 +63,7 @@ impl<D: Disk> Server<D> {
         }
         let mut wal_positions = Vec::new();
         for core in 0..self.cores.count() {
-            let response = self.cores.file(core, FileRequest::WalPosition { shard }).await?;
+            let response = self.cores.run_file_request(core, FileRequest::WalPosition { shard }).await?;
             wal_positions.extend(binary::decode_exact::<(u64, u64)>(&response));
         }
         self.store.import_replica(shard, &manifest, &wal_positions, self.now_ns()).await

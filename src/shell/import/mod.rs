@@ -271,7 +271,7 @@ impl Import<'_> {
         self.position.database.clone_from(&self.target.database);
         self.position.retention_policy.clone_from(&self.target.retention_policy);
         if let Some(bar) = &self.bar {
-            bar.set_position(lines.source().read_bytes());
+            bar.set_position(lines.source().bytes_read());
             let inserted = self.position.inserted - self.inserted_before;
             bar.set_message(progress::import_message(inserted, self.started.elapsed()));
         }

@@ -83,7 +83,7 @@ impl Source {
     }
 
     /// Returns the number of bytes read from the underlying file.
-    pub(crate) fn read_bytes(&self) -> u64 {
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.bytes_read.load(Ordering::Relaxed)
     }
 

@@ -323,7 +323,7 @@ async fn apply_locally(cores: &Cores, version: Version, target: &DeleteTarget) -
     }
     for (_, group) in target.groups(&meta).filter(|(_, group)| target.clears_field_types_in(group)) {
         for measurement in target.measurements.iter().flatten() {
-            cores.forget_measurement(group.id, measurement).await?;
+            cores.drop_field_types(group.id, measurement).await?;
         }
     }
     Ok(())

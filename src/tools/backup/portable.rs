@@ -11,7 +11,7 @@ use prost::Message;
 use serde_json::{Value, json};
 use tidemark_meta::ClusterMeta;
 
-use crate::common::influxdb_dir::{to_influxdb_meta, write_values};
+use crate::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
 use crate::common::owned_dir::{private_file, write_private};
 use crate::tsm1::meta::PortableMeta;
 use crate::{Result, with_path};
@@ -20,7 +20,7 @@ use crate::{Result, with_path};
 /// verify.
 pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
     let unpacked = native_dir.join("influxdb");
-    write_values(meta, native_dir, ".", &unpacked)?;
+    write_tsm_files(meta, native_dir, ".", &unpacked)?;
     let time = unused_time(dir)?;
     let mut files = Vec::new();
     for database in &meta.databases {

@@ -27,7 +27,7 @@ fn directory_name(name: &str) -> Result<&str> {
 /// Writes InfluxDB TSM files for each shard group and returns the value count of each retention policy.
 /// `root` has the layout of a data directory. Temporary files go in `scratch`, which is absolute or relative
 /// to `root`.
-pub(crate) fn write_values(
+pub(crate) fn write_tsm_files(
     meta: &ClusterMeta,
     root: &Path,
     scratch: &str,

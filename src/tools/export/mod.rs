@@ -16,7 +16,7 @@ use tidemark_meta::store::offline;
 use super::common::admin_client::{RetryPolicy, Target};
 use super::common::backup_dir::{check_complete, read_metadata};
 use super::common::file_owner::{Owner, create_owned_dir};
-use super::common::influxdb_dir::{to_influxdb_meta, write_values};
+use super::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
 use super::common::offline_server::OfflineServer;
 use super::common::owned_dir::{create_private_directory, write_private};
 use super::common::work_dir::WorkDir;
@@ -95,7 +95,7 @@ fn create_output(dir: &Path) -> Result<Option<Owner>> {
 fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<()> {
     let owner = create_output(dir)?;
     let scratch = std::path::absolute(scratch).map_err(with_path(scratch))?;
-    let written = write_values(meta, root, &scratch.to_string_lossy(), dir)?;
+    let written = write_tsm_files(meta, root, &scratch.to_string_lossy(), dir)?;
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");
     }

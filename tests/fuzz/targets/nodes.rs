@@ -6,7 +6,7 @@ use std::rc::Rc;
 use futures_lite::future::{block_on, or};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use tidemark_net::mux::client::{ClientState, OutgoingRequest};
-use tidemark_net::mux::connection::Wire;
+use tidemark_net::mux::connection::FramedConnection;
 use tidemark_net::mux::frame::{HEADER_BYTES, PAYLOAD_BYTES_MAX};
 use tidemark_net::mux::handshake::{Handshake, Identity, Lane, RequestLimits, Secret};
 use tidemark_net::mux::server::ServerState;
@@ -99,7 +99,7 @@ fn client_with_calls() -> ClientState {
 }
 
 /// Feeds `wire` as many bytes as it accepts and returns the rest.
-fn feed<'a>(wire: &mut Wire, bytes: &'a [u8]) -> &'a [u8] {
+fn feed<'a>(wire: &mut FramedConnection, bytes: &'a [u8]) -> &'a [u8] {
     let space = wire.read_buffer();
     assert!(!space.is_empty() && space.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX));
     let (accepted, rest) = bytes.split_at(bytes.len().min(space.len()));

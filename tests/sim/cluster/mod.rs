@@ -124,7 +124,7 @@ pub struct World {
 
 #[derive(Clone, Copy)]
 struct Operation {
-    content: BatchState,
+    state: BatchState,
     acknowledged_ns: Option<u64>,
 }
 
@@ -321,7 +321,7 @@ impl World {
         for _ in 0..random.below(OPERATIONS_MAX) {
             let change = self.oracle.borrow_mut().begin(writer, true, &mut random);
             let key = (writer, change.batch_number);
-            let operation = Operation { content: change.state, acknowledged_ns: None };
+            let operation = Operation { state: change.state, acknowledged_ns: None };
             self.history.borrow_mut().entry(key).or_default().push(operation);
             let up: Vec<_> =
                 (0..NODES).filter_map(|node_index| Some((node_index, self.running(node_index)?))).collect();
@@ -409,7 +409,7 @@ impl World {
     }
 
     /// Returns the states of a batch that a query started at `start_ns` may observe.
-    fn allowed_contents(&self, writer: u64, number: u64, start_ns: u64) -> Vec<BatchState> {
+    fn allowed_states(&self, writer: u64, number: u64, start_ns: u64) -> Vec<BatchState> {
         let history = self.history.borrow();
         let operations = history.get(&(writer, number)).map_or(&[][..], |operations| operations);
         let is_visible = |operation: &Operation| {
@@ -417,7 +417,7 @@ impl World {
         };
         let last = operations.iter().rposition(is_visible);
         let mut allowed: Vec<BatchState> =
-            operations[last.unwrap_or(0)..].iter().map(|operation| operation.content).collect();
+            operations[last.unwrap_or(0)..].iter().map(|operation| operation.state).collect();
         if last.is_none() {
             allowed.push(BatchState::Absent);
         }
@@ -448,7 +448,7 @@ impl World {
             let verification = self
                 .oracle
                 .borrow()
-                .verify_with(stored, |writer, number, _| self.allowed_contents(writer, number, start_ns));
+                .verify_with(stored, |writer, number, _| self.allowed_states(writer, number, start_ns));
             verification.map_err(|violation| {
                 format!("query on node {} at {} ms: {violation}", node_index + 1, start_ns / 1_000_000)
             })?;

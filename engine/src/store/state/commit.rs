@@ -13,14 +13,14 @@ use crate::wal::Entry;
 
 /// A write or delete queued for the commit loop.
 pub(in crate::store) struct PendingCommit {
-    pub work: Work,
+    pub work: CommitOperation,
     pub bytes: usize,
     /// Write pool capacity, released once the rows are charged to a cache.
     pub reservation: Option<Reservation>,
     pub completion: Rc<Completion>,
 }
 
-pub(in crate::store) enum Work {
+pub(in crate::store) enum CommitOperation {
     Write { writes: Vec<ShardWrite> },
     Delete { shards: Vec<ShardRef>, body: Vec<u8>, tombstone: Tombstone },
 }
@@ -44,9 +44,9 @@ impl Completion {
     }
 }
 
-impl Work {
+impl CommitOperation {
     /// Appends this operation's WAL entries to `entries`.
-    pub(crate) fn entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
+    pub(crate) fn append_wal_entries<'a>(&'a self, entries: &mut Vec<Entry<'a>>) {
         match self {
             Self::Write { writes } => entries.extend(writes.iter().map(|write| Entry::Write {
                 shard: write.shard,

@@ -81,7 +81,7 @@ pub(super) struct Inner<D: Disk> {
     /// Raised when the backlog has been drained.
     pub backlog_drained: Signal,
     /// Held by background steps and deletes while they change a shard's files or cache generations.
-    pub structure_lock: LocalMutex,
+    pub shard_files_lock: LocalMutex,
     pub compaction: RefCell<Option<RunningCompaction<D>>>,
     /// True while a step has temporarily taken the value out of `compaction`.
     pub is_compacting: Cell<bool>,
@@ -102,7 +102,7 @@ pub(super) struct Inner<D: Disk> {
     pub cache_size: Cell<CacheSize>,
     pub background_signal: Signal,
     /// The count of `background_signal` when the last step began.
-    pub background_seen: Cell<u64>,
+    pub last_background_signal_count: Cell<u64>,
     pub capacity_freed: Signal,
     /// Number of writes waiting for `capacity_freed`.
     pub capacity_waiters: Cell<usize>,
