@@ -1,6 +1,6 @@
 //! Benchmarks inserting rows into the cache and reading them back as columns, with ten integer fields, 100 or
 //! 4,000 series, and batches of 10,000 rows. Also measures adding a second row to each of a million series,
-//! and the active index on its own.
+//! and the in-memory series index (`ActiveIndex`) on its own.
 
 use std::cell::RefCell;
 use std::hint::black_box;

@@ -1,6 +1,6 @@
-//! Benchmarks encoding and decoding columns of 1,024 values. Compares Tidemark's hot and cold codecs with
-//! tsz-compress (integers), Gorilla (floats, each with a timestamp) and pco. Also measures decoding and
-//! aggregating hot columns, as a scan does. Each case first prints its bytes per value.
+//! Benchmarks encoding and decoding columns of 1,024 values. Compares Tidemark's hot (faster) and cold
+//! (smaller) codecs with tsz-compress (integers), Gorilla (floats, each with a timestamp) and pco. Also
+//! measures decoding and aggregating hot columns, as a scan does. Each case first prints its bytes per value.
 
 use std::hint::black_box;
 

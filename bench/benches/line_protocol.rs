@@ -1,8 +1,9 @@
 //! Benchmarks line protocol parsing, alone and with routing into batches. Results are per line.
 //!
-//! `TSBS` is that suite's cpu-only workload: 10 tags, 10 integer fields, about 344 bytes per line. Lines
-//! cycle through the hosts, so a body of 10,000 lines contains each of 100 series 100 times, or each of 4,000
-//! series two or three times. With a million series, no two bodies share a series.
+//! The cases named `TSBS` use the cpu-only workload of the Time Series Benchmark Suite: 10 tags, 10 integer
+//! fields, about 344 bytes per line. Lines cycle through the hosts, so a body of 10,000 lines contains each
+//! of 100 series 100 times, or each of 4,000 series two or three times. With a million series, no two bodies
+//! share a series.
 
 use std::hint::black_box;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! Benchmarks the CPU cost of one WAL group commit: encoding the record, optional lz4 compression, the
-//! checksum and submitting the write. The disk discards the bytes, so no copy on its side is measured.
+//! checksum and submitting the write. The disk discards the bytes, so the results do not include copying them
+//! to storage.
 //!
 //! Points follow TSBS: ten tags, ten small integers and one series per host. Each commit has one batch of 100
 //! to 5,000 points. The budget is 0.15 µs per point.

@@ -151,7 +151,8 @@ pub fn run(options: &Options) -> Result<(), String> {
         steps: GENERATED_STEPS,
         ..workload.clone()
     };
-    // Each connection has its own bodies. Each pass advances them by the whole generated time span.
+    // Each connection has its own bodies and sends them repeatedly. Each repetition (a pass) advances their
+    // timestamps by the whole generated time span.
     let mut bodies: Vec<Vec<ShiftableBody>> = (0..options.connections).map(|_| Vec::new()).collect();
     for (at, body) in workload::generate(&new_workload, options.batch).into_iter().enumerate() {
         bodies[at % options.connections].push(ShiftableBody::new(body));
@@ -294,7 +295,7 @@ fn query_loop(options: &Options, should_stop: &AtomicBool, duration: Duration) -
                     String::from_utf8_lossy(&response.body)
                 ));
             }
-            // The first round opens files and fills caches.
+            // The first rotation through the queries is a warm-up that opens files and fills caches.
             if round > 0 {
                 let _ = stats.all.record(latency_us);
                 let _ = stats.by_query[at].record(latency_us);

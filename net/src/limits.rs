@@ -43,8 +43,9 @@ pub(crate) const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time without progress while writing a response.
 pub(crate) const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a cancellable request runs before a client that has stopped sending is probed for a disconnect.
-/// Faster responses are sent in one write, because some simple clients read only once.
+/// How long a cancellable request runs before a client that has stopped sending is probed for a disconnect. A
+/// probe sends the first bytes of the response early, which breaks simple clients that read only once. The
+/// delay keeps fast responses in a single write.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(200);
 
 /// How long a keep-alive connection may go without a request. Agents write every 10 s to a few minutes.

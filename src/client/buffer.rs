@@ -77,7 +77,8 @@ impl Batch {
     }
 }
 
-/// A flush retries the first `points` points until `until`.
+/// The time limit of a flush. The batches that hold the first `points` accepted points are retried no later
+/// than `until`.
 #[derive(Debug, Clone, Copy)]
 struct Deadline {
     points: u64,
@@ -197,7 +198,8 @@ impl Buffer {
         let batch = state.queue.back_mut().expect("BUG: the queue cannot be empty here");
         batch.lines.push_str(line);
         batch.ends.push(batch.lines.len());
-        // Wake the sender when a batch starts its interval or becomes full.
+        // Wake the sender thread when a new batch is created, so that it starts the flush interval, or when a
+        // batch becomes full.
         if batch.points() == 1 || self.is_full(batch) {
             self.changed.notify_all();
         }
@@ -277,7 +279,8 @@ impl Buffer {
         state.queue.push_front(batch);
     }
 
-    /// Records the outcome of a batch. The callback runs first, so that it has returned when a flush ends.
+    /// Records the outcome of a batch. The error callback runs first, so that a flush cannot end before the
+    /// callback has returned.
     fn complete_batch(&self, batch: Batch, result: Result<(), Error>, on_error: Option<&mut ErrorCallback>) {
         let (bytes, points) = (batch.lines.len(), batch.points());
         let failed = result.err().map(|error| UnwrittenBatch { lines: batch.lines, points, error });

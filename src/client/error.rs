@@ -74,8 +74,8 @@ impl Error {
 
 /// Returns whether the message of a 5xx response describes an error that a retry cannot fix.
 ///
-/// Only the start of the message counts: after "write failed:", the same words may come from a lagging
-/// replica.
+/// Only the start of the message is checked. After a "write failed:" prefix, the same words may come from a
+/// lagging replica, and a retry can then succeed.
 fn is_permanent(message: &str) -> bool {
     message.starts_with("retention policy not found")
         || message.starts_with("database not found")

@@ -40,8 +40,8 @@ impl Failures {
         self.retryable_bytes
     }
 
-    /// Records a batch that the application has not seen. Returns a warning for the first batch since the
-    /// last flush whose lines are discarded.
+    /// Records a failed batch that was not passed to an error callback, and keeps its lines if the limit
+    /// allows. Returns a warning the first time since the last flush that lines are discarded.
     pub fn retain(&mut self, batch: UnwrittenBatch, buffer_bytes: usize) -> Option<String> {
         if batch.error.is_retryable() {
             self.retryable_bytes += batch.lines.len();

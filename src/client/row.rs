@@ -22,7 +22,7 @@ impl<'de> Deserializer<'de> for Row<'_> {
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DeError> {
         let columns = self.series.columns.iter().map(String::as_str).zip(self.values);
-        // A tag that the query also selects is a column already.
+        // Skip tags that the query also selects, because they already appear as columns.
         let tags = self.series.tags.iter().filter(|(key, _)| !self.series.columns.contains(key));
         let tags = tags.map(|(key, value)| (key.as_str(), Value::from(value)));
         let cells: Vec<_> = columns.chain(tags).collect();

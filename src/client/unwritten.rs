@@ -7,8 +7,9 @@ use crate::Error;
 /// The batches that a writer failed to write, oldest first.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Unwritten {
-    /// Batches whose lines were not kept are combined into a last entry with an [`Error::Summary`]. Its
-    /// `lines` are empty, and its `points` are the number of points that they failed to store.
+    /// The failed batches. Those whose lines were not kept are combined into one last entry with an
+    /// [`Error::Summary`]. That entry's `lines` is empty, and its `points` is the total number of points that
+    /// were not stored from those batches.
     pub batches: Vec<UnwrittenBatch>,
 }
 

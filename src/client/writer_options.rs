@@ -13,8 +13,9 @@ pub struct WriterOptions {
     pub points: usize,
     /// A smaller batch is sent when its first point has waited this long.
     pub interval: Duration,
-    /// The limit for line protocol that is queued, in flight, or out of retries. A writer without an error
-    /// callback also keeps about this much of rejected batches (at least 1 MiB) for its next flush.
+    /// The maximum bytes of line protocol that is queued, in flight, or kept after running out of retries. In
+    /// addition, a writer without an error callback keeps up to about this many bytes (at least 1 MiB) of
+    /// rejected batches, which its next flush returns.
     pub buffer_bytes: usize,
 }
 

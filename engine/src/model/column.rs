@@ -1,6 +1,7 @@
 //! Typed columns: one slot per row, with a bitmap of the rows that have a value.
 //!
-//! Kernels operate on the dense slices. A slot without a value holds zero, false or an empty string.
+//! Aggregation functions operate directly on the slices, so a row without a value still has a slot. It holds
+//! zero, false or an empty string.
 
 use super::field::{FieldType, Value};
 

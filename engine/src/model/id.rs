@@ -1,4 +1,4 @@
-//! ID newtypes. The meta store assigns the IDs. Paths on disk use them instead of user-supplied names.
+//! ID newtypes. The metadata store assigns the IDs. Paths on disk use the IDs instead of user-supplied names.
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {

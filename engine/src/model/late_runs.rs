@@ -23,8 +23,8 @@ struct Rotation {
 impl Rows {
     /// Stably inserts the rows from `start` onward into the sorted rows before them.
     ///
-    /// Returns the first row that moved, or `start` if that is lower. Returns `None` if too many rows would
-    /// have to move. The rows are then inconsistent and must be discarded.
+    /// Returns the position of the first row that moved, but at most `start`. Returns `None` if too many rows
+    /// would have to move. The rows are then inconsistent and must be discarded.
     pub(crate) fn sort_appended(&mut self, start: usize) -> Option<usize> {
         let rotations = self.rotate_times(start)?;
         self.columns.iter_mut().for_each(|column| column.rotate(&rotations));

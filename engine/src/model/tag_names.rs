@@ -29,7 +29,8 @@ impl TagNames {
         if self.names.is_empty() {
             return;
         }
-        // The names and the key's tags have the same order, except for names that contain escapes.
+        // The requested names and the key's tags are in the same order, so the next name is tried first.
+        // Names with escapes may sort differently, and are found by binary search.
         let (mut cursor, mut remaining) = (0, self.names.len());
         for (name, value) in tags(key) {
             if self.names.get(cursor).is_none_or(|(requested, _)| *requested != name.as_ref()) {

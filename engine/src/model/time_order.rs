@@ -107,8 +107,8 @@ impl IncrementalSort {
         }
     }
 
-    /// Performs one step of a merge. The earlier run is first copied out, and then both runs are merged into
-    /// its space.
+    /// Performs one step of a merge. The earlier run is first copied to `earlier_run`, and then both runs are
+    /// merged into `positions[start..end]`.
     fn merge(&mut self, times: &[i64], mut merging: MergeState) -> usize {
         let MergeState { start, middle, end, .. } = merging;
         let copied = start + self.earlier_run.len();

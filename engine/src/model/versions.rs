@@ -162,7 +162,8 @@ impl Rows {
         }
     }
 
-    /// Removes the versions within `replicated`, and any floor added by
+    /// Removes the versions within `replicated`, the range of versions that can no longer conflict with
+    /// another write. The values stay and become unversioned. Also removes any floor added by
     /// [`set_version_floor`](Self::set_version_floor).
     pub(crate) fn strip_versions(&mut self, replicated: &Range<Version>) {
         if !self.has_versions() {

@@ -95,8 +95,8 @@ impl RequestBody {
         Cancellation::new(&self.connection)
     }
 
-    /// Returns the bytes to reserve before [`collect`](Self::collect): the full length if known, or else one
-    /// step.
+    /// Returns the bytes to reserve before [`collect`](Self::collect): the full length if known, or else
+    /// [`BODY_STEP_BYTES`].
     pub fn initial_reservation(headers: &HeaderMap, bytes_max: u64) -> Result<u64> {
         let length = content_length(headers);
         if let Some(length) = length

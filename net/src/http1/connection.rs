@@ -52,7 +52,8 @@ pub(super) struct Connection {
     pub was_body_polled: Cell<bool>,
     /// When draining of a rejected body began. Setting this to `None` stops the draining.
     pub draining_since_ms: Cell<Option<u64>>,
-    /// When the connection began to linger, discarding input after its last response.
+    /// When the connection began to linger: to discard input after its last response, so that closing does
+    /// not reset the connection before the peer has read the response.
     pub lingering_since_ms: Cell<Option<u64>>,
     /// The socket's send buffer is full.
     pub is_write_blocked: Cell<bool>,

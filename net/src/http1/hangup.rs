@@ -12,8 +12,8 @@ use crate::limits::PROBE_AFTER;
 
 /// The start of every status line.
 pub(super) const STATUS_PREFIX: &[u8] = b"HTTP/1.";
-/// Maximum number of consecutive probes. Go's client accepts 16 digits in a chunk size, and the size itself
-/// takes up to 8.
+/// Maximum number of consecutive probes. A probe is either a byte of [`STATUS_PREFIX`] (7 bytes) or a leading
+/// zero of a chunk size. Go's client accepts 16 digits in a chunk size, which leaves room for 8 zeros.
 const PROBES_MAX: usize = STATUS_PREFIX.len();
 /// Interval between the first two probes. It doubles after each probe, so all probes span about a minute.
 const PROBE_INTERVAL_MS: u64 = 1_000;

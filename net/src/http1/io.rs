@@ -74,8 +74,9 @@ impl<S: Stream> HyperIo<S> {
                     Poll::Pending => return hangup.mark_input_open(),
                     Poll::Ready(()) => {
                         hangup.input_ended();
-                        // Poll again, because hyper may be waiting for the peeked byte, and an HTTP/1.0 body
-                        // may now send its withheld last byte.
+                        // Poll again, because hyper may be waiting for the peeked byte, and a streamed
+                        // HTTP/1.0 response may now send the byte that it held back as a probe (see
+                        // `WithholdLastByte`).
                         cx.waker().wake_by_ref();
                     }
                 },
@@ -108,7 +109,8 @@ impl<S: Stream> HyperIo<S> {
         Poll::Ready(())
     }
 
-    /// Returns whether the probe was sent.
+    /// Sends one response byte early to test whether the client is still connected (see `hangup`). Returns
+    /// whether the byte was sent.
     fn probe(&mut self, probe: Probe, cx: &mut Context<'_>) -> bool {
         let byte = match probe {
             Probe::Status => STATUS_PREFIX.get(self.probe_bytes_sent),
@@ -199,8 +201,8 @@ impl<S: Stream> hyper::rt::Read for HyperIo<S> {
         let read = unsafe { &*(std::ptr::from_ref(&memory[..count]) as *const [u8]) };
         if let Some(encoded) = self.on_read(read).filter(|_| count > 0) {
             if encoded.is_empty() {
-                // All bytes went to the query overflow. An empty read would look like EOF to hyper, so read
-                // again.
+                // All bytes belong to the part of a long query string that bypasses hyper. An empty read
+                // would look like EOF to hyper, so read again.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }

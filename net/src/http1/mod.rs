@@ -9,9 +9,9 @@
 //! 3. [`ResponseBody`] is empty, buffered or streamed, optionally with gzip.
 //! 4. [`Cancellation`] lets a handler opt in to being dropped when its client disconnects.
 //!
-//! A request may be rejected before its body is read. A short remainder is discarded so that the connection
-//! can be reused. Otherwise the response carries `Connection: close`, and the socket lingers so that the peer
-//! can read it.
+//! A request may be rejected before its body is read. If little of the body remains, it is discarded so that
+//! the connection can be reused. Otherwise the response carries `Connection: close`, and the server discards
+//! input for a while before closing, so that the peer can read the response.
 
 mod body;
 pub mod client;
@@ -51,7 +51,8 @@ pub use response::{ResponseBody, response_length};
 pub struct Connections(Rc<ConnectionTable>);
 
 impl Connections {
-    /// Creates an empty set. `clock` returns the time in milliseconds. Long URLs are reserved from `pool`.
+    /// Creates an empty set. `clock` returns the time in milliseconds. Memory for long URLs is reserved from
+    /// `pool`.
     pub fn new(pool: Pool, clock: impl Fn() -> u64 + 'static) -> Self {
         let (next, open, stats, is_stopping) = Default::default();
         Self(Rc::new(ConnectionTable {
@@ -91,8 +92,8 @@ impl Connections {
         idle
     }
 
-    /// Starts a graceful shutdown: each connection closes after its current request, and new ones after their
-    /// first.
+    /// Starts a graceful shutdown. Each open connection closes after its current request, and a connection
+    /// accepted later closes after its first request.
     pub fn finish(&self) {
         self.0.is_stopping.set(true);
         for connection in self.0.open_connections.borrow().values() {

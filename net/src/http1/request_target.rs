@@ -75,9 +75,9 @@ enum Part {
 }
 
 impl RequestLine {
-    /// Scans the next bytes, which may start a request if `may_begin` is set. Returns replacement bytes
-    /// (possibly empty) for hyper, or `None` to pass the input unchanged. An overflow is reserved from
-    /// `pool`.
+    /// Scans the next input bytes, which may start a request if `may_begin` is set. Returns replacement bytes
+    /// (possibly empty) for hyper, or `None` to pass the input unchanged. Memory for an [`Overflow`] is
+    /// reserved from `pool`.
     pub(crate) fn encode(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
         if self.part.is_none() {
             if !may_begin || !begins_request(bytes) {

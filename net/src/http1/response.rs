@@ -75,7 +75,8 @@ impl ResponseBody {
         Self { kind, active: self.active }
     }
 
-    /// Makes this the response to the `active` request. HTTP/1.0 has no chunked encoding.
+    /// Makes this the response to the `active` request. HTTP/1.0 has no chunked encoding, so a streamed body
+    /// is wrapped in [`WithholdLastByte`] for that version.
     pub(super) fn start(self, active: ActiveRequest, version: Version) -> Self {
         let is_chunked = matches!(self.kind, Kind::Chunks(_)) && version != Version::HTTP_10;
         active.0.hangup.response_started(is_chunked);
@@ -115,7 +116,7 @@ impl Body for ResponseBody {
     }
 }
 
-/// Compresses a stream of chunks. If `flushes` is set, the peer can decode each chunk on arrival.
+/// Compresses a stream of chunks. If `flush_each_chunk` is set, the peer can decode each chunk on arrival.
 struct Gzip {
     chunks: Chunks,
     encoder: Option<GzEncoder<Vec<u8>>>,
@@ -159,12 +160,13 @@ impl Stream for Gzip {
     }
 }
 
-/// A streamed HTTP/1.0 body. It has no chunk sizes that could carry a disconnect probe, so its last byte is
-/// withheld to serve as one. The byte is sent when more data follows or the client's input ends.
+/// A streamed HTTP/1.0 body. Detecting a disconnect requires a spare byte to send (see `hangup`). This body
+/// has no chunk sizes to pad with zeros, so the last byte of each chunk is held back instead. The byte is
+/// sent when more data follows or the client's input ends.
 struct WithholdLastByte {
     chunks: Fuse<Chunks>,
     connection: Rc<Connection>,
-    /// Returned next. It precedes `withheld`.
+    /// The bytes to return next. They precede `withheld` in the body.
     ready: Bytes,
     withheld: Bytes,
 }

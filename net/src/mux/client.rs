@@ -26,8 +26,8 @@ pub struct OutgoingRequest {
 /// An event received from the server. [`ClientState::payload`] returns its bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientEvent {
-    /// Response bytes. `ends_chunk` is set if they complete a chunk (unless it is empty), and `is_last` if
-    /// they complete the response.
+    /// Response bytes. `ends_chunk` is set if they complete a chunk, and `is_last` if they complete the
+    /// response. The receiver ignores an empty chunk.
     Response { stream: u32, ends_chunk: bool, is_last: bool },
     /// The server reset the stream. No more of the response will arrive.
     Reset { stream: u32, code: ResetCode },
@@ -69,7 +69,7 @@ enum ControlFrame {
 pub struct ClientState {
     pub wire: FramedConnection,
     calls: BTreeMap<u32, Call>,
-    /// The next stream ID. This array and the two below are indexed by [`flow_class`].
+    /// The next stream ID. This array, `waiting` and `request_windows` are indexed by [`flow_class`].
     next_stream: [u32; 2],
     /// Requests that do not fit in the request window yet.
     waiting: [VecDeque<u32>; 2],

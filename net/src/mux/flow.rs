@@ -1,8 +1,8 @@
 //! Flow control and stream scheduling.
 //!
 //! - **Requests** are admitted in full or not at all. The client starts a request only if it fits in the
-//!   server's window together with all other open calls. Partially sent requests therefore cannot deadlock,
-//!   and no frame is needed to return credit, because the end of the response returns it.
+//!   server's window together with all other open calls, so partially sent requests cannot deadlock. The end
+//!   of the response frees the request's share of the window, so no separate frame is needed for that.
 //! - **Responses** are sent as fast as the client consumes them. For each stream, the client grants credit as
 //!   a cumulative byte count, so repeating a grant is harmless.
 //! - **Scheduling** is round-robin, one frame at a time. Urgent streams go before all others.

@@ -8,7 +8,7 @@
 //!  8  u16 lowest protocol version; in the reply, the negotiated version
 //! 10  u16 highest protocol version; in the reply, the negotiated version
 //! 12  u8  lane: 0 = low latency, 1 = bulk
-//! 13  u8  1 if proofs follow
+//! 13  u8  1 if the sender has a shared secret and will send a proof
 //! 14  u16 rejection code, or 0 if the connection is accepted
 //! 16  u64 cluster ID, or 0 if not assigned yet
 //! 24  u64 sender's node ID, or 0 if not assigned yet
@@ -39,7 +39,7 @@ const EXTENSION_BYTES_MAX: usize = 1024;
 const CHECKSUM_BYTES: usize = 4;
 const PROOF_BYTES: usize = 32;
 
-/// Nodes with a larger clock skew reject each other, because clocks determine which write wins.
+/// Nodes whose clocks differ by more than this reject each other, because clocks determine which write wins.
 const CLOCK_SKEW_MAX_NS: u64 = 300_000_000_000;
 
 /// The traffic class of a connection.

@@ -92,7 +92,8 @@ pub enum ResetCode {
     Unsupported,
     /// The server started the call but did not complete the response.
     Aborted,
-    /// The request is larger than the entire pool, so a retry cannot succeed. The call was not started.
+    /// The request is larger than the server's entire memory pool, so a retry cannot succeed. The call was
+    /// not started.
     TooLarge,
 }
 

@@ -172,7 +172,8 @@ impl ServerState {
         }
     }
 
-    /// Returns whether the stream has response chunks waiting to be sent.
+    /// Returns whether the stream has response chunks waiting to be sent. The handler must then wait before
+    /// it queues another.
     pub(crate) fn is_full(&self, stream: u32) -> bool {
         self.calls.get(&stream).is_some_and(|call| !call.chunks.is_empty())
     }

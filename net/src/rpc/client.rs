@@ -29,7 +29,7 @@ pub enum RequestError {
     /// The server may have executed the request.
     Unknown(String),
     Unsupported,
-    /// The request exceeds the server's pool. It had no effect, and a retry cannot succeed.
+    /// The request exceeds the server's memory pool. It had no effect, and a retry cannot succeed.
     TooLarge,
 }
 

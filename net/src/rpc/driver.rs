@@ -41,7 +41,7 @@ pub struct Shared<S: ConnectionSide> {
     driver_waker: RefCell<Option<Waker>>,
     /// A keepalive failure found by `tick`, which the driver reports on its next poll.
     keepalive_error: Cell<Option<CloseReason>>,
-    /// Tracked because a TLS stream buffers written data until it is flushed.
+    /// Whether all written data has been flushed. A TLS stream buffers it until then.
     is_flushed: Cell<bool>,
 }
 
@@ -61,12 +61,13 @@ impl<S: ConnectionSide> Shared<S> {
         (self.clock)()
     }
 
-    /// Runs `f` on the side without waking the driver. Use it if there is nothing new to send.
+    /// Runs `f` on the client or server state without waking the driver. Use it if `f` produces nothing to
+    /// send.
     pub(crate) fn with<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
         f(&mut self.side.borrow_mut())
     }
 
-    /// Runs `f` on the side and wakes the driver to send any new output.
+    /// Runs `f` on the client or server state and wakes the driver to send any new output.
     pub(crate) fn update<T>(&self, f: impl FnOnce(&mut S) -> T) -> T {
         let result = self.with(f);
         self.wake();

@@ -96,8 +96,8 @@ impl Drop for Request {
     }
 }
 
-/// Resolves names on the calling thread, within the system resolver's own timeout. Given a timeout, ureq's
-/// resolver starts a thread for every request.
+/// Resolves names on the calling thread, within the system resolver's own timeout. It does not pass on the
+/// request's timeout, because ureq's resolver would then start a thread for every request.
 #[derive(Debug)]
 struct InlineResolver;
 

@@ -164,10 +164,11 @@ impl<T> fmt::Debug for Rows<T> {
     }
 }
 
-/// Reads the parts of a response on demand, each in a job of its own.
+/// Reads a chunked query response on demand. Each part (one chunk of one series) is read by a separate job on
+/// the thread pool.
 struct PartReader {
     parts: Arc<Mutex<SeriesParts>>,
-    /// The read in progress. It outlives a dropped call of `next`.
+    /// The read in progress. It is stored here so that it continues if the future of `next` is dropped.
     pending: Option<Task<Result<Option<Series>, Error>>>,
     request: Request,
 }

@@ -261,8 +261,8 @@ impl<'a> SeriesTable<'a> {
         Some(hash)
     }
 
-    /// Like [`Self::next`], but appends the key to `arena`, in which the previous key starts at offset
-    /// `previous`.
+    /// Appends the next series' key to `arena` and returns its hash. The previous key must start at offset
+    /// `previous` in `arena`.
     #[inline]
     pub(crate) fn next_into(&mut self, arena: &mut Vec<u8>, previous: usize) -> Option<u64> {
         let (hash, shared, rest) = self.next_entry()?;

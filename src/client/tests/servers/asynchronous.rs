@@ -108,7 +108,7 @@ fn dropping_a_future_closes_its_connection() {
         drop(future);
         assert_closed(stream);
     };
-    // More requests than the client has threads: each must free its own.
+    // Make more requests than the client has threads, to check that each cancelled request frees its thread.
     for _ in 0..10 {
         check(start(client.query("SELECT v FROM m").execute()));
         check(start(async { client.query("SELECT v FROM m").rows::<(i64, i64)>().await.map(drop) }));
@@ -147,7 +147,7 @@ fn unread_rows_do_not_block_other_requests() {
         assert_eq!(block_on(rows.next()), Some(Ok((1, 1))));
         (rows, stream)
     };
-    // More results than the client has threads.
+    // Keep more results open than the client has threads.
     for (mut rows, mut stream) in (0..40).map(open).collect::<Vec<_>>() {
         stream.write_all(chunk(2, false).as_bytes()).unwrap();
         drop(stream);
