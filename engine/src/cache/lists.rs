@@ -23,8 +23,8 @@ pub(super) struct RowLists {
 }
 
 impl RowLists {
-    /// Returns the number of lists. This is less than the index's length if the newest series have no rows in
-    /// this generation.
+    /// Returns the number of lists. This is less than the number of series in the active index if the newest
+    /// series have no rows in this generation.
     pub(crate) fn len(&self) -> usize {
         self.len
     }

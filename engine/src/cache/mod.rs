@@ -256,7 +256,7 @@ impl Cache {
         self.versions = Some((min.min(version), max.max(version)));
     }
 
-    /// Returns the version of a row, given by the batch number that follows its values.
+    /// Returns the version of a row, which is looked up by the batch number stored after its values.
     fn version_of(&self, shape: &Shape, mut values: &[u8]) -> Option<Version> {
         for field in &shape.fields {
             values = &values[value_length(values, field.field_type)?..];
@@ -600,8 +600,8 @@ impl Cache {
         removed as u64
     }
 
-    /// Migrates to the empty index `to`, which must have the same shapes, and adds the series that have rows
-    /// to it.
+    /// Switches this generation from index `from` to index `to`, adding to `to` every series that has rows.
+    /// `to` must have the same shapes as `from` and no series.
     pub(crate) fn move_to(&mut self, from: &ActiveIndex, to: &mut ActiveIndex) {
         let mut lists = RowLists::default();
         for (position, list) in self.lists.iter().enumerate() {

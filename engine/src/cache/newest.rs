@@ -110,7 +110,8 @@ pub(crate) fn newest(
     let mut rows = rows.finish();
     let count = rows.len();
     rows.sort_and_deduplicate();
-    // With versions, the last row to arrive for a timestamp is not necessarily the winner.
+    // If versions are tracked, the highest version wins a duplicate timestamp, not the last row to arrive.
+    // This search ignores versions, so it gives up on duplicates.
     let is_reliable =
         !has_merged && rows.len() == count || caches.iter().all(|cache| cache.tracked_versions().is_none());
     is_reliable.then_some(NewestRows { rows, older, rows_scanned: candidates.count })

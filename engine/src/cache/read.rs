@@ -261,8 +261,8 @@ impl Cache {
 
     /// Performs one bounded step of an incremental read.
     ///
-    /// Late runs are moved into order in place. The read restarts if that would move too many rows, or if it
-    /// finds the first overwrite and needs versions to resolve it.
+    /// Rows that arrived late are moved into timestamp order within the buffer. The read restarts if that
+    /// would move too many rows, or if it finds the first overwrite and needs versions to resolve it.
     pub fn read_step(
         &self,
         index: &ActiveIndex,

@@ -318,7 +318,7 @@ impl<'a> Transposer<'a> {
             self.rows.fields.push(field);
             self.rows.columns.len() - 1
         });
-        // The next series may have no versions, so these columns must not be reused.
+        // The next series may have no versions, so set `is_mixed` to prevent these columns from being reused.
         (self.layout.version_column, self.layout.is_mixed) = (Some(at), true);
         let column = &mut self.rows.columns[at];
         column.append_absent(self.rows.times.len() - 1 - column.len());

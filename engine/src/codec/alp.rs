@@ -4,9 +4,10 @@
 //!
 //! The encoder computes `digits = round(v · 10^places)` and the decoder `digits / 10^places`. A value that
 //! does not round-trip exactly is stored separately as an exception. The paper decodes by multiplying with an
-//! inverse power, which needs a second exponent to get the rounding right. Division is correctly rounded, so
-//! every decimal of up to 15 digits round-trips, and memory latency hides its cost. The number of decimal
-//! places is chosen from a sample and remembered per column.
+//! inverse power, which needs a second exponent to get the rounding right. This implementation divides
+//! instead. Division is correctly rounded, so every decimal of up to 15 digits round-trips, and memory
+//! latency hides the cost of dividing. The number of decimal places is chosen from a sample and remembered
+//! per column.
 //!
 //! ALP-RD ("real doubles") handles values that are not decimals. The top 16 or fewer bits of nearby values
 //! usually follow a few patterns, so these left bits are dictionary-encoded. The remaining right bits are

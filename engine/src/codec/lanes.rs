@@ -12,8 +12,8 @@ pub(crate) use avx2::Lanes;
 #[cfg(not(all(target_arch = "x86_64", target_feature = "avx2", target_feature = "fma")))]
 pub(crate) use plain::Lanes;
 
-/// Maps each entry of the `shifts` argument of [`Lanes::with_upper`] to the index of the value that it
-/// applies to.
+/// Maps each entry of the `shifts` argument of [`Lanes::with_upper`] to the index of the value that the entry
+/// applies to. The order matches that of the AVX2 unpack instructions.
 pub(crate) const SHIFT_ORDER: [usize; 8] = [0, 1, 4, 5, 2, 3, 6, 7];
 
 /// Applies `map` to `values` in place, four at a time. The last group is padded with zeros.
@@ -152,8 +152,8 @@ mod avx2 {
                 (_mm256_loadu_si256(shifts.as_ptr().cast()), _mm256_loadu_si256(table.as_ptr().cast()))
             };
             registers!({
-                // The mask proves that shifts are below 32. Without it the compiler emits code for larger
-                // ones.
+                // The mask tells the compiler that all shifts are below 32. Without it, the compiler emits
+                // extra code to handle larger shifts.
                 let shifts = _mm256_and_si256(shifts, _mm256_set1_epi32(31));
                 let ids = _mm256_srlv_epi32(_mm256_set1_epi32(ids as i32), shifts);
                 let entries = _mm256_permutevar8x32_epi32(table, ids);

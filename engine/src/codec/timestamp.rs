@@ -22,8 +22,8 @@ const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;
 const LINEAR: u8 = 3;
 
-/// With at most this many deltas, run-length encoding is chosen without trying the others if runs average
-/// three or more deltas.
+/// If there are at most this many deltas and their runs average three or more, run-length encoding is chosen
+/// without trying the other encodings.
 const FAST_PATH_DELTAS_MAX: usize = 32;
 /// Maximum number of runs. Beyond this, run-length encoding has no meaningful advantage.
 const RUNS_MAX: usize = 64;

@@ -236,8 +236,8 @@ impl<D: Disk> PartialAggregator<'_, D> {
             .collect()
     }
 
-    /// Aggregates an unread block for `calls`. Sets `is_resolved`, which may be empty, for calls that got a
-    /// value.
+    /// Aggregates an unread block for `calls`, and sets `is_resolved[call]` for each call that got a value. A
+    /// caller that does not need these flags passes an empty slice.
     async fn add_block(
         &self,
         state: &mut AggregationState,

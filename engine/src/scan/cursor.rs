@@ -62,7 +62,7 @@ struct CursorInput {
     was_listed: bool,
     /// The unconsumed rows of the most recently read block.
     head: Option<Rows>,
-    /// The deletes that apply to this input's source.
+    /// The tombstones that apply to this series in this input's source.
     masks: Vec<Mask>,
 }
 
@@ -73,7 +73,8 @@ fn directed_time(time: i64, descending: bool) -> i64 {
 }
 
 impl CursorInput {
-    /// Returns the directed time bounds of the next block, or `None` if the input is exhausted.
+    /// Returns the first and last timestamp of the next block, mapped by [`directed_time`], or `None` if the
+    /// input is exhausted.
     fn extent(&self, time: TimeRange, descending: bool) -> Option<(i64, i64)> {
         let (first, last) = if let Some(rows) = &self.head {
             (*rows.times.first()?, *rows.times.last()?)
@@ -216,7 +217,8 @@ impl Cursor {
         }
     }
 
-    /// Returns the input whose next row may come first, and its directed extent.
+    /// Returns the index of the input whose next row may come first, and that input's
+    /// [`CursorInput::extent`].
     fn next_input(&mut self) -> Option<(usize, i64, i64)> {
         let (time, descending) = (self.time, self.descending);
         for input in &mut self.inputs {

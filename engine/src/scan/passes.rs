@@ -33,7 +33,8 @@ const CHUNK_BYTES: u64 = 256;
 /// A pass may use `1 / BUDGET_DIVISOR` of the free budget.
 const BUDGET_DIVISOR: u64 = 2;
 
-/// A position in a tag set's row order: directed time, then series key.
+/// A position in a tag set's row order: directed time, then series key. The directed time is the timestamp,
+/// bitwise inverted in a descending scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Position {
     pub time: i64,

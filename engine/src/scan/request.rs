@@ -51,9 +51,10 @@ pub enum ScanOutput {
     /// in both scan directions. At most `limit` rows are needed per tag set (0 means all). Tags appear as row
     /// values only through `Tag` columns.
     ///
-    /// With `lookahead`, each row is sent at the sort position of the previous row of its series, and the
-    /// first row of every series is sent up front. The coordinator then always knows the next row of each
-    /// series. With a limit, the output includes the successors of the first `limit` rows.
+    /// With `lookahead`, rows are sent ahead of time order: the first row of every series comes first, and
+    /// each later row is sorted by the timestamp of the previous row of its series. The coordinator therefore
+    /// always knows the next row of each series. With a limit, the output also includes the row that follows
+    /// each of the first `limit` rows in its series.
     Rows { limit: u64, lookahead: bool },
     /// Partial aggregates per window. If `window` is `None`, the whole time range is one window.
     Partials { window: Option<Window>, calls: Vec<PartialCall> },
@@ -250,8 +251,8 @@ pub enum SchemaQueryKind {
     Schema,
     /// Series keys.
     Series,
-    /// The keys of the first series in `order`, with one key for each distinct sort key. If `rows` is set,
-    /// series whose rows cannot pass it are skipped.
+    /// The keys of the first `limit` series in `order`, with one key for each distinct sort key. If `rows` is
+    /// set, series whose tags make that row filter false are skipped.
     TopSeries { order: SeriesOrder, rows: Option<Expr> },
     /// The distinct values of these tag keys. The limit applies to each measurement separately.
     TagValues { keys: Vec<Vec<u8>> },

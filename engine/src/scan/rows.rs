@@ -10,7 +10,9 @@
 //!   reading each one when the merge reaches its first row. If their blocks do not all fit in the budget,
 //!   each series buffers part of its block and reads the block again later.
 //!
-//! Rows with equal timestamps are returned in ascending series key order, in both scan directions.
+//! Rows with equal timestamps are returned in ascending series key order, in both scan directions. A
+//! *directed time* is a timestamp, bitwise inverted in a descending scan, so that it always ascends in scan
+//! order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -52,7 +54,7 @@ pub(crate) struct ReadContext<'a, D: Disk> {
 }
 
 impl<D: Disk> ReadContext<'_, D> {
-    /// Splits `rows` into the `first` rows in scan order and the rest.
+    /// Splits `rows` after the first `first` rows in scan order. Returns those rows and the rest.
     fn split_first_rows(&self, rows: Rows, first: usize) -> (Rows, Rows) {
         let at = if self.descending { rows.len() - first } else { first };
         let (before, after) = (rows.slice(0, at), rows.slice(at, rows.len()));
@@ -519,7 +521,7 @@ impl SeriesMerger {
             let Some(chunk) = input.chunk.clone() else {
                 chunk_indexes.remove(&series_index);
                 if let Some(time) = self.load(context, series_index).await? {
-                    // The bound may have been too low, so requeue the series with the row's actual time.
+                    // The heap key was only a lower bound, so requeue the series with the row's actual time.
                     self.heap.push(Reverse((if self.lookahead { bound } else { time }, series_index)));
                 }
                 continue;

@@ -49,8 +49,8 @@ pub(crate) async fn query_schema_from_sources<D: Disk>(
         Some(names) => names.iter().cloned().collect(),
         None => measurement_names(&shards, request.time, &yield_budget).await?,
     };
-    // Apply a filter on the measurement name alone here. This avoids opening other measurements and visiting
-    // every series.
+    // If the filter tests only the measurement name, apply it now. This avoids opening other measurements and
+    // visiting every series.
     let unfiltered;
     let mut request = request;
     if let Some(filter) = &request.series
@@ -271,7 +271,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
     ) -> Result<Vec<Vec<u8>>> {
         let mut top = TopSeries::new(order, rows, self.limit(), &self.budget)?;
         for name in names {
-            // In this order, the series of all remaining measurements sort later.
+            // `SeriesOrder::Tags` sorts by measurement first, so later measurements cannot enter the result.
             if *order == SeriesOrder::Tags && top.is_full() {
                 break;
             }

@@ -28,7 +28,8 @@ pub(crate) struct Runs<'a> {
     range_start: i64,
     times: &'a [i64],
     at: usize,
-    /// The end of the previous window. The next run starts there unless that window is empty.
+    /// The end of the previous window, which is the start of the following one. The next run starts there
+    /// unless the following window has no rows.
     next: Option<i64>,
 }
 
@@ -84,7 +85,7 @@ pub(crate) fn common_window_start(
     end.is_none_or(|end| last < end).then_some(start)
 }
 
-/// Counts the ascending `times` that are less than `end`. The first one must be.
+/// Counts the ascending `times` that are less than `end`. `times[0]` must be less than `end`.
 fn count_below(times: &[i64], end: i64) -> usize {
     if times.last().is_some_and(|last| *last < end) {
         return times.len();

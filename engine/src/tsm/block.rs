@@ -355,8 +355,9 @@ impl BlockEncoder {
         }
     }
 
-    /// Encodes one group. `presence` maps a column index to the column's presence among the group's rows and
-    /// among `from..to`, or to `None` if the column has a value in every row.
+    /// Encodes one group. `presence` takes a column index and returns which rows have a value, in two forms:
+    /// one flag per row of the group, and a bitmap over the rows `from..to`. It returns `None` if the column
+    /// has a value in every row.
     fn encode_group<'p, 'c>(
         &mut self,
         times: &[i64],
@@ -440,8 +441,8 @@ impl BlockEncoder {
 /// A column that has not been assigned to a group yet, with its presence bitmap and value count.
 type UngroupedColumn<'a> = (FieldId, &'a Column, Bitmap, usize);
 
-/// If more than this many sparse columns remain, they are grouped in a single pass. Otherwise finding each
-/// group would scan all of them again.
+/// If more than this many sparse columns remain, they are grouped in a single pass, because finding one group
+/// at a time scans all remaining columns for each group.
 const BULK_GROUPING_COLUMNS_MIN: usize = 16;
 
 /// Returns the values of the rows in `from..to` whose bit is set, densely packed.

@@ -60,7 +60,7 @@ pub(crate) struct PageBuilder {
     shapes: Vec<BlockShape>,
     /// The key of the last finished series.
     key: Vec<u8>,
-    /// Block entries of the current series. `head` is a scratch buffer.
+    /// Block entries of the current series. `head` is a scratch buffer for its block count and data offset.
     blocks: Vec<u8>,
     head: Vec<u8>,
     block_count: u64,

@@ -23,13 +23,13 @@ pub(crate) struct KeySet {
 }
 
 impl KeySet {
-    /// Returns whether both sets have the same series in the same order.
+    /// Returns whether both fingerprints describe the same series in the same order.
     pub(crate) fn equals(&self, other: &Self) -> bool {
         self.count == other.count && self.digest == other.digest
     }
 }
 
-/// Builds a [`KeySet`] from all series of a measurement, in order.
+/// Builds a [`SeriesFingerprint`] from all series of a measurement, in order.
 pub(crate) struct KeySetBuilder {
     hashers: [DefaultHasher; 2],
     first: u32,
@@ -53,8 +53,8 @@ impl KeySetBuilder {
         self.hashers.iter_mut().for_each(|hasher| key.hash(hasher));
     }
 
-    /// Returns `None` if there are no series or they are not contiguous. For example, `m!` sorts between `m`
-    /// and `m,a=1`.
+    /// Returns `None` if there are no series or they are not contiguous. For example, the key of measurement
+    /// `m!` sorts between the keys `m` and `m,a=1`.
     pub(crate) fn finish(self) -> Option<KeySet> {
         let Self { hashers, first, count, has_gap } = self;
         (count > 0 && !has_gap).then(|| KeySet {

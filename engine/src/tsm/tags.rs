@@ -27,7 +27,8 @@ use crate::postings;
 /// the first out-of-order value, that tag key switches to a hash table.
 #[derive(Default)]
 pub(crate) struct TagBuilder {
-    /// Indexed by measurement and then by tag key plus 1. Index 0 lists all series of the measurement.
+    /// The postings of each tag key, indexed by measurement and then by tag key plus 1. Index 0 lists all
+    /// series of the measurement.
     columns: Vec<Vec<ValuePostings>>,
     hasher: hashbrown::DefaultHashBuilder,
     /// Total memory usage of `columns`.

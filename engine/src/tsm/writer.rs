@@ -70,7 +70,8 @@ pub struct TsmWriter<D: Disk> {
     last_time: i64,
     meta: FileMeta,
     write_through: Option<WriteThrough>,
-    /// Set as long as every series written so far has the same position in the source file.
+    /// The compaction input whose tag pages may be copied. Set as long as every series written so far has the
+    /// same position in that file.
     tag_source: Option<ReusableTagPages<D>>,
     /// The current series' position in the tag source, if it occurs there.
     source_position: Option<u32>,
@@ -92,7 +93,8 @@ impl WriteThrough {
     fn cache_page(&self, bytes: &[u8], offset: u64) {
         self.cache.put_written(self.file, offset, || {
             let page = IndexPage::new(bytes.to_vec(), offset).ok()?;
-            // A page with only inline blocks holds bulk data of many short series, so it is not cached.
+            // A page with only inline blocks holds the data of many short series, which would crowd out other
+            // entries, so it is not cached.
             page.has_external_data().then(|| CacheEntry::Page(Rc::new(page)))
         });
     }
@@ -110,7 +112,7 @@ impl<D: Disk> TsmWriter<D> {
     /// Creates a temporary file that [`Self::finish`] renames to `path`. The directory must exist.
     pub async fn create(disk: &D, path: &str, temperature: Temperature) -> Result<Self> {
         let temporary = temporary_path(path);
-        // A leftover file with the same name could be longer than the new contents.
+        // Remove or truncate any leftover temporary file, because it could be longer than the new contents.
         let removed = disk.remove_file(&temporary).await;
         let removal_failed = removed.is_err();
         ignore_failed_removal(removed)?;

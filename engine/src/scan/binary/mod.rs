@@ -10,7 +10,8 @@ use crate::model::column_binary::{put_numbers, take_numbers};
 use crate::model::{Column, FieldType, ShardRef, Window};
 use crate::{binary_enum, binary_struct};
 
-/// Expressions nested deeper than this are rejected as malformed. The limit for statements is lower.
+/// Expressions nested deeper than this are rejected as malformed. The nesting limit for InfluxQL statements
+/// is lower, so valid queries never reach this one.
 const EXPR_DEPTH_MAX: u32 = 256;
 
 binary_struct!(Window { every, offset });

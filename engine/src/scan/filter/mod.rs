@@ -298,7 +298,8 @@ impl Node {
             Self::Field(at) => {
                 columns.get(*at).copied().flatten().map_or(Operand::Absent, Operand::from_column)
             }
-            // Tags remain only if `for_series` was skipped. Treat them as missing.
+            // Tags remain only if `for_series` was skipped. Treat them as missing tags, which are empty
+            // strings.
             Self::Tag(_) => Operand::Constant(Cow::Owned(Value::String(Vec::new()))),
             Self::Time => Operand::from_times(times),
             Self::Constant(Some(value)) => Operand::Constant(Cow::Borrowed(value)),

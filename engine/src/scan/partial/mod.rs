@@ -145,8 +145,8 @@ impl PartialTable {
         }
     }
 
-    /// Adds a precomputed sum that follows this module's rules. Ignores a sum whose type differs from the
-    /// column's.
+    /// Adds a precomputed sum, which must have been computed as the module documentation describes. Ignores a
+    /// sum whose type differs from the column's.
     pub(crate) fn add_sum(&mut self, slot: usize, call: usize, sum: &Value) {
         match (&mut self.states[call], sum) {
             (State::SumFloat(totals), Value::Float(sum)) => totals.add(slot, |current| current + sum),

@@ -31,7 +31,7 @@ impl<D: Disk> Sources<D> {
             Block { time_min, time_max, rows, source, data: body }
         };
         let (newest, oldest) = match hint {
-            // The shortcut to the newest rows ignores versions, so it cannot be used here.
+            // `CacheView::newest` ignores versions, so it cannot be used when versions decide overwrites.
             Some(LimitHint { descending: true, .. }) if self.has_versions => (None, None),
             Some(LimitHint { rows, descending: true }) => (cache.newest(position, time, fields, rows), None),
             Some(LimitHint { rows, .. }) if !is_too_large(rows) => {

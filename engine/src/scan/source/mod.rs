@@ -32,7 +32,8 @@ use crate::tsm::{
 
 pub(crate) use self::series::SeriesStream;
 
-/// Returns the deletes that apply to a series in one file, given the series key.
+/// Looks up the tombstones that apply to a series in one file, given the series key. Each is returned as a
+/// [`Mask`], which describes the deleted rows.
 pub type Masks = Rc<dyn Fn(&[u8]) -> Vec<Mask>>;
 
 /// The sources of one shard. Cheap to clone.
@@ -163,8 +164,8 @@ enum BlockData {
     /// Cache rows within the block's time range, which are copied only when the block is read.
     CachedLazy { position: SeriesPosition },
     File {
-        /// The listed blocks of the occurrence. This block is at index `at`, and those before `end` will also
-        /// be needed.
+        /// The listed blocks of the series in this file. This block is at index `at`. The blocks after it, up
+        /// to `end`, will also be needed and may be prefetched.
         entries: Rc<[BlockEntry]>,
         at: u32,
         end: u32,
@@ -180,7 +181,7 @@ pub(crate) struct LimitHint {
     pub descending: bool,
 }
 
-/// The blocks of an occurrence in time order, and the deletes that apply to its source.
+/// The blocks of a series in one source, in time order, and the tombstones that apply to them.
 #[derive(Default)]
 pub(crate) struct BlockListing {
     pub blocks: Vec<Block>,
@@ -291,7 +292,8 @@ impl<D: Disk> Sources<D> {
         let matcher = TagMatcher::optional(filter)?;
         let mut inputs: Vec<SeriesInput<D>> = self.sources.iter().map(|_| SeriesInput::End).collect();
         let mut mirrors: Vec<Vec<MirrorFile>> = vec![Vec::new(); self.sources.len()];
-        // The files whose keys are scanned, and their key sets.
+        // The source index and series fingerprint of each file whose keys are scanned. A later file with the
+        // same fingerprint becomes a *mirror* of that file and is not scanned.
         let mut scanned: Vec<(usize, KeySet)> = Vec::new();
         for at in self.access_order(access) {
             let file = match &self.sources[at] {
@@ -318,8 +320,8 @@ impl<D: Disk> Sources<D> {
                 None => SeriesInput::all_series(file, &self.measurement, set),
                 Some(positions) => SeriesInput::Selected { positions, next: 0, keys: VecDeque::new() },
             };
-            // Scanning the keys also finds the blocks. If all blocks are needed, scanning each file is
-            // cheaper than one lookup per series, so the file gets no mirrors.
+            // Scanning a file's keys also finds its blocks, whereas a mirror needs one lookup per series. If
+            // all blocks are needed, scanning every file is cheaper, so this file gets no mirrors.
             if let Some(set) = set
                 && (access != AccessPattern::All || matches!(inputs[at], SeriesInput::Selected { .. }))
             {

@@ -1,8 +1,9 @@
 //! Determines which series and fields still have values in files with tombstones.
 //!
-//! The result must be exact. Field types are released when a measurement loses its last series, and listing a
-//! type that has no values would hide values of a lower-precedence type from queries. A block is therefore
-//! read whenever its time bounds do not show whether any row remains.
+//! The result must be exact. When a measurement loses its last series, its fields can be written again with
+//! other types. If a field is listed with several types, queries read it as the one with the highest
+//! precedence, so listing a fully deleted type could hide the remaining values. A block is therefore read
+//! whenever its time bounds do not show whether any row remains.
 
 use std::collections::BTreeSet;
 

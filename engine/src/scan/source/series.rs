@@ -1,8 +1,9 @@
 //! Merges the series of all sources into one stream in key order, with each series' locations. A *source* is
 //! a TSM file or a shard's cache.
 //!
-//! If several files are known to have the same series of the measurement (the same [`KeySet`]), only one of
-//! them is scanned. The others are its *mirrors*, whose positions are computed from the scanned file's.
+//! If several files are known to have the same series of the measurement (the same [`SeriesFingerprint`]),
+//! only one of them is scanned. The others are its *mirrors*. A series' position in a mirror is computed from
+//! its position in the scanned file.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter;
@@ -60,7 +61,7 @@ pub(super) enum SeriesInput<D: Disk> {
         untagged_key: Option<Vec<u8>>,
         /// The measurement followed by a comma, which is the prefix of all other keys.
         prefix: Vec<u8>,
-        /// Computes the file's key set during the scan, if it is not known yet.
+        /// Computes the file's series fingerprint during the scan, if it is not known yet.
         key_set_builder: Option<Box<KeySetBuilder>>,
     },
     /// Series selected through the postings. Their keys are read in batches.

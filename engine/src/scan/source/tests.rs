@@ -109,7 +109,7 @@ proptest! {
             for access_pattern in [Newest, Newest, Oldest, All] {
                 let actual = collect_series(&sources, filter.as_ref(), access_pattern).await;
                 prop_assert_eq!(&actual, &expected, "{:?}", access_pattern);
-                // An unfiltered scan records each file's key set for the next iteration.
+                // An unfiltered scan caches each file's series fingerprint for the next iteration.
                 collect_series(&sources, None, access_pattern).await;
             }
             Ok(())

@@ -1,4 +1,4 @@
-//! Tests lookahead mode, in which each row is sent at the sort position of the previous row of its series.
+//! Tests lookahead mode, in which each row is sorted by the timestamp of the previous row of its series.
 
 use super::*;
 

@@ -180,7 +180,7 @@ async fn build_shards_with_block_rows(steps: &[Step], block_rows: usize) -> Vec<
     for (number, part) in [0..SHARD_SPLIT, SHARD_SPLIT..i64::MAX].into_iter().enumerate() {
         let mut cached: Vec<Write> = Vec::new();
         let mut files: Vec<TsmReader<SimDisk>> = Vec::new();
-        // Each delete has a host index, a time range, and the number of files that it masks.
+        // Each delete has a host index, a time range, and the number of earlier files, to which it applies.
         let mut deletes: Vec<(usize, TimeRange, usize)> = Vec::new();
         for step in steps {
             if let Step::Write(write) = step {
