@@ -14,8 +14,9 @@ pub(crate) const COMMIT_BYTES_MAX: usize = 4 << 20;
 /// Maximum row bytes in one shard's cache generation, because row addresses are 32 bits.
 pub(crate) const CACHE_GENERATION_BYTES_MAX: u64 = 3 << 30;
 
-/// Maximum bytes of batches waiting to be applied to a core's caches. They expand up to twelvefold if every
-/// row has a different series, and half of a generation is reserved for them.
+/// Maximum bytes of batches waiting to be applied to a core's caches. In the cache, a batch takes up to 12
+/// times its size if every row has a different series. The limit ensures that the result fits in half of a
+/// generation.
 pub(crate) const BACKLOG_BYTES_MAX: u64 = CACHE_GENERATION_BYTES_MAX / 24;
 
 /// Maximum cells (rows × columns) in a chunk of more than one row: 2 MB. Columns reserve a slot for every

@@ -6,8 +6,8 @@
 //! 1. The series of all inputs are visited in key order.
 //! 2. A series with one small block per file takes the fast path in `small.rs`. Otherwise its blocks are
 //!    processed in order of start time. A block is copied without decoding if it overlaps no other block or
-//!    tombstone and is nearly half full or more. A smaller block is also copied if it has no small neighbor
-//!    to be merged with.
+//!    tombstone and has at least [`COPY_ROWS_MIN`] rows. A smaller block is also copied if it has no small
+//!    neighbor to be merged with.
 //! 3. All other blocks are decoded and buffered. Buffered rows before the start of the next block are final.
 //!    For equal timestamps, the field from the later file wins, or the higher version if the rows have
 //!    versions. Final rows are written as full blocks, which coalesces small blocks.
@@ -49,8 +49,8 @@ const READ_AHEAD_BYTES_MIN: u64 = 32 << 10;
 /// The read-ahead of all files and the buffered rows may each use 1/N of the pool.
 const READ_AHEAD_POOL_DIVISOR: u64 = 4;
 const BUFFERED_POOL_DIVISOR: u64 = 4;
-/// Blocks with fewer rows are merged with their neighbors. The value is below half a block, so that the
-/// blocks of a snapshot triggered at an average of half a block per series can be copied.
+/// Blocks with fewer rows are merged with their neighbors. A snapshot may start when the series average half
+/// a block of rows, so the value is below half a block to let most of that snapshot's blocks be copied.
 const COPY_ROWS_MIN: u32 = BLOCK_ROWS_MAX as u32 / 8 * 3;
 /// The cost of merging a small series, excluding its values, in yield budget units.
 const SMALL_SERIES_WORK: u64 = 800;
@@ -96,13 +96,15 @@ pub(crate) struct Merge<D: Disk> {
     /// An optional input that is newer than all files.
     cache: Option<CacheInput>,
     writer: TsmWriter<D>,
-    /// Index of the input whose tag pages can be reused, provided that it contains every output series.
+    /// Index of the input whose tag index pages the output can reuse. The writer reuses them only if that
+    /// input contains every output series.
     tag_source: Option<usize>,
     tombstones: Rc<Vec<Rc<Tombstone>>>,
     version_filter: VersionFilter,
     /// True if rows may have versions.
     has_versions: bool,
-    /// True if the output uses the cold encodings. Blocks from files that do not are then re-encoded.
+    /// True if the output uses the cold encodings, which are slower but compress better. Input blocks with
+    /// other encodings are then re-encoded.
     is_cold: bool,
     read_ahead_bytes: u64,
     buffered_bytes_max: u64,

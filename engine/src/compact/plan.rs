@@ -30,7 +30,8 @@ pub(crate) const TOMBSTONES_MAX: usize = 64;
 pub(crate) struct FileSummary {
     pub level: u8,
     pub bytes: u64,
-    /// The number of tombstones that mask the file, plus one if its versions are obsolete.
+    /// The number of tombstones that mask the file, plus one if it stores row versions that are no longer
+    /// needed. A rewrite removes both.
     pub tombstones: usize,
 }
 

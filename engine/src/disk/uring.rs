@@ -157,10 +157,11 @@ impl UringDisk {
 
     /// Ensures that glommio does not poll the device of `dir` for completions.
     ///
-    /// glommio decides once per device, by reading the first file that it opens there. It mistakes EOF on an
-    /// empty file for success, after which every read fails on a device that cannot be polled. Where polling
-    /// does work, the core spins while an operation is in flight. To prevent both, this first opens an
-    /// unnamed, write-only file, which glommio cannot read.
+    /// glommio decides once per device whether to poll, by attempting a polled read of the first file that it
+    /// opens there. It mistakes EOF on an empty file for success, after which every read fails on a device
+    /// that cannot be polled. Where polling does work, the core spins while an operation is in flight. To
+    /// prevent both problems, this method first opens an unnamed, write-only file. glommio's test read of
+    /// that file fails, so it disables polling for the device.
     async fn disable_polling(&self, dir: &Path) -> Result<()> {
         if self.unpolled.borrow().dirs.contains(dir) {
             return Ok(());
@@ -418,8 +419,8 @@ async fn proc_directory() -> PathBuf {
 /// Waits until no write through another descriptor can still reach this file.
 ///
 /// A killed process's writes can complete after it exits. After a quick restart, they could overwrite newer
-/// data. The lock prevents this because it belongs to the open file description, which an in-flight write
-/// keeps alive.
+/// data. An exclusive `flock` prevents this because the lock belongs to the open file description, which an
+/// in-flight write keeps alive.
 async fn acquire_write_lock(handle: &Handle, path: &Path) -> Result<()> {
     let descriptor = handle.descriptor();
     let started = Instant::now();

@@ -331,12 +331,14 @@ impl ActiveIndex {
         Some(position)
     }
 
-    /// Records that a series has rows. Returns true if it may have had none before.
+    /// Records that a series has rows. Returns true if this is its first row since the index was created or
+    /// the marks were cleared.
     pub(crate) fn mark_series_seen(&mut self, position: SeriesPosition) -> bool {
         set_bit(&mut self.series_seen, position)
     }
 
-    /// Records that a shape has rows. Returns true if it may have had none before.
+    /// Records that a shape has rows. Returns true if this is its first row since the index was created or
+    /// the marks were cleared.
     pub(crate) fn mark_shape_seen(&mut self, position: ShapePosition) -> bool {
         set_bit(&mut self.shapes_seen, position)
     }

@@ -4,8 +4,9 @@
 //! [`active`]. All other series are found through the indexes of the TSM files. A write never reads a file,
 //! so a "new" series is simply one that is not active.
 //!
-//! [`fields`] caches field types, one core per shard group (the field type authority) assigns them, and
-//! [`tag_filter`] evaluates tag conditions against series keys.
+//! The *field type authority* is the core that decides a shard group's field types (`type_authority`), and
+//! [`fields`] caches its decisions on every core. [`tag_filter`] evaluates tag conditions against series
+//! keys.
 
 pub mod active;
 pub mod fields;

@@ -36,7 +36,7 @@ pub(crate) struct Slots {
 }
 
 impl Slots {
-    /// Creates an empty table that is expected to grow to `expected` entries.
+    /// Creates an empty table that is expected to grow to `expected_len` entries.
     pub(crate) fn with_expected_len(expected_len: usize) -> Self {
         Self { expected_len, ..Self::default() }
     }

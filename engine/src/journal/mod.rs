@@ -11,8 +11,8 @@
 //! Invariants:
 //! 1. A block that holds acknowledged data is never rewritten while its segment is live.
 //! 2. A segment's directory entry is durable before its first record is written.
-//! 3. After a failed write or sync, the journal is read-only. Only a full disk can be retried, in a new
-//!    segment.
+//! 3. After a failed write or sync, the journal is read-only. The exception is a full disk, after which the
+//!    append can be retried in a new segment.
 //! 4. Segments are released oldest first, so a gap in the sequence always means corruption.
 
 mod record;
@@ -68,7 +68,7 @@ impl JournalOptions {
             is_preallocated: true,
             spare_segments_max: 2,
             // LZ4 shrinks a batch of TSBS points to a third, but costs 0.15 to 0.22 us of CPU per point,
-            // against 0.03 for the rest of an append. Few disks are slow enough to benefit.
+            // while the rest of an append costs 0.03 us. Few disks are slow enough to benefit.
             compression: Compression::Never,
             free_bytes_min: 32 * 1024 * 1024,
         }

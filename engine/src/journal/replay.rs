@@ -26,8 +26,9 @@ use crate::error::{Error, Result};
 /// The read size used after reading a whole segment fails. It bounds the data lost to one bad sector.
 const FALLBACK_READ_BYTES: usize = 64 * 1024;
 
-/// The number of segments prefetched while the current one is applied. Loading a segment takes about ten
-/// steps and advances one step per applied record, and a segment may not have more records than that.
+/// The number of segments prefetched while the current one is applied. A prefetch is polled once per applied
+/// record and needs about ten polls. A segment may hold fewer records than that, so prefetching only one
+/// would not be enough.
 const PREFETCH_SEGMENTS: usize = 2;
 
 /// The maximum number of corruptions reported individually. Further ones are only counted.
@@ -332,7 +333,8 @@ impl<D: Disk> Replay<D> {
         Ok((journal, self.report))
     }
 
-    /// Returns the first sequence of the next segment.
+    /// Returns the exclusive end of the current segment's sequences, which is the first sequence of the next
+    /// segment, or `u64::MAX` if there is none.
     fn sequence_end(&self) -> u64 {
         self.segments.get(self.position + 1).map_or(u64::MAX, |next| next.id.first_sequence)
     }
@@ -392,7 +394,8 @@ impl<D: Disk> Replay<D> {
                 self.expected_sequence = sequence_end;
             }
         } else if unreadable_blocks > 0 {
-            // Skip their sequences, so that the records are valid again if they become readable.
+            // Each unreadable block may hold a record. Do not reuse those sequences, so that the records are
+            // valid again if the blocks become readable.
             let lost = self.expected_sequence..self.expected_sequence + unreadable_blocks.max(1) as u64;
             self.expected_sequence = lost.end;
             self.record_corruption(at, lost, "failed to read the data from disk");

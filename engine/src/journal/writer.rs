@@ -1,4 +1,8 @@
 //! The journal writer: appends, segment rollover, snapshots and the release of old segments.
+//!
+//! Each segment has a unique, increasing *epoch*. A *spare* is a preallocated file that is ready to become
+//! the next segment. A *snapshot* is a segment that replaces all earlier records. A *marker* is an empty
+//! record which proves that the records before it are durable.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -35,7 +39,7 @@ struct State<F> {
     /// All live segments but the active one, oldest first.
     sealed: VecDeque<Segment>,
     active: Option<ActiveSegment<F>>,
-    /// Replaced by a snapshot, not yet removed.
+    /// Segments that a snapshot has replaced and that are not yet removed.
     superseded: Vec<Segment>,
     /// The last epoch of each spare file.
     spares: Vec<u64>,
@@ -389,7 +393,8 @@ impl<D: Disk> Journal<D> {
             Some(active) => {
                 let end = match active.is_growing {
                     false => active.segment.file_bytes,
-                    // An idle WAL's empty segment was created without checking for free space.
+                    // An idle WAL's empty segment was created without checking for free space. Treat it as
+                    // full, so that the append creates a new segment and performs the check.
                     true if active.offset == 0
                         && self.options.is_preallocated
                         && !active.is_space_checked =>

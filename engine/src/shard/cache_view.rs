@@ -125,8 +125,8 @@ impl CacheView {
         {
             return self.read_sync(position, selection);
         }
-        // Start reading every generation before the first yield, so that a concurrent delete affects none of
-        // them.
+        // Start reading every generation before the first yield. Otherwise a concurrent delete could affect
+        // one generation but not the other.
         let begin = |cache: &Rc<RefCell<Cache>>| {
             let mut rows = RowBuffer::default();
             let cursor = cache.borrow().begin_reading(&self.index.borrow(), position, selection, &mut rows);
@@ -305,7 +305,7 @@ impl CacheView {
     }
 }
 
-/// Appends `later` to `all`, without copying if `all` is empty.
+/// Appends `later` to `merged`, without copying if `merged` is empty.
 fn append_rows(merged: &mut Rows, later: Rows) {
     if merged.is_empty() {
         *merged = later;
@@ -316,8 +316,9 @@ fn append_rows(merged: &mut Rows, later: Rows) {
 
 /// Appends rows of the hot generation to those of the sealed one.
 ///
-/// If versions were not requested, all hot rows are newer. Versions are then stripped from both sides,
-/// because only a generation with out-of-order rows would have returned any.
+/// If versions were not requested, all hot rows are newer than the sealed ones. Versions are then stripped
+/// from both sides, because a generation with out-of-order rows returns them even when they were not
+/// requested.
 fn append_newer(rows: &mut Rows, mut newer: Rows, selection: ReadSelection<'_>) {
     if !selection.with_versions {
         [&mut *rows, &mut newer]

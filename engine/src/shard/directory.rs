@@ -6,7 +6,7 @@
 //!     000000000.tsm.<16 hex digits>  a file being received
 //!     000000007.tsm.orphan-<n>       a finished file that was found without any manifest
 //!
-//! The engine did not create any other file, and never removes one.
+//! Files with other names were not created by the engine, which never removes them.
 
 use crate::compact::file::{SUFFIX, file_name};
 use crate::compact::manifest::Manifest;

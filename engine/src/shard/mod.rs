@@ -38,8 +38,8 @@ use crate::tsm::BlockCache;
 pub use self::cache_view::CacheView;
 pub(crate) use self::directory::remove_directory;
 
-/// The index is shrunk only if the hot generation has at most this many series, because they are moved
-/// without yielding.
+/// The index is shrunk only if the hot generation has at most this many series, because shrinking moves them
+/// all to a new index without yielding.
 const MOVED_SERIES_MAX: u64 = 20_000;
 
 /// A shard owned by this core.
@@ -162,7 +162,8 @@ impl<D: Disk> FileSet<D> {
         cache: &Rc<BlockCache>,
     ) -> Result<Self> {
         if manifest.files.iter().all(|file| file.versions.is_none()) {
-            // Floors only matter when some file has versions.
+            // A file's `floor` is the lower bound for the versions that it omits, which only matters when
+            // some file stores versions.
             manifest.files.iter_mut().for_each(|file| file.floor = (0, 0));
         }
         let files = manifest
@@ -190,7 +191,8 @@ impl<D: Disk> FileSet<D> {
         }
     }
 
-    /// Returns the compaction planner's input. Versions below `watermark` are obsolete.
+    /// Returns the compaction planner's input. Row versions below `watermark` are no longer needed. A file
+    /// that still stores some counts as having one more tombstone, so that the planner rewrites it.
     pub(crate) fn summaries(&self, watermark: Version) -> Vec<FileSummary> {
         let masks = |id| self.tombstones.iter().filter(move |tombstone| tombstone.masks_file(id)).count();
         let files = self.manifest.files.iter();
@@ -379,8 +381,8 @@ impl<D: Disk> Shard<D> {
         let late_window = self.late_window.get();
         let is_late = |time| late_window.is_some_and(|late_window: LateWindow| time <= late_window.time);
         let mut inserted = hot.insert_filtered(batch, positions, |time| !is_late(time));
-        // Each generation starts empty, so a series that is new to it usually has rows in files already. Only
-        // the index knows whether it is new to the shard.
+        // Each generation starts empty, so a series that is new to the generation usually has rows in files
+        // already. Only the index knows whether the series is new to the shard.
         let mut is_new = false;
         let mut mark_seen = |FirstSeen { series, shapes }| {
             series.into_iter().for_each(|position| is_new |= index.mark_series_seen(position));
@@ -479,7 +481,8 @@ impl<D: Disk> Shard<D> {
     }
 
     /// Seals the hot generation and starts a new one, unless a sealed generation already exists. The sealed
-    /// generation accepts no more rows. `partial_record` is attributed to the new generation.
+    /// generation accepts no more rows. `partial_record` is attributed to the new generation, so that the
+    /// snapshot does not mark that WAL record as flushed.
     pub(crate) fn seal(&self, partial_record: Option<PartialRecord>) {
         self.begin_generation(partial_record);
         self.late_window.set(None);
@@ -491,7 +494,8 @@ impl<D: Disk> Shard<D> {
     /// Cores parse requests concurrently, so a request can overtake an earlier one. If the late rows went to
     /// the next file, compaction would have to re-encode the overlapping blocks of both files.
     ///
-    /// The WAL entries of late rows are attributed to the new generation, which holds their other rows.
+    /// A late batch may be split between the two generations. Its WAL entry is attributed to the new one, so
+    /// that the entry is retained until all of its rows are in files.
     pub(crate) fn seal_with_late_window(&self, partial_record: Option<PartialRecord>) {
         self.flush_reorder_buffer();
         let newest = self.cache.borrow().hot.borrow().time_range().end.saturating_sub(1);

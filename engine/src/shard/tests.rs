@@ -100,8 +100,8 @@ fn series_and_fields_are_new_once_and_again_after_delete() {
     assert!(!is_new(b"a", b"f"));
     assert!(is_new(b"b", b"f"), "a delete must reset all series");
 
-    // Rewriting the rows that survive a delete must not report the series as added, because positions may
-    // change before the next insert.
+    // A delete reinserts the surviving rows of a series. That must not report the series as first seen,
+    // because index positions may change before the next insert collects the report.
     let row_at = |time| {
         let (key, mut builder) = (SeriesKey::build(b"m", &[(b"t", b"c")]), BatchBuilder::new());
         let (series, fields) = (builder.add_series(key.hash(), &key.0), [(FieldType::Integer, &b"f"[..])]);

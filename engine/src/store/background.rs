@@ -159,7 +159,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns whether to delay the snapshot of a sealed generation by a few batches, so that it can include
-    /// late rows or omit row versions.
+    /// late rows, or so that the replication watermark passes its rows and the file need not store their
+    /// versions.
     fn should_delay_snapshot(&self, shard: &Shard<D>) -> bool {
         let (bytes, bytes_max) = (self.0.cache_size.get().row_bytes, self.cached_bytes_max());
         let waits_for_late = shard.accepts_late_rows() && bytes < bytes_max.saturating_add(bytes_max / 8);

@@ -25,7 +25,8 @@ const EARLY_SNAPSHOT_BYTES: u64 = 1 << 20;
 /// [`EARLY_SNAPSHOT_BYTES`] of rows.
 const EARLY_COMPACTION_BYTES: u64 = 64 << 10;
 /// When the WAL has more live segments than this, the shard that pins the oldest one gets an early snapshot.
-/// Each record occupies at least one disk block, so a slow client fills the WAL long before the cache.
+/// Each record occupies at least one disk block, so a client that sends small writes fills the WAL long
+/// before it fills the cache.
 const EARLY_SNAPSHOT_WAL_SEGMENTS: u64 = 2;
 
 impl<D: Disk> Store<D> {

@@ -1,10 +1,10 @@
 //! Compacts a cold shard's cache and files directly into one file.
 //!
-//! When a shard has many series with few rows each, both the snapshot and the compaction that follows it
-//! seconds later cost time per series. For a cold shard the two are combined by treating the sealed
-//! generation as the newest compaction input. The whole operation holds `shard_files_lock` so that no delete
-//! can interleave, which is why its size is bounded. If the files are corrupt or memory is short, it falls
-//! back to an ordinary snapshot.
+//! When a shard has many series with few rows each, the cost of a snapshot is dominated by per-series work,
+//! and the compaction that follows seconds later repeats that work. For a cold shard the two are combined by
+//! treating the sealed cache generation as the newest compaction input. The whole operation holds
+//! `shard_files_lock` so that no delete can interleave. Because that blocks deletes, only small shards
+//! qualify. If the files are corrupt or memory is short, the store falls back to an ordinary snapshot.
 
 use std::rc::Rc;
 

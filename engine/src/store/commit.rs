@@ -89,8 +89,9 @@ impl<D: Disk> Store<D> {
         Ok(outcomes)
     }
 
-    /// Removes the rows with a type conflict before the batch is logged. This is the only type check: the
-    /// registered types may change before a replay, and must not decide again which rows were acknowledged.
+    /// Removes the rows with a type conflict before the batch is logged. The check must precede logging
+    /// because the registered types may change before a replay, which could then reject rows that were
+    /// acknowledged.
     fn remove_type_conflicts(&self, write: &mut ShardWrite) -> WriteOutcome {
         let type_check = self.0.fields.borrow().remove_conflicts(write.group, &mut write.batch);
         if type_check.rejected_rows > 0 {

@@ -9,13 +9,14 @@
 //! 3. A new manifest is written for each shard whose files may contain matching rows. Files without matching
 //!    series get no tombstone.
 //!
-//! Cached rows are newer than rows in files. Removing them after the files are masked ensures that a reader
-//! never sees an older value of a point, even if a step fails.
+//! Cached rows are newer than rows in files, so removing a cached row first could expose an older value of
+//! the same point. Masking the files first prevents that, even if a later step fails.
 //!
 //! If the WAL append fails, the delete has no effect. If a manifest write fails, the tombstone stays in
 //! effect until a restart, and the shard's next manifest includes it. If the process is killed between the
-//! steps, the delete was not acknowledged, and replay applies it to both caches and files. Replay never
-//! deletes too much, because later writes that had reached the files are replayed again after the delete.
+//! steps, the delete was not acknowledged, and replay applies it to both caches and files. The replayed
+//! delete may mask later writes that had already reached the files, but those writes follow it in the WAL, so
+//! replay restores them.
 
 use std::rc::Rc;
 
@@ -67,8 +68,9 @@ impl<D: Disk> Store<D> {
             false => inner.shards.borrow().get(&shard.shard).cloned(),
         };
         let shards: Vec<_> = shards.iter().filter_map(find).collect();
-        // Include shards with an empty cache if they still need a snapshot. After a partly applied record,
-        // replay restores rows that are already in files.
+        // Include shards with an empty cache if they still need a snapshot. If a snapshot was taken in the
+        // middle of a WAL record, replay applies that whole record again, so the delete must be logged after
+        // it.
         let shards_to_log: Vec<_> =
             shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;

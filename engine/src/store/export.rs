@@ -45,8 +45,8 @@ impl<D: Disk> Store<D> {
         let file_set = self.flush_shard(&shard).await?;
         self.pin_export(&shard, false, Rc::clone(&file_set.files), now_ns);
         let mut manifest = (*file_set.manifest).clone();
-        // Rows that arrived during the flush are not in the files, even though the watermark may have passed
-        // them.
+        // Rows that arrived during the flush are not in the files, even if their versions are below the
+        // store's watermark. The exported watermark must therefore not exceed those versions.
         self.record_settled(&mut manifest, self.settled_version(&shard, true));
         Ok(manifest.to_bytes())
     }

@@ -140,13 +140,13 @@ impl<D: Disk> Store<D> {
     /// been uploaded under their IDs on the source and verified.
     ///
     /// The source is authoritative up to its watermark. Local rows older than that are deleted, because this
-    /// node was not an owner and may have missed deletes. Later deletes recorded by the source are also
-    /// applied to local rows. Local deletes newer than the source's watermark are applied to the imported
-    /// files.
+    /// node was not an owner and may have missed deletes. The source's deletes that are newer than its
+    /// watermark are also applied to local rows. Local deletes newer than the source's watermark are applied
+    /// to the imported files.
     ///
-    /// `replayed` holds the [`replay_position`](Self::replay_position) of every core. If the shard was on
-    /// this node before, the WALs may still contain its old writes and deletes, and the manifest that
-    /// excluded them from replay is gone.
+    /// `replayed` holds the [`replay_position`](Self::replay_position) of every core, and is stored in the
+    /// manifest so that replay skips earlier entries. If the shard was on this node before, the WALs may
+    /// still contain its old writes and deletes, and the manifest that excluded them from replay is gone.
     pub async fn import_replica(
         &self,
         shard: ShardRef,
@@ -213,8 +213,8 @@ impl<D: Disk> Store<D> {
     /// [`export_versions`](Self::export_versions) on another node. The file must have been uploaded under its
     /// ID on the source and verified.
     ///
-    /// All values in the file have versions, as do all local values from the same period, so the higher
-    /// version wins. Later local deletes are applied to the file.
+    /// All values in the file have versions, as do all local values in the same version range, so the higher
+    /// version wins. Local deletes newer than the file's lowest version are applied to the file.
     pub async fn import_versions(&self, shard: ShardRef, source_manifest: &Manifest) -> Result<()> {
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         let _guard = inner.shard_files_lock.lock().await;

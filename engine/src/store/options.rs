@@ -61,7 +61,8 @@ pub struct StoreOptions {
     /// Time between the end of one scrub and the start of the next. Zero disables scrubbing.
     pub scrub_interval_ns: u64,
     /// The initial replication watermark; see [`Store::set_watermark`](super::Store::set_watermark). Must be
-    /// 0 if the WALs may contain writes from other nodes, because those can be older than any other value.
+    /// 0 if the WALs may contain writes from other nodes, because the versions of those writes may be below
+    /// any higher watermark.
     pub watermark: u64,
 }
 

@@ -1,9 +1,9 @@
 //! Replays WAL entries that are not yet in TSM files at startup. When possible, applying them is deferred
 //! until the core accepts writes (see backlog.rs).
 //!
-//! The core's own WAL is replayed first, followed by the WALs of cores that no longer exist. This order is
-//! safe because entries adopted from such a WAL before a crash are already in files, as recorded in the
-//! manifest.
+//! The core's own WAL is replayed first, followed by the *orphaned* WALs of cores that no longer exist. This
+//! order is safe even if an earlier startup replayed an orphaned WAL and crashed before removing it: that
+//! startup wrote the entries to TSM files and recorded this in the manifests, so they are skipped.
 //!
 //! Entries for shards that belong to other cores, or that the cluster metadata does not list yet, are
 //! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].

@@ -33,8 +33,7 @@ use crate::error::Result;
 use crate::model::{Batch, BatchBuilder, ShardId, ShardRef, TimeRange, Version};
 use crate::shard::{FileSet, PartialRecord, Shard};
 
-/// While waiting for the watermark, the caches may exceed the snapshot threshold by the threshold divided by
-/// this.
+/// While a snapshot waits for the watermark, the caches may exceed the snapshot threshold by 1/N.
 const OVERSHOOT_DIVISOR: u64 = 2;
 
 impl<D: Disk> Store<D> {
@@ -149,9 +148,9 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Returns whether a write has already been received, for example because it was sent twice. A duplicate
-    /// must not be applied again, because the versions and tombstones that it was originally resolved against
-    /// may be gone.
+    /// Returns whether a write has already been received, which is the case if its version is below the
+    /// watermark. A duplicate must not be applied again, because the versions and tombstones that it was
+    /// originally resolved against may be gone.
     pub(super) fn is_duplicate(&self, write: &ShardWrite) -> bool {
         let version = write.batch.version();
         let in_files = || {

@@ -98,8 +98,8 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Records that about `bytes` of entries will be appended next. After the first call, segments are
-    /// preallocated only while the write rate is high.
+    /// Records that about `bytes` of entries will be appended next, in order to measure the write rate. Once
+    /// this has been called, segments are preallocated only while that rate is high.
     pub(crate) fn expect_append(&self, bytes: u64, now_ns: u64) {
         let mut rate = self.rate.get();
         let recent_bytes = rate.add(bytes.next_multiple_of(BLOCK_BYTES as u64), now_ns);

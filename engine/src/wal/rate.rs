@@ -1,6 +1,7 @@
 //! Measures a WAL's write rate, to decide whether preallocating segments is worthwhile.
 
-/// Filling an 8 MiB segment within this window takes 34 one-block records per second.
+/// The window over which the write rate is measured. Segments are preallocated if more than one segment is
+/// written per window. For 8 MiB segments, that takes 34 one-block records per second.
 const WINDOW_NS: u64 = 60 * 1_000_000_000;
 
 /// Bytes written in the current and in the previous window of [`WINDOW_NS`].

@@ -48,7 +48,8 @@ impl<D: Disk> WalReplay<D> {
         let Some(record) = self.journal.next().await? else {
             return Ok(None);
         };
-        // The checksum is valid, so a newer version wrote this record. Skipping it would lose data.
+        // The checksum is valid, so entries that cannot be decoded must come from a newer release. Fail,
+        // because skipping the record would lose data.
         let Some(entries) = decode_entries(record.body) else {
             let what = format!(
                 "record {} contains unknown entries; it may have been written by a newer version",
@@ -74,8 +75,8 @@ impl<D: Disk> WalReplay<D> {
 
     /// Finishes the replay and opens the WAL for appending.
     ///
-    /// `highest_used` is the highest sequence of this WAL in any manifest. Even if the tail is lost, new
-    /// entries must not reuse its sequences, because they would be mistaken for entries that are already in
+    /// `highest_used` is the highest sequence of this WAL in any manifest. New entries get higher sequences
+    /// even if the WAL's tail was lost. Otherwise replay would mistake them for entries that are already in
     /// files.
     pub async fn finish(mut self, highest_used: u64) -> Result<(Wal<D>, ReplayReport)> {
         while self.next().await?.is_some() {}

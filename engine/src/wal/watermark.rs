@@ -2,7 +2,8 @@
 //! *low watermark*, which is unrelated to the replication watermark. Low watermarks determine when a segment
 //! can be released, and which shard pins it.
 //!
-//! One span per shard and segment is enough, because only whole segments are released.
+//! For each shard, only the first and last sequence number in each segment (a *span*) are tracked, because
+//! only whole segments are released. A segment is identified by its *epoch*.
 
 use std::collections::VecDeque;
 

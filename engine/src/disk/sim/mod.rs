@@ -138,24 +138,24 @@ impl SimDisk {
         self.wait_while(|state| state.stopped.is_none()).await;
     }
 
-    /// Makes one write fail with EIO, after `after` more writes (0 fails the next one).
+    /// Makes one write fail with EIO, after skipping `after` writes (0 fails the next one).
     pub fn fail_write(&self, after: u64) {
         let mut state = self.state.borrow_mut();
         state.fail_write_at = Some(state.writes + after);
     }
 
-    /// Makes one file or directory sync fail with EIO, after `after` more syncs (0 fails the next one).
+    /// Makes one file or directory sync fail with EIO, after skipping `after` syncs (0 fails the next one).
     pub fn fail_sync(&self, after: u64) {
         let mut state = self.state.borrow_mut();
         state.fail_sync_at = Some(state.syncs + after);
     }
 
-    /// Makes one read fail with EIO, after `after` more reads (0 fails the next one).
+    /// Makes one read fail with EIO, after skipping `after` reads (0 fails the next one).
     pub fn fail_read(&self, after: u64) {
         self.fail_reads(after, 1);
     }
 
-    /// Makes `count` consecutive reads fail with EIO, after `after` more reads.
+    /// Makes `count` consecutive reads fail with EIO, after skipping `after` reads.
     pub(crate) fn fail_reads(&self, after: u64, count: u64) {
         let mut state = self.state.borrow_mut();
         let first = state.reads + after;

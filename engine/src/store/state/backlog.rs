@@ -11,8 +11,8 @@ use crate::store::ShardWrite;
 pub(in crate::store) struct UnflushedEntries {
     /// The first and last sequence numbers that have such an entry.
     pub sequences: Option<RangeInclusive<u64>>,
-    /// Number of records read from the start of `sequences` onward. `records` counts only those within
-    /// `sequences`.
+    /// Number of records read since the start of `sequences`, including those after its end. In contrast,
+    /// `records` counts only the records within `sequences`.
     records_since_first: u64,
     pub records: u64,
     pub bytes: u64,

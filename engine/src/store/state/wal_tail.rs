@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::model::{Batch, ShardRef};
 
-/// Span of HLC time for which the last writes in an orphaned WAL are retained in memory, because that WAL is
-/// removed at startup.
+/// The last writes of an orphaned WAL (one whose core no longer exists) are retained in memory, because that
+/// WAL is removed at startup. This is the span of HLC time that they cover.
 const ORPHAN_TAIL_NS: u64 = 15_000_000_000;
 
 pub(in crate::store) type Write = (ShardRef, Vec<u8>);
 
-/// Maps HLC timestamps to the next WAL sequence number at that time. Holds about one pair per second, oldest
-/// first.
+/// Pairs of an HLC timestamp and the WAL's next sequence number at that time. Holds about one pair per
+/// second, oldest first.
 #[derive(Debug, Default)]
 pub(in crate::store) struct HlcIndex(VecDeque<(u64, u64)>);
 
