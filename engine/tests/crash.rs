@@ -86,7 +86,7 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
 fn power_loss_after_a_kill_causes_no_loss_or_corruption() {
     let disk = SimDisk::new(1);
     block_on(run_workload(&disk, &RefCell::default())).expect("workload failed");
-    // Kill three times at each change, spreading the power losses over the recovery.
+    // Run three rounds for each kill point, each with the power loss at a different step of the recovery.
     for (round, change) in (0..3 * disk.changes()).map(|run| (run % 3, run / 3)) {
         let power_loss_at = (change * 3 + round * 8) % RECOVERY_CHANGES;
         let (disk, history) = run_until_change(change);

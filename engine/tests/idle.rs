@@ -50,7 +50,8 @@ fn idle_store_releases_wal_space_and_sleeps() {
                 now += 6 * SECOND;
                 run_until_idle(&store, now).await.expect("background work failed");
                 assert!(wal_bytes(&disk) > 0, "round {round}: WAL was released too early");
-                // Following the returned sleep times must not overshoot the time at which the WAL is due.
+                // The store must wake up on time to release the WAL, even if the caller sleeps as long as
+                // each step allows.
                 while wal_bytes(&disk) > 0 {
                     assert!(
                         now <= written_at + 10 * SECOND,
@@ -179,7 +180,7 @@ fn snapshot_within_a_wal_record_loses_no_writes() {
 
 #[test]
 fn delete_after_snapshot_within_a_record_is_durable() {
-    // Only the first write goes to one of the shards, so that shard's cache is empty after its snapshot.
+    // One of the shards receives only the first write, so that shard's cache is empty after its snapshot.
     let isolate_first_writer = |writer| {
         let mut points = shifted(writer);
         points.iter_mut().for_each(|point| point.tag = u8::from(writer > 1));

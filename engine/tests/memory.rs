@@ -192,8 +192,8 @@ impl RowPattern {
     }
 }
 
-/// Reads all files block by block, because a block's columns allocate space for every field in every row. All
-/// caches must be empty.
+/// Reads all files one block at a time. Merging the blocks would use too much memory, because columns
+/// allocate space for every field in every row. All caches must be empty.
 async fn read_files(store: &Store<SimDisk>) -> Result<Model, Error> {
     let mut model = Model::new();
     for view in store.views(&shards()).await? {

@@ -316,8 +316,8 @@ fn a_replay_does_not_check_types_again() {
     check(&operations, 1);
 }
 
-/// Long series exercise cache and compaction paths that short ones do not: chunks, late runs, out-of-order
-/// rows and copied blocks.
+/// Long series exercise cache and compaction paths that short ones do not: chunked reads, runs of late rows,
+/// out-of-order rows and copied blocks.
 #[test]
 fn long_series_keep_the_last_value_of_any_type() {
     let write = |times: &mut dyn Iterator<Item = i64>, run: usize| {

@@ -51,7 +51,7 @@ pub fn key(measurement: u8, tag: u8) -> Vec<u8> {
     SeriesKey::build(format!("m{measurement}").as_bytes(), &[(b"t", format!("v{tag}").as_bytes())]).0
 }
 
-/// Returns a value derived from `seed`. The field number `kind` determines its type.
+/// Returns a value derived from `seed`. `kind` is a field number, and `kind % 5` selects the type.
 pub fn value(kind: u8, seed: u8) -> Value {
     match kind % 5 {
         0 => Value::Float(f64::from(seed) / 4.0),

@@ -9,10 +9,11 @@ use tidemark_engine::store::Store;
 
 use super::{Model, field_name, field_type, field_with_type, shards};
 
-/// Returns the first `limit` rows (0: all) of each series of a measurement, with five fields of any type.
+/// Returns the first `limit` rows of each series of a measurement, or all rows if `limit` is 0. Reads five
+/// fields, each as all five types.
 pub async fn scan(store: &Store<SimDisk>, measurement: u8, descending: bool, limit: u64) -> Result<Model> {
-    // An integer also appears in its field's float column. That column comes first, so the integer overwrites
-    // it.
+    // A scan also returns an integer value in the float column of the same field. The float column comes
+    // first, so the integer replaces it in the model.
     let kinds: Vec<u8> =
         (0..5).flat_map(|field| (0..5).map(move |type_of| field_with_type(field, type_of))).collect();
     let column =
