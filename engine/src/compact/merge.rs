@@ -96,8 +96,8 @@ pub(crate) struct Merge<D: Disk> {
     /// An optional input that is newer than all files.
     cache: Option<CacheInput>,
     writer: TsmWriter<D>,
-    /// Index of the input whose tag index pages the output can reuse. The writer reuses them only if that
-    /// input contains every output series.
+    /// Index of the input whose tag index pages the output can reuse. The pages are copied unchanged if that
+    /// input has the same series as the output.
     tag_source: Option<usize>,
     tombstones: Rc<Vec<Rc<Tombstone>>>,
     version_filter: VersionFilter,

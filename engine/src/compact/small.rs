@@ -1,8 +1,8 @@
 //! The compaction fast path for small series, which are the common case in shards with millions of series.
 //!
-//! It applies when a series has one block per file, each block is stored inline in its key page with plain
-//! encoding, later files hold later timestamps, and any cached rows come last. The rows are then concatenated
-//! into buffers that are reused for every series.
+//! It applies when a series has one *plain* block per file, later files hold later timestamps, and any cached
+//! rows come last. A plain block is stored inline in its index page and has no nulls or statistics. The rows
+//! are then concatenated into buffers that are reused for every series.
 
 use smallvec::SmallVec;
 
