@@ -34,7 +34,7 @@ impl ParseError {
         Self { quoted_token: Some((found.position, text.len())), ..Self::at(found.position, &message) }
     }
 
-    /// Hides the token that the message quotes if it is at one of these positions.
+    /// Redacts the token that the message quotes if the token's position is in `secrets`.
     pub(super) fn without_secrets(mut self, secrets: &[Position]) -> Self {
         if let Some((_, length)) = self.quoted_token.take().filter(|(position, _)| secrets.contains(position))
         {

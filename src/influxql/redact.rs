@@ -139,8 +139,9 @@ fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
 const USER_STATEMENT_WORDS: [&str; 9] =
     ["with", "for", "=", "all", "privileges", "identified", "by", "passwd", "pasword"];
 
-/// Finds the values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are passwords
-/// even if the keyword `PASSWORD` is misspelled or missing. An unquoted one extends to the end of the text.
+/// Finds the values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are treated
+/// as passwords even if the keyword `PASSWORD` is misspelled or missing. An unquoted value extends to the end
+/// of the text.
 fn user_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let mut secrets = Vec::new();
     for statement in spans.split(|span| span.kind == SpanKind::Semicolon) {
@@ -153,7 +154,7 @@ fn user_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
             _ => false,
         };
         if sets_password {
-            // After the keyword, `user_passwords` finds unquoted passwords.
+            // Unquoted passwords that follow the keyword `PASSWORD` are left to `user_passwords`.
             let (mut follows_for, mut follows_keyword) = (false, false);
             for Span { range, kind } in rest {
                 let word = &lower[range.clone()];

@@ -27,7 +27,8 @@ pub struct ResolvedStatement {
 impl ResolvedStatement {
     /// Resolves a statement of a request with this database and retention policy. Either may be empty.
     pub fn new(original: Statement, database: &str, retention_policy: &str) -> Self {
-        // Every statement and every source gets a copy of both names, before the request is authorized.
+        // Both names are copied into every statement and source before the request is authorized, so their
+        // length must be bounded.
         let database = bounded_name(named_database(&original).unwrap_or(database)).to_owned();
         let retention_policy = bounded_name(retention_policy);
         let mut statement = original.clone();
@@ -42,9 +43,10 @@ impl ResolvedStatement {
 
     /// Returns the statement to authorize and execute.
     ///
-    /// A measurement that can be in any database is qualified with its database, unless neither the statement
-    /// nor the request has one. All other measurements are unqualified and belong to
-    /// [`database`](Self::database). A measurement without a retention policy uses its database's default.
+    /// If the statement lets a measurement name its own database, as SELECT does, the measurement is
+    /// qualified with a database, unless neither the statement nor the request has one. All other
+    /// measurements are unqualified and belong to [`database`](Self::database). A measurement without a
+    /// retention policy uses its database's default.
     pub fn statement(&self) -> &Statement {
         &self.statement
     }
@@ -129,7 +131,8 @@ fn qualify_statement(statement: &mut Statement, database: &str, policy: &str) {
     match statement {
         Select(select) => qualify_select(select, database, policy),
         Explain(explain) => qualify_select(&mut explain.select, database, policy),
-        // A continuous query outlives the request that creates it.
+        // A continuous query outlives the request that creates it, so it ignores the request's retention
+        // policy.
         CreateContinuousQuery(create) => qualify_select(&mut create.select, database, ""),
         ShowSeries(show) => qualify_sources(&mut show.sources),
         ShowFieldKeys(show) => qualify_sources(&mut show.sources),

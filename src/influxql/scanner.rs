@@ -171,8 +171,8 @@ impl<'a> Scanner<'a> {
         Lexeme { token: Token::Space, position, text }
     }
 
-    /// Scans an identifier, or a keyword if `keywords` is set. A quoted part ends the identifier and replaces
-    /// any text before it.
+    /// Scans an identifier, or a keyword if `match_keywords` is set. A quoted part ends the identifier and
+    /// replaces any text before it.
     fn scan_name(&mut self, match_keywords: bool) -> Lexeme {
         let position = self.position;
         let mut text = String::new();

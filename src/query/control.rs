@@ -20,7 +20,8 @@ pub struct Limits {
     pub budget_bytes: u64,
 }
 
-/// Bytes per filled window: timestamp, value and presence bit, doubled while columns are joined.
+/// Memory per filled window: about 16 bytes for the timestamp, value and null flag, doubled because joining
+/// the results of several calls copies them.
 pub(crate) const FILLED_WINDOW_BYTES: u64 = 32;
 
 impl Limits {
@@ -116,9 +117,9 @@ impl Control {
 
     /// Waits until the query is canceled and returns the corresponding error. Only the task that polled last
     /// is woken.
-    ///
-    /// Stays pending while a [`CleanupGuard`] is alive, because the caller would otherwise drop all of the
-    /// query's resources at once. The query itself returns the error after the cleanup.
+    /// Stays pending while a [`CleanupGuard`] is alive. Otherwise a caller that races this future against the
+    /// query would drop the query, and free all of its resources at once. The query itself returns the error
+    /// after the cleanup.
     pub async fn canceled(&self) -> QueryError {
         poll_fn(|cx| match self.check() {
             Err(error) if self.inner.active_cleanups.get() == 0 => Poll::Ready(error),

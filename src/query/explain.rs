@@ -165,7 +165,7 @@ fn estimate_lines(shards: u64, cost: &ScanCost) -> Vec<String> {
     ]
 }
 
-/// Sums the costs of all measurements read, subqueries' included.
+/// Sums the costs of all measurements read, including those in subqueries.
 async fn add_cost<D: DataSource>(
     source: &D,
     plan: &Plan,

@@ -89,7 +89,8 @@ pub async fn select<D: DataSource, S: ResultSink>(
     Ok(())
 }
 
-/// Returns `false`, without sending anything to `sink`, if the plan was based on a stale schema.
+/// Plans and executes the statement once. Returns `false`, without sending anything to `sink`, if the plan
+/// was based on a stale schema.
 async fn run<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,

@@ -419,7 +419,8 @@ fn poll_to_completion<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)
         .expect("future never completed")
 }
 
-/// Closing a source may free 1,000 rows as well as other cores' buffers, so cleanup must yield.
+/// Closing one source may free 1,000 rows and buffers on other cores, so the cleanup must yield between
+/// sources.
 #[test]
 fn canceled_query_closes_its_sources_incrementally() {
     let source = source("m v=1 10", "");

@@ -92,7 +92,8 @@ fn reject_calls(expr: &Expr) -> Result<()> {
     }
 }
 
-/// Fails if the condition compares two names, for statements in which InfluxDB compares their values.
+/// Rejects comparisons between two tags or fields. Used for statements where InfluxDB compares the two
+/// values, which a tag filter cannot express.
 pub(crate) fn reject_compared_names(condition: &Expr) -> Result<()> {
     let mut comparison = None;
     condition.walk(&mut |expr| {

@@ -3,7 +3,7 @@
 #[derive(Debug, Clone, PartialEq)]
 pub enum Expr {
     VarRef(VarRef),
-    /// The name is as written; InfluxQL's functions are lower-case.
+    /// A function call. The parser converts the name to lower case.
     Call(Call),
     Binary(Box<Binary>),
     Paren(Box<Expr>),

@@ -59,7 +59,8 @@ struct Parser<'a> {
 /// The maximum number of tokens that any rule unreads.
 const RECENT_MAX: usize = 4;
 
-/// The cost of a regex in nodes. Compiling one can take milliseconds, so a query is limited to a few hundred.
+/// The number of nodes that one regex counts as toward `NODES_MAX`. Compiling a regex can take milliseconds,
+/// so a query is limited to a few hundred.
 const REGEX_NODES: usize = 200;
 
 impl<'a> Parser<'a> {
@@ -108,8 +109,9 @@ impl<'a> Parser<'a> {
         lexeme
     }
 
-    /// Treats quoted and bound values in a clause that takes a secret as secrets. An error still quotes a
-    /// bare word, as InfluxDB's does: it is usually a misspelled keyword.
+    /// Records the positions of quoted values and bound parameters in a clause that takes a secret, so that
+    /// errors redact them. As in InfluxDB, an error still quotes a bare word, because that is usually a
+    /// misspelled keyword.
     fn track_secrets(&mut self, lexeme: &Lexeme, first_char: Option<char>) {
         match lexeme.token {
             Token::Set | Token::Password | Token::Destinations => self.is_in_secret_clause = true,

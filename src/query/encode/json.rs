@@ -326,8 +326,8 @@ fn put_unsigned(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
-/// Appends a float in Go's shortest form, with an exponent below 1e-6 and from 1e21. NaN and infinities
-/// become `null`.
+/// Appends a float in Go's shortest form. Uses an exponent if the magnitude is below 1e-6 or at least 1e21.
+/// NaN and infinities become `null`.
 pub(crate) fn put_float(out: &mut Vec<u8>, value: f64) {
     if !value.is_finite() {
         out.extend_from_slice(b"null");
@@ -350,7 +350,7 @@ pub(crate) fn put_float(out: &mut Vec<u8>, value: f64) {
 pub(crate) fn put_go_float(out: &mut Vec<u8>, value: f64, exponential: bool) {
     let mut buffer = zmij::Buffer::new();
     let text = buffer.format_finite(value);
-    // The usual case: plain digits already.
+    // In the usual case, the text has no exponent and needs no reformatting.
     if !exponential && !text.bytes().any(|byte| byte == b'e') {
         out.extend_from_slice(text.strip_suffix(".0").unwrap_or(text).as_bytes());
         return;

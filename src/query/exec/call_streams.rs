@@ -39,8 +39,8 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
     }
 
     /// Returns whether [`skip_source`](Self::skip_source) would drop only rows of the last batch's
-    /// measurement. With several streams, one may already be reading the next measurement, and a subquery may
-    /// return several.
+    /// measurement. That is not guaranteed if there are several streams, because one may already be reading
+    /// the next measurement, or if a subquery returns several measurements.
     pub(crate) fn can_skip_source(&self) -> bool {
         matches!(self.streams.as_slice(), [stream] if !stream.sources.is_interleaved())
             && (!self.plan.reads_subquery() || self.plan.reads_one_measurement())

@@ -4,8 +4,8 @@
 //! Each core returns its chunks in order, so only one chunk per core is buffered.
 //!
 //! A group is one GROUP BY tag set. A partial aggregate is one core's result for a window, such as its sum
-//! and count for a mean. Lookahead rows are sent early so that rows with equal timestamps can be ordered as
-//! in InfluxDB; see [`super::tie_order`].
+//! and count for a mean. Ties are rows with equal timestamps. To let the merge order ties as InfluxDB does, a
+//! core can send each series' next row ahead of time order (a lookahead row); see [`super::tie_order`].
 
 use std::cmp::Ordering;
 use std::rc::Rc;
@@ -27,7 +27,8 @@ pub(crate) struct MergedScan<S> {
     heads: Vec<StreamCursor<S>>,
     descending: bool,
     kinds: Vec<PartialKind>,
-    /// If the query has a single window, its start. Replaces the start that each sub-range's stream reports.
+    /// The window start for a query without GROUP BY time(). Each stream covers part of the time range and
+    /// reports its own start, which this value overrides.
     single_window_start: Option<i64>,
     /// Set if the cores send lookahead rows and ties must follow InfluxDB's order.
     tie_order: Option<TieOrder>,
@@ -264,7 +265,7 @@ impl<S: ChunkStream> MergedScan<S> {
         let mut order: Vec<RowRef> = Vec::new();
         let mut at: Vec<usize> = self.heads.iter().map(|head| head.at).collect();
         loop {
-            // Find the two earliest heads. The first can advance until it reaches the second.
+            // Find the two cursors with the earliest rows. The first can advance until it reaches the second.
             let mut first: Option<usize> = None;
             let mut second: Option<usize> = None;
             for &index in group_heads {
@@ -335,8 +336,8 @@ fn reverse_ties(chunk: ScanChunk) -> ScanChunk {
     ScanChunk::Rows { group, times, columns, series, series_keys }
 }
 
-/// Returns whether row `a` sorts before row `b` by time and series key, in the query's direction. Rows are
-/// `(head, row)` pairs.
+/// Returns whether row `a` sorts before row `b` by time and series key, in the query's direction. Each is a
+/// pair of cursor index and row index.
 fn precedes<S>(heads: &[StreamCursor<S>], a: (usize, usize), b: (usize, usize), descending: bool) -> bool {
     let (
         Some(ScanChunk::Rows { times, series, series_keys, .. }),

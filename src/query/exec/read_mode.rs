@@ -7,9 +7,9 @@
 //!
 //! Partial aggregation also uses a single stream; [`super::first_last`] resolves its `first` and `last` ties.
 //!
-//! Without an interval, `first` and `last` consider one row per series, from the first (or last) shard group
-//! that has any. The result is the better of the top two rows in InfluxDB's heap, regardless of the other
-//! rows.
+//! Without GROUP BY time(), `first` and `last` consider one row per series, from the first (or last) shard
+//! group that has any. InfluxDB puts these rows in a heap and compares only the top two. If their timestamps
+//! are equal, the larger value wins.
 //!
 //! A call is a function call in the select list. In partial aggregation, each core aggregates its own rows
 //! and the query merges the results.
@@ -32,13 +32,15 @@ use crate::source::DataSource;
 /// How a stream reads its rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
-    /// Reads all inputs together, or partial aggregates. Ties are ordered only for raw queries.
+    /// Reads all inputs together, or partial aggregates. Ties follow InfluxDB's order only in queries without
+    /// calls.
     Shared,
     /// Reads the rows that have a value for this input, in InfluxDB's order.
     Ordered(usize),
     /// Reads the first two rows of each tag set that have a value for `column`, in the given direction.
     FirstLast { column: usize, descending: bool },
-    /// Reads all inputs, but only at the timestamps of the selected points; see [`super::selector_columns`].
+    /// Reads all inputs, but only at the timestamps of the points that a selector such as `max` picks; see
+    /// [`super::selector_columns`].
     Selected { column: usize, kind: PartialKind },
 }
 

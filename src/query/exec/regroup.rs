@@ -34,7 +34,8 @@ const CELL_NS: u64 = 20;
 /// Estimated cost of merging one row, in nanoseconds.
 const MERGE_ROW_NS: u64 = 60;
 
-/// Rows of one inner series. The call results precede the auxiliary columns.
+/// A batch of rows of one inner series (a series of the subquery). The call results precede the auxiliary
+/// columns.
 struct InnerRows {
     series: Rc<SeriesId>,
     times: Vec<i64>,
@@ -47,7 +48,8 @@ impl InnerRows {
     }
 }
 
-/// Buffers the rows of one outer series.
+/// Buffers the rows of one outer series, which combines all inner series that agree on the outer query's
+/// GROUP BY tags.
 #[derive(Default)]
 pub(crate) struct Regrouper {
     parts: Vec<InnerRows>,
@@ -209,8 +211,8 @@ impl Regrouper {
         Ok(sequence)
     }
 
-    /// Returns the rank of each part's tags. Raw rows all get rank 0, which preserves the order of their
-    /// series.
+    /// Returns the sort position of each buffered batch's tag set. In a subquery without calls, all batches
+    /// get rank 0, so they keep their arrival order.
     fn ranks(&self, plan: &Plan) -> Vec<usize> {
         if plan.calls.is_empty() {
             return vec![0; self.parts.len()];

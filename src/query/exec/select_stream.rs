@@ -264,8 +264,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             self.control.charge(CALL_SETUP_NS).await?;
         }
         self.control.track_memory(-tracked_bytes)?;
-        // OFFSET and LIMIT apply to each call's rows before the join adds nulls. A streamed call continues
-        // its running count instead, and regrouped series are limited after they are combined.
+        // OFFSET and LIMIT apply to each call's rows before the join adds nulls. There are two exceptions. A
+        // single transformation of a raw field has already emitted rows, so `emit` continues counting them.
+        // Regrouped series are limited after they are combined.
         let is_streamed = matches!(
             self.plan.calls.as_slice(),
             [CallPlan { node: CallNode::Transform { input: CallInput::Column(_), .. }, .. }]

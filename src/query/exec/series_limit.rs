@@ -1,8 +1,8 @@
 //! Limits that InfluxDB applies per shard: SLIMIT, SOFFSET, and the input LIMIT of `top` and `bottom`.
 //!
 //! SLIMIT selects among the tag sets of a shard, whether or not they have rows in the time range. Tag sets
-//! are ordered by the tags that they contain, so `dc|host…` precedes `host…`. A tag set may therefore be
-//! selected in one shard group and skipped in the next.
+//! are sorted by their tag keys first, so one with the keys `dc` and `host` precedes one with only `host`.
+//! Shard groups hold different series, so a tag set may be selected in one group and skipped in the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

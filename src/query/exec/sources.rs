@@ -239,17 +239,19 @@ enum SourceState<'a, D: DataSource> {
         scan: Cow<'a, MeasurementScan>,
         mode: ReadMode,
         merged: Option<MergedScan<D::Stream>>,
-        /// Buffered `first` or `last` rows, if they were read against the query's direction.
+        /// Buffered rows for `first` or `last`, if the scan ran in the opposite direction to the query's
+        /// ORDER BY.
         reversed: Option<std::vec::IntoIter<MergedChunk>>,
         first_last: FirstLastResolver,
         cap: Option<RowCap>,
-        /// A prefix of the time range that is tried first because it may satisfy the LIMIT.
+        /// The first windows of the time range. They are scanned first because they may satisfy the LIMIT.
         limit_prefix: Option<LimitPrefix>,
     },
     Subquery {
         read: &'a SubqueryRead,
         stream: Box<SelectStream<'a, D>>,
-        /// If the subquery produces a prefix: the current series, and how many of its rows may still follow.
+        /// Set if the subquery returns only the first rows of each series. Holds the current series and the
+        /// number of rows that it may still return.
         current: Option<(Rc<SeriesId>, u64)>,
     },
 }
@@ -262,8 +264,8 @@ pub(crate) enum InputBatch {
         windows: Vec<i64>,
         partials: Vec<PartialColumn>,
     },
-    /// Marks the end of the prefix of a subquery's series. Producing the rest would require filling `windows`
-    /// windows.
+    /// The subquery stopped this series at its row limit. `windows` is the number of windows that fill()
+    /// would generate for the complete series.
     Truncated {
         series: Rc<SeriesId>,
         windows: u64,
@@ -378,8 +380,8 @@ impl<D: DataSource> SourceStream<'_, D> {
                     if let Some(prefix) = read.prefix {
                         let same = current.take().filter(|(series, _)| *series == batch.series);
                         let rows_left = same.map_or(prefix.rows, |(_, rows_left)| rows_left);
-                        // Each call stops after `prefix.rows` results, so any further joined rows are
-                        // incomplete.
+                        // Each function returns at most `prefix.rows` values, so later rows may lack some
+                        // columns. Drop them.
                         let rows = rows_left.min(batch.times.len() as u64);
                         batch.slice(0..rows as usize);
                         *current = Some((batch.series.clone(), rows_left - rows));

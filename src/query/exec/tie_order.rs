@@ -4,9 +4,10 @@
 //! not stable, so the order of ties depends on all earlier rows. This module performs the same heap
 //! operations over the series of all cores.
 //!
-//! The heap needs a series' next row as soon as its current row is popped, however much later that row is.
-//! The cores therefore send lookahead rows: each row is sent at the position of its predecessor in the
-//! series, and first rows are sent immediately. About one row per series is buffered.
+//! The heap needs a series' next row as soon as its current row is popped, however much later the next row
+//! is. The cores therefore send rows ahead of time order (lookahead rows). A core's stream starts with the
+//! first row of every series, and each later row is sorted by the timestamp of the previous row in its
+//! series. About one row per series is buffered.
 //!
 //! Ties are further ordered by the auxiliary columns, up to the first that is not a string.
 //!
@@ -71,7 +72,7 @@ struct ChunkCursor {
 struct Series {
     key: Vec<u8>,
     stream: usize,
-    /// The timestamp of the last row received. The series' next row arrives at this position in the stream.
+    /// The timestamp of the last row received. The stream sorts the series' next row by this timestamp.
     last_received: i64,
     /// A received row that is not yet in `heap` or `later_groups`.
     next: Option<Row>,

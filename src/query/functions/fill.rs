@@ -47,7 +47,7 @@ pub(crate) struct Filler {
     buckets_max: u64,
     /// The length of a window in ns; `None` if `points` need no filling.
     every: Option<i64>,
-    /// The start of the next window, and the offset of the time zone there.
+    /// The start of the next window, and the time zone's UTC offset at that time.
     next_start: i64,
     offset: i64,
     /// The start of the last window.

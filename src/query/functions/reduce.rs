@@ -75,7 +75,8 @@ pub(crate) struct Reducer {
     values: Column,
     aux: Vec<Column>,
     rng_state: u64,
-    /// For each window that had points but no result, the number of results before it.
+    /// One entry for each window that had points but no result (a hole). The entry is the number of results
+    /// before that window.
     pub holes: Vec<usize>,
     pub out: Points,
 }

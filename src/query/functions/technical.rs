@@ -1,8 +1,9 @@
 //! Moving averages and oscillators for technical analysis.
 //!
-//! Each function consumes values in order and produces results after a hold period. Warmup matches InfluxDB,
-//! so dashboards show the same lines from the first point: an average of few values weights the newest more
-//! heavily, and an oscillator treats the first value as a change from zero.
+//! Each function consumes values in order and produces no result for the first few (the hold period). The
+//! behavior before a full period of values has been seen (warmup) matches InfluxDB, so dashboards show the
+//! same lines from the first point: an average of few values weights the newest more heavily, and an
+//! oscillator treats the first value as a change from zero.
 
 use std::collections::VecDeque;
 
@@ -33,7 +34,8 @@ impl Average {
         Self { period, count: 0, last: 0.0, weight: 2.0 / (period as f64 + 1.0), warmup }
     }
 
-    /// Creates an average with Wilder's smoothing. `period` changes require `period + 1` values.
+    /// Creates an average with Wilder's smoothing. Its warmup takes `period + 1` values, because that many
+    /// values contain `period` changes.
     fn wilder(period: usize, warmup: Warmup) -> Self {
         Self { weight: 1.0 / period as f64, ..Self::new(period + 1, warmup) }
     }

@@ -188,8 +188,8 @@ impl Transformer {
             }
             Transform::Integral { unit } => {
                 let unit = *unit as f64;
-                // As in InfluxDB, the timestamp without an interval is the start of the range, or 0 for
-                // floats.
+                // Without GROUP BY time(), InfluxDB stamps the result with the start of the time range,
+                // except that it uses 0 for float fields.
                 let is_float = matches!(value, Value::Float(_));
                 let start = if is_float || self.windows.start <= MIN_TIME { 0 } else { self.windows.start };
                 self.integral(time, float, unit, start);

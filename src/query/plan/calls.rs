@@ -186,8 +186,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the type as which a call reads a tag. A call reads only the fields of a measurement, but any
-    /// column of a subquery.
+    /// Returns the type that a tag has when it is the argument of a call. A call cannot read the tags of a
+    /// measurement, but it can read any column of a subquery, including tags.
     fn tag_argument_type(&self) -> Type {
         let sources = &self.resolved.sources;
         match sources.iter().filter(|source| matches!(source, ResolvedSource::Subquery(_))).count() {

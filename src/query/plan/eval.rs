@@ -16,8 +16,8 @@ pub(crate) struct ColumnExpr {
 }
 
 impl ColumnExpr {
-    /// Compiles an expression. `column_of` maps a reference or call to its column index. It returns
-    /// `Some(None)` for a column that is always null, and `None` for other expressions.
+    /// Compiles an expression. `column_of` maps a reference or call to its column index. `column_of` returns
+    /// `Some(None)` for a column that is always null, and `None` for an expression that is not a column.
     pub(crate) fn compile(
         expr: &Expr,
         division: Division,

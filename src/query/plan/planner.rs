@@ -264,8 +264,9 @@ impl Planner<'_> {
         if kind == Type::Tag && var.data_type == Some(DataType::AnyField) { Type::Unknown } else { kind }
     }
 
-    /// Returns the calls that have no input, each with the literal that `fill(number)` substitutes for it. A
-    /// call whose result type is independent of its input, such as `mean(missing)`, is filled like any other.
+    /// Returns the calls that have no input, each with the literal that `fill(number)` substitutes for it.
+    /// This applies to calls whose result type is known even though the field does not exist, such as
+    /// `mean(missing)`.
     fn placeholders<'e>(
         &self,
         calls: &[&'e Expr],
@@ -422,7 +423,8 @@ impl Planner<'_> {
                 })?)
             }
         };
-        // SLIMIT and SOFFSET apply where series are read, summed over all enclosing queries.
+        // SLIMIT and SOFFSET take effect in the innermost query, which reads the series. As each subquery is
+        // planned, the values of its outer query are added to its own.
         let outer = &self.resolved.compiled.statement;
         let statement = &mut widened.compiled.statement;
         statement.slimit = statement.slimit.saturating_add(outer.slimit);

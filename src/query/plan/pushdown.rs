@@ -4,8 +4,8 @@
 //!
 //! - A query that returns each row of a subquery unchanged needs exactly OFFSET + LIMIT rows of each series.
 //! - A query with a condition or a call needs an unknown number of rows. If the subquery's complete fill
-//!   would exceed the window limit, the subquery produces a [`Prefix`] of each series instead. The query then
-//!   fails only if it needs more rows.
+//!   would exceed the window limit, the subquery produces only the first rows of each series (a [`Prefix`]).
+//!   The query then fails only if it needs more rows.
 
 use tidemark_influxql::ast::Fill;
 
@@ -16,7 +16,8 @@ use crate::window::{MAX_TIME, MIN_TIME};
 /// The rows in a prefix beyond OFFSET + LIMIT. This covers a day of one-second windows and takes milliseconds
 /// to produce.
 const SPARE_ROWS: u64 = 128 << 10;
-/// The extra rows for a regrouped subquery, which holds the prefixes of all its series at once.
+/// Replaces `SPARE_ROWS` for a subquery that groups by more tags than its outer query. It is smaller because
+/// such a subquery buffers the prefixes of all its series at once.
 const REGROUPED_SPARE_ROWS: u64 = 1 << 10;
 /// A prefix is capped at the window limit divided by this value, because its rows are copied.
 const PREFIX_DIVISOR: u64 = 8;
@@ -64,7 +65,8 @@ fn can_apply_row_limit(plan: &Plan) -> bool {
     plan.calls.iter().all(|call| match &call.node {
         // A LIMIT restricts the input of these functions; see `RowCap`.
         CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => false,
-        // Empty percentile windows shift the rows of later series.
+        // A percentile window without a result delays that call's rows in later series relative to other
+        // calls; see `EarlyTermination`.
         CallNode::Reduce { function: Reduce::Percentile(_), .. } => plan.calls.len() == 1,
         CallNode::HoltWinters { .. } => !plan.is_regrouped(),
         CallNode::Reduce { .. } | CallNode::Transform { .. } => true,

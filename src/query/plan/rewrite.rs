@@ -85,7 +85,8 @@ pub(crate) fn resolve<'a, D: DataSource>(
                     let time = time_range(compiled.start, compiled.end);
                     let mut source_schemas =
                         schemas(source, &policy, &measurement.name, time, limits).await?;
-                    // InfluxDB reaches the database-wide index only through a shard of this retention policy.
+                    // InfluxDB expands wildcards from its database-wide index, but only if this retention
+                    // policy has a shard in the time range.
                     let has_shards =
                         !source_schemas.is_empty() || !source.group_ranges(&policy, time).is_empty();
                     if has_shards && has_wildcard(&compiled) {

@@ -47,7 +47,8 @@ pub(crate) struct Plan {
     pub offset: u64,
     pub slimit: u64,
     pub soffset: u64,
-    /// For a regrouped subquery with calls, the maximum number of rows that the outer query reads per series.
+    /// If this is a subquery with calls that groups by more tags than its outer query, the maximum number of
+    /// rows that the outer query reads per series.
     pub regrouped_rows_max: u64,
     /// The inclusive time range to read. It can exceed the query's range because some calls look back.
     pub read_range: (i64, i64),
@@ -82,7 +83,8 @@ pub(crate) struct SubqueryRead {
     pub filter: Option<ColumnExpr>,
     /// For each input, the index of the subquery's output column.
     pub positions: Vec<Option<usize>>,
-    /// Set if the subquery produces only the first rows of each series, which may not be enough.
+    /// Set if the subquery produces only the first rows of each series. The outer query fails if it needs
+    /// more.
     pub prefix: Option<Prefix>,
 }
 
@@ -109,8 +111,8 @@ impl Plan {
         self.outer_dimension_count < self.dimensions.len()
     }
 
-    /// Returns how many rows of each call, or of the sources, a series needs for its OFFSET and LIMIT. Filled
-    /// windows count too, and a range of years has millions of them.
+    /// Returns the number of rows per series that each call (or, without calls, the sources) must produce to
+    /// satisfy OFFSET and LIMIT. This also bounds fill(), which could otherwise generate millions of windows.
     #[inline]
     pub(crate) fn rows_needed(&self) -> u64 {
         match self.limit {
@@ -174,7 +176,8 @@ pub(crate) enum CallInput {
     Call(Box<CallPlan>),
 }
 
-/// The part of each series that a subquery produces in place of a fill that is too large.
+/// The first rows of each series, which a subquery returns if filling its whole time range would exceed the
+/// window limit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Prefix {
     pub rows: u64,

@@ -217,7 +217,8 @@ fn binary_type(binary: &Binary, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef
     let op = binary.op;
     let mixed = matches!((left, right), (Type::Integer, Type::Unsigned) | (Type::Unsigned, Type::Integer));
     if mixed && !op.is_comparison() {
-        // A literal takes the type of the other side, unless it cannot be represented there.
+        // A signed literal is converted to unsigned. An unsigned literal is too large for a signed integer,
+        // so it is an error.
         let literal_left = is_number_literal(&binary.left);
         let literal_right = is_number_literal(&binary.right);
         if literal_left || literal_right {
@@ -252,7 +253,7 @@ fn binary_type(binary: &Binary, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef
             _ => None,
         },
         BinaryOp::Divide => match (left, right) {
-            // The select list computes a float here, but an outer query reads the column as an integer.
+            // Dividing integers yields a float, but an outer query reads the resulting column as an integer.
             (Type::Integer, Type::Integer) => Some(Type::Integer),
             (Type::Unsigned, Type::Unsigned) => Some(Type::Unsigned),
             _ => (left.is_number() && right.is_number()).then_some(Type::Float),

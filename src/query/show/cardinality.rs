@@ -46,7 +46,7 @@ pub async fn cardinality(
         return sink.series(count_series(b"", Vec::new(), "cardinality estimation", count)).await;
     }
     let groups = distinct_by_group(statement, context, source).await?;
-    // Every series has one row, and OFFSET skips rows.
+    // Each result series has a single row, so any OFFSET skips the whole result.
     if statement.offset > 0 {
         return Ok(());
     }

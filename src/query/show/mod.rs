@@ -1,8 +1,8 @@
 //! SHOW statements, which read the schema from the cores or read the cluster metadata.
 //!
 //! Series names, columns and errors match InfluxDB 1.8. SHOW SERIES, SHOW FIELD KEYS and the cardinality
-//! statements cover one retention policy (the source's or the default). SHOW MEASUREMENTS, SHOW TAG KEYS and
-//! SHOW TAG VALUES cover the whole database.
+//! statements cover one retention policy (the one in the FROM clause, or the default). SHOW MEASUREMENTS,
+//! SHOW TAG KEYS and SHOW TAG VALUES cover the whole database.
 
 pub mod cardinality;
 #[cfg(any(test, feature = "sim"))]

@@ -143,8 +143,8 @@ impl Condition {
         Ok(Self { expr, time })
     }
 
-    /// Splits a clause without validating it. It may name fields, which the caller rejects later with a
-    /// clearer error.
+    /// Splits the WHERE clause of a delete without validating it. The clause may name fields, which the
+    /// caller rejects later with a clearer error.
     pub fn for_delete(condition: Option<&Expr>, context: &ShowContext<'_>) -> Result<Self> {
         Self::split(condition, context)
     }
@@ -256,8 +256,8 @@ fn concat<T>(lists: Vec<Vec<T>>) -> Vec<T> {
 
 /// Returns the sorted canonical keys of the series that match a condition.
 ///
-/// If `count_max` is not 0, only that many leading series are required. They are ordered by tags, or by key
-/// if there is a time range.
+/// If `count_max` is not 0, the result may omit all but the first `count_max` series. Those are the first by
+/// tags, or by key if there is a time range.
 pub(crate) async fn series(
     source: &impl DataSource,
     policy: &PolicyName,
@@ -283,8 +283,8 @@ pub(crate) async fn series(
     Ok(sorted(concat(keys), context.yield_budget).await)
 }
 
-/// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, only
-/// that many leading values are required per measurement.
+/// Returns (measurement, tag key, value) for the series that match a condition. If `count_max` is not 0, the
+/// result may omit all but the first `count_max` values of each measurement.
 pub(crate) async fn tag_values_where(
     source: &impl DataSource,
     policy: &PolicyName,
