@@ -15,8 +15,8 @@ use super::cancellation::{CancelledWork, cancel_channel, until_cancelled};
 use super::message::Message;
 use super::{CoreReply, CoreRequest};
 
-/// A reply that has not arrived yet. If this is dropped early, a task holds the credit until the reply
-/// arrives or the request is cancelled.
+/// A reply that has not arrived yet. If this is dropped early, a spawned task holds the request's mailbox
+/// credit until the reply arrives or the request is canceled.
 pub(crate) struct PendingReply<'a> {
     receiver: flume::Receiver<CoreReply>,
     credit: Option<Reservation>,

@@ -36,8 +36,8 @@ impl CancelledWork {
     pub(crate) fn add(&self, cancel_sender: &flume::Sender<()>) {
         let _ = cancel_sender.try_send(());
         let mut parts = self.0.borrow_mut();
-        // Prune here, because nothing waits for the parts of a disconnected client. Prune only at capacity,
-        // because a query may cancel thousands of parts at once.
+        // Remove stopped parts here, because `wait_stopped` is never called for a disconnected client. Do so
+        // only when the vector is full, because a query may cancel thousands of parts at once.
         if parts.len() == parts.capacity() {
             parts.retain(|part| !part.is_disconnected());
         }

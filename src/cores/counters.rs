@@ -108,6 +108,6 @@ pub struct CoreStats {
     pub net: NetStats,
     pub body_pool_used: u64,
     pub body_pool_limit: u64,
-    /// Raft voters. Zero on every core but the first, which holds the metadata.
+    /// The number of Raft voters. Zero except on core 0, which runs the meta store.
     pub meta_voters: u64,
 }

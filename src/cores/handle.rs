@@ -147,7 +147,8 @@ impl Cores {
     }
 
     /// Returns a counter that grows with every acknowledged change to series, fields or tag keys on any core.
-    /// It starts at a random value, because other nodes remember it across restarts of this node.
+    /// It starts at a random value, so that a value that another node cached before this node restarted does
+    /// not match by accident.
     pub(crate) fn schema_changes(&self) -> u64 {
         self.0.gauges.schema_changes.sum()
     }
@@ -317,8 +318,9 @@ impl Cores {
             }
             streams.push(stream);
         }
-        // Run the local scan while the other cores wake up. If it does not finish, it becomes a task, and
-        // polling for the other cores' results would delay that task.
+        // Try to finish the local scan inline while the other cores wake up. If it does not finish, it
+        // becomes a task. In that case do not busy-poll for the other cores' results, because that would
+        // delay the task.
         if let Some(mut local_scan) = local_scan
             && (!inner.runtime.is_lightly_loaded() || poll_once(&mut local_scan).await.is_none())
         {

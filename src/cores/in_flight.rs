@@ -128,7 +128,7 @@ pub struct ClusterProgress {
     pub watermark: u64,
     /// Whether this node knows a leader, which implies that it is not in a minority partition.
     pub has_leader: bool,
-    /// Nodes that are missing writes for longer than normal replication delay explains.
+    /// Nodes that have been missing writes for longer than the normal replication delay.
     pub behind: Vec<NodeId>,
     /// Nodes that were down and may be missing every write since. Other lagging nodes miss at most the writes
     /// that were in flight when a coordinator stopped.
@@ -150,8 +150,9 @@ pub struct ClusterProgress {
     pub unreachable: Vec<(NodeId, u64)>,
     /// Every write that this node received from others with a lower timestamp has reached all its owners.
     pub replicated_until: u64,
-    /// Unreachable nodes that `replicated_until` ignores, until a write with the given timestamp or a later
-    /// one arrives from them.
+    /// Unreachable nodes whose writes have all been re-replicated, each with an HLC timestamp.
+    /// `replicated_until` ignores such a node until a write with that timestamp or a later one arrives from
+    /// it.
     pub dormant: Vec<(NodeId, u64)>,
     /// All writes with a lower timestamp have arrived here, except those whose hints were dropped.
     pub arrived_until: u64,

@@ -32,7 +32,7 @@ pub struct MeshEndpoint {
 impl MeshEndpoint {
     /// Creates the endpoints of `cores` cores, in core order.
     pub fn create_all(cores: usize) -> Vec<Self> {
-        // The byte credits of each pair of cores bound these channels.
+        // These channels need no bound, because a sender must reserve byte credits before it sends data.
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let gauges = SharedGauges {
             connections: Gauges::new(cores),

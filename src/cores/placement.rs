@@ -6,12 +6,14 @@
 
 use tidemark_engine::model::ShardGroupId;
 
-/// Returns the core for a shard, given the slot assigned to its owner. See `meta::shard_group::assign_slots`.
+/// Returns the core that stores a shard replica. `slot` is the placement index that the metadata assigns to
+/// that replica on its node. See `meta::shard_group::assign_slots`.
 pub(crate) fn core_of(slot: u64, cores: usize) -> usize {
     (slot % cores as u64) as usize
 }
 
-/// Returns the core that decides a shard group's field types, or that stores another node's decisions.
+/// Returns the core that decides a shard group's field types. If another node is the type authority, this
+/// core stores the field types that it assigned.
 pub(crate) fn type_authority_core(group: ShardGroupId, cores: usize) -> usize {
     (group.0 % cores as u64) as usize
 }

@@ -166,7 +166,7 @@ pub struct StatementStats {
     pub memory_bytes: u64,
     /// When the last run finished, in milliseconds.
     pub last_ms: i64,
-    /// The slowest run whose text may be stored.
+    /// The slowest run among those whose full text may be stored.
     pub example: Option<StatementExample>,
 }
 

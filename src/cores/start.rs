@@ -42,7 +42,7 @@ pub struct CoreSetup {
     pub replay_progress: ReplayGauges,
 }
 
-/// WAL replay progress in bytes per core, reported by the control thread.
+/// WAL replay progress in bytes per core. The cores update it, and the control thread reports it.
 #[derive(Clone)]
 pub struct ReplayGauges {
     pub read: Gauges,

@@ -41,8 +41,9 @@ pub enum Command {
         is_data: bool,
         cores: u32,
     },
-    /// Adds a node to the cluster, or updates its details. A known token keeps its node id, and a new token
-    /// with id 0 gets a new id. A node that predates tokens supplies its own id.
+    /// Adds a node to the cluster, or updates its details. `token` identifies the node (see
+    /// [`super::MemberInfo`]). A node with a known token keeps its id. A node with an unknown token and id 0
+    /// gets a new id. A node that was created before tokens existed supplies its own id.
     Join {
         node: NodeInfo,
         token: u64,

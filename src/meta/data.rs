@@ -52,7 +52,8 @@ pub struct NodeInfo {
     pub tcp_address: String,
     pub is_meta: bool,
     pub is_data: bool,
-    /// Number of engine cores. The largest data node sets the default shards per node of new shard groups.
+    /// Number of engine cores. The highest count among data nodes is the default number of shards per node in
+    /// new shard groups.
     pub cores: u32,
 }
 
@@ -97,8 +98,8 @@ pub struct ShardGroupInfo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardInfo {
     pub id: ShardId,
-    /// Log index of the command that last changed the owners. It detects reads and writes that use a stale
-    /// list.
+    /// Log index of the command that last changed the owners. Used to detect requests that were routed with
+    /// an outdated owner list.
     pub epoch: u64,
     /// Sorted by node id.
     pub owners: Vec<ShardOwner>,
@@ -108,8 +109,8 @@ pub struct ShardInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShardOwner {
     pub node: NodeId,
-    /// Selects the core that holds the replica. It is assigned when the node becomes an owner and never
-    /// changes.
+    /// The replica's placement index on its node. The core that holds the replica is `slot` modulo the node's
+    /// core count. The slot is assigned when the node becomes an owner and never changes.
     pub slot: u64,
     pub state: OwnerState,
 }

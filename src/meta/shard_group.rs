@@ -49,8 +49,8 @@ pub(crate) fn candidate_nodes(nodes: &[NodeId], unreachable: &[NodeId], replica_
     if reachable.len() >= replicas { reachable } else { nodes.to_vec() }
 }
 
-/// Returns the owners of each shard of a new group. The shard count is the smallest that gives every data
-/// node the same number, multiplied by `shards_per_node`.
+/// Returns the owners of each shard of a new group. The shard count is `shards_per_node` times the smallest
+/// count that gives every data node the same number of replicas.
 ///
 /// Every group starts with the same node, so that a series stays on the same nodes.
 pub(crate) fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u32) -> Vec<Vec<NodeId>> {
@@ -71,7 +71,8 @@ pub(crate) fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u3
         .collect()
 }
 
-/// Assigns slots to the owners of a new group.
+/// Assigns a slot to each replica of a new group. A slot is the replica's placement index on its node: modulo
+/// the node's core count, it selects the core.
 ///
 /// A node's slots continue from group to group, as if all its shards were assigned to its cores round-robin.
 /// If a group's shards divide evenly among the cores, a series stays on the same core in every group.

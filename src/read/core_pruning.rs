@@ -1,7 +1,7 @@
 //! Maps tag values to the cores that have them, so that a query on few series contacts only those cores.
 //!
-//! Contacting a core that has no matching series costs two wakeups, which is as much as a short query's own
-//! work. The index may return extra cores but never omits one.
+//! Contacting a core that has no matching series costs two wakeups, which take as long as a short query
+//! itself. The index may return extra cores but never omits one that has a match.
 
 use std::hash::BuildHasher;
 
@@ -50,8 +50,8 @@ pub(crate) struct TagCoreIndex {
 }
 
 impl TagCoreIndex {
-    /// Indexes the series of a core. `keys` must hold all of its series keys, or more than `SERIES_MAX` of
-    /// them.
+    /// Indexes the series of a core. `keys` must hold all of its series keys, unless there are more than
+    /// `SERIES_MAX`. In that case the core is not indexed and is never pruned.
     pub(crate) async fn add_core(&mut self, core: usize, keys: &[Vec<u8>], yield_budget: &YieldBudget) {
         for key in keys {
             if keys.len() > SERIES_MAX || self.cores.len() > TAGS_MAX {

@@ -92,8 +92,8 @@ pub(crate) struct FanOut {
     cache: Rc<RefCell<SchemaCache>>,
     /// The earliest time for the next [`TagCoreIndex`] build, or `u64::MAX` while one is running.
     next_index_build_ns: Rc<Cell<u64>>,
-    /// A metadata index and the core of each local shard at that index. Requests from other nodes name only
-    /// shards.
+    /// A metadata index and the core of each local shard at that index. Needed because requests from other
+    /// nodes specify shards but not cores.
     placements: Rc<RefCell<(u64, Rc<HashMap<ShardId, usize>>)>>,
     /// Whether the current statement read from a node that has not caught up.
     may_be_incomplete: Rc<Cell<bool>>,

@@ -40,8 +40,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const _: () = assert!(IDLE_TIMEOUT.as_nanos() > 2 * KEEPALIVE_INTERVAL.as_nanos());
 
-/// A scan takes two rounds if the shards span several cores: one to learn the grouping, and one with a
-/// request per core.
+/// A scan takes two round trips if the shards span several cores of the remote node. The first returns the
+/// shards grouped by core, and the second sends one request per core.
 const ROUNDS_MAX: usize = 2;
 
 /// The cached schemas that a statement assumes to be valid until the remote nodes confirm them.

@@ -26,8 +26,8 @@ pub(crate) struct RemoteShard {
 /// replicas' own responses.
 pub(crate) struct ReplicaSelector {
     progress: Rc<ClusterProgress>,
-    /// The minimum staleness that each node has reported: 0 if current, 1 if missing recent writes, 2 if
-    /// recovering from downtime.
+    /// Each node's staleness, as raised by its `Stale` responses: 0 if current, 1 if missing recent writes, 2
+    /// if recovering from downtime.
     staleness: RefCell<BTreeMap<NodeId, u64>>,
     /// The nodes that failed to respond, with the reason.
     failed: RefCell<BTreeMap<NodeId, String>>,
@@ -69,8 +69,8 @@ impl ReplicaSelector {
         self.may_be_incomplete.get()
     }
 
-    /// Returns whether any node was downgraded since the last call. Each node can be downgraded only a few
-    /// times, which bounds retries.
+    /// Returns whether any node was marked as failed or more stale since the last call. That can happen only
+    /// a few times per node, which bounds retries.
     pub(crate) fn take_changed(&self) -> bool {
         self.has_changed.take()
     }

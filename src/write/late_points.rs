@@ -10,9 +10,9 @@
 //! hint or a gap repair ([`ReplicaRecorder`]). The last replica to get a point causes the final
 //! recomputation.
 //!
-//! A node that the leader cannot reach keeps outdated watches while more windows are computed. A point
+//! A node that the leader cannot reach keeps outdated watches while the leader computes more windows. A point
 //! therefore also counts as late if its window had already ended when it was received. The leader ignores
-//! windows that are not due.
+//! reported windows that it is not due to compute yet.
 
 use std::cell::{Cell, RefCell};
 

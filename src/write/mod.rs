@@ -250,8 +250,9 @@ impl<B: Backend> Writer<B> {
         build_result(router.points(), &router.drops, errors)
     }
 
-    /// Feeds the rest of a body to the router, one `step` at a time, and sends everything. A failure does not
-    /// stop the later rounds, because not every sender retries. Returns the first error.
+    /// Feeds the rest of a body to the router, one `step` at a time, and sends the batches whenever the
+    /// router is full and at the end. The rest of the body is still sent after a failure, because not every
+    /// client retries. Returns the first error.
     async fn route_and_send(
         &self,
         request: &WriteRequest<'_>,

@@ -80,7 +80,8 @@ struct PendingBatch {
     builder: BatchBuilder,
     /// The line number of each row.
     lines: Vec<u32>,
-    /// The last shape's id plus 1, and its position in the batch.
+    /// The parser's id of the last shape plus 1 (0 if there is none yet), and that shape's position in the
+    /// batch.
     last_shape: (u32, u32),
     shapes: HashMap<u32, u32>,
 }

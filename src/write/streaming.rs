@@ -27,9 +27,10 @@ pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
 }
 
 impl<B: Backend> Writer<B> {
-    /// Starts a streaming write. Returns `None` if the body must be buffered instead: it will be parsed again
-    /// for a subscription or to track late writes for a continuous query, the retention policy is unknown, or
-    /// too many streaming writes are active.
+    /// Starts a streaming write. Returns `None` if the body must be buffered instead, which is the case if:
+    /// - it may be parsed again, for a subscription or to track late writes for a continuous query;
+    /// - the retention policy is unknown; or
+    /// - too many streaming writes are active.
     pub(crate) fn begin_streaming<'w, 'r>(
         &'w self,
         request: WriteRequest<'r>,

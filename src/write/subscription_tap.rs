@@ -1,7 +1,8 @@
 //! Copies written points to subscriptions, as line protocol with nanosecond timestamps.
 //!
-//! Each core has its own taps. Writes never wait for a consumer. A slow consumer loses whole request bodies,
-//! and the lost points are counted.
+//! A tap is the bounded queue through which one consumer receives these copies. Each core has its own taps.
+//! Writes never wait for a consumer. A slow consumer loses whole request bodies, and the lost points are
+//! counted.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

@@ -44,7 +44,8 @@ const REPORTED_GRACE_NS: u64 = 2_500_000_000;
 /// Delay before a failed fetch is retried.
 const RETRY_DELAY_NS: u64 = 1_000_000_000;
 
-/// A growing gap extends this far into the future, so that one record covers all writes in that period.
+/// A gap for writes that could not be hinted ends this far in the future, so that one record also covers the
+/// writes that follow in that period.
 const GAP_LEAD_NS: u64 = 1_000_000_000;
 
 #[derive(Debug, Default)]
@@ -290,7 +291,7 @@ impl<D: Disk> HintQueues<D> {
         self.record_with_fallback(node, gaps.collect()).await;
     }
 
-    /// Reports the gaps of `lagging` to `node`. Returns true if `node` has persisted them.
+    /// Reports the gaps of `lagging_node` to `node`. Returns true if `node` has persisted them.
     async fn report(&self, node: NodeId, lagging_node: NodeId, gaps: &[Gap]) -> bool {
         if self.is_unreachable(node) {
             return false;

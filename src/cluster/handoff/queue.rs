@@ -21,8 +21,8 @@ use crate::cluster::replication::status::REPLICATION_WINDOW_NS;
 /// The parent directory of all queues.
 pub(crate) const DIR: &str = "hints";
 
-/// A core's queue of oversized hints has this number plus the core's index. Older releases replay it
-/// as the queue of a former core.
+/// A core's queue of oversized hints is numbered `OVERSIZED_BASE` plus the core's index. Older releases do
+/// not know this range, and replay such a queue as if it belonged to a core that no longer exists.
 pub const OVERSIZED_BASE: u64 = 1_000_000;
 
 /// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
@@ -254,7 +254,8 @@ impl<D: Disk> Queue<D> {
     async fn release(&self) -> Result<()> {
         let next = self.next_unacknowledged.get();
         match self.journal.release(next).await {
-            // The next release tries again. Until then a restart sends these hints again, which is harmless.
+            // The next call retries the removal. If the node restarts first, it resends these hints, which is
+            // harmless.
             Err(error) if error.is_failed_removal() => tracing::warn!(%error, "failed to remove sent hints"),
             released => released?,
         }

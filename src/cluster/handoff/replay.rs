@@ -1,9 +1,10 @@
 //! Replays a hint queue to its target node.
 //!
-//! A hint with a point too large for its target may be the only copy of an acknowledged write. Unless another
-//! replica stores it, it is written once to a separate queue, where it blocks no other hints, and is retried
-//! in place. That queue is subject to `max-size` and `max-age`. Like any other, it holds back the watermark,
-//! without which a late delivery would be ignored as a duplicate.
+//! A hint is oversized if it has a point too large for its target. It may be the only copy of an acknowledged
+//! write. Unless another replica stores it, it moves to a separate queue, where it blocks no other hints and
+//! is retried without being rewritten. That queue is subject to `max-size` and `max-age`. Like any other
+//! queue, it holds back the watermark, because the target would ignore a write below the watermark as a
+//! duplicate.
 //!
 //! The replication watermark is the timestamp below which all writes are on all their replicas. A gap is a
 //! range of writes that a replica is missing and must fetch from other replicas, because no hints exist for
@@ -36,8 +37,8 @@ const REJECTIONS_MAX: u32 = 3;
 /// target restarts, which ends the backoff anyway.
 const OVERSIZED_RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// The oversized hints that are delivered but still on disk behind one that is not, each as its record's
-/// sequence number and its position in that record.
+/// The oversized hints that were delivered but remain on disk because an earlier hint was not. Each is
+/// identified by its record's sequence number and its position in that record.
 type Delivered = BTreeSet<(u64, usize)>;
 
 /// The outcome of a replay RPC.

@@ -3,9 +3,10 @@
 //! A replica treats a write as a duplicate if it is below the watermark, the timestamp below which all writes
 //! are fully replicated. If a node started with its clock behind, its writes would be acknowledged and then
 //! discarded. Before serving, a node therefore adopts the clock of any peer whose clock is initialized. If no
-//! peer responds, it starts from its *ceiling*: a persisted upper bound that is some seconds ahead and that
-//! no [watermark](crate::cluster::replication::watermark) passes. The ceiling is the last resort, because
-//! writes from a node that is ahead win over later writes until its peers have observed its clock.
+//! peer responds, it starts from its *ceiling*: a persisted upper bound that is kept some seconds ahead of
+//! the clock, and that no [watermark](crate::cluster::replication::watermark) passes. The ceiling is the last
+//! resort because it puts the node's clock ahead. Until its peers have observed that clock, its writes win
+//! over their later ones.
 //!
 //! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
 //! timestamp, or `None` if its clock is not initialized yet.
@@ -107,8 +108,8 @@ pub(crate) async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
     }
 }
 
-/// Appends a ceiling, which costs one block. `cached` holds the journal between calls. After an error, the
-/// next call reopens it.
+/// Appends a ceiling to the journal, which writes one disk block. `cached_journal` keeps the journal open
+/// between calls. After an error, the next call reopens it.
 async fn save<D: Disk>(disk: &D, cached_journal: &mut Option<Journal<D>>, ceiling: u64) -> Result<()> {
     let journal = match cached_journal.take() {
         Some(journal) => journal,

@@ -3,8 +3,8 @@
 //!
 //! Historical, fully compacted shards are checked one at a time. The shard's first owner collects a digest
 //! from every replica, including its own. If two consecutive rounds show the same mismatch, it merges each
-//! differing replica's data into its own without overwriting existing points, so no point is lost. Those
-//! owners then drop their replicas and copy the merged one.
+//! differing replica's data into its own without overwriting existing points, so no point is lost. The owners
+//! of the differing replicas then drop them and copy the merged one.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;

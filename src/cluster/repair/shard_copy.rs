@@ -312,8 +312,8 @@ fn next_shard_to_copy(meta: &ClusterMeta, node: NodeId, index: u64) -> Option<Sh
 struct DrainTracker {
     /// The maximum duration of an operation.
     drain_ns: u64,
-    /// Each index with the time at which all nodes knew it, ascending. Only the newest drained one is
-    /// retained.
+    /// Each index with the time at which all nodes knew it, in ascending order. Of the indexes known for
+    /// longer than `drain_ns`, only the newest is retained.
     indices: VecDeque<(u64, u64)>,
 }
 
@@ -389,8 +389,8 @@ pub(crate) async fn fetch_newer(
     let replica = SourceReplica { cores, nodes, node, shard, core };
     // Check first, so that the source does not export a file that this node cannot store.
     cores.execute(core, CoreRequest::CheckWritable).await.map_err(|error| error.to_string())?;
-    // Skip writes below the local watermark. They were already applied, and rows that overwrote them may no
-    // longer have versions.
+    // Skip writes below the local watermark. They were already applied, and applying them again could undo
+    // later overwrites, whose row versions may have been discarded.
     let watermark = cores
         .run_file_request(core, FileRequest::Watermark { shard })
         .await

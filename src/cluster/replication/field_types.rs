@@ -2,8 +2,9 @@
 //! type to reach that node wins.
 //!
 //! The authority first queries its peers, because a previous authority may already have assigned a type. It
-//! assigns nothing while it knows of no leader, because it may have been replaced. That can also happen
-//! during a short restart, so it catches up with the metadata and confirms its role first.
+//! assigns nothing while it knows of no Raft leader, because another node may have taken over its role. The
+//! role can also move during a short restart, so the authority catches up with the metadata and confirms its
+//! role before it assigns a type.
 
 use std::time::Duration;
 

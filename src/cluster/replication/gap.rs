@@ -12,8 +12,8 @@ use tidemark_runtime::LocalFuture;
 /// The progress value of a source from which everything has been fetched.
 pub(crate) const EXHAUSTED: u64 = u64::MAX;
 
-/// The end of a new owner's gap while some node does not know about that owner and may still omit it from
-/// writes.
+/// The value of [`Gap::until`] for a new owner's gap while some node does not know about that owner and may
+/// still omit it from writes.
 pub(crate) const OPEN_ENDED: u64 = u64::MAX;
 
 /// A range of writes to a shard that a node is missing and for which no hints exist.

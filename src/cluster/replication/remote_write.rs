@@ -197,7 +197,7 @@ impl ReplicaService {
         Self { cores, nodes, local_shards: RefCell::default(), record_gaps: None }
     }
 
-    /// Stores the gaps that peers report with `record_gaps`.
+    /// Sets the callback that stores the gaps that peers report.
     pub fn with_gap_recorder(self, record_gaps: GapRecorder) -> Self {
         Self { record_gaps: Some(record_gaps), ..self }
     }

@@ -3,10 +3,11 @@
 //! Nodes can have pools of different sizes, so the sender learns a limit only from a rejection. It then
 //! halves the list of batches, and after that the rows of a batch, until each part fits or is a single row.
 //!
-//! The parts of a batch keep its version, so a replica that has stored one row for a series and time would
-//! ignore a repair that brings a later row of the same batch. Such rows are therefore merged before the batch
-//! is split: a replica stores each point in its final form or not at all. Parts are sent one at a time, and
-//! none is sent after a part that must be retried.
+//! All parts of a batch keep the batch's version. If two rows for the same series and time were in different
+//! parts and only the first part arrived, the replica would ignore the second row during repair, because its
+//! version is not higher. Such rows are therefore merged before the batch is split, so a replica stores each
+//! point in its final form or not at all. Parts are sent one at a time, and none is sent after a part that
+//! must be retried.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

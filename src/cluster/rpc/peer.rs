@@ -1,7 +1,8 @@
 //! One core's view of a peer: its connections and its response latency.
 //!
-//! The first RPC opens the connection. After a failure, it is retried with a short backoff and then on every
-//! housekeeping tick, so that a recovered node is detected quickly. Until then, RPCs fail immediately.
+//! The first RPC opens the connection. A failed connection is retried with a short backoff and then on every
+//! housekeeping tick, so that a recovered node is detected quickly. Until a retry succeeds, RPCs fail
+//! immediately.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
 //! The RPC server: accepts connections, performs the handshake, and dispatches requests to a [`Service`].
 //!
-//! A rejected peer receives the reason, which is also logged at most once a minute. It never reaches the
-//! service.
+//! A rejected peer never reaches the service. It receives the reason for the rejection, which is also logged
+//! at most once a minute.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;

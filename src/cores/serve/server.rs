@@ -261,8 +261,8 @@ impl<D: Disk> Server<D> {
         self.cores.runtime().timeout(CATCH_UP_TIMEOUT, caught_up).await;
     }
 
-    /// Installs newer metadata on all cores. This core goes last, so that every core has any version visible
-    /// here.
+    /// Installs newer metadata on all cores. This core goes last, so that once a version is visible here, all
+    /// other cores have it too.
     pub(super) async fn install(&self, meta: Arc<ClusterMeta>) {
         self.cores.broadcast(|| CoreRequest::InstallMetadata(Arc::clone(&meta))).await;
         self.install_local(meta);
@@ -308,7 +308,8 @@ impl<D: Disk> Server<D> {
         self.write_rate_sample.get().2
     }
 
-    /// Passes the store the shards that this node is joining and whose older rows it does not have yet.
+    /// Tells the store which shards this node is a joining owner of. It receives their new writes but has not
+    /// copied their older rows yet.
     pub(in crate::cores) fn update_joining_shards(&self, meta: &ClusterMeta) {
         let joining = meta.shards_on(NodeId(self.cores.node()));
         let joining = joining.filter(|(.., owner)| owner.state == OwnerState::Joining);

@@ -30,7 +30,8 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome,
         let group = Arc::make_mut(group);
         for shard in group.shards.iter_mut().filter(|shard| shard.has_replica_on(id)) {
             shard.owners.retain(|owner| owner.node != id);
-            // A leaving owner still has a complete replica, so it stays.
+            // Cancel any move of this shard. The leaving owner still has a complete replica, so it serves
+            // again.
             let leaving = shard.owners.iter_mut().filter(|owner| owner.state == OwnerState::Leaving);
             leaving.for_each(|owner| owner.state = OwnerState::Serving);
             shard.epoch = epoch;

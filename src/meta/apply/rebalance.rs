@@ -14,8 +14,8 @@ use crate::command::{Outcome, ShardMove};
 use crate::data::*;
 use crate::shard_group;
 
-/// Maximum number of concurrent moves. A move waits until all nodes have applied it, so moves are started in
-/// batches that wait only once.
+/// Maximum number of concurrent moves. Each move must wait until all nodes have applied it, so moves are
+/// started in batches that share this wait.
 const CONCURRENT_MOVES_MAX: usize = 16;
 
 /// Plans moves that even out the number of historical shards per node. Returns none while earlier moves are

@@ -199,8 +199,8 @@ impl MetaStore {
         result.recv_async().await.unwrap_or_else(|_| ProposalResult::unavailable("closed"))
     }
 
-    /// Waits briefly until the other nodes have applied `index`. `applied_index` is an index that they have
-    /// all applied already.
+    /// Waits briefly until the other nodes have applied `index`. `applied_index` is an earlier index that all
+    /// reachable nodes are known to have applied.
     pub async fn wait_applied(&self, index: u64, applied_index: u64) {
         let members = self.current().nodes.iter().map(|node| node.id).collect();
         self.shared.transport.wait_applied(members, index, applied_index).await;

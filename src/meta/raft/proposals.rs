@@ -98,8 +98,8 @@ impl Proposals {
                     let outcome = Ok(Outcome { id, ..Outcome::default() });
                     let _ = pending.reply.send(ProposalResult { outcome, index: state_machine.meta.index });
                 }
-                // The command was rejected, but the error is unknown. Propose it again under a new id to get
-                // one.
+                // The command was rejected, but the snapshot does not record the error. Propose it again
+                // under a new id to obtain the error.
                 Some(None) => {
                     pending.last_sent = None;
                     self.insert(pending);

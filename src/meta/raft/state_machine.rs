@@ -15,8 +15,8 @@ use crate::apply::apply;
 use crate::codec::{decode_meta, encode_meta};
 use crate::{ClusterMeta, Command, MetaError, Outcome};
 
-/// Number of committed proposals remembered for deduplication. A proposal is retried for some seconds, and it
-/// is applied only once provided that fewer than this many are committed in that time.
+/// Number of committed proposals remembered for deduplication. A proposal is retried for several seconds. It
+/// is applied at most once as long as fewer than this many others are committed during that time.
 const DEDUP_WINDOW: usize = 4_096;
 
 /// Uniquely identifies a proposal by its proposer and a sequence number.

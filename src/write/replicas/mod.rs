@@ -282,7 +282,8 @@ impl<L: LocalReplica> Replicas<L> {
         let too_large = rejected.iter().filter(|(_, error)| matches!(error, WriteError::TooLarge(_)));
         let too_large: Vec<usize> = too_large.map(|(at, _)| *at).collect();
         acks.record_sizes(&batches, &too_large);
-        // If every owner definitely rejects a batch, the client gets the error and no replica needs a hint.
+        // A batch that the local node rejected needs no hint if the shard has no other owner. The client gets
+        // the error instead.
         let needs_hint = |at: &usize| !is_local || acks.batches[*at].shard().owners.len() > 1;
         let mut to_hint: Vec<usize> = rejected.iter().map(|(at, _)| *at).filter(needs_hint).collect();
         let (awaiting_hint, failed): (Vec<_>, Vec<_>) = rejected.into_iter().partition(|(_, error)| {

@@ -20,8 +20,8 @@ const HASHES_MAX: usize = 1 << 16;
 pub(crate) struct RetryFilter(RefCell<HashSet<u64>>);
 
 impl RetryFilter {
-    /// Rejects a batch that was seen before and still cannot meet `consistency`. May clear the batch's
-    /// version.
+    /// Rejects a batch that was seen before and still cannot meet `consistency`. May reset the batch's
+    /// version to zero, so that retries of it have the same hash.
     pub(crate) fn check(
         &self,
         routed: &mut RoutedBatch,

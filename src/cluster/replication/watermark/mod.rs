@@ -49,7 +49,8 @@ const LAG_THRESHOLD_NS: u64 = 1_000_000_000;
 /// A node counts as absent if its last status is older than this.
 const ABSENT_NS: u64 = 3_000_000_000;
 
-/// The computed progress expires this long after polling began, because this process may have been paused.
+/// The computed progress expires this long after polling began, so that a process that was paused does not
+/// act on outdated progress when it resumes.
 const PROGRESS_TTL_NS: u64 = 4_000_000_000;
 
 /// Polls all nodes and publishes the progress to every core. Runs on core 0 until shutdown. `record_gaps`
@@ -267,7 +268,8 @@ struct Member {
     has_restarted: bool,
     /// When to re-replicate the node's writes next, if it is unreachable.
     next_check_ns: u64,
-    /// When the node recovered. Cleared once it has caught up.
+    /// The monotonic time at which the node came back after downtime or a restart. Cleared once it has caught
+    /// up.
     recovered_ns: Option<u64>,
 }
 
@@ -340,8 +342,8 @@ impl WatermarkTracker {
         stopped.map(|(node, member)| (*node, member.replicated_until)).collect()
     }
 
-    /// Records that `count` batches from `node` were re-replicated. The HLC timestamp must have been read
-    /// before the search for those batches began.
+    /// Records that `count` batches from `node` were re-replicated. `timestamp` is the local HLC timestamp,
+    /// which must have been read before the search for those batches began.
     fn record_re_replication(
         &mut self,
         node: NodeId,
@@ -488,7 +490,7 @@ impl WatermarkTracker {
         self.statuses().any(shows_lag)
     }
 
-    /// Returns each peer's latest status, with the HLC timestamp of its first one.
+    /// Returns the HLC timestamp of each peer's first status, together with its latest status.
     fn peer_statuses(&self) -> impl Iterator<Item = (u64, &ReplicationStatus)> {
         let others = self.members.iter().filter(|(node, _)| **node != self.local_node);
         others.filter_map(|(_, member)| Some((member.first_timestamp, &member.status.as_ref()?.0)))
