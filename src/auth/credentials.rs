@@ -16,8 +16,8 @@ use crate::cores::Cores;
 /// Maximum users in a cache. A full cache is cleared.
 const CACHED_USERS_MAX: usize = 1024;
 
-/// Maximum concurrent verifications per core. This is several seconds of work, after which clients stop
-/// waiting.
+/// Maximum concurrent verifications per core. This many take several seconds, and clients would not wait for
+/// a longer queue.
 const VERIFICATIONS_MAX: u32 = 64;
 
 /// An authentication failure. The messages match InfluxDB's.

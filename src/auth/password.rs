@@ -1,8 +1,8 @@
 //! Password hashing with argon2id, in PHC string format. Users imported from InfluxDB keep their bcrypt
 //! hashes until their password changes.
 //!
-//! Both functions deliberately take tens of milliseconds and 19 MiB, so they run on the control thread, never
-//! on a core.
+//! Hashing and verifying deliberately take tens of milliseconds and 19 MiB, so they run on the helper thread,
+//! never on a core.
 
 use argon2::password_hash::{PasswordHash, PasswordHasher, PasswordVerifier, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};

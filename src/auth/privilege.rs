@@ -10,7 +10,7 @@ use tidemark_meta::{ClusterMeta, Privilege, UserInfo};
 /// A privilege that a statement requires.
 enum Requirement<'a> {
     Admin,
-    /// A privilege on a database. Only administrators have one on the empty name.
+    /// A privilege on the named database. If the name is empty, only administrators qualify.
     Database(Privilege, &'a str),
 }
 

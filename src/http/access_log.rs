@@ -131,8 +131,8 @@ fn format_target(path: &str, parameters: &Parameters, binds_secret: bool) -> Str
     text
 }
 
-/// Returns a page's URL without secrets. Its query and its fragment may both hold the parameters of a
-/// request, or another URL.
+/// Returns the `Referer` URL with secrets redacted. Its query and its fragment may both hold the parameters
+/// of a request, or another URL.
 fn referer(url: &str) -> String {
     const SEPARATORS: [char; 3] = ['?', '&', '#'];
     let binds_secret = has_secret_clause(&decode(url));

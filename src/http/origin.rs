@@ -97,7 +97,7 @@ pub(crate) fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
             authority.is_none() || authority.map(host_of) != text(HOST).map(host_of)
         }
         None => {
-            // Every browser engine names Gecko. PowerShell and Qt claim only to be Mozilla.
+            // Every browser's user agent contains "Gecko". "Mozilla" would also match PowerShell and Qt.
             let is_browser = text(USER_AGENT).is_some_and(|agent| agent.contains("Gecko"))
                 || text(ACCEPT).is_some_and(|types| types.starts_with("image/"));
             is_get && is_browser

@@ -39,12 +39,13 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 /// Queries up to this size parse in well under a millisecond, so they are parsed on the core.
 pub(crate) const INLINE_PARSE_BYTES_MAX: usize = 32 << 10;
 
-/// After this many statements, a request counts as long-running. Statements mostly run in other tasks, so the
-/// request's own CPU time grows slowly. Without this limit, a request with 2,000 statements tripled write
-/// scheduling delays for a third of a second.
+/// After this many statements, a request moves to the queue for long queries. The usual limit on CPU time
+/// would apply too late, because statements mostly run in other tasks. Without this limit, a request with
+/// 2,000 statements tripled write scheduling delays for a third of a second.
 const SHORT_STATEMENTS_MAX: usize = 16;
 
-/// Maximum parameters in a long URL or form. Even an empty one takes 48 bytes, which no pool accounts for.
+/// Maximum parameters in a long URL or form. Even an empty parameter takes 48 bytes, which are not reserved
+/// from any memory pool.
 const PARAMETERS_MAX: usize = 10_000;
 
 const TOO_MANY_LONG: &str = "too many large queries are being parsed; retry later";

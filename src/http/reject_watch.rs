@@ -13,7 +13,8 @@ const WATCH_DURATION: Duration = Duration::from_secs(3600);
 /// rate-limited. A watch is extended by this interval to cover the skipped renewals.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum watched databases. For others, rejected lines are recorded only from short bodies.
+/// Maximum watched databases. A database that does not fit has its rejected lines recorded only from short
+/// bodies, which are always buffered.
 const DATABASES_MAX: usize = 1_000;
 
 /// Databases with recent rejections, and when each watch expires (monotonic ns). All cores watch the same

@@ -49,8 +49,8 @@ pub(crate) fn text_error(status: u16, text: &'static str) -> Response<ResponseBo
     reply
 }
 
-/// Builds an error in the requested format and repeats the message in a header. A 401 carries the realm
-/// instead.
+/// Builds an error in the requested format and repeats the message in `X-Influxdb-Error`. A 401 has a
+/// `WWW-Authenticate` header with the realm instead.
 pub(crate) fn error(error: &ApiError, realm: &str, format: Format) -> Response<ResponseBody> {
     let content_type = HeaderValue::from_static(format.content_type());
     let mut reply = with_body(error.status, content_type, encode::error_body(format, &error.text));

@@ -33,7 +33,7 @@ impl RequestTracker {
         if is_write { count.0 += 1 } else { count.1 += 1 }
     }
 
-    /// Begins or ends a session, and returns the counts so far.
+    /// Begins a session if `begin` is true, and ends one otherwise. Returns the counts so far.
     pub(crate) fn count(&self, begin: bool) -> Vec<SenderCount> {
         let current = self.counts.borrow();
         let counts = current.iter().map(|(client, (writes, queries))| SenderCount {

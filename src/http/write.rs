@@ -42,8 +42,8 @@ impl Http {
         let user = self.authenticate(head).await?;
         let parameters = &head.parameters;
         let precision = match parameters.get("precision") {
-            // InfluxDB treats these as nanoseconds, and a client library that sends them leaves its
-            // timestamps unconverted.
+            // InfluxDB 1.x does not recognize these units and uses nanoseconds. Client libraries that send
+            // them also send nanosecond timestamps.
             "us" | "µ" => Some(Precision::Nanosecond),
             token => Precision::from_token(token),
         };
@@ -133,8 +133,8 @@ impl Http {
         written.map(|()| reply::no_content())
     }
 
-    /// Checks the database, privilege and consistency level, in InfluxDB's order. Authenticate first, so that
-    /// anonymous clients cannot discover which databases exist.
+    /// Checks the database, privilege and consistency level, in InfluxDB's order. The caller must
+    /// authenticate first, so that anonymous clients cannot discover which databases exist.
     pub(crate) async fn authorize_target(
         &self,
         head: &Head,

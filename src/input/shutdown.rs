@@ -1,6 +1,7 @@
 //! Graceful shutdown of a core's listeners: everything that they received is written before the store closes.
 //!
-//! Listeners stop only between reads, so no data is abandoned halfway. Each first empties its socket buffer.
+//! Listeners stop only between reads, so no data is abandoned halfway. Each listener empties its socket
+//! buffer before it stops.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -49,7 +50,7 @@ impl Shutdown {
         })
     }
 
-    /// Registers a task that reads from a socket. Shutdown waits until the result is dropped.
+    /// Registers a task that reads from a socket. Shutdown waits until the returned guard is dropped.
     pub fn reader(&self) -> Reader<'_> {
         self.readers.set(self.readers.get() + 1);
         Reader { shutdown: self, triggered: self.triggered.recv_async() }
@@ -84,7 +85,8 @@ pub struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Waits for `input`. Cancels it and returns `None` when the task must stop.
+    /// Waits for `input`. During shutdown, cancels it and returns `None` once it has been pending for
+    /// [`QUIET_PERIOD`]. Returns `None` immediately if [`READ_TIME_MAX`] has passed since shutdown began.
     pub async fn next<T>(&mut self, input: impl Future<Output = T>) -> Option<T> {
         let Shutdown { runtime, deadline_ns, .. } = self.shutdown;
         if deadline_ns.get().is_some_and(|deadline_ns| runtime.monotonic_ns() >= deadline_ns) {
@@ -100,8 +102,8 @@ impl Reader<'_> {
         or(async { Some(input.await) }, stopped).await
     }
 
-    /// Reads from a stream. Shutdown is an error and not the end of the stream, because the last line may be
-    /// incomplete.
+    /// Reads from a stream. Reports shutdown as an error instead of the end of the stream, so that the caller
+    /// does not write a truncated last line.
     pub async fn read(&mut self, stream: &mut BoxStream, into: &mut [u8]) -> io::Result<usize> {
         let stopped = || Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server is shutting down"));
         self.next(stream.read(into)).await.unwrap_or_else(stopped)

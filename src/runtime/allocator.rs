@@ -1,8 +1,8 @@
 //! Configures how long the allocator retains freed memory.
 //!
-//! Every snapshot frees a cache generation, which the next writes fill again. By default, mimalloc returns
-//! memory that has been free for a second to the kernel on the next allocation, just before it is needed
-//! again. Releasing a page and faulting it back in costs more than filling it.
+//! Every snapshot frees the memory of a write cache, and the next writes allocate as much again. By default,
+//! mimalloc returns memory to the kernel once it has been free for a second, which is often just before it is
+//! needed again. Releasing a page and faulting it back in costs more than filling it.
 
 use std::ffi::{c_int, c_long};
 use std::time::Duration;

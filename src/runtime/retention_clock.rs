@@ -19,9 +19,9 @@ const HOUR_NS: i64 = 3_600 * 1_000_000_000;
 const AHEAD_MAX_NS: i64 = HOUR_NS;
 const DISTRUST_MAX_NS: i64 = 24 * HOUR_NS;
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Saves are infrequent because each one writes more to disk than a request from a slow client does. After a
-/// restart the saved time lags by up to this interval, so it must leave a margin for downtime within
-/// [`AHEAD_MAX_NS`].
+/// Minimum time between saves. Saving more often would write more to disk than a node with a low write rate
+/// does. After a restart, the saved time lags by up to this interval plus the downtime. The interval is half
+/// of [`AHEAD_MAX_NS`], so that a short downtime does not look like a clock jump.
 const SAVE_INTERVAL_NS: i64 = AHEAD_MAX_NS / 2;
 
 /// How far the system clock is ahead of the retention clock. Only [`start`] and its thread write this.

@@ -26,7 +26,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay after a failed accept, since the process may be out of file descriptors.
 pub(crate) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// The shutdown signal for the HTTP listeners. Dropping it also triggers it.
+/// The shutdown signal for the HTTP listeners. Dropping this value also stops them.
 pub(crate) struct Stop(flume::Sender<()>);
 
 impl Stop {

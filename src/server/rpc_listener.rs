@@ -1,6 +1,6 @@
 //! The RPC port, which is bound before the cores start and served by all of them.
 //!
-//! A standalone server does not need it, so a failure to bind prevents startup only if `join` is set.
+//! A standalone server does not need this port, so a failure to bind prevents startup only if `join` is set.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -82,7 +82,7 @@ pub(crate) fn advertised_address(config: &Config, address: Option<SocketAddr>) -
     format!("{}:{}", name.trim(), address.port())
 }
 
-/// Starts this core's RPC client and server. One core per node sets `monitors_peers`.
+/// Starts this core's RPC client and server. `monitors_peers` must be true on exactly one core per node.
 pub fn start<L: Listener + 'static>(
     handshaker: Handshaker,
     listener: Option<L>,

@@ -237,8 +237,8 @@ impl NewestEntries {
     }
 }
 
-/// Returns whether a database was dropped. An id that is not assigned yet only means that the metadata is
-/// stale.
+/// Returns whether a database was dropped. An id above `meta.last_id` does not count, because it belongs to a
+/// new database that this node's metadata does not include yet.
 fn is_dropped(id: DatabaseId, meta: &ClusterMeta) -> bool {
     id.0 <= meta.last_id && meta.database_by_id(id).is_none()
 }

@@ -72,7 +72,7 @@ impl BinaryCodec for NodeRequest {
 }
 
 impl BinaryCodec for QueryInfo {
-    /// Omits the memory usage, which the first releases cannot decode.
+    /// Omits the memory usage, because nodes on older releases cannot decode it.
     fn put(&self, out: &mut Vec<u8>) {
         let Self { id, text, database, duration_ns, is_killed, memory_bytes: _ } = self;
         id.put(out);

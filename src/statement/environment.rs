@@ -35,7 +35,7 @@ pub(crate) trait Environment {
     /// Returns whether a node is unreachable.
     fn is_down(&self, node: NodeId) -> bool;
 
-    /// Removes shards that were dropped from the metadata from their owners.
+    /// Tells the owners of dropped shards to remove their data.
     async fn remove_shards(&self, shards: Vec<(ShardGroupId, ShardId)>) -> Result<()>;
 
     /// Returns the live node status that is not part of the metadata.

@@ -33,10 +33,11 @@ use crate::read::remote::Peers;
 use crate::read::tracker::{AdmissionClass, Tracker};
 use crate::write::{WriteBackend, Writer};
 
-/// One query may hold the core's query pool divided by this value.
+/// One query may use at most the size of the core's query pool divided by this value.
 const QUERY_POOL_SHARE: u64 = 2;
 
-/// The warning for a query that read a shard whose replicas were all down and may still be missing writes.
+/// The warning for a query that read a shard whose replicas have all been down, and may not have received the
+/// writes that they missed.
 const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
 
 /// Maximum length of a statement in query listings and logs.

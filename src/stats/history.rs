@@ -16,8 +16,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// One hour of samples, about 60 KB.
 const SAMPLES_MAX: usize = 360;
 
-/// The sampled metrics, named as in `/metrics` and summed over all cores. Durations use their names in
-/// nanoseconds, because samples are integers.
+/// The sampled metrics, named as in `/metrics` and summed over all cores. Durations use the deprecated `_ns`
+/// metrics instead of the `_seconds` ones, because samples are integers.
 const METRICS: [&str; 15] = [
     "tidemark_store_points_total",
     "tidemark_write_requests_total",

@@ -81,7 +81,8 @@ fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<Description
     })
 }
 
-/// A change counts as destructive unless it is listed here, so a new kind of statement asks for confirmation.
+/// Classifies a statement. A change counts as destructive unless it is listed here, so that the console asks
+/// for confirmation before it runs a newly added kind of statement.
 fn effect(statement: &Statement) -> Effect {
     use Statement::*;
     match statement {

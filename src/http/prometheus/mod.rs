@@ -278,8 +278,8 @@ impl NameMatcher {
     }
 }
 
-/// Translates a query into a SELECT and filters on measurement names. Any measurement can be read as a
-/// metric.
+/// Translates a query into a SELECT statement, and the matchers that the returned measurement names must
+/// pass. Any measurement can be read as a metric.
 fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec<NameMatcher>), String> {
     let mut name = MeasurementName::Regex(Regex { pattern: ".*".to_owned() });
     let (mut conditions, mut names) = (Vec::new(), Vec::new());

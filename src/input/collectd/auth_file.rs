@@ -10,7 +10,7 @@ use super::protection::Users;
 /// The minimum interval between checks of the file.
 const CHECK_INTERVAL_NS: u64 = 1_000_000_000;
 
-/// How long datagrams wait for a check. The offload thread may be busy verifying passwords; after a timeout,
+/// How long datagrams wait for a check. The helper thread may be busy verifying passwords; after a timeout,
 /// the next check picks up the change.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -34,7 +34,7 @@ impl AuthFile {
     /// Returns the new set of users if the file has changed.
     ///
     /// If the file is unreadable or invalid, logs a warning and returns an empty set. Checks at most once per
-    /// second, on the offload thread.
+    /// second, on the helper thread.
     pub(crate) async fn reload_if_changed(&self, runtime: &Runtime) -> Option<Users> {
         let now = runtime.monotonic_ns();
         if now < self.next_check_ns.get() {

@@ -217,7 +217,7 @@ struct Decoder {
     identifier: Rc<Identifier>,
     time: Option<i64>,
     points: Vec<DecodedPoint>,
-    /// The approximate size of `decoded` as line protocol.
+    /// The approximate size of `points` as line protocol.
     bytes: usize,
     invalid_count: u64,
     /// The first type seen with more values than data source names.

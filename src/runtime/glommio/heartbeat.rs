@@ -13,7 +13,7 @@ use crate::HOUSEKEEPING_INTERVAL;
 
 /// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
 /// `FAST_BEATS` heartbeats, and the interval then grows. Each wakeup costs an idle core 100 to 250 µs, or up
-/// to 3 ms if a hypervisor evicts the guest's pages within seconds.
+/// to 3 ms on a VM whose host reclaims idle memory after a few seconds.
 pub(crate) const FAST_INTERVAL: Duration = Duration::from_millis(100);
 const FAST_BEATS: u32 = 10;
 /// After this many heartbeats without work, the interval grows from [`HOUSEKEEPING_INTERVAL`] to

@@ -52,8 +52,9 @@ const IO_MEMORY_BYTES_MIN: usize = 64 << 10;
 const RINGS_BYTES: usize = 64 << 10;
 const _: () = assert!(RINGS_BYTES + 3 * IO_MEMORY_BYTES_MIN <= MEMLOCK_BYTES_PER_CORE as usize);
 
-/// Number of backup timers for the heartbeat. A core can only sleep forever if the machine is paused until
-/// the last one is due (2 to 400 seconds) and is paused again at that moment.
+/// Number of backup timers for the heartbeat. A core sleeps forever only if it misses all of them: the
+/// machine must be paused until the last timer is due (after 2 to 400 seconds), and be paused again while
+/// that timer is handled.
 const HEARTBEAT_BACKUP_TIMERS: usize = 3;
 
 /// Time slices for queries, after which a core polls for messages from other cores and completed I/O.
@@ -315,8 +316,8 @@ where
             let control = core.queue(Priority::Control);
             spawn_into(control, heartbeat_task);
             let main_task = async move {
-                // Wait for another thread, which ends the long first slice. The next slice uses this queue's
-                // length.
+                // Wait for a no-op on the blocking thread, which ends the long first time slice. The next
+                // slice has the control queue's normal length.
                 glommio::executor().spawn_blocking(|| ()).await;
                 let outcome = main(Runtime::new(core)).await;
                 finish_blocking_calls().await;

@@ -1,7 +1,8 @@
 //! Gives a query longer time slices than competing work until it has run long enough to count as a long
 //! query.
 //!
-//! A [`Ticker`] is a periodic timer that runs while the core has work, to recover from missed wakeups.
+//! Each query holds a [`TickerGuard`]. While the query runs, the guard keeps a periodic timer going that
+//! recovers from wakeups that glommio misses.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};

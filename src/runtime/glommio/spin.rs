@@ -40,8 +40,8 @@ impl Spinner {
         })
     }
 
-    /// Keeps the core awake for the next [`SPIN_TIME`]. Does nothing while there is other work, which keeps
-    /// the core awake anyway and whose sender may need the CPU.
+    /// Keeps the core awake for the next [`SPIN_TIME`]. Does nothing while the core has non-query work,
+    /// because that work keeps it awake anyway, and a local client that sends writes may need the CPU.
     pub(crate) fn keep_awake(self: &Rc<Self>) {
         if self.other_work_ticker.is_active.get() {
             return;

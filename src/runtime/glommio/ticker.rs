@@ -168,7 +168,7 @@ impl Ticker {
             return;
         }
         // Without a yield, the kernel thread that makes a write durable can wait up to 4 ms for this CPU.
-        // During a long query, so can a local client that has a batch to send.
+        // During a long query, a local client with a batch to send can wait just as long.
         if self.always_yields || is_writing() {
             self.yielder.maybe_yield();
         }

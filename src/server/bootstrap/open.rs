@@ -61,7 +61,8 @@ pub async fn start<D: Disk>(
     if meta.is_some() {
         core.cores.record_start();
     }
-    // In a cluster this needs a quorum, so it is deferred.
+    // Clean up interrupted deletes. In a cluster this needs a quorum, so a background task does it after
+    // startup.
     if meta.as_ref().is_some_and(MetaStore::is_single_node)
         && let Err(error) = coordinator::catch_up(&core.cores).await
     {

@@ -15,7 +15,7 @@ use super::wal_link::{claim_wal, link_wal, wal_ids};
 /// Minimum memory per core: several pools of a few megabytes each, plus one large request body.
 pub(crate) const CORE_BYTES_MIN: u64 = 64 << 20;
 
-/// By default, at most one core is started for each this many bytes of host memory.
+/// The default core count is limited to the host's memory divided by this value.
 const HOST_BYTES_PER_CORE: u64 = 128 << 20;
 
 /// Lower bound on a core's open data file limit, regardless of the descriptor limit.
@@ -169,7 +169,7 @@ fn reject_backup_dirs(config: &Config) -> Result<(), String> {
     let is_wal_in_use = resolve(&data.join("wal")) == resolve(wal);
     for (key, directory, is_in_use) in [
         ("data.dir", data, is_data_in_use),
-        // It may be a link.
+        // The `data` subdirectory may be a symbolic link into a backup.
         ("data.dir", &data.join("data"), is_data_in_use),
         ("meta.dir", meta, has_metadata(meta)),
         ("data.wal-dir", wal, is_data_in_use && is_wal_in_use),
@@ -186,7 +186,8 @@ fn reject_backup_dirs(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the backup that is `directory` or contains it under `data`. An empty path is an unset key.
+/// Returns the root of a backup if `directory` is that root or lies in its `data` subdirectory. Returns
+/// `None` for an empty path, which means that the setting is not configured.
 fn enclosing_backup(directory: &Path) -> Option<PathBuf> {
     [std::path::absolute(directory).ok()?, resolve(directory)?].iter().find_map(|path| {
         let mut roots = path.ancestors().filter(|root| root == path || path.starts_with(root.join("data")));

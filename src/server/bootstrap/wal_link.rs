@@ -81,9 +81,9 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
 fn is_copy(link: &Path, wal: &Path) -> bool {
     let read = |path| fs::read(path).ok().filter(|stamp| !stamp.is_empty());
     let stamps = [link.with_file_name(DATA_STAMP), wal.join(WAL_STAMP), link.join(WAL_STAMP)].map(read);
-    // A copy that was made while the server was running has the right stamp but lacks later writes. Stamps
-    // are therefore trusted only if a later run has changed the linked WAL, which makes a content comparison
-    // impossible.
+    // A copy that was made while the server was running has the right stamp but lacks later writes, so
+    // contents are normally compared. That is impossible if another data directory has since used and
+    // restamped the linked WAL. Only in that case is a matching stamp enough.
     if matches!(stamps, [Some(data), Some(copy), Some(linked)] if data == copy && data != linked) {
         return true;
     }
@@ -135,7 +135,7 @@ pub(crate) fn claim_wal(link: &Path) -> Result<(), String> {
             owner.join("wal").display()
         ));
     }
-    // A server must start on a full disk, so that data can be dropped.
+    // Only warn, because the server must be able to start on a full disk so that the operator can drop data.
     if let Err(error) = write_stamps(&data, link) {
         tracing::warn!(%error, "failed to stamp the WAL directory; copies may need their link reset");
     }

@@ -39,7 +39,7 @@ impl History {
         if fields.windows > 0 && !select.ascending() {
             return None;
         }
-        // The statement would overwrite the correct results of its warm-up windows with filled values.
+        // A `fill()` other than `null` or `none` would overwrite the correct results of the warm-up windows.
         if fields.warm_up > 0 && !matches!(select.fill, Fill::Null | Fill::None) {
             return None;
         }

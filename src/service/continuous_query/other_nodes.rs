@@ -24,7 +24,8 @@ use crate::statement::cluster_queries::NodeRequest;
 /// How long a round waits for a node. A later response is used by a later round.
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The RPC timeout. A node clears its recorded ranges when it responds, so they are lost if the response is.
+/// The RPC timeout. It is long because a node clears its recorded ranges when it responds, so a response that
+/// times out loses them.
 const RPC_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's state for every other node.

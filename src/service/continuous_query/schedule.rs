@@ -135,7 +135,8 @@ impl Definition {
         TimeRange::new(self.windows.start_of(range.start), self.windows.bounds(range.end - 1).1)
     }
 
-    /// Returns the windows that a statement must not cover if it is to avoid reading points in `range`.
+    /// Returns the windows whose computation may read points in `range`: the windows that overlap it, and
+    /// later ones that read them as input to a function such as `derivative`.
     pub(crate) fn windows_reading(&self, range: TimeRange) -> TimeRange {
         let windows = self.widen(range);
         TimeRange::new(
@@ -144,8 +145,9 @@ impl Definition {
         )
     }
 
-    /// Returns the range of a statement that updates the results that depend on late points in `late`,
-    /// except for those that the schedule will compute anyway. The range may be empty.
+    /// Returns the time range to recompute after late points were written in `late`. It covers the windows
+    /// whose results depend on those points, except for windows that the schedule will compute anyway. The
+    /// range may be empty.
     pub(crate) fn recompute_range(&self, late: TimeRange, last_run: i64) -> TimeRange {
         let mut limit = self.closed_before(last_run);
         if self.history.is_some_and(|history| history.warm_up > 0) {
@@ -231,7 +233,8 @@ fn unbounded_windows(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
 }
 
 /// Returns an upper bound on the number of windows that a statement reads before its time range. Each
-/// transformation of an aggregate reads one, even a moving average whose [`History`] is longer.
+/// function applied to an aggregate, as in `derivative(mean(v))`, reads one extra window. That includes
+/// `moving_average`, although its results depend on more windows (see [`History`]).
 fn earlier_windows_read(select: &SelectStatement) -> usize {
     let per_field = select.fields.iter().map(|field| {
         let mut nested = 0;

@@ -11,8 +11,8 @@
 //! delete only removes rows with a lower version than its own. A single node stores no versions, so it logs a
 //! warning at the next startup and abandons the delete.
 //!
-//! A delete that commits after the coordinator has stopped waiting was not started on any node, and is
-//! removed from the list.
+//! If a delete commits to the meta store only after the coordinator has timed out waiting for it, no node has
+//! started it. It is then discarded.
 //!
 //! When a measurement's last series in a shard group is deleted, its field types in that group are freed, so
 //! that later writes may use other types. See [`emptied`].
@@ -44,8 +44,8 @@ use crate::read::remote::{Peers, RemoteError};
 /// Delay before retrying a missed delete or a metadata command that failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a node waits for its metadata to catch up. After that, it applies the delete later as a missed
-/// one.
+/// How long a node that receives a delete waits for its metadata to catch up. After a timeout, the node
+/// treats the delete as missed and applies it later.
 const META_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A coordinator that is unreachable for this long is assumed to have abandoned its deletes.
@@ -147,8 +147,8 @@ impl Deletes {
         Ok(())
     }
 
-    /// Sends a delete that frees field types to the reachable nodes that hold none of its shards, because
-    /// they cache the types of the writes that they coordinate.
+    /// Sends a delete to the reachable nodes that hold none of its shards, if the delete frees field types.
+    /// Those nodes cache field types for the writes that they coordinate.
     async fn run_on_non_holders(&self, holders: &[NodeId], version: Version, target: &DeleteTarget) {
         let meta = self.cores.view().current();
         if !target.groups(&meta).any(|(_, group)| target.clears_field_types_in(group)) {
@@ -184,8 +184,8 @@ impl Deletes {
         self.peers.execute(node, RpcMethod::Delete, encode(&(version, target.clone(), epoch))).await
     }
 
-    /// Handles an [`RpcMethod::Delete`] RPC. The body holds the version, the target and the newest epoch of
-    /// any shard.
+    /// Handles an [`RpcMethod::Delete`] RPC. The body holds the version, the target and the newest shard
+    /// epoch, which is the metadata index that this node must reach before it applies the delete.
     pub(crate) async fn serve(&self, body: &[u8], responder: &mut dyn Responder) -> Result<(), RpcError> {
         let Ok((version, target, epoch)) = decode_exact::<(Version, DeleteTarget, u64)>(body) else {
             responder.unsupported();
@@ -275,8 +275,9 @@ fn interrupted_delete_command(cores: &Cores) -> Option<Command> {
         .filter(|delete| delete.coordinator == local_node && !delete.is_acknowledged);
     let id = local_deletes.find(|delete| delete.version.0 <= cores.start_timestamp())?.id;
     Some(match meta.nodes.len() {
-        // Do not replay the delete, because rows may have been acknowledged since. That happens if a full
-        // disk prevented recording the delete's failure while the WAL still had space.
+        // On a single node, abandon the delete, because replaying it could remove rows that were written
+        // after it. Such rows exist if the delete failed, a full disk prevented recording the failure, and
+        // the WAL still had space for writes.
         1 => Command::FinishDelete { id },
         _ => Command::AcknowledgeDelete { id, applied_by: Vec::new() },
     })

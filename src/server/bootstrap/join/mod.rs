@@ -132,8 +132,9 @@ async fn identity<D: Disk>(
 ) -> Result<Identity> {
     let saved = Identity::load(disk).await.map_err(error_text)?;
     if let Some(saved) = saved {
-        // A directory without data may join another cluster. The original cluster would recognize the token
-        // and assign the same ID.
+        // If the node has no data and its metadata is not from the saved cluster, forget the saved IDs, so
+        // that the node may join any cluster. Keep the token, so that the original cluster would assign the
+        // same node ID again.
         let is_unbound = !has_data && metadata.cluster_id != saved.cluster;
         return Ok(if is_unbound { Identity { cluster: 0, node: NodeId(0), ..saved } } else { saved });
     }
@@ -252,8 +253,8 @@ impl Startup<'_> {
         Ok(identity)
     }
 
-    /// Resumes from local metadata and announces this node's address in the background. Without the
-    /// announcement, the cluster may be unable to elect a leader.
+    /// Resumes from local metadata and announces this node's address in the background. If addresses have
+    /// changed, the members need these announcements to reach each other and elect a leader.
     fn rejoin(&self, peers: &BootstrapPeers) -> Identity {
         let (cluster_meta, local_node) = (self.meta.current(), self.identity.node);
         peers.nodes.update_membership(local_node, &cluster_meta);
