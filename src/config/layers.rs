@@ -160,7 +160,8 @@ fn is_same(one: &Value, other: &Value) -> bool {
     one == other || duration_ns(one).is_some_and(|one| duration_ns(other) == Some(one))
 }
 
-/// Adds an error for each unknown key, suggesting the closest known key.
+/// Adds an error for each unknown key, suggesting the closest known key. `defaults` holds the known keys at
+/// `path`, and `sections` is the top-level table of defaults.
 pub(crate) fn report_unknown(
     unknown: &Table,
     defaults: &Table,

@@ -24,7 +24,8 @@ pub(crate) fn normalize(value: Value, key: &str) -> Value {
             let number = value.as_integer().or_else(|| value.as_str()?.parse().ok());
             number.map_or(value, |ns| format!("{}ns", ns.max(0)).into())
         }
-        // TOML parses 0o660 as 432, so only numbers of 600 or more are treated as octal digits.
+        // An integer mode is ambiguous: `660` is meant as octal digits, but TOML parses `0o660` as 432. A
+        // valid mode is at most 511 (`0o777`), so a number of 600 or more must be meant as octal digits.
         ("http.unix-socket-permissions", Value::Integer(number @ 600..))
         | ("http.unix-socket-group", Value::Integer(number)) => number.to_string().into(),
         ("http.access-log-status-filters", Value::Array(filters)) => {
@@ -54,7 +55,7 @@ fn synonym(key: &str, lowercase: &str) -> Option<&'static str> {
     })
 }
 
-/// Translates Go's names of cipher suites, and drops the obsolete suites if the list also allows others.
+/// Translates Go's names of cipher suites, and drops obsolete suites unless the list contains nothing else.
 fn normalize_ciphers(mut ciphers: Vec<Value>) -> Vec<Value> {
     let name = |cipher: &Value| cipher.as_str().unwrap_or_default().to_ascii_uppercase();
     let is_obsolete =
