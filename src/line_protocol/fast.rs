@@ -3,9 +3,9 @@
 //! Clients tend to send the same series in the same order, each with the same fields. The parser therefore
 //! predicts each line and verifies the prediction:
 //!
-//! 1. The predicted key is the one that followed the previous line's key last time, which takes one byte
-//!    comparison to verify. On a miss, the key is looked up by hash, and added as a new series if it has no
-//!    escapes.
+//! 1. The predicted key is the one that followed the previous line's key last time. Verifying it takes a
+//!    single slice comparison. On a miss, the key is looked up by hash, and added as a new series if it has
+//!    no escapes.
 //! 2. The predicted shape is the series' previous shape. It takes one comparison per field name to verify,
 //!    and gives the type of each value.
 //! 3. Integers and timestamps are converted eight digits at a time, which avoids branching on their varying
@@ -59,7 +59,8 @@ pub(super) fn read_line<S: Sink>(
     let entry = cache.series(series);
     let mut predicted = cache.predictions[raw_key_id as usize].shape;
     if predicted == 0 {
-        // For a new series, predict the previous line's shape. The measurement is verified below.
+        // A new series has no previous shape, so try the previous line's shape. Its measurement is verified
+        // below.
         predicted = predictor.last_shape;
     }
     for _ in 0..2 {
@@ -90,7 +91,8 @@ pub(super) fn read_line<S: Sink>(
     FastResult::Fallback
 }
 
-/// Returns the raw key ID of the key at `at` and the position of the first field.
+/// Returns the cache ID of the raw key (the series key exactly as sent) at `at`, and the position of the
+/// first field.
 #[inline]
 fn read_key(
     body: &[u8],

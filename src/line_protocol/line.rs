@@ -32,7 +32,7 @@ pub(super) struct Line {
     /// Measurement and tags as sent.
     pub key: Range<usize>,
     pub measurement: Range<usize>,
-    /// In the order sent.
+    /// Sorted by tag key once parsing succeeds.
     pub tags: Vec<Tag>,
     /// True if the tag keys were sent in strictly ascending order.
     pub tags_are_sorted: bool,

@@ -9,10 +9,11 @@ pub(super) const TIME_OUT_OF_RANGE: &str = "time outside range -9223372036854775
 const INVALID_NUMBER: ParseError = Cow::Borrowed("invalid number");
 const INVALID_BOOLEAN: ParseError = Cow::Borrowed("invalid boolean");
 
-/// The lengths at which an integer can overflow. Validation converts only numbers at least this long.
+/// The shortest text lengths at which an integer can overflow. Validation skips the range check for shorter
+/// numbers.
 const INTEGER_CHARACTERS_SAFE: usize = 19;
 const UNSIGNED_CHARACTERS_SAFE: usize = 20;
-/// A shorter decimal number without an exponent is always finite.
+/// A decimal number that is shorter than this and has no exponent is always finite.
 const FLOAT_CHARACTERS_SAFE: usize = 309;
 
 /// Validates the number at `start`. Returns the position of the comma or space after it.

@@ -26,7 +26,7 @@ pub enum Step {
     Done,
 }
 
-/// Parses one body, either all at once or in chunks. See the module documentation for an overview.
+/// Parses one body, either all at once or in chunks. See the crate documentation for an overview.
 pub struct Parser {
     options: Options,
     /// The timestamp for points without one.
@@ -279,8 +279,8 @@ impl Parser {
             line::put_value(values, &text[field.value.clone()], field.field_type)?;
             extend_signature(signature, field.field_type, &line::unescape_name(&text[field.name.clone()]));
         }
-        // The fast path requires exactly these names, so it never matches this shape to a line with a `time`
-        // field or a duplicate field.
+        // The line may have had a `time` field or duplicate fields, which were removed. The pattern lists
+        // only the remaining names, so the fast path never matches such a line.
         Ok(cache.intern_shape(signature, || {
             let names: Vec<_> = fields
                 .iter()

@@ -12,7 +12,8 @@ const SAMPLE_ONE_IN: u64 = 256;
 const WINDOW_LEN: usize = 64;
 /// The number of samples needed for a decision.
 const SAMPLES_MIN: u32 = 32;
-/// If this many lines yield too few samples, the input must consist of a few series that repeat.
+/// Reuse is assumed if this many lines yield fewer than [`SAMPLES_MIN`] samples. Distinct series would have
+/// yielded more, so the lines must belong to a few series that repeat.
 const LINES_MAX: u32 = 16_384;
 
 /// Samples series hashes to detect reuse.

@@ -18,7 +18,7 @@ pub struct Point<'a> {
     pub line: u32,
     /// The series ID, assigned from 0 in order of first appearance, or [`UNCACHED_SERIES`].
     pub series: u32,
-    /// Placement hash of the canonical key.
+    /// The hash of the canonical key, which selects the shard.
     pub hash: u64,
     /// The canonical series key.
     pub key: &'a [u8],

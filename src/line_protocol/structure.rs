@@ -12,16 +12,16 @@ const BLOCK_BYTES: usize = 64;
 /// The size of one SIMD vector.
 const VECTOR_BYTES: usize = 32;
 
-/// The number of positions written without branching, for sparse blocks (typically a key's last) and for
-/// others.
+/// The number of positions that [`write_positions`] writes unconditionally. The smaller count is used for
+/// blocks with few delimiters, typically the last block of a key.
 const UNROLL_SPARSE: usize = 4;
 const UNROLL_DENSE: usize = 12;
 
 /// Finds the structural bytes of one key at a time.
 #[derive(Debug)]
 pub(super) struct DelimiterScanner {
-    /// Ascending positions in the body. The extra capacity is needed because a block writes positions in
-    /// whole groups.
+    /// Ascending positions in the body. The extra capacity lets [`write_positions`] write a whole block's
+    /// positions before the limit is checked.
     positions: Box<[u32; POSITIONS_MAX + BLOCK_BYTES]>,
 }
 

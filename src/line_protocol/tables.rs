@@ -63,7 +63,7 @@ struct RawKey {
 /// A cached series.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Series {
-    /// Placement hash.
+    /// The hash of the canonical key, which selects the shard.
     pub hash: u64,
     key: Span,
     pub measurement_id: u32,
@@ -147,7 +147,7 @@ impl ParseCache {
         self.reuse_sampler.is_some()
     }
 
-    /// Records a line of an uncached series with this placement hash.
+    /// Passes the series hash of a line to the reuse sampler. Does nothing while the series cache is enabled.
     #[inline]
     pub(crate) fn record_uncached(&mut self, hash: u64) {
         if let Some(sampler) = &mut self.reuse_sampler {
@@ -189,8 +189,9 @@ impl ParseCache {
         self.span(self.raw_keys[raw_key_id as usize].raw)
     }
 
-    /// Returns true if any line that starts with this raw key and a space has exactly this key. That does not
-    /// hold for keys with consecutive backslashes, which the line and key scanners interpret differently.
+    /// Returns true if the fast path may recognize this raw key by checking that a line starts with it and a
+    /// space. That is unsafe for a key with consecutive backslashes, because the scans for the end of the
+    /// line and the end of the key interpret them differently.
     #[inline]
     pub(crate) fn is_predictable(&self, raw_key_id: u32) -> bool {
         self.raw_keys[raw_key_id as usize].is_predictable
@@ -289,7 +290,7 @@ impl ParseCache {
         self.by_shape.find(hash, |&at| self.shapes[at as usize].signature == signature).copied()
     }
 
-    /// Returns the ID of the shape with this signature. If it is new, calls `make` and assigns the ID.
+    /// Returns the ID of the shape with this signature. If it is new, calls `make_shape` and assigns the ID.
     pub(crate) fn intern_shape(&mut self, signature: &[u8], make_shape: impl FnOnce() -> Shape) -> u32 {
         if let Some(at) = self.find_shape(signature) {
             return at;
