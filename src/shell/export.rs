@@ -25,7 +25,8 @@ const CHUNK_ROWS: u64 = 10_000;
 /// Exports to the file given by `-path`, or to standard output.
 pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
     let format_error = |error: io::Error| format!("{}: {error}", flags.path);
-    // A wrong password or database name must not truncate a file that is written in place.
+    // Fetch the DDL before opening the file, so that a wrong password or database name fails before an
+    // existing file is truncated.
     let mut statements = Vec::new();
     let policies = export_statements(&session.connection, &flags.database, &mut statements)?;
     let export = |out: &mut dyn Write| {

@@ -76,8 +76,8 @@ impl ExportFile {
         staged.sync_directory()
     }
 
-    /// Commits an export that is missing data. If it would replace an earlier export, it stays at its
-    /// temporary path, which is returned.
+    /// Commits an export that is missing data. If that would replace an earlier export, the new one is left
+    /// at its temporary path instead, and that path is returned.
     pub fn commit_incomplete(mut self) -> io::Result<Option<PathBuf>> {
         match &mut self {
             Self::Staged(staged) if fs::metadata(&staged.target).is_ok_and(|target| target.len() > 0) => {

@@ -6,7 +6,7 @@
 //! (InfluxQL). Results pass through [`format`] to [`output`]. The shell uses blocking I/O and does not depend
 //! on server internals.
 
-// These macros panic on a closed pipe; see `tidemark_cli::print`.
+// `println!` and `eprintln!` panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod backslash;

@@ -1,8 +1,8 @@
 //! User-specified output files. An existing file is replaced only if it is empty or is earlier output of the
 //! same kind. This guards against a mistyped path, but still allows a command to be repeated.
 //!
-//! The evidence is an extended attribute. Earlier releases did not set it and some file systems have none, so
-//! content that begins like the shell's output counts too.
+//! Earlier output is recognized by an extended attribute. Earlier releases did not set it, and some file
+//! systems do not support it, so a file is also accepted if its content begins like the shell's output.
 //!
 //! A heading is a comment such as `# DDL` or `# DML` that describes the following lines of an import file.
 
@@ -15,8 +15,9 @@ use flate2::Crc;
 use flate2::read::MultiGzDecoder;
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 
-/// The extended attribute of output files. It holds the kind, and the length and checksum of the first bytes,
-/// because an attribute survives when another program overwrites the file.
+/// The extended attribute that marks output files. It holds the output kind, and the length and checksum of
+/// the file's first bytes. The checksum detects a file that another program has overwritten, which keeps its
+/// attributes.
 const ATTRIBUTE: &str = "user.tidemark.output";
 
 /// Number of bytes to inspect. This covers the first lines of an export or a rejects file, even with names of
@@ -34,10 +35,10 @@ pub(crate) enum OutputKind {
     Results,
 }
 
-/// An open output file, which gets [`ATTRIBUTE`] with its first bytes.
+/// An open output file. The first write to an empty file sets [`ATTRIBUTE`].
 pub(crate) struct OutputFile {
     pub file: File,
-    /// The kind of output, while the file is a regular file and empty.
+    /// The kind to mark the file with on the first write. `None` unless it is an empty regular file.
     unmarked: Option<OutputKind>,
 }
 

@@ -236,8 +236,8 @@ impl Import<'_> {
         }
     }
 
-    /// Switches to the DML section and returns `true` if a line where a statement is expected is line
-    /// protocol, as in a file without headings.
+    /// Checks a line that was read where a statement is expected. If it is line protocol, as in a file
+    /// without headings, switches to the DML section and returns `true`.
     fn detect_line_protocol(&mut self, line: &[u8]) -> Result<bool> {
         if parse_query(&String::from_utf8_lossy(line), &Parameters::new()).is_ok() || !lines::is_point(line) {
             return Ok(false);

@@ -41,7 +41,8 @@ impl Statements {
                 return execute(connection, text);
             }
             Statement::DropRetentionPolicy { database, name } => {
-                // Listing the policies again would count those that this import created as existing.
+                // Update the cached list instead of fetching it again. A new list would include the policies
+                // that this import created, and they would then count as preexisting.
                 let outcome = execute(connection, text)?;
                 if let (Outcome::Succeeded, Some(Ok(existing))) =
                     (&outcome, self.existing_policies.get_mut(database))
@@ -57,7 +58,7 @@ impl Statements {
         }
         let existing = match (&self.existing_policies[database], statement) {
             (Ok(existing), _) => existing,
-            // A user who can only write cannot list the policies, or change them.
+            // A user with only write privileges can neither list nor change the policies.
             (Err(_), _) if is_listed(connection, database)? => {
                 return Ok(Outcome::Skipped(format!(
                     "database {database} already exists and is not changed by: {text}"
