@@ -13,7 +13,7 @@
 //! tsm1/     InfluxDB's file formats
 //! ```
 
-// These macros panic on a closed pipe; see `tidemark_cli::print`.
+// `println!` and `eprintln!` panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod backup;

@@ -76,8 +76,9 @@ fn staging_layout() -> Layout {
     }
 }
 
-/// A backup from an earlier release has valid metadata or, if its first run was interrupted, only shard
-/// files. Any other directory is accepted if it has no metadata file and nothing in `data`.
+/// Returns whether a non-empty directory without a marker may be used for a backup. Earlier releases wrote no
+/// marker; their backups have valid metadata or, if the first run was interrupted, only shard files. Any
+/// other directory is accepted if it has no metadata file and nothing in `data`.
 fn can_adopt(path: &Path, listing: &Listing) -> bool {
     if path.join(METADATA_FILE).exists() {
         return read_metadata(path).is_ok();
@@ -131,8 +132,8 @@ fn reject_server_directory(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the shards in `path` belong to a server or another backup. They have the same names as this
-/// backup's, and would be replaced or deleted.
+/// Fails if `path/data` is a symbolic link into a server's directories or another backup. The shards there
+/// have the same names as this backup's, and would be replaced or deleted.
 fn reject_foreign_shards(path: &Path) -> Result<()> {
     let link = path.join("data");
     if !link.is_symlink() {
@@ -157,7 +158,8 @@ struct Backup<'a> {
     directory: &'a OwnedDirectory,
     /// Rate limit in bytes per second, or 0 for no limit.
     rate: u64,
-    /// HLC timestamp of the backup. A replica must have all earlier writes before it serves a shard.
+    /// The hybrid logical clock timestamp of the backup. A replica must have all earlier writes before it
+    /// serves a shard.
     hlc_timestamp: u64,
     /// Unreachable nodes. A shard stored only on these is requested once, in case they have recovered.
     unreachable: HashSet<NodeId>,
@@ -186,8 +188,8 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     reject_server_directory(dir)?;
     let host = if args.host.is_empty() { "127.0.0.1:8086" } else { &args.host };
     let target = Target { connection: connect(host, &args.login)? };
-    // Fetch the backup point first, so that the metadata includes every shard with an earlier acknowledged
-    // write.
+    // Fetch the backup point (the backup's timestamp and the unreachable nodes) before the metadata, so that
+    // the metadata includes every shard that acknowledged a write before that timestamp.
     let backup_point = target.backup_point()?;
     let mut meta = target.metadata()?;
     for node in &backup_point.unreachable {
@@ -223,8 +225,9 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let directory = OwnedDirectory::claim(&native_dir, &layout)?;
     let shards = native_dir.join("data");
     if !create_private_directory(&shards).map_err(with_path(&shards))? && !shards.is_symlink() {
-        // Earlier releases used the default mode. Some network file systems have no modes. The target of a
-        // link may be shared, and keeps its mode.
+        // Restrict an existing `data` directory, which earlier releases created with the default mode. Ignore
+        // errors, because some network file systems have no modes. A symbolic link is skipped, because its
+        // target may be shared.
         let _ = fs::set_permissions(&shards, Permissions::from_mode(0o700));
     }
     let (hlc_timestamp, unreachable, started) =
@@ -526,8 +529,8 @@ impl Backup<'_> {
         }
     }
 
-    /// Deletes the shards in `own` that `data` no longer lists. Any other shard may belong to another backup
-    /// that links to the same directory.
+    /// Deletes the shard directories in `known_shards` (those of this run and the previous one) that `meta`
+    /// no longer lists. Any other shard may belong to another backup that links to the same directory.
     fn remove_obsolete_shards(&self, mut own: HashSet<String>, meta: &ClusterMeta) -> Result<()> {
         shard_dirs(meta).for_each(|shard| _ = own.remove(&shard));
         let groups: HashSet<&str> = own.iter().filter_map(|shard| Some(shard.rsplit_once('/')?.0)).collect();

@@ -225,7 +225,7 @@ impl Restore<'_> {
         self.target.send(target_group, &target_group.shards[shard], name, path)
     }
 
-    /// Repartitions a file's rows across the shards of `to` and uploads them.
+    /// Repartitions a file's rows across the shards of `target_group` and uploads them.
     fn repartition(
         &self,
         disk: &BlockingDisk,

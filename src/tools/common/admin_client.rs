@@ -55,12 +55,13 @@ impl Target {
         response.first_error().map_or(Ok(()), |error| Err(error.to_owned()))
     }
 
-    /// Returns the backup point for a backup that starts now.
+    /// Returns the timestamp for a backup that starts now, and the nodes that are unreachable.
     pub(crate) fn backup_point(&self) -> Result<BackupPoint> {
         decode_response(&request(&self.connection, "GET", "moment", &[], None)?)
     }
 
-    /// Registers field types with every owner in a shard group, and returns the types that are in effect.
+    /// Registers field types with every node that owns a shard of the group, and returns the types that are
+    /// in effect.
     pub(crate) fn register_fields(
         &self,
         group: &ShardGroupInfo,
@@ -88,7 +89,7 @@ impl Target {
         Ok(accepted)
     }
 
-    /// Uploads a file to every owner of the shard.
+    /// Uploads a file to every owner of the shard. `upload_id` identifies the upload across its requests.
     pub(crate) fn send(
         &self,
         group: &ShardGroupInfo,

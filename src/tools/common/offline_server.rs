@@ -128,8 +128,9 @@ impl OfflineServer {
     }
 }
 
-/// Makes the kernel kill the child when its parent exits. The server requests this again, because executing a
-/// binary with capabilities clears the setting, but the parent could die before then.
+/// Makes the kernel kill the child when its parent exits. Executing a binary with capabilities clears this
+/// setting, so the server sets it again at startup. Setting it here as well covers a parent that dies before
+/// then.
 fn kill_on_parent_exit(command: &mut Command) {
     let parent_pid = std::process::id();
     let set_death_signal = move || {

@@ -35,8 +35,8 @@ pub(crate) struct Layout {
     pub directories: String,
     /// A subdirectory that may be a symbolic link. The link itself is never deleted.
     pub link: Option<&'static str>,
-    /// Returns whether a non-empty directory without a marker may be used: its entries with the tool's names
-    /// must have been written by an earlier release.
+    /// Returns whether a non-empty directory without a marker may be used. It must accept a directory only if
+    /// every entry that matches this layout was written by an earlier release of the tool.
     pub can_adopt: fn(&Path, &Listing) -> bool,
 }
 

@@ -38,7 +38,7 @@ struct OpenFile {
     last_key: Vec<u8>,
 }
 
-/// A finished file for a shard, given by its position in the group.
+/// A finished file. `shard` is the position of its shard in the shard group.
 #[derive(Debug, Clone)]
 pub(crate) struct ShardFile {
     pub shard: usize,
@@ -106,14 +106,16 @@ impl ShardWriters {
     }
 
     async fn finish_file(&mut self, open_file: OpenFile) -> Result<()> {
-        // Write no versions, so that existing points on the server win.
+        // Give the file no write versions, so that a point that the server already has takes precedence over
+        // the uploaded one.
         if open_file.writer.finish((0, 0), (0, 0)).await.map_err(to_message)?.is_some() {
             self.files.push(open_file.file);
         }
         Ok(())
     }
 
-    /// Finishes all files and returns them newest first, because an upload never overwrites earlier uploads.
+    /// Finishes all files and returns them newest first. The first upload of a point wins, so uploading in
+    /// this order keeps the newest value.
     pub(crate) async fn finish(mut self) -> Result<Vec<ShardFile>> {
         for open_file in std::mem::take(&mut self.shards).into_iter().flatten() {
             self.finish_file(open_file).await?;

@@ -59,8 +59,8 @@ pub(crate) struct WorkDir {
 
 impl Drop for WorkDir {
     fn drop(&mut self) {
-        // Another user may resume the run. If this process is killed first, that user can still read and
-        // replace the files.
+        // Give the files to the directory's owner, who may resume a run that root started. If this process is
+        // killed before it gets here, the owner can still read and replace the files.
         if let (Some(owner), Ok(listing)) = (self.owner, self.directory.list("")) {
             for name in listing.files.iter().chain(&listing.directories) {
                 let _ = owner.chown(&self.path().join(name));
@@ -96,7 +96,8 @@ fn layout() -> Layout {
     }
 }
 
-/// Earlier releases first created an empty lock file, and then recorded the id of the target cluster.
+/// Returns whether this is a work directory of an earlier release, which has no marker. Those releases first
+/// created an empty lock file, and then recorded the id of the target cluster.
 fn is_legacy(path: &Path, listing: &Listing) -> bool {
     let has_lock = fs::metadata(path.join(LOCK)).is_ok_and(|lock| lock.is_file() && lock.len() == 0);
     has_lock && (listing.foreign.is_empty() || target_cluster(path).is_some())
@@ -139,14 +140,16 @@ impl WorkDir {
             let is_progress = name.ends_with(".record") || name.ends_with(".txt");
             is_task_file && !(is_same_cluster && is_progress)
         })?;
-        // See `has_legacy_migration`.
+        // Create the list of paused policies before the target file, so that `has_legacy_migration` does not
+        // mistake this run for an old one.
         self.update_paused_policies(|_| {})?;
         self.save(TARGET, &cluster)
     }
 
-    /// Returns whether release 7031218 began a migration into the running cluster here. That release recorded
-    /// its target but no paused policies, while later ones write that list first. Only a migration into a
-    /// stopped server has a server log.
+    /// Returns whether the release built from commit 7031218 used this directory to begin an online import
+    /// into `cluster`. That release wrote the target file but no list of paused policies, while later
+    /// releases write the list first. An import into a stopped server is recognized by its server log, and
+    /// does not count.
     pub(crate) fn has_legacy_migration(&self, cluster: u64) -> bool {
         let is_absent = |name: &str| matches!(self.path().join(name).try_exists(), Ok(false));
         target_cluster(self.path()) == Some(cluster) && is_absent(PAUSED) && is_absent("server.log")

@@ -11,7 +11,8 @@ use crate::tsm1::tsm_file::{ReadAheadBuffer, TsmFile};
 /// Values in a full block. All blocks of a key except the last are assumed to be full.
 const BLOCK_VALUES: u64 = 1000;
 
-/// Number of final blocks decoded per file to estimate their average size.
+/// The number of keys per file whose last block is decoded, to estimate how many values a last block holds on
+/// average.
 const SAMPLES: u64 = 64;
 
 #[derive(Debug, Default)]

@@ -70,8 +70,9 @@ pub(crate) fn create_schema(
     Ok(outcome)
 }
 
-/// Records a policy after it was created. If the process is killed in between, the policy stays infinite and
-/// `-finish` reports it, which loses no data.
+/// Records that a newly created policy is paused, meaning that it has an infinite duration until `-finish`
+/// runs. If the process is killed between creating and recording it, the policy stays infinite and `-finish`
+/// reports it, which loses no data.
 fn record_paused(target: &Target, work: &WorkDir, database: &str, policy: &str) -> Result<()> {
     let meta = target.metadata()?;
     let created = meta.retention_policy(database, policy);
@@ -79,9 +80,10 @@ fn record_paused(target: &Target, work: &WorkDir, database: &str, policy: &str) 
     work.update_paused_policies(|policies| policies.extend(paused))
 }
 
-/// Records the policies that release 7031218 paused, if it began this migration. That release kept no list,
-/// so a policy counts as paused if it matches what `import-influxdb` creates and the source's duration would
-/// not expire a shard group that only the target has.
+/// Records the policies that the release built from commit 7031218 paused, if that release began this import.
+/// It kept no list of them, so a policy counts as paused if both of these hold:
+/// - It has an infinite duration and the source's shard group duration, as `import-influxdb` would create it.
+/// - Restoring the source's duration would not expire a shard group that only the target has.
 pub(crate) fn adopt_legacy_policies(
     source: &Source,
     target: &Target,
@@ -137,7 +139,8 @@ fn create_policy(
         }
         return Ok(false);
     }
-    // InfluxDB stores a single replica, so let a cluster choose its default replication factor.
+    // Single-node InfluxDB normally has a replication factor of 1. If the target is a cluster, use its
+    // default instead.
     let replica_n = Some(policy.replicas).filter(|&replicas| replicas > 1 || meta.nodes.len() == 1);
     let spec = RetentionPolicySpec {
         name: policy.name.clone(),
@@ -177,8 +180,8 @@ fn create_user(target: &Target, user: &User) -> Result<()> {
     Ok(())
 }
 
-/// Creates continuous queries and subscriptions, and resumes paused retention. The source has already
-/// computed the windows that ended before `computed_until`.
+/// Creates continuous queries and subscriptions, and resumes paused retention. The source has already run its
+/// continuous queries for the windows that ended before `computed_until`.
 pub(crate) fn finish(
     source: &InfluxMeta,
     target: &Target,

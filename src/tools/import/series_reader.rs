@@ -16,8 +16,8 @@ use crate::tsm1::{Corruption, key};
 /// Bytes of blocks decoded at once. A larger series is read in several time ranges.
 const SPAN_BYTES: u64 = 4 << 20;
 
-/// Number of preceding column groups searched for identical timestamps. Fields written together are usually
-/// adjacent.
+/// [`rows`] groups fields that have identical timestamps. This is the number of most recent groups that it
+/// searches for a match. Fields that were written together are usually adjacent.
 const MAX_GROUP_LOOKBACK: usize = 8;
 
 /// Integers up to this magnitude convert to `f64` exactly.

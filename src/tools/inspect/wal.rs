@@ -24,7 +24,8 @@ const REPLAY_MEMORY_BYTES: u64 = 256 << 20;
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Replays the WAL entries of `shards` into TSM files and returns any corruption found. `watermark` is the
-/// HLC timestamp below which all replicated writes have arrived (see [`Store::set_watermark`]).
+/// hybrid logical clock (HLC) timestamp below which all replicated writes have arrived (see
+/// [`Store::set_watermark`]).
 async fn replay(
     disk: &BlockingDisk,
     wals: Vec<u64>,
@@ -64,11 +65,12 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
             // Without a manifest the shard's files are unusable, but the WALs still have its newest rows.
             let dir = shard.dir();
             layout.corruptions.push(format!("{}/{dir}/manifest: unreadable", layout.root.display()));
-            // This only hides the files in the overlay.
+            // The overlay only hides the files; the originals are not deleted.
             block_on(remove_engine_files(&layout.disk, &dir, |_| true)).map_err(|error| error.to_string())?;
         }
     }
-    // In a cluster, rows may have arrived out of version order.
+    // In a cluster, rows may have arrived out of order. A watermark of 0 makes the write with the newest HLC
+    // timestamp win, instead of the last one in the WAL.
     let watermark = if layout.metadata.nodes.len() > 1 { 0 } else { STANDALONE_WATERMARK };
     let shard_ids = shards.iter().map(|shard| shard.id).collect();
     match block_on(replay(&layout.disk, wals, shard_ids, watermark)) {

@@ -23,7 +23,8 @@ use tidemark_engine::model::{ColumnData, FieldType};
 
 use super::{ByteReader, Result, checksum, float, simple8b};
 
-/// More values than any release writes to a block. A larger count is treated as corruption before allocating.
+/// A limit above the number of values that any InfluxDB release writes to a block. A larger count is reported
+/// as corruption before any memory is allocated.
 const VALUES_MAX: usize = 1 << 20;
 
 /// Upper bound on Snappy's compression ratio.

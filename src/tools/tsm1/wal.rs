@@ -31,7 +31,8 @@ pub(crate) struct TimedValues {
 /// The combined contents of WAL segments.
 #[derive(Debug, Default)]
 pub(crate) struct Cache {
-    /// Values by key. A key has several runs only if influxd accepted values of different types.
+    /// Values by key, as runs of consecutive values of one type. A key has several runs only if influxd
+    /// accepted values of different types.
     pub keys: BTreeMap<Vec<u8>, Vec<TimedValues>>,
     /// Approximate memory use.
     pub bytes: usize,
