@@ -133,7 +133,7 @@ fn all_credential_types_are_verified() {
             "",
         ),
         ("", bearer(serde_json::json!({"username": "root", "exp": expiry}), SECRET, HS512), 200, ""),
-        // {"alg":"RS256","typ":"JWT"}
+        // The token's header decodes to `{"alg":"RS256","typ":"JWT"}`.
         (
             "",
             "Bearer eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.e30.AAAA".into(),
@@ -146,7 +146,7 @@ fn all_credential_types_are_verified() {
             401,
             "signature is invalid",
         ),
-        // {"alg":"none"}
+        // The token's header decodes to `{"alg":"none"}`.
         ("", "Bearer eyJhbGciOiJub25lIn0.eyJ1c2VybmFtZSI6InJvb3QifQ.".into(), 401, ""),
     ];
     for (parameters, header, status, text) in cases {
@@ -347,7 +347,7 @@ fn secrets_in_urls_and_invalid_statements_are_redacted() {
     for path in ["/debug/vars", "/ui/api/statements", "/ui/api/warnings"] {
         output += &client.request("GET", path, &[], b"").body;
     }
-    // Kapacitor reads its tokens back from this list.
+    // SHOW SUBSCRIPTIONS is not redacted, because Kapacitor reads its tokens back from the destination URLs.
     assert!(client.query("", "SHOW SUBSCRIPTIONS").contains("http://me:s3cret@"));
     node.stop();
     output += &node.log();

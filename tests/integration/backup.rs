@@ -179,7 +179,7 @@ fn cluster_backup_restores_into_a_different_cluster_size() {
         .client()
         .query("", "CREATE DATABASE one WITH REPLICATION 1; CREATE DATABASE two WITH REPLICATION 2");
     for (database, node) in [("one", &nodes[1]), ("two", &nodes[2])] {
-        // Only one replica has acknowledged the write, so the others may not have it yet.
+        // At consistency level `one`, the other replicas may not have the write yet when the backup starts.
         assert_eq!(
             node.client().write(&format!("db={database}&consistency=one"), &lines(0, 400)).status,
             204
@@ -218,7 +218,8 @@ fn cluster_backup_restores_into_a_different_cluster_size() {
     assert_eq!(sums(&first), expected);
     assert_eq!(sums(&second), expected);
 
-    // Exporting a single cluster node fails with advice. Exporting the backup yields all data.
+    // Exporting one node of a cluster fails and suggests exporting a backup instead. Exporting the backup
+    // yields all data.
     let [mut node, ..] = nodes;
     node.stop();
     let out = second_dir.path().join("out");

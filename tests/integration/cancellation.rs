@@ -66,7 +66,8 @@ fn slow_show_series() -> String {
 /// Returns, for each phase, a statement that spends minutes in it.
 fn statements() -> Vec<(&'static str, String)> {
     let repeat = |source: &str, count: usize| vec![source; count].join(", ");
-    // No row matches, and the regex takes one step per state and byte to fail.
+    // No row matches, and the regex is slow to fail, because it steps through hundreds of states for each
+    // byte.
     let pattern = "[ab]*a[ab]{500}[c-z]";
     vec![
         ("listing", slow_show_series()),

@@ -12,8 +12,8 @@
 //!     | {"results":…}             the expected body; empty if omitted
 //!
 //! To record responses, set `TIDEMARK_CASES_RECORD=HOST:PORT`. The tests then send the requests to that
-//! server and write its responses into the files. Requests prefixed with `1.8` are skipped, because the
-//! reference server is older; their responses are written by hand.
+//! server and write its responses into the files. Recording skips requests prefixed with `1.8`, because they
+//! need InfluxDB 1.8 and the reference server is older. Their responses are written by hand.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

@@ -35,7 +35,8 @@ pub fn wait_for_three_voters<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
     }
 }
 
-/// Returns whether every node reports all nodes as up to date, so that each reads from its own replicas.
+/// Returns whether every node reports all nodes as up to date, so that each reads from its own replicas. SHOW
+/// SERVERS lists each of the three nodes twice: as a data node and as a meta node.
 pub fn all_nodes_up(nodes: &[Node; 3]) -> bool {
     nodes.iter().all(|node| node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6)
 }
@@ -141,7 +142,7 @@ fn query_results(node: &Node) -> Vec<String> {
     responses.map(|response| response.replace(MISSING_ROWS_WARNING, "")).collect()
 }
 
-/// The warning in a response when every replica was down or is missing recent writes.
+/// The warning that a response carries when each replica of a shard is either down or missing recent writes.
 pub const MISSING_ROWS_WARNING: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"recently written \
     rows may be missing: no replica has caught up yet\"}]";
 
@@ -277,7 +278,7 @@ fn rolling_restart_fails_no_requests() {
             let restart = scope.spawn(|| {
                 nodes[node_index].stop();
                 nodes[node_index].upgrade();
-                // Five batches include one that starts a shard group.
+                // Wait for five more batches, so that at least one of them starts a new shard group.
                 let target_batches = batches.load(Relaxed) + 5;
                 wait_until("writes succeed while the node is down", || {
                     batches.load(Relaxed) >= target_batches

@@ -17,7 +17,8 @@ fn tidemarkd(arguments: &[&str]) -> Command {
 #[test]
 fn config_accepts_values_that_influxdb_accepts() {
     let file = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
-    // The setting is a line of the section, or an environment variable if the section is empty.
+    // `setting` is a line in the configuration file's `section`. If `section` is "", it is an environment
+    // variable instead.
     let check = |section: &str, setting: &str, expected: &str| {
         let mut command = tidemarkd(&["config", "-config"]);
         let mut text = "[meta]\ndir = \"m\"\n[data]\ndir = \"d\"\n".to_owned();

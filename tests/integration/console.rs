@@ -112,7 +112,7 @@ fn parsing_needs_a_user_and_executes_nothing() {
     assert_eq!(parse("", "SHOW DATABASES").status, 403);
     query(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
     assert_eq!(parse("", "SHOW DATABASES").status, 401);
-    // The padding exceeds the size limit for parsing inline on the core.
+    // The larger padding makes the query too long to be parsed inline on the serving core.
     for padding in [0, 40_000] {
         let reply = parse("Token root:x", &format!("/* {} */ DROP USER root", "x".repeat(padding)));
         assert!(reply.status == 200 && reply.body.contains(r#""effect":"destructive""#), "{reply:?}");

@@ -81,7 +81,8 @@ fn failed_run_is_reported_and_retried() {
     assert!(!client.query("", "SHOW DIAGNOSTICS").contains("database not found"));
 }
 
-/// The window usually ends before the continuous query service loads the new query.
+/// The query is created 100 ms before a window ends, so that window usually ends before the continuous query
+/// service loads the query.
 #[test]
 fn window_containing_the_creation_time_is_computed() {
     let node = Node::start("[continuous_queries]\nrun-interval = \"1s\"\n");
@@ -131,8 +132,8 @@ fn continuous_query_resumes_after_a_kill() {
     let during_outage = now() - SECOND;
     node.restart();
     let client = node.client();
-    // The cores cannot detect late points before the first run, so keep writing to these windows until they
-    // are recomputed.
+    // After a restart, the cores detect late points only once the query has run. Keep writing to these
+    // windows until they are recomputed.
     wait_until("every point is in its window", || {
         write(&client, during_outage);
         let total = write(&client, started - 50 * SECOND);
@@ -188,8 +189,8 @@ fn late_points_on_any_node_trigger_recomputation() {
         "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1s) END",
     );
     for (node, minute) in [(&leader, 10), (&follower, 20)] {
-        // Retry, because a node detects late points only after it has received the time ranges in which to
-        // track them.
+        // Retry, because a node detects late points only after the leader has sent it the time ranges to
+        // watch.
         wait_until("the late point's window is computed", || {
             node.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
             windows(&client, "n").contains(&(minute, 7.0))
@@ -220,8 +221,8 @@ fn node_restart_does_not_recompute_unchanged_windows() {
     create_sum(&client, "time(1m)");
     let points = format!("m v=1 {}\nm v=2 {}", 20 * MINUTE, 20 * MINUTE + 1);
     assert_eq!(client.write("db=db", &points).status, 204);
-    // The follower owns no replica of these points. Otherwise it would send them again after its restart,
-    // because they are recent, and they would count as late.
+    // The follower joins after the write, so it owns no replica of these points. If it did, it would resend
+    // them after its restart as recent writes, and they would count as late points.
     let mut follower = start(&leader.bind_address);
     let write_late = |follower: &Node, minute: i64, run: i64| {
         wait_until("the follower's late point is computed", || {
@@ -249,7 +250,8 @@ fn late_point_does_not_recompute_a_partly_expired_window() {
     create_sum(&client, "time(1m)");
     let first = now() / MINUTE + 5;
     run_query_at(&client, "cq", (first + 50) * MINUTE);
-    // The stored result of the first window includes points that have expired.
+    // Write a result for the first window (99) that stands for points that have since expired. Recomputing
+    // the window would overwrite it.
     let points = format!("n sum=99 {0}\nm v=1 {0}\nm v=2 {1}", first * MINUTE, (first + 1) * MINUTE);
     assert_eq!(client.write("db=db", &points).status, 204);
     run_query_at(&client, "cq", (first + 60) * MINUTE + 30 * SECOND);
@@ -335,8 +337,8 @@ fn points_repaired_after_hint_expiry_trigger_recomputation() {
     assert!(log.contains("fetched missing writes"), "{log}");
 }
 
-/// Writes 0 to 9, one value per window, backfills `field`, then writes a late point of 90 to window 5.
-/// Returns the stored results from window 4 on.
+/// Writes the values 0 to 9, one per window, and backfills the results of the SELECT expression `expression`.
+/// Then writes a late point of 90 to window 5, and returns the stored results from window 4 on.
 fn results_after_late_point(field: &str) -> Vec<f64> {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();

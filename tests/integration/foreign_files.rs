@@ -155,7 +155,8 @@ fn backup_continues_an_unmarked_backup_and_keeps_other_files() {
     let directory = node.data_root().join("backup");
     stdout_of_success(&backup(&node, &[], &directory));
     let shard_files: Vec<PathBuf> = read_tree(&directory.join("data")).into_keys().collect();
-    // Simulate an interrupted first backup by an earlier release.
+    // Simulate an interrupted first backup by an earlier release, which left neither a marker file nor
+    // metadata.
     let _ = fs::remove_file(directory.join(".tidemark-backup"));
     fs::remove_file(directory.join("catalogue")).expect("failed to remove the file");
     assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
@@ -194,7 +195,8 @@ fn backup_follows_a_linked_data_directory() {
     assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
     stdout_of_success(&tidemarkd(&node, &["inspect", "verify", path_str(&directory)]));
 
-    // Neither a second backup nor a changed link may take over another directory's shards.
+    // A backup must not take over the shards of a server or another backup, whether its `data` link points
+    // there from the start or is changed later.
     let second = node.data_root().join("second");
     fs::create_dir(&second).expect("failed to create the directory");
     symlink(&disk, second.join("data")).expect("failed to create the symlink");
@@ -318,7 +320,7 @@ fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
     let mut node = node_with_point();
     let directory = node.data_root().join("backup");
     stdout_of_success(&backup(&node, &[], &directory));
-    // Release 7031218 accepted the data directory itself as the destination.
+    // An earlier release (commit 7031218) accepted the server's data directory as the backup destination.
     fs::copy(directory.join("catalogue"), node.data_root().join("data/catalogue"))
         .expect("failed to copy the file");
     assert!(
@@ -333,7 +335,8 @@ fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
 fn removing_a_hint_journal_keeps_other_files() {
     let mut node = Node::start(ONE_CORE);
     node.stop();
-    // The node has no core with this number, so the journal is merged into another and removed.
+    // 2024 is not the index of any core, so the node merges this journal into that of an existing core and
+    // then removes it.
     let file = create_user_file(node.data_root().join("data/hints/gaps/2024/a.jpg"));
     node.restart();
     wait_until("the journal is merged", || node.data_root().join("data/hints/gaps/0").exists());
@@ -380,7 +383,7 @@ fn an_import_does_not_overwrite_its_input_or_a_foreign_resume_file() {
     fs::write(&path, content).expect("failed to write the file");
     assert_eq!(import(&node, &path, &["-rejects", path_str(&path)]).status, 1);
     assert_eq!(fs::read(&path).expect("failed to read the file"), content);
-    // The last line stops the import, which then saves its position.
+    // The last line is not UTF-8, so the import stops and tries to save its position in a resume file.
     let user_files =
         ["rejects.resume", "rejects.resume.new"].map(|name| create_user_file(node.data_root().join(name)));
     assert!(import(&node, &path, &[]).err.contains("is not UTF-8"));
@@ -440,7 +443,8 @@ fn a_redirection_replaces_only_results() {
     check(b"SQLite format 3\0", false);
 }
 
-/// Returns the command lines of both kinds of export, each up to the value of `-path`.
+/// Returns the command lines of `tidemark -export` and `tidemarkd inspect export`. Each ends with `-path`,
+/// and the caller appends the value.
 fn export_commands(node: &Node) -> [String; 2] {
     let directory = node.data_root().join("backup");
     stdout_of_success(&backup(node, &[], &directory));

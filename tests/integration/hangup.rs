@@ -152,8 +152,9 @@ fn a_half_closed_client_gets_the_response_to_a_slow_query() {
     assert!(text.starts_with("HTTP/1.1 200 OK\r\n") && text.contains("query interrupted"), "{text}");
 }
 
-/// Sends a chunked query whose second statement is [`ENDLESS_QUERY`], and reads the first statement's result,
-/// because closing a socket with unread input would reset the connection.
+/// Sends a chunked query whose second statement is [`ENDLESS_QUERY`]. Returns the socket and the response up
+/// to the first statement's result. That result must be read, because closing a socket with unread input
+/// would reset the connection.
 fn streaming_response(client: &Client, version: &str) -> (TcpStream, String) {
     let mut stream = TcpStream::connect(&client.address).expect("socket I/O failed");
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).expect("socket I/O failed");
@@ -247,7 +248,8 @@ fn lines_survive_a_hangup_on_every_stream_listener() {
     });
     let node = node_with_points(&sections.collect::<String>());
     for disconnect in DISCONNECTS {
-        // The first lines provoke responses, which a closed socket rejects.
+        // The first lines make the listener respond, and sending those responses fails if the client has
+        // closed its socket.
         let texts = [
             format!("bad\n\nbad\n\n{disconnect:?} value=1 1\n"),
             format!("version\nversion\nversion\nput {disconnect:?} 1500000000 1\n"),

@@ -77,7 +77,8 @@ fn inspect_reports_and_exports_a_stopped_server() {
     assert!(contents(node.data_root()) == before, "inspect modified the data directory");
 }
 
-/// The WAL also contains rejected rows, and overwrites and deletes of data in TSM files.
+/// The killed server's WAL contains rows that were rejected for a type conflict, as well as overwrites and
+/// deletes of data that is already in TSM files.
 #[test]
 fn export_of_a_killed_server_matches_its_query_results() {
     let mut node = Node::start("[engine]\ncores = 2");

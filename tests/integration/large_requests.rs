@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use crate::support::{Client, Node, free_port, wait_until};
 
-/// Leaves 16 MiB for request bodies.
+/// A configuration whose memory limit leaves 16 MiB for request bodies.
 const SMALL: &str = "[engine]\ncores = 1\nmemory = \"64m\"\n";
 
 #[test]
@@ -70,7 +70,7 @@ fn one_mebibyte_url_is_accepted() {
     assert_eq!(get("&a".repeat(100_000)).body.trim_end(), r#"{"error":"more than 10000 parameters"}"#);
 }
 
-/// Checks that two small nodes both store a body, whichever of them receives it.
+/// Writes a body through each of two low-memory nodes, and checks that both replicas store it.
 fn check_replicated(body: impl Fn(usize) -> String) {
     let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, SMALL, |_| {});
     let first = start("");
@@ -101,7 +101,8 @@ fn a_body_of_mostly_field_names_is_replicated() {
 /// Limits the write pool to 1 MiB.
 const SMALL_WRITE_POOL: &str = "[engine]\ncores = 1\n[data]\ncache-max-memory-size = \"1m\"\n";
 
-/// Starts a node with large pools and one with this configuration. Both own every shard of `db`.
+/// Starts one node with large memory pools and one with `configuration`, and returns them in that order. Both
+/// store every shard of `db`.
 fn start_unequal(configuration: &str) -> (Node, Node) {
     let start = |member: &str, configuration| {
         Node::start_member_at("127.0.0.1", free_port(), member, configuration, |_| {})

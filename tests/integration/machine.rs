@@ -10,7 +10,7 @@ const DAY_NS: i64 = 86_400 * 1_000_000_000;
 /// Lower than any system's default limit for a service.
 const FD_LIMIT: usize = 96;
 
-/// Each core has more files than the process has descriptors.
+/// Each core stores more data files than the process may have open at once.
 #[test]
 fn low_fd_limit_works_and_health_reports_exhaustion() {
     let mut node = Node::start_prepared("[engine]\ncores = 2\n", |command| {
@@ -84,7 +84,8 @@ fn forward_clock_jump_does_not_expire_data() {
     assert_eq!(client.write("db=kept", &format!("m v=1 {}", saved_ns - DAY_NS)).status, 204);
     assert_eq!(client.write("db=old", &format!("m v=1 {}", saved_ns - 30 * DAY_NS)).status, 204);
     client.query("", "ALTER RETENTION POLICY autogen ON old DURATION 7d");
-    // Retention drops only data that has expired according to the retention clock.
+    // Retention uses its own clock, which continues from the persisted time instead of following the jump.
+    // Only `old` has expired by that clock.
     wait_until("retention drops the expired data", || {
         !client.query("old", "SELECT v FROM m").contains("values")
     });

@@ -42,7 +42,7 @@ fn parse_error(body: &'static str, reason: &str) -> Case {
 /// Builds a case that expects a statement-level error with status 200.
 fn statement_error(path: &'static str, error: &str) -> Case {
     let text = serde_json::json!({ "results": [{ "statement_id": 0, "error": error }] });
-    // Keys in InfluxDB's order.
+    // Reorder the keys to match InfluxDB's output.
     let text = text.to_string().replace(
         &format!("{{\"error\":{},\"statement_id\":0}}", serde_json::json!(error)),
         &format!("{{\"statement_id\":0,\"error\":{}}}", serde_json::json!(error)),

@@ -147,7 +147,7 @@ fn influxdb_data_survives_import_and_export() {
     assert!(plan.contains("plant.autogen: 2 shard groups") && plan.contains("about 20 values"), "{plan}");
     let output = tidemarkd(&node, &["import-influxdb", from.to_str().expect("path is not UTF-8")]);
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    // Two boolean values conflict with the integer field.
+    // The two boolean values of `two.v` are skipped, because they conflict with its integer type.
     assert_eq!(output.status.code(), Some(1), "{out}{err}");
     let skipped =
         fs::read_to_string(node.data_root().join("data/move-in-left-out.txt")).expect("the file exists");
@@ -196,7 +196,7 @@ fn online_import_keeps_live_writes_and_pauses_until_finish() {
         tidemarkd(&node, &arguments)
     };
     stdout_of_success(&import(&["-meta-only"]));
-    // Write a newer value for one point, and fix the type of a field.
+    // Overwrite one point, and write a boolean to `two.v` so that the imported integer conflicts with it.
     assert_eq!(client.write("db=plant", "m,host=a v=-3 3\ntwo v=true 9").status, 204);
     let output = import(&[]);
     assert_eq!(output.status.code(), Some(1), "one value has a type conflict");

@@ -19,7 +19,7 @@ const SECRET: &str = "known to every node of the cluster";
 /// An RPC method number that will never be assigned.
 const UNKNOWN_METHOD: u16 = 0xffff;
 
-/// The body of a core RPC that lists running queries.
+/// The body of an `RpcMethod::Core` request that lists running queries.
 const LIST_QUERIES: [u8; 1] = [1];
 
 /// Sends an RPC and returns the first event of its response.

@@ -9,8 +9,8 @@ fn query(client: &Client, login: &str, parameters: &str, statement: &str) -> Rep
     client.request("POST", &format!("/query?{login}&{parameters}&q={}", encode(statement)), &[], b"")
 }
 
-/// Starts a node with the databases `own` and `hidden`. Every name and value in a database contains that
-/// database's name followed by `_`. The user has all privileges on `own` and none on `hidden`.
+/// Starts a node with the databases `own` and `hidden`. Names and values in each database start with `own_`
+/// or `hidden_`, so that leaks are easy to detect. The user has all privileges on `own` and none on `hidden`.
 fn two_databases() -> Node {
     let node = Node::start("auth-enabled = true");
     let client = node.client();
@@ -81,7 +81,7 @@ fn authorization_checks_the_database_that_a_statement_uses() {
         }
     }
 
-    // `@` stands for the qualifiers of a measurement.
+    // `@` stands for the `database.policy.` prefix of a measurement.
     for statement in [
         "SELECT * FROM @/_m/",
         "SELECT * FROM own..own_m, (SELECT * FROM (SELECT * FROM @/_m/))",
@@ -108,7 +108,8 @@ fn authorization_checks_the_database_that_a_statement_uses() {
 
     let select = "SELECT count(v) INTO own..n FROM m GROUP BY time(1h)";
     for (statement, db, is_allowed) in [
-        // These ignore the qualifiers of a measurement, as in InfluxDB.
+        // These statements ignore a measurement's database prefix and use the request's database, as in
+        // InfluxDB.
         ("SHOW TAG KEYS FROM hidden../_m/", "own", true),
         ("SHOW TAG KEYS FROM own../_m/", "hidden", false),
         ("SHOW TAG VALUES FROM hidden../_m/ WITH KEY = k", "own", true),

@@ -210,7 +210,8 @@ fn invalid_requests_are_rejected() {
     let invalid_protobuf =
         snap::raw::Encoder::new().compress_vec(b"\xff\xff\xff").expect("failed to compress");
     assert_eq!(write("/api/v1/prom/write?db=prom", &invalid_protobuf).status, 400);
-    // A header that claims 4 GB, then a decompression bomb.
+    // First a Snappy header that declares 4 GB of output, then a body that decompresses to more than the size
+    // limit.
     assert_eq!(write("/api/v1/prom/write?db=prom", b"\xff\xff\xff\xff\x0f\0").status, 413);
     let bomb = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).expect("failed to compress");
     assert!(bomb.len() < 100_000);

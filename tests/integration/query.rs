@@ -330,7 +330,8 @@ fn series_query_scans_one_core_and_sees_new_series() {
         assert_rows(&format!("h = 'h{}'", host + 1), "0");
         assert_rows("dc = 'x'", &(host + 1).to_string());
     }
-    // Two of the three cores are remote, but each query should scan only the core that has the series.
+    // A query arrives on one core, so scanning all three would take two cross-core scans. Once the location
+    // of each series is cached, a query needs at most one.
     wait_until("series locations are cached", || scans_for_all_hosts() <= HOSTS as u64);
     assert_rows("h = 'h0' OR h = 'h1' OR h = 'h2' AND dc = 'x'", "3");
     assert_rows("h != 'h0'", &(HOSTS - 1).to_string());

@@ -55,7 +55,8 @@ fn rejected_lines_are_listed_and_survive_restart() {
     wait_until("the lines are listed after the restart", || rejects(&node.client(), &[], "db") == expected);
 }
 
-/// Returns a body that is long enough to be parsed as a stream.
+/// Returns a body that ends with `last`. It is long enough that the server parses it while it is still
+/// arriving.
 fn long_body(last: &str) -> String {
     let host = "h".repeat(200);
     (0..400).map(|at| format!("m,host={host} v={at} {at}\n")).collect::<String>() + last
@@ -66,7 +67,8 @@ fn streamed_writes_record_rejects_after_the_first() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    // The next write may reach another core, which learns of the first rejection slightly later.
+    // A streamed write records its rejected lines only after the database has had a rejection. Retry, because
+    // the next write may reach a core that has not yet been notified of the first one.
     wait_until("the rejected line is listed", || {
         assert_eq!(client.write("db=db", &long_body("m v\n")).status, 400);
         rejects(&client, &[], "db").iter().any(|[_, line, ..]| line == "m v")

@@ -46,7 +46,8 @@ fn restart_with_different_core_count_preserves_data() {
     assert!(node.client().query("db", "SELECT count(v) FROM extra GROUP BY cores").contains("\"2\""));
 }
 
-/// A follower's metadata may be older than its data.
+/// A follower's metadata may be older than its data, so it must not delete shard groups that the metadata
+/// does not list. The test simulates this by restoring an old copy of the meta directory.
 #[test]
 fn unknown_shard_group_survives_until_metadata_catches_up() {
     let mut node = Node::start("[engine]\ncores = 2\n");

@@ -1,4 +1,4 @@
-//! The cross-site guard and `readonly` cannot be switched off by the request that they restrict.
+//! A request cannot disable the cross-site request check or the `readonly` restriction that applies to it.
 
 use crate::support::{Client, Node, encode};
 

@@ -38,7 +38,7 @@ fn as_unprivileged_user(command: &mut Command) {
     }
 }
 
-/// Startup must not hang because the first cores use up the locked-memory limit.
+/// Each core's io_uring uses locked memory. Startup must not hang if the first cores exhaust the limit.
 #[test]
 fn unprivileged_user_can_run_sixteen_cores() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");

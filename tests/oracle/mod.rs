@@ -49,8 +49,8 @@ pub struct Oracle {
     pub workload: Workload,
     /// Candidates by writer and batch number. A batch without an entry was never sent.
     batches: BTreeMap<(u64, u64), Vec<BatchState>>,
-    /// Candidates for the backup in progress. It may contain the state at its start or any change begun
-    /// since.
+    /// Candidates for the backup in progress. The backup may hold a batch's state from when the backup
+    /// started, or the result of any change begun since.
     backup: Option<BTreeMap<(u64, u64), Vec<BatchState>>>,
 }
 
@@ -141,8 +141,8 @@ impl Oracle {
         self.verify_with(stored, |_, _, candidates| candidates.to_vec())
     }
 
-    /// Checks like [`verify`](Self::verify), but `allowed` maps each batch's writer, number and candidates to
-    /// the states to accept.
+    /// Checks the stored points like [`verify`](Self::verify), but accepts the states that `allowed` returns.
+    /// `allowed` receives each batch's writer, batch number and candidates.
     pub fn verify_with(
         &self,
         mut stored: StoredPoints,

@@ -20,7 +20,8 @@ const INCARNATIONS_MAX: u64 = 5;
 const CLIENTS: u64 = 3;
 /// Maximum number of writes and deletes per client in one workload run.
 const OPERATIONS_MAX: u64 = 30;
-/// Maximum number of disk changes before a power loss. A complete incarnation makes about this many.
+/// Maximum number of disk changes (operations that modify the disk) before a power loss. A complete
+/// incarnation makes about this many.
 const DISK_CHANGES_MAX: u64 = 400;
 /// Free space given to a full disk to let it recover.
 const FREED_BYTES: u64 = 256 << 20;
@@ -31,7 +32,7 @@ const DISK_DETECTION_DELAY: Duration = Duration::from_secs(30);
 const POLLS_MAX: u64 = 40;
 /// An abandoned request takes effect within this time or not at all.
 const ABANDONED_REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
-/// Range of field numbers in the sparse rows, which the oracle does not check.
+/// Number of distinct field names in the rows from `sparse_rows`. The oracle does not check these rows.
 const SPARSE_FIELDS: u64 = 600;
 
 const WORKLOAD: Workload = Workload {

@@ -126,7 +126,8 @@ fn write_racing_a_drop_leaves_no_orphaned_field_type() {
     });
 }
 
-/// Delete statements, and whether `m.v` accepts a new type afterward in the first and in the second week.
+/// Delete statements, each with two flags: whether `m.v` then accepts a new type in the first week's shard
+/// group, and in the second week's.
 const DELETES: [(&str, [bool; 2]); 9] = [
     ("DELETE FROM m", [true, true]),
     ("DROP SERIES FROM /m/", [true, true]),

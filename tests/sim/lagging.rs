@@ -11,7 +11,8 @@ use crate::repair::{ROWS, simulate_cluster, wait_for_rows};
 
 const RECREATE_DATABASE: &str = "DROP DATABASE db; CREATE DATABASE db WITH REPLICATION 3";
 
-/// Runs `work` while the third node's disk is paused for the first 200 ms, which delays its metadata updates.
+/// Runs `work` while the third node's disk is paused for the first 200 ms, so that this node applies metadata
+/// updates late.
 async fn with_stalled_disk(world: &World, work: impl Future<Output = ()>) {
     world.disk(2).pause();
     let resumed = async {

@@ -9,7 +9,8 @@ use crate::repair::simulate_cluster;
 
 const CORES: usize = 3;
 
-/// Simulated time does not advance between these writes, like a coarse clock between ticks.
+/// Simulated time does not advance between these writes, so they all read the same clock value, as they can
+/// with a coarse real clock.
 #[test]
 fn later_write_through_a_node_wins_on_any_core() {
     simulate_cluster(async |world| {
@@ -19,7 +20,8 @@ fn later_write_through_a_node_wins_on_any_core() {
         let first = node(&world, 0);
         first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create the database");
         for value in 0..30 {
-            // Use descending cores, because the higher core wins when timestamps are equal.
+            // Write through the cores in descending order. The higher core wins a timestamp tie, so a tie
+            // would wrongly favor the earlier write.
             let core = CORES - 1 - value as usize % CORES;
             first
                 .write_with_consistency(Consistency::All, core, &format!("m v={value}i 1"))

@@ -108,7 +108,7 @@ fn corrupt_replica_is_restored_from_a_peer() {
         files.iter().for_each(|(path, bytes)| disk.flip_bits(path, bytes.len() / 2, 4));
         let corrupt = data_files(&disk);
         world.start(1, 1).await.expect("failed to start the node");
-        // Other replicas serve the node's queries at first.
+        // Until the repair finishes, queries on this node read from other replicas.
         world.simulation.runtime().sleep(Duration::from_secs(10)).await;
         wait_for_rows(&world, "v", ROWS, Duration::from_secs(120)).await;
         world.wait_for_replication().await.expect("replication was not restored");

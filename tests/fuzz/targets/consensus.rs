@@ -31,7 +31,7 @@ pub fn raft(bytes: &[u8]) {
     });
 }
 
-/// Returns messages addressed to the store's member id, so that they reach the Raft library.
+/// Returns messages addressed to the store's Raft member ID, so that they reach the Raft library.
 pub fn raft_seeds() -> Vec<Vec<u8>> {
     let simulation = Simulation::new(1);
     let handle = simulation.clone();
@@ -53,7 +53,8 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
         message.set_entries(entries.into());
         encode_message(&message).expect("failed to encode the Raft message")
     };
-    // The only voter would panic if it became leader before persisting its log.
+    // Regression seed: an append followed at once by an election. A sole voter must not panic by becoming
+    // leader before it has persisted the appended entry.
     let entry = Entry { term: 2, index: 2, ..Entry::default() };
     let early_election =
         vec![message(MessageType::MsgAppend, vec![entry]), message(MessageType::MsgTimeoutNow, Vec::new())];

@@ -14,7 +14,7 @@ use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay, dir};
 
 use super::wire::small_batch;
 
-/// Maximum number of values in a block, according to its index entry.
+/// Maximum number of values that an index entry may declare for a block.
 const VALUES_MAX: usize = 1024;
 
 pub fn meta(bytes: &[u8]) {

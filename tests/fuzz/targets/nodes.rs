@@ -17,7 +17,7 @@ use tidemark_net::socket::sim::{Faults, pair};
 const LIMITS: RequestLimits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
 const POOL_BYTES: u64 = 1 << 20;
 
-/// Offset of the handshake field that holds the length of the extension bytes for future versions.
+/// Offset of the handshake's extension length field. The extension is reserved for future protocol versions.
 const EXTENSION_LENGTH_OFFSET: usize = 80;
 
 fn handshakes() -> [Handshake; 2] {

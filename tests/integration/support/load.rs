@@ -43,7 +43,8 @@ impl Load {
         Self { parameters: "&consistency=quorum", with_deletes: false, ..self }
     }
 
-    /// Runs the workload until `interrupt` returns. `interrupt` may kill the server.
+    /// Runs the workload in the background while calling `action`, and stops when it returns. `action` may
+    /// kill the server.
     pub fn run(&mut self, client: &Client, interrupt: impl FnOnce()) {
         self.run_on(std::slice::from_ref(client), |_| interrupt());
     }
@@ -60,7 +61,7 @@ impl Load {
             }
             let stopped = &stop;
             scope.spawn(move || query_until_stopped(nodes, stopped));
-            // Stops the threads even if `interrupt` panics, because the scope waits for them.
+            // Stops the threads even if `action` panics, because the scope waits for them.
             let _stop_guard = StopOnDrop(&stop);
             interrupt(self);
         });
@@ -120,12 +121,12 @@ impl Load {
         result.unwrap_or_else(|error| panic!("{context}: {error}"));
     }
 
-    /// Records that a backup or copy of the server is starting.
+    /// Records that a backup of the server is starting.
     pub fn begin_backup(&self) {
         self.oracle.lock().expect("lock poisoned").begin_backup();
     }
 
-    /// Like [`check`](Self::check), but verifies a server restored from the most recent copy.
+    /// Like [`check`](Self::check), but verifies a server restored from the most recent backup.
     pub fn check_backup(&self, client: &Client, context: &str) {
         let copy = self.oracle.lock().expect("lock poisoned").for_backup();
         copy.verify(read_all(client)).unwrap_or_else(|error| panic!("{context}: {error}"));

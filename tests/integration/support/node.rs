@@ -45,8 +45,8 @@ impl Node {
         )
     }
 
-    /// Starts a node that joins the cluster at `member`, or bootstraps one if `member` is empty. It uses one
-    /// core, because many nodes share the machine.
+    /// Starts a node that joins the cluster at `join_address`, or bootstraps one if the address is empty. It
+    /// uses one core, because many nodes share the machine.
     pub fn start_member(member: &str) -> Self {
         Self::start_member_at("127.0.0.1", free_port(), member, "[engine]\ncores = 1", |_| {})
     }
@@ -128,7 +128,8 @@ impl Node {
         node.expect_startup_failure()
     }
 
-    /// Expects a node with this RPC address to fail to join `member`, and returns the log.
+    /// Starts a node with this RPC address, expects it to fail to join the cluster at `join_address`, and
+    /// returns the log.
     pub fn join_error(bind_address: &str, member: &str) -> String {
         let mut node = Self::stopped("");
         node.bind_address = bind_address.to_owned();

@@ -7,7 +7,7 @@
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::sync::{Mutex, PoisonError};
 
-/// The ephemeral range starts at 32,768.
+/// The first port to allocate. All blocks end below 32,768, where Linux's ephemeral port range starts.
 const FIRST_PORT: u16 = 12_000;
 const BLOCKS: u16 = 200;
 const BLOCK_PORTS: u16 = 100;

@@ -113,7 +113,7 @@ impl Volume {
 
     fn disconnect(&mut self) {
         let mount = self.file("mount");
-        // The io_uring instances of a killed process keep its files open briefly.
+        // The io_uring instances of a killed process keep its files open briefly, so retry the unmount.
         let lazy: &[&str] = if self.loss_mode == LossMode::Cache { &["-l"] } else { &[] };
         wait_until("the file system is unmounted", || {
             let is_mounted =

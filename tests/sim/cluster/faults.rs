@@ -9,7 +9,8 @@ use tidemark_engine::task::join::join_all;
 use super::{NODES, World, host};
 use crate::oracle::Random;
 
-/// Maximum duration of a fault. Occasionally the longer limit applies, which exceeds every timeout.
+/// Maximum duration of a fault. One fault in eight uses `LONG_FAULT_MAX_MS` instead, which exceeds every
+/// request timeout.
 const FAULT_MAX_MS: u64 = 6_000;
 const LONG_FAULT_MAX_MS: u64 = 40_000;
 

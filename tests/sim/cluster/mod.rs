@@ -47,7 +47,8 @@ const WRITE_SPACING: Duration = Duration::from_millis(10);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A write acknowledged this long ago must appear in every result that has no warning.
 const VISIBLE_AFTER: Duration = Duration::from_secs(5);
-/// Generous because shard copies to new owners start only after writes stop, and run one at a time.
+/// Time allowed for all shards to become fully replicated. It is long because shard copies to new owners
+/// start only after writes stop, and run one at a time.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Every node must return all data within this time after a fault ends.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +60,7 @@ const WORKLOAD: Workload = Workload {
     start_ns: 1_704_067_200_000_000_000,
 };
 
-/// Shorter than many outages, so that hints expire.
+/// Maximum age of a hint. It is shorter than many simulated outages, so that hints expire.
 const HINT_MAX_AGE: Duration = Duration::from_secs(2);
 
 const CONSISTENCY_LEVELS: [Consistency; 4] =
@@ -111,7 +112,8 @@ pub struct World {
     oracle: RefCell<Oracle>,
     /// The operations on each batch, in order, keyed by writer and batch number.
     history: RefCell<BTreeMap<(u64, u64), Vec<Operation>>>,
-    /// A node that is about to be killed. The sender is dropped when a client next sends it a request.
+    /// The index of a node that is about to be killed, and a sender. The next client that sends this node a
+    /// request drops the sender, which triggers the kill.
     kill_trigger: RefCell<Option<(usize, flume::Sender<()>)>>,
     stats: RefCell<RunStats>,
     /// The node targeted by the current fault.
@@ -335,7 +337,8 @@ impl World {
                 self.kill_trigger.take();
             }
             let core = random.below(running.node.core_count() as u64) as usize;
-            // Below quorum, the write and its hints may exist only on the partitioned node.
+            // A write below quorum through the faulty node may exist only on that node, along with its hints,
+            // so queries on other nodes need not return it yet.
             let mut must_be_visible = true;
             let result = match change.state {
                 BatchState::Version(version) => {
