@@ -55,7 +55,7 @@ export async function send(path: string, init: RequestInit = {}): Promise<Respon
   headers.set('X-Tidemark-Console', '1')
   if (authHeader.value) headers.set('Authorization', authHeader.value)
   try {
-    // With credentials, a 401 would open the browser's login dialog.
+    // Omit the browser's own credentials, because otherwise a 401 would open the browser's login dialog.
     const response = await fetch('../' + path, { ...init, headers, credentials: 'omit' })
     isOffline.value = false
     if (response.status === 401) needsLogin.value = true

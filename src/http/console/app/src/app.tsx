@@ -143,7 +143,7 @@ function Navigation({ page }: { page: string }) {
 
 function App() {
   const [showsShortcuts, setShowsShortcuts] = useState(false)
-  // Also retries after reconnecting, in case the server was unreachable when the page loaded.
+  // Load the session at startup, and again after reconnecting in case the server was unreachable at first.
   useEffect(() => void (!isOffline.value && !session.value && loadSession()), [isOffline.value])
   useShortcuts(() => setShowsShortcuts(true))
   const offlineBanner = isOffline.value && (

@@ -69,8 +69,8 @@ export function Chart(props: ChartProps) {
       element.style.transform = `translate(${Math.min(left + 74, chart.width - element.offsetWidth - 8)}px, ${Math.max(top - 46, 0)}px)`
     }
 
-    // The solid line omits the point of an incomplete last window, which `drawPartialWindow` connects with
-    // dashes.
+    // If the last window is incomplete, the solid line omits its point. `drawPartialWindow` connects that
+    // point with a dashed line instead.
     const solidValues = (line: Line) =>
       props.isLastWindowPartial && line.segments.at(-1)?.[0] !== x.length - 1
         ? [...line.values.slice(0, -1), null]

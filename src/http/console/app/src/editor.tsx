@@ -80,7 +80,8 @@ export function Editor(props: EditorProps) {
   latestProps.current = props
 
   useEffect(() => {
-    // In a shadow root, CodeMirror uses constructed style sheets, which a strict style-src policy allows.
+    // Mount the editor in a shadow root. There CodeMirror uses constructed style sheets instead of inline
+    // styles, which the Content Security Policy forbids.
     const root = host.current!.shadowRoot ?? host.current!.attachShadow({ mode: 'open' })
     const run = (editor: EditorView) => (latestProps.current.onRun(editor.state.doc.toString()), true)
     const step = (by: 1 | -1) => () => (latestProps.current.onHistoryStep(by), true)

@@ -1,4 +1,5 @@
-// Validates line protocol before it is sent, because the server reports only one kind of error per request.
+// Validates line protocol before it is sent, so that all errors can be shown at once. The server reports only
+// one kind of error per request.
 
 export type InvalidLine = { line: number; text: string; reason: string }
 

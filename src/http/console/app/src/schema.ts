@@ -30,7 +30,7 @@ export async function policies(db: string): Promise<Policy[]> {
 }
 
 async function fetchSchema(db: string, rp: string, search: string): Promise<Schema> {
-  // SHOW MEASUREMENTS ignores the request's policy, so the statement has to name it.
+  // SHOW MEASUREMENTS ignores the request's `rp` parameter, so the statement has to name the policy.
   const policy = rp || (await policies(db)).find(({ isDefault }) => isDefault)?.name
   if (!policy) return { measurements: {}, hasMore: false }
   const filter = search ? ` WITH MEASUREMENT =~ ${containsRegex(search)}` : ''

@@ -24,7 +24,7 @@ function gapEnds(times: number[]): Set<number> {
       intervals.slice(Math.max(0, at - NEIGHBORS), at),
       intervals.slice(at + 1, at + 1 + NEIGHBORS),
     ]
-    // A single interval, at the edge of the series, may be an outage itself.
+    // Ignore a side with fewer than two intervals, because a lone interval may itself be an outage.
     return sides.every(side => side.length < 2 || intervals[at] > median(side) * GAP_FACTOR)
   }
   return new Set(distinct.slice(1).filter((_, at) => isGap(at)))

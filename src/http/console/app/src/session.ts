@@ -41,7 +41,8 @@ export async function loadSession() {
   const current = await fetchJson<Session>('me').catch(() => null)
   // The user may have logged out while the request was in flight.
   if (!current || authHeader.value !== credentials) return
-  // Another user has logged in after the previous user's credentials stopped working.
+  // A different user has logged in after the previous user's credentials stopped working. Discard the
+  // previous user's state.
   if (session.value && session.value.user !== current.user && !session.value.wantsAdmin) return resetSession()
   openHistory(current.user)
   session.value = current

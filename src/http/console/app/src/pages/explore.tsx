@@ -129,8 +129,8 @@ export function Explore() {
       const expanded = expand(q)
       const parsed = q.trim() ? await parseQuery(expanded.text, params, signal) : null
       const isBlocked = parsed?.effect !== 'read' && trigger !== 'run'
-      // A failed statement leaves the previous result on the page. Refreshing that result must not clear the
-      // error.
+      // If the URL holds a modifying statement that failed, the previous result is still on the page and
+      // keeps refreshing. Skip the refresh, so that it does not clear the statement's error.
       if (isBlocked && trigger === 'refresh') return
       setBlockedQuery(isBlocked ? q : '')
       if (!parsed || isBlocked) {
@@ -147,7 +147,8 @@ export function Explore() {
         onRows: trigger === 'refresh' ? undefined : setLoadedRows,
       })
       setLastRun({ result, q, expanded, parsed, db, rp, params, from: start, to: end, step, at: now })
-      // A refresh keeps the error of a query that is still being edited.
+      // If the error belongs to a different query, which the user is still editing, a refresh leaves it
+      // visible.
       setFailure(old => (trigger === 'refresh' && old?.q !== q ? old : null))
       if (parsed.effect !== 'read') {
         clearSchemaCache()
@@ -172,7 +173,7 @@ export function Explore() {
   }
 
   useEffect(() => {
-    // The tree filters a fully loaded schema locally.
+    // If the whole schema is loaded, the schema browser filters it locally and no request is needed.
     if (!db || (search && fullyLoadedScope.current === scope)) return
     let isCurrent = true
     const show = (loaded: Schema) => {

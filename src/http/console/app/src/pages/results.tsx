@@ -34,7 +34,8 @@ export function Results({ run, isStale, onDownload }: ResultsProps) {
   const chartData = useMemo(() => toChartData(result.series, isDark.value), [result, isDark.value])
   const selected = VIEWS.has(route.value.view) ? route.value.view : 'chart'
   const view = selected === 'chart' && !chartData ? 'table' : selected
-  // The picker has no effect on a query with its own time range, so zooming changes only the axis.
+  // The time range picker has no effect on a query with its own time range, so zooming such a query changes
+  // only the chart's axis.
   const [zoom, setZoom] = useState<Range | null>(null)
   const setRange = (start: number, end: number) => {
     const [from, to] = [Math.round(start), Math.round(end)]
