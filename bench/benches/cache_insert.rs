@@ -59,11 +59,11 @@ fn batches(series: usize, count: usize) -> Vec<Batch> {
 fn read_all(index: &ActiveIndex, cache: &Cache) {
     let mut rows = RowBuffer::default();
     for position in 0..index.len() as u32 {
-        let Some(mut walk) = cache.begin_reading(index, position, ReadSelection::ALL, &mut rows) else {
+        let Some(mut cursor) = cache.begin_reading(index, position, ReadSelection::ALL, &mut rows) else {
             continue;
         };
-        while !walk.is_at_end() {
-            cache.read_step(index, &mut walk, ReadSelection::ALL, &mut rows);
+        while !cursor.is_at_end() {
+            cache.read_step(index, &mut cursor, ReadSelection::ALL, &mut rows);
         }
         black_box(rows.len());
     }

@@ -137,7 +137,7 @@ fn print_size(case: &str, codec: &str, bytes: &[u8]) {
 }
 
 /// Benchmarks one codec on one column.
-fn compare(
+fn bench_codec(
     criterion: &mut Criterion,
     case: &str,
     codec: &str,
@@ -200,7 +200,7 @@ fn bench(criterion: &mut Criterion) {
     for (case, values) in integers().into_iter().map(|(name, values)| (format!("integer_{name}"), values)) {
         for (codec, temperature) in [("hot", Temperature::Hot), ("cold", Temperature::Cold)] {
             let encode = || tidemark_encode(Values::Integer(&values), temperature);
-            compare(criterion, &case, codec, encode, |bytes| {
+            bench_codec(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Integer, bytes, COUNT).expect("failed to decode"));
             });
         }
@@ -210,7 +210,7 @@ fn bench(criterion: &mut Criterion) {
             &tidemark_encode(Values::Integer(&values), Temperature::Hot),
             FieldType::Integer,
         );
-        compare(
+        bench_codec(
             criterion,
             &case,
             "tsz-compress",
@@ -220,14 +220,14 @@ fn bench(criterion: &mut Criterion) {
             },
         );
         let encode = || pco::standalone::simple_compress(&values, &config).expect("failed to compress");
-        compare(criterion, &case, "pco", encode, |bytes| {
+        bench_codec(criterion, &case, "pco", encode, |bytes| {
             black_box(pco::standalone::simple_decompress::<i64>(bytes).expect("failed to decode"));
         });
     }
     for (case, values) in floats().into_iter().map(|(name, values)| (format!("float_{name}"), values)) {
         for (codec, temperature) in [("hot", Temperature::Hot), ("cold", Temperature::Cold)] {
             let encode = || tidemark_encode(Values::Float(&values), temperature);
-            compare(criterion, &case, codec, encode, |bytes| {
+            bench_codec(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Float, bytes, COUNT).expect("failed to decode"));
             });
         }
@@ -237,7 +237,7 @@ fn bench(criterion: &mut Criterion) {
             &tidemark_encode(Values::Float(&values), Temperature::Hot),
             FieldType::Float,
         );
-        compare(
+        bench_codec(
             criterion,
             &case,
             "gorilla",
@@ -247,7 +247,7 @@ fn bench(criterion: &mut Criterion) {
             },
         );
         let encode = || pco::standalone::simple_compress(&values, &config).expect("failed to compress");
-        compare(criterion, &case, "pco", encode, |bytes| {
+        bench_codec(criterion, &case, "pco", encode, |bytes| {
             black_box(pco::standalone::simple_decompress::<f64>(bytes).expect("failed to decode"));
         });
     }
@@ -258,12 +258,12 @@ fn bench(criterion: &mut Criterion) {
             timestamp::encode(&values, &mut bytes);
             bytes
         };
-        compare(criterion, &case, "hot", encode, |bytes| {
+        bench_codec(criterion, &case, "hot", encode, |bytes| {
             let mut times = Vec::with_capacity(COUNT);
             timestamp::decode(bytes, COUNT, first, last, &mut times).expect("failed to decode");
             black_box(times);
         });
-        compare(
+        bench_codec(
             criterion,
             &case,
             "tsz-compress",
@@ -273,7 +273,7 @@ fn bench(criterion: &mut Criterion) {
             },
         );
         let encode = || pco::standalone::simple_compress(&values, &config).expect("failed to compress");
-        compare(criterion, &case, "pco", encode, |bytes| {
+        bench_codec(criterion, &case, "pco", encode, |bytes| {
             black_box(pco::standalone::simple_decompress::<i64>(bytes).expect("failed to decode"));
         });
     }

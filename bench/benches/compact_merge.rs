@@ -18,7 +18,7 @@ const SECOND: u64 = 1_000_000_000;
 
 /// The workload. Each of the `snapshots` snapshots has `rows` rows per series.
 #[derive(Clone, Copy)]
-struct Load {
+struct Workload {
     series: usize,
     rows: usize,
     fields: usize,
@@ -26,11 +26,12 @@ struct Load {
     snapshots: usize,
 }
 
-const LONG: Load =
-    Load { series: 4_000, rows: 100, fields: 10, field_type: FieldType::Integer, snapshots: 8 };
-const SHORT: Load = Load { series: 200_000, rows: 5, fields: 1, field_type: FieldType::Float, snapshots: 2 };
+const LONG: Workload =
+    Workload { series: 4_000, rows: 100, fields: 10, field_type: FieldType::Integer, snapshots: 8 };
+const SHORT: Workload =
+    Workload { series: 200_000, rows: 5, fields: 1, field_type: FieldType::Float, snapshots: 2 };
 
-impl Load {
+impl Workload {
     fn values(&self) -> u64 {
         (self.series * self.rows * self.fields * self.snapshots) as u64
     }
@@ -84,7 +85,7 @@ async fn run_background_work(store: &Store<SimDisk>, now_ns: u64) -> Duration {
 
 /// Returns the time spent on all snapshots but the last, and the time spent on the last snapshot plus the
 /// full compaction.
-async fn measure(load: Load) -> (Duration, Duration) {
+async fn measure(load: Workload) -> (Duration, Duration) {
     let options = StoreOptions {
         cache_snapshot_bytes: 1 << 30,
         cache_cold_ns: 5_000_000_000,
@@ -96,7 +97,7 @@ async fn measure(load: Load) -> (Duration, Duration) {
     let mut walk = vec![50; load.series * load.fields];
     let work = async {
         let mut now = SECOND;
-        let (mut before, mut last) = (Duration::ZERO, Duration::ZERO);
+        let (mut earlier_snapshots, mut last_snapshot) = (Duration::ZERO, Duration::ZERO);
         for snapshot in 0..load.snapshots {
             for row in 0..load.rows {
                 let batch = load.batch(snapshot * load.rows + row, &mut walk);
@@ -106,10 +107,10 @@ async fn measure(load: Load) -> (Duration, Duration) {
                     .expect("failed to write a batch");
             }
             now += 6 * SECOND;
-            before += last;
-            last = run_background_work(&store, now).await;
+            earlier_snapshots += last_snapshot;
+            last_snapshot = run_background_work(&store, now).await;
         }
-        (before, last + run_background_work(&store, now + 20 * SECOND).await)
+        (earlier_snapshots, last_snapshot + run_background_work(&store, now + 20 * SECOND).await)
     };
     let committing = async {
         store.commit_loop().await;

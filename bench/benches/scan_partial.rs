@@ -27,7 +27,7 @@ fn field_name(at: usize) -> Vec<u8> {
     format!("usage_{at}").into_bytes()
 }
 
-async fn file(disk: &SimDisk) -> TsmReader<SimDisk> {
+async fn write_tsm_file(disk: &SimDisk) -> TsmReader<SimDisk> {
     disk.create_dir_all("data").await.expect("failed to create the data directory");
     let mut writer =
         TsmWriter::create(disk, PATH, Temperature::Hot).await.expect("failed to create the TSM file");
@@ -81,7 +81,7 @@ fn request(kind: PartialKind, window: Option<Window>, dimensions: &[&str]) -> Sc
 }
 
 async fn run(reader: &TsmReader<SimDisk>, request: ScanRequest) -> usize {
-    let files = vec![FileSource { reader: reader.clone(), masks: None, pinned: None }];
+    let files = vec![FileSource { reader: reader.clone(), tombstones: None, pinned: None }];
     let mut scan = Scan::from_sources(vec![ShardSources::from_files(files)], request, None)
         .await
         .expect("failed to start the scan");
@@ -94,7 +94,7 @@ async fn run(reader: &TsmReader<SimDisk>, request: ScanRequest) -> usize {
 
 fn scans(c: &mut Criterion) {
     let disk = SimDisk::new(1);
-    let reader = block_on(file(&disk));
+    let reader = block_on(write_tsm_file(&disk));
     let mut group = c.benchmark_group("scan_partial");
     group.sample_size(10).measurement_time(Duration::from_secs(3));
     group.throughput(Throughput::Elements((HOSTS * ROWS * FIELDS) as u64));

@@ -151,16 +151,16 @@ fn read_response(
     incoming.consume(head_bytes);
     if chunked {
         loop {
-            let line = loop {
+            let line_len = loop {
                 match incoming.unread().windows(2).position(|pair| pair == b"\r\n") {
                     Some(at) => break at,
                     None => incoming.fill(stream)?,
                 }
             };
-            let text = String::from_utf8_lossy(&incoming.unread()[..line]).into_owned();
+            let text = String::from_utf8_lossy(&incoming.unread()[..line_len]).into_owned();
             let size = usize::from_str_radix(text.split(';').next().unwrap_or("").trim(), 16)
                 .map_err(std::io::Error::other)?;
-            incoming.consume(line + 2);
+            incoming.consume(line_len + 2);
             stream_body(stream, incoming, size, on_chunk)?;
             while incoming.unread().len() < 2 {
                 incoming.fill(stream)?;

@@ -47,10 +47,10 @@ pub fn run(options: &Options) -> Result<(), String> {
 
 /// Returns the sorted file names in a directory.
 fn names_in(dir: &Path) -> Result<Vec<OsString>, String> {
-    let text = |error: std::io::Error| format!("{}: {error}", dir.display());
-    let entries = std::fs::read_dir(dir).map_err(text)?;
+    let with_path = |error: std::io::Error| format!("{}: {error}", dir.display());
+    let entries = std::fs::read_dir(dir).map_err(with_path)?;
     let mut names: Vec<_> =
-        entries.map(|entry| Ok(entry?.file_name())).collect::<Result<_, _>>().map_err(text)?;
+        entries.map(|entry| Ok(entry?.file_name())).collect::<Result<_, _>>().map_err(with_path)?;
     names.sort();
     Ok(names)
 }

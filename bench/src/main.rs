@@ -56,7 +56,7 @@ fn main() {
         Command::Compare(options) => compare::run(&options),
         Command::Host(options) => host::run(&options),
         Command::Influxdb(options) => influxdb::run(&options),
-        Command::Print(shape) => workload::print(&shape),
+        Command::Print(workload) => workload::print(&workload),
     };
     if let Err(error) = result {
         eprintln!("tidemark-bench: {error}");

@@ -237,16 +237,16 @@ fn build_report(options: &Options, full_speed: &WriteStats, rate: f64, rounds: &
             .map(|latencies| format!("{:.2} / {:.2}", ms(&latencies, 0.5), ms(&latencies, 0.99)));
         report.text(name, format!("idle {queries_alone}, loaded {queries_concurrent} ms"));
     }
-    let per_round = |ratios: fn(&Round) -> f64| rounds.iter().map(ratios).collect::<Vec<_>>();
+    let per_round = |metric: fn(&Round) -> f64| rounds.iter().map(metric).collect::<Vec<_>>();
     // A tick is 10 ms, so ticks per second equals percent of one CPU.
     let steal_percent = per_round(|round| round.stolen_ticks as f64).iter().sum::<f64>() / seconds;
     report.number("stolen_percent_of_a_cpu", steal_percent);
-    for (name, ratios) in
+    for (name, metric) in
         [("query", per_round(Round::query_p99_ratio)), ("batch", per_round(Round::batch_p99_ratio))]
     {
-        let texts: Vec<String> = ratios.iter().map(|ratios| format!("{ratios:.2}")).collect();
+        let texts: Vec<String> = metric.iter().map(|metric| format!("{metric:.2}")).collect();
         report.text(&format!("{name}_p99_times_of_rounds"), texts.join(" "));
-        report.number(&format!("{name}_p99_times"), median(ratios));
+        report.number(&format!("{name}_p99_times"), median(metric));
     }
     report
 }
@@ -273,7 +273,7 @@ fn query_loop(options: &Options, should_stop: &AtomicBool, duration: Duration) -
     let mut stats =
         QueryStats { all: histogram(), by_query: options.only.iter().map(|_| histogram()).collect() };
     let started = Instant::now();
-    let (mut round, mut queries_sent) = (0, 0_u32);
+    let (mut rotation, mut queries_sent) = (0, 0_u32);
     while started.elapsed() < duration && !should_stop.load(Ordering::Relaxed) {
         for (at, name) in options.only.iter().enumerate() {
             let query = queries::generate(name, &options.workload, &mut random)
@@ -296,12 +296,12 @@ fn query_loop(options: &Options, should_stop: &AtomicBool, duration: Duration) -
                 ));
             }
             // The first rotation through the queries is a warm-up that opens files and fills caches.
-            if round > 0 {
+            if rotation > 0 {
                 let _ = stats.all.record(latency_us);
                 let _ = stats.by_query[at].record(latency_us);
             }
         }
-        round += 1;
+        rotation += 1;
     }
     Ok(stats)
 }

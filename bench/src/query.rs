@@ -52,13 +52,13 @@ pub fn run(options: &Options) -> Result<(), String> {
         let mut random = Random(options.workload.seed ^ hash);
         let mut latency = Histogram::<u64>::new(3).expect("BUG: invalid histogram precision");
         let (mut bytes, cpu_before, mut measured_runs) = (0, cpu(), 0);
-        for round in 0..=options.repeat {
+        for run_index in 0..=options.repeat {
             let Some(query) = queries::generate(name, &options.workload, &mut random) else { break };
             let Some(path) = path(&options.target, &query) else { break };
             let request_start = Instant::now();
             let response = client.post(&path, "", b"")?;
             // The first run is a warm-up that opens files and fills caches.
-            if round > 0 {
+            if run_index > 0 {
                 let _ = latency.record(request_start.elapsed().as_micros() as u64);
                 measured_runs += 1;
             }
@@ -68,7 +68,7 @@ pub fn run(options: &Options) -> Result<(), String> {
                 return Err(format!("{name}: {}: {}", response.status, &text[..text.len().min(500)]));
             }
             if let Some(dir) = &options.save {
-                let file = dir.join(format!("{name}-{round}.json"));
+                let file = dir.join(format!("{name}-{run_index}.json"));
                 std::fs::create_dir_all(dir)
                     .and_then(|()| std::fs::write(file, &response.body))
                     .map_err(|error| error.to_string())?;

@@ -244,14 +244,14 @@ pub fn print(workload: &Workload) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn shape(kind: Kind) -> Workload {
+    fn small_workload(kind: Kind) -> Workload {
         Workload { kind, hosts: 3, steps: 4, interval: 10, start: 0, seed: 1 }
     }
 
     #[test]
     fn workload_is_deterministic_and_counts_all_values() {
         for kind in [Kind::CpuOnly, Kind::Devops, Kind::Cardinality] {
-            let workload = shape(kind);
+            let workload = small_workload(kind);
             let bodies = generate(&workload, 5);
             let values = u64::from(workload.hosts) * u64::from(workload.steps) * workload.values_per_step();
             assert_eq!(bodies.iter().map(|body| u64::from(body.values)).sum::<u64>(), values);
@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn later_start_keeps_series_and_changes_values() {
         let parts = |start| {
-            let text = generate(&Workload { start, ..shape(Kind::CpuOnly) }, 100).remove(0).bytes;
+            let text = generate(&Workload { start, ..small_workload(Kind::CpuOnly) }, 100).remove(0).bytes;
             let text = String::from_utf8(text).expect("the body is not UTF-8");
             let lines = text.lines().map(|line| {
                 let mut parts = line.split(' ').map(str::to_owned);

@@ -251,9 +251,12 @@ async fn session(
                             let series = stored.get(&key(point.measurement, point.tag));
                             is_dropped(point) && series.is_some_and(|series| series.contains_key(&point.time))
                         };
-                        let after: Vec<_> = admitted_before.iter().filter(is_stored).map(shard_of).collect();
+                        let shards_written_after_delete: Vec<_> =
+                            admitted_before.iter().filter(is_stored).map(shard_of).collect();
                         let mut survivors = admitted_before;
-                        survivors.retain(|point| !is_dropped(point) || after.contains(&shard_of(point)));
+                        survivors.retain(|point| {
+                            !is_dropped(point) || shards_written_after_delete.contains(&shard_of(point))
+                        });
                         apply_to_model(model, &survivors);
                     }
                     Overlap::AfterDelete => apply_to_model(model, &admitted_before),
@@ -367,10 +370,12 @@ async fn write_and_compact(store: &Store<SimDisk>) {
         now += 6 * SECOND;
         run_until_idle(store, now).await.expect("background work failed");
     }
-    let leveled = store.stats();
+    let leveled_stats = store.stats();
     assert!(
-        leveled.snapshots >= 70 && leveled.compactions >= 8 && leveled.compactions_full == 0,
-        "{leveled:?}"
+        leveled_stats.snapshots >= 70
+            && leveled_stats.compactions >= 8
+            && leveled_stats.compactions_full == 0,
+        "{leveled_stats:?}"
     );
     assert_eq!(normalized(read_all(store).await.expect("read failed")), normalized(model.clone()));
     let time = TimeRange::new(100, 140);
@@ -379,8 +384,11 @@ async fn write_and_compact(store: &Store<SimDisk>) {
     delete_from(&mut model, None, None, time);
     now += 20 * SECOND;
     run_until_idle(store, now).await.expect("background work failed");
-    let full = store.stats();
-    assert!(full.compactions_full >= 2 && full.tombstones_now == 0 && full.tsm_files_now <= 4, "{full:?}");
+    let full_stats = store.stats();
+    assert!(
+        full_stats.compactions_full >= 2 && full_stats.tombstones_now == 0 && full_stats.tsm_files_now <= 4,
+        "{full_stats:?}"
+    );
     assert_eq!(normalized(read_all(store).await.expect("read failed")), normalized(model));
 }
 
@@ -392,7 +400,7 @@ fn compaction_merges_only_adjacent_small_blocks() {
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
         let (mut model, mut now, mut time) = (Model::new(), SECOND, 1_000);
-        let mut merged = Vec::new();
+        let mut counts = Vec::new();
         for block_sizes in [&[600, 50, 600][..], &[40, 40, 600]] {
             for rows in block_sizes {
                 let points: Vec<Point> = (time..time + rows)
@@ -408,13 +416,13 @@ fn compaction_merges_only_adjacent_small_blocks() {
             now += 20 * SECOND;
             run_until_idle(&store, now).await.expect("background work failed");
             let stats = store.stats();
-            merged.push((
+            counts.push((
                 stats.compactions_full,
                 stats.compaction_blocks_copied,
                 stats.compaction_blocks_merged,
             ));
         }
-        assert_eq!(merged, [(1, 3, 0), (2, 3 + 4, 2)]);
+        assert_eq!(counts, [(1, 3, 0), (2, 3 + 4, 2)]);
         assert_eq!(normalized(read_all(&store).await.expect("read failed")), normalized(model));
     });
 }

@@ -170,13 +170,18 @@ impl Replica<'_> {
             self.arrived
         );
         for descending in [false, true] {
-            let mut first = expected.clone();
-            for series in first.values_mut() {
+            let mut first_rows = expected.clone();
+            for series in first_rows.values_mut() {
                 let time = if descending { series.keys().next_back() } else { series.keys().next() }.copied();
                 series.retain(|other, _| Some(*other) == time);
             }
             let stored = scan(store, 0, descending, 1).await.expect("read failed");
-            assert_eq!(normalized(stored), first, "first or last rows after {after}, order {:?}", self.order);
+            assert_eq!(
+                normalized(stored),
+                first_rows,
+                "first or last rows after {after}, order {:?}",
+                self.order
+            );
         }
     }
 

@@ -46,7 +46,7 @@ pub(crate) struct State {
     /// Until `completed` reaches this count, batches are sent without waiting for them to fill.
     flush_up_to: u64,
     /// The flushes in progress, by waiter id.
-    flushes: BTreeMap<u64, Deadline>,
+    flushes: BTreeMap<u64, FlushDeadline>,
     is_closing: bool,
     /// Tasks that are waiting for a batch to complete, by waiter id.
     tasks: BTreeMap<u64, Waker>,
@@ -80,7 +80,7 @@ impl Batch {
 /// The time limit of a flush. The batches that hold the first `points` accepted points are retried no later
 /// than `until`.
 #[derive(Debug, Clone, Copy)]
-struct Deadline {
+struct FlushDeadline {
     points: u64,
     until: Instant,
 }
@@ -162,13 +162,13 @@ impl Buffer {
     /// Like [`wait_until`](Self::wait_until), but suspends the task instead of blocking the thread.
     pub async fn wait_until_async<T>(&self, mut step: impl FnMut(&mut State) -> Option<T>) -> T {
         let mut waiter = None;
-        poll_fn(|task| {
+        poll_fn(|cx| {
             let mut state = self.state();
             if let Some(value) = step(&mut state) {
                 return Poll::Ready(value);
             }
             let id = waiter.get_or_insert_with(|| Waiter::new(self, &mut state)).id;
-            let replaced = state.tasks.insert(id, task.waker().clone());
+            let replaced = state.tasks.insert(id, cx.waker().clone());
             drop(state);
             drop(replaced);
             Poll::Pending
@@ -212,7 +212,7 @@ impl Buffer {
         let mut state = self.state();
         let (points, waiter) = (state.accepted, Waiter::new(self, &mut state));
         if let Some(until) = Instant::now().checked_add(self.client.retry_time()) {
-            state.flushes.insert(waiter.id, Deadline { points, until });
+            state.flushes.insert(waiter.id, FlushDeadline { points, until });
         }
         state.flush_up_to = points;
         self.changed.notify_all();
@@ -294,7 +294,7 @@ impl Buffer {
         state.completed += points as u64;
         let mut warning = None;
         match failed {
-            Some(batch) if is_reported => state.failures.count(batch),
+            Some(batch) if is_reported => state.failures.add_to_summary(batch),
             Some(batch) => warning = state.failures.retain(batch, self.options.buffer_bytes),
             None => {}
         }

@@ -54,7 +54,7 @@ impl Failures {
                     batch.error
                 )
             });
-            self.count(batch);
+            self.add_to_summary(batch);
             return warning;
         }
         self.batches.push(batch);
@@ -62,7 +62,7 @@ impl Failures {
     }
 
     /// Records a batch without keeping its lines.
-    pub fn count(&mut self, batch: UnwrittenBatch) {
+    pub fn add_to_summary(&mut self, batch: UnwrittenBatch) {
         let (batches, points) =
             self.summary.take().map_or((0, 0), |summary| (summary.batches, summary.points));
         let points = points.saturating_add(batch.missing_points());

@@ -12,12 +12,12 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct Retries {
     started_at: Instant,
     limit: Duration,
-    wait: Duration,
+    backoff: Duration,
 }
 
 impl Retries {
     pub fn new(limit: Duration) -> Self {
-        Self { started_at: Instant::now(), limit, wait: FIRST_WAIT }
+        Self { started_at: Instant::now(), limit, backoff: FIRST_WAIT }
     }
 
     /// Returns the delay before the next attempt, or `None` if the request should not be retried.
@@ -26,8 +26,8 @@ impl Retries {
         // Wait a random 50% to 100% of the backoff, so that clients that failed together do not retry
         // together.
         let jitter = RandomState::new().hash_one(0) as u32;
-        let wait = self.wait / 2 + (self.wait / 2).mul_f64(f64::from(jitter) / f64::from(u32::MAX));
-        self.wait = (self.wait * 2).min(WAIT_MAX);
+        let wait = self.backoff / 2 + (self.backoff / 2).mul_f64(f64::from(jitter) / f64::from(u32::MAX));
+        self.backoff = (self.backoff * 2).min(WAIT_MAX);
         let wait = wait.max(retry_after.unwrap_or_default());
         let is_in_time = self.started_at.elapsed().checked_add(wait).is_some_and(|then| then <= self.limit);
         is_in_time.then_some(wait)

@@ -110,8 +110,8 @@ impl EffectiveConfig {
     /// Returns the keys that are set to a non-default value but have no effect.
     pub fn ignored_keys(&self) -> Vec<String> {
         let mut names = non_default_keys(&self.legacy, &layers::legacy_defaults(), "");
-        let defaults = non_default_keys(&self.keys, &layers::defaults(), "").into_iter();
-        names.extend(defaults.filter(|name| IGNORED_KEYS.iter().any(|prefix| name.starts_with(prefix))));
+        let changed_keys = non_default_keys(&self.keys, &layers::defaults(), "").into_iter();
+        names.extend(changed_keys.filter(|name| IGNORED_KEYS.iter().any(|prefix| name.starts_with(prefix))));
         names
     }
 

@@ -18,9 +18,9 @@ pub(crate) fn apply_overrides(
     environment: &impl Fn(&str) -> Option<String>,
     errors: &mut Vec<String>,
 ) {
-    let names = PREFIXES.map(str::to_owned);
-    for prefix in names {
-        let mut layer = Layer { environment, errors };
+    let prefixes = PREFIXES.map(str::to_owned);
+    for prefix in prefixes {
+        let mut layer = EnvironmentLayer { environment, errors };
         for (old, new) in OLD_SECTIONS {
             if let (Some(Value::Table(target)), Some(Value::Table(defaults))) =
                 (target.get_mut(new), defaults.get(new))
@@ -37,12 +37,12 @@ fn to_variable_name(key: &str) -> String {
     key.to_ascii_uppercase().replace('-', "_")
 }
 
-struct Layer<'a, E> {
+struct EnvironmentLayer<'a, E> {
     environment: &'a E,
     errors: &'a mut Vec<String>,
 }
 
-impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
+impl<E: Fn(&str) -> Option<String>> EnvironmentLayer<'_, E> {
     /// Applies overrides to one table. `names` are its variable name prefixes, lowest precedence first.
     fn apply(&mut self, target: &mut Table, defaults: &Table, names: &[String], path: &str) {
         for (key, default) in defaults {
@@ -97,7 +97,7 @@ impl<E: Fn(&str) -> Option<String>> Layer<'_, E> {
 fn parse_value(name: &str, key: &str, text: &str, default: &Value) -> Result<Value, String> {
     let (kind, value) = match default {
         Value::Boolean(_) => ("bool", parse_bool(text).map(Value::Boolean)),
-        Value::Integer(_) => ("int", integer(text).map(Value::Integer)),
+        Value::Integer(_) => ("int", parse_integer(text).map(Value::Integer)),
         Value::Array(_) => {
             let parts = text.split(',').map(|part| Value::String(part.trim().to_owned()));
             ("array", Some(Value::Array(parts.collect())))
@@ -108,7 +108,7 @@ fn parse_value(name: &str, key: &str, text: &str, default: &Value) -> Result<Val
 }
 
 /// Reads a size, or a signed decimal or hexadecimal number.
-fn integer(text: &str) -> Option<i64> {
+fn parse_integer(text: &str) -> Option<i64> {
     match text.strip_prefix("0x") {
         Some(digits) => i64::from_str_radix(digits, 16).ok(),
         None => text.parse().ok().or_else(|| parse_size(text).ok()?.try_into().ok()),

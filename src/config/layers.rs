@@ -114,12 +114,12 @@ fn duration_ns(value: &Value) -> Option<u64> {
 }
 
 /// Returns whether a value is false, zero, empty, or a zero duration for a duration key.
-fn is_zero_value(value: &Value, defaults: Option<&Value>) -> bool {
+fn is_zero_value(value: &Value, default: Option<&Value>) -> bool {
     match value {
         Value::Boolean(is_enabled) => !is_enabled,
         Value::Integer(number) => *number == 0,
         Value::String(text) => {
-            text.is_empty() || duration_ns(value) == Some(0) && defaults.and_then(duration_ns).is_some()
+            text.is_empty() || duration_ns(value) == Some(0) && default.and_then(duration_ns).is_some()
         }
         Value::Array(elements) => elements.is_empty(),
         _ => false,

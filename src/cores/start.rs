@@ -208,12 +208,12 @@ pub(crate) async fn open<D: Disk>(
         commit_store.commit_loop().await;
         let _ = commit_end.send(());
     });
-    let meta = bootstrap.map(|(meta, _)| meta);
-    let server = Rc::new(Server::new(store.clone(), cores.clone(), meta.clone(), services));
+    let meta_store = bootstrap.map(|(meta_store, _)| meta_store);
+    let server = Rc::new(Server::new(store.clone(), cores.clone(), meta_store.clone(), services));
     server.update_joining_shards(&cluster_meta);
     cores.set_handler(Rc::new(Rc::clone(&server)));
-    if let Some(meta) = meta {
-        runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta.updates()));
+    if let Some(meta_store) = meta_store {
+        runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta_store.updates()));
     }
     let (connection_sender, connections) = flume::unbounded();
     runtime.spawn(Priority::Control, drain(endpoint.receiver, server, runtime.clone(), connection_sender));

@@ -26,7 +26,7 @@ const PROMETHEUS: http::HeaderValue =
 const STATISTIC_NS: u64 = 2_000;
 
 /// Appends a statistic as a JSON object member.
-fn put_statistic(out: &mut String, statistic: &Statistic) {
+fn append_statistic(out: &mut String, statistic: &Statistic) {
     let text = |text: &str| Value::from(text).to_string();
     let _ = write!(out, "{}: {{\"name\":{},\"tags\":{{", text(&statistic.key), text(statistic.name));
     for (at, (name, value)) in statistic.tags.iter().enumerate() {
@@ -63,7 +63,7 @@ impl Http {
         let yield_budget = YieldBudget::new();
         for statistic in stats::statistics(&cores, &self.config).into_iter().chain(tagged).chain(shard_stats)
         {
-            put_statistic(&mut body, &statistic);
+            append_statistic(&mut body, &statistic);
             body.push_str(",\n");
             yield_budget.consume(STATISTIC_NS).await;
         }
@@ -118,7 +118,7 @@ mod tests {
             values: vec![("diskBytes", 5), ("writeReq", -1)],
         };
         let mut body = "{".to_owned();
-        put_statistic(&mut body, &statistic);
+        append_statistic(&mut body, &statistic);
         body.push('}');
         let expected = json!({ "shard:\"x\"": {
             "name": "shard",

@@ -48,7 +48,7 @@ const SHORT_STATEMENTS_MAX: usize = 16;
 /// from any memory pool.
 const PARAMETERS_MAX: usize = 10_000;
 
-const TOO_MANY_LONG: &str = "too many large queries are being parsed; retry later";
+const TOO_MANY_LARGE_QUERIES: &str = "too many large queries are being parsed; retry later";
 
 type BoundParameters = tidemark_influxql::Parameters;
 
@@ -131,7 +131,7 @@ impl Http {
         } else {
             let text = text.to_owned();
             let parsed = self.cores.runtime().offload(move || parse_query(&text, &bound)).await;
-            parsed.ok_or_else(|| ApiError::overload(TOO_MANY_LONG))?
+            parsed.ok_or_else(|| ApiError::overload(TOO_MANY_LARGE_QUERIES))?
         };
         parsed.map_err(|error| ApiError::bad_request(format!("error parsing query: {error}")))
     }
@@ -152,7 +152,7 @@ impl Http {
         }
         let context = context.clone();
         let resolved = self.cores.runtime().offload(move || resolve(&context)).await;
-        resolved.ok_or_else(|| ApiError::overload(TOO_MANY_LONG))
+        resolved.ok_or_else(|| ApiError::overload(TOO_MANY_LARGE_QUERIES))
     }
 
     fn options(&self, head: &Head, parameters: &Parameters) -> Result<Options, ApiError> {
@@ -206,7 +206,7 @@ impl Http {
             Ok(ResponseChunk::More(bytes)) => {
                 let rest = ChunkStream {
                     receiver: receiver.into_stream(),
-                    is_last: false,
+                    is_finished: false,
                     _cancel_guard: cancel_guard,
                 };
                 let body_stream = futures_lite::stream::once(Ok(bytes)).chain(rest);
@@ -229,7 +229,7 @@ impl Http {
         }
         let text = text.to_vec();
         let parse = move || Parameters::parse(&String::from_utf8_lossy(&text));
-        self.cores.runtime().offload(parse).await.ok_or_else(|| ApiError::overload(TOO_MANY_LONG))
+        self.cores.runtime().offload(parse).await.ok_or_else(|| ApiError::overload(TOO_MANY_LARGE_QUERIES))
     }
 
     /// Reads the form parameters, or returns `None` if the body is not a form.
@@ -431,7 +431,7 @@ impl ResultSink for EncodeSink {
 /// The response stream after its first chunk. It fails if the query ends without a last chunk.
 struct ChunkStream {
     receiver: flume::r#async::RecvStream<'static, ResponseChunk>,
-    is_last: bool,
+    is_finished: bool,
     /// Dropping this cancels the query.
     _cancel_guard: flume::Sender<()>,
 }
@@ -440,13 +440,13 @@ impl Stream for ChunkStream {
     type Item = std::io::Result<Bytes>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if self.is_last {
+        if self.is_finished {
             return Poll::Ready(None);
         }
         Poll::Ready(match ready!(Pin::new(&mut self.receiver).poll_next(cx)) {
             Some(ResponseChunk::More(bytes)) => Some(Ok(bytes)),
             Some(ResponseChunk::Last(bytes)) => {
-                self.is_last = true;
+                self.is_finished = true;
                 (!bytes.is_empty()).then_some(Ok(bytes))
             }
             None => Some(Err(std::io::Error::other("the query ended before its response was complete"))),

@@ -34,7 +34,7 @@ impl RequestTracker {
     }
 
     /// Begins a session if `begin` is true, and ends one otherwise. Returns the counts so far.
-    pub(crate) fn count(&self, begin: bool) -> Vec<SenderCount> {
+    pub(crate) fn begin_or_end_session(&self, begin: bool) -> Vec<SenderCount> {
         let current = self.counts.borrow();
         let counts = current.iter().map(|(client, (writes, queries))| SenderCount {
             client: client.clone(),
@@ -107,16 +107,16 @@ mod tests {
 
     #[test]
     fn requests_are_counted_only_during_a_session() {
-        let track = RequestTracker::default();
-        track.record(|| "a".into(), true);
-        assert_eq!(track.count(true), vec![]);
-        track.record(|| "a".into(), true);
-        track.record(|| "a".into(), false);
-        track.count(true);
-        track.record(|| "b".into(), false);
-        let counts = track.count(false);
+        let tracker = RequestTracker::default();
+        tracker.record(|| "a".into(), true);
+        assert_eq!(tracker.begin_or_end_session(true), vec![]);
+        tracker.record(|| "a".into(), true);
+        tracker.record(|| "a".into(), false);
+        tracker.begin_or_end_session(true);
+        tracker.record(|| "b".into(), false);
+        let counts = tracker.begin_or_end_session(false);
         assert_eq!(counts[0], SenderCount { client: "a".into(), writes: 1, queries: 1 });
-        assert_eq!(track.count(false).len(), 2);
-        assert_eq!(track.count(true), vec![]);
+        assert_eq!(tracker.begin_or_end_session(false).len(), 2);
+        assert_eq!(tracker.begin_or_end_session(true), vec![]);
     }
 }

@@ -83,9 +83,9 @@ impl Http {
     async fn apply_meta_command(&self, body: &[u8]) -> Result<Vec<u8>> {
         let mut command = decode_command(body).map_err(malformed)?;
         match &mut command {
-            Command::CreateShardGroup { shards_per_node: slices, .. }
-            | Command::CreateShardGroupWithRange { shards_per_node: slices, .. } => {
-                *slices = self.config.engine.shards_per_node;
+            Command::CreateShardGroup { shards_per_node, .. }
+            | Command::CreateShardGroupWithRange { shards_per_node, .. } => {
+                *shards_per_node = self.config.engine.shards_per_node;
             }
             Command::CreateDatabase { .. }
             | Command::CreateRetentionPolicy { .. }

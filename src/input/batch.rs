@@ -167,21 +167,21 @@ async fn write<B: Backend>(
     let (request, count) = (settings.request(runtime.wall_ns()), points.len() as u64);
     let database = &settings.database;
     let mut attempts = 0;
-    let result = loop {
+    let written = loop {
         attempts += 1;
         match writer.write_points(&request, &points).await {
             Err(WriteError::Busy(_)) if attempts < BUSY_ATTEMPTS_MAX => runtime.sleep(BUSY_RETRY_DELAY).await,
-            result => break result,
+            written => break written,
         }
     };
-    writer.rejects.record_points(&request, &result, points, || senders);
-    let stored = match result {
-        Ok(result) => result.points,
+    writer.rejects.record_points(&request, &written, points, || senders);
+    let stored = match written {
+        Ok(written) => written.points,
         // The consistency level was not met, but the remaining replicas will receive the write later.
         Err(WriteError::ConsistencyNotMet(_)) => count,
-        Err(WriteError::Partial { reason, dropped, written: result }) => {
+        Err(WriteError::Partial { reason, dropped, written }) => {
             tracing::info!(reason, dropped, database, "dropped some points from a listener batch");
-            result
+            written
         }
         Err(error) => {
             add(&counters.batches_failed, 1);

@@ -51,9 +51,9 @@ impl Shutdown {
     }
 
     /// Registers a task that reads from a socket. Shutdown waits until the returned guard is dropped.
-    pub fn reader(&self) -> Reader<'_> {
+    pub fn guard(&self) -> ShutdownGuard<'_> {
         self.readers.set(self.readers.get() + 1);
-        Reader { shutdown: self, triggered: self.triggered.recv_async() }
+        ShutdownGuard { shutdown: self, triggered: self.triggered.recv_async() }
     }
 
     /// Registers a batcher, whose points are then written at shutdown, and returns it.
@@ -78,16 +78,16 @@ impl Shutdown {
 }
 
 /// One task's registration with [`Shutdown`].
-pub struct Reader<'a> {
+pub struct ShutdownGuard<'a> {
     shutdown: &'a Shutdown,
     /// Kept across reads, so that the task joins the channel's wait list only once.
     triggered: flume::r#async::RecvFut<'a, ()>,
 }
 
-impl Reader<'_> {
+impl ShutdownGuard<'_> {
     /// Waits for `input`. During shutdown, cancels it and returns `None` once it has been pending for
     /// [`QUIET_PERIOD`]. Returns `None` immediately if [`READ_TIME_MAX`] has passed since shutdown began.
-    pub async fn next<T>(&mut self, input: impl Future<Output = T>) -> Option<T> {
+    pub async fn run_until_shutdown<T>(&mut self, input: impl Future<Output = T>) -> Option<T> {
         let Shutdown { runtime, deadline_ns, .. } = self.shutdown;
         if deadline_ns.get().is_some_and(|deadline_ns| runtime.monotonic_ns() >= deadline_ns) {
             return None;
@@ -106,11 +106,11 @@ impl Reader<'_> {
     /// does not write a truncated last line.
     pub async fn read(&mut self, stream: &mut BoxStream, into: &mut [u8]) -> io::Result<usize> {
         let stopped = || Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server is shutting down"));
-        self.next(stream.read(into)).await.unwrap_or_else(stopped)
+        self.run_until_shutdown(stream.read(into)).await.unwrap_or_else(stopped)
     }
 }
 
-impl Drop for Reader<'_> {
+impl Drop for ShutdownGuard<'_> {
     fn drop(&mut self) {
         self.shutdown.readers.set(self.shutdown.readers.get() - 1);
     }

@@ -141,7 +141,7 @@ impl<B: Backend> TcpInput<B> {
         if let Some(authenticate) = &self.authenticator {
             (buffer.user, buffer.bytes) = login::login(&mut stream, authenticate, &self.runtime).await?;
         }
-        let mut reader = self.shutdown.reader();
+        let mut guard = self.shutdown.guard();
         let mut unacked_lines = 0;
         let mut chunk = vec![0; READ_BYTES];
         let mut batch_start_ms = self.runtime.monotonic_ms();
@@ -150,8 +150,8 @@ impl<B: Backend> TcpInput<B> {
                 Action::Read => {
                     let wait = self.time_until_flush(&buffer, batch_start_ms);
                     let read = match wait {
-                        Some(wait) => self.runtime.timeout(wait, reader.read(&mut stream, &mut chunk)).await,
-                        None => Some(reader.read(&mut stream, &mut chunk).await),
+                        Some(wait) => self.runtime.timeout(wait, guard.read(&mut stream, &mut chunk)).await,
+                        None => Some(guard.read(&mut stream, &mut chunk).await),
                     };
                     match read {
                         None => self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?,
@@ -222,21 +222,21 @@ impl<B: Backend> TcpInput<B> {
             validate_keys: self.settings.validate_keys,
         };
         let lines = &buffer.bytes[..buffer.complete_len];
-        let result = loop {
+        let written = loop {
             match self.writer.write_lines(&request, lines).await {
                 Err(WriteError::Busy(_)) => self.runtime.sleep(BUSY_RETRY_DELAY).await,
-                result => break result,
+                written => break written,
             }
         };
         let senders = || Senders::single(&buffer.user, stream.peer());
-        self.writer.rejects.record_lines(&request, &result, lines, senders);
+        self.writer.rejects.record_lines(&request, &written, lines, senders);
         stats.lines += buffer.lines as u64;
         stats.batches += 1;
         *unacked_lines += buffer.lines as u64;
         buffer.consume_batch();
-        let error = match result {
-            Ok(result) => {
-                stats.points += result.points;
+        let error = match written {
+            Ok(written) => {
+                stats.points += written.points;
                 return Ok(());
             }
             Err(error) => error,
@@ -245,7 +245,7 @@ impl<B: Backend> TcpInput<B> {
         text.push('\n');
         match error {
             WriteError::Unparsable(_) => {}
-            WriteError::Partial { written: result, .. } => stats.points += result,
+            WriteError::Partial { written, .. } => stats.points += written,
             error => {
                 closing_error::send_and_close(stream, &text, &self.runtime).await?;
                 return Err(io::Error::other(error.to_string()));

@@ -19,7 +19,7 @@ use tidemark_net::socket::Peer;
 use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::{Priority, Runtime};
 
-use super::shutdown::{Reader, Shutdown};
+use super::shutdown::{Shutdown, ShutdownGuard};
 use crate::write::{Backend, Consistency, Senders, WriteError, WriteRequest, Writer};
 
 /// A batch is written once it reaches this size, regardless of its line count.
@@ -132,7 +132,7 @@ pub(crate) struct UdpInput<B> {
 impl<B: Backend + 'static> UdpInput<B> {
     /// Receives datagrams until shutdown, then waits for all of them to be written.
     pub(crate) async fn run<S: DatagramSource>(self: Rc<Self>, source: S) {
-        let mut reader = self.shutdown.reader();
+        let mut guard = self.shutdown.guard();
         let (queue, receiver) = flume::bounded::<LineBatch>(self.settings.batch_pending.max(1));
         let writer = Rc::clone(&self);
         let (done_tx, done_rx) = flume::bounded::<()>(1);
@@ -142,7 +142,7 @@ impl<B: Backend + 'static> UdpInput<B> {
             }
             drop(done_tx);
         });
-        let last = self.receive(&source, &mut reader, &queue).await;
+        let last = self.receive(&source, &mut guard, &queue).await;
         if last.lines > 0 {
             add(&self.counters.lines, last.lines as u64);
             let _ = queue.send_async(last).await;
@@ -155,7 +155,7 @@ impl<B: Backend + 'static> UdpInput<B> {
     async fn receive<S: DatagramSource>(
         &self,
         source: &S,
-        reader: &mut Reader<'_>,
+        guard: &mut ShutdownGuard<'_>,
         queue: &flume::Sender<LineBatch>,
     ) -> LineBatch {
         let mut datagrams = Datagrams::default();
@@ -164,7 +164,7 @@ impl<B: Backend + 'static> UdpInput<B> {
         let mut kernel_drops = 0u32;
         let yield_budget = YieldBudget::new();
         loop {
-            let next = reader.next(source.receive_many(&mut datagrams));
+            let next = guard.run_until_shutdown(source.receive_many(&mut datagrams));
             let received = if current_batch.lines == 0 {
                 Some(next.await)
             } else {
@@ -241,17 +241,17 @@ impl<B: Backend + 'static> UdpInput<B> {
         };
         for _ in 0..BUSY_ATTEMPTS_MAX {
             let lines = batch.lines as u64;
-            let result = self.writer.write_lines(&request, &batch.bytes).await;
-            self.writer.rejects.record_lines(&request, &result, &batch.bytes, || batch.senders.clone());
-            match result {
-                Ok(result) => add(&self.counters.points_written, result.points),
+            let written = self.writer.write_lines(&request, &batch.bytes).await;
+            self.writer.rejects.record_lines(&request, &written, &batch.bytes, || batch.senders.clone());
+            match written {
+                Ok(written) => add(&self.counters.points_written, written.points),
                 Err(WriteError::Busy(_)) => {
                     self.runtime.sleep(BUSY_RETRY_DELAY).await;
                     continue;
                 }
-                Err(WriteError::Partial { reason, dropped, written: result }) => {
-                    add(&self.counters.points_written, result);
-                    add(&self.counters.points_failed, lines.saturating_sub(result).max(dropped));
+                Err(WriteError::Partial { reason, dropped, written }) => {
+                    add(&self.counters.points_written, written);
+                    add(&self.counters.points_failed, lines.saturating_sub(written).max(dropped));
                     tracing::info!(%reason, dropped, "dropped some points from a udp batch");
                 }
                 Err(error) => {

@@ -56,24 +56,24 @@ pub(super) fn read_line<S: Sink>(
         return FastResult::Fallback;
     };
     let series = cache.series_id(raw_key_id);
-    let entry = cache.series(series);
-    let mut predicted = cache.predictions[raw_key_id as usize].shape;
-    if predicted == 0 {
+    let series_entry = cache.series(series);
+    let mut predicted_shape = cache.predictions[raw_key_id as usize].shape;
+    if predicted_shape == 0 {
         // A new series has no previous shape, so try the previous line's shape. Its measurement is verified
         // below.
-        predicted = predictor.last_shape;
+        predicted_shape = predictor.last_shape;
     }
     for _ in 0..2 {
-        let Some(id) = predicted.checked_sub(1) else { return FastResult::Fallback };
+        let Some(id) = predicted_shape.checked_sub(1) else { return FastResult::Fallback };
         let shape = cache.shape(id);
-        if shape.measurement_id == entry.measurement_id
+        if shape.measurement_id == series_entry.measurement_id
             && let Some(pattern) = &shape.pattern
             && let Some(tail) = read_tail(body, fields_at, pattern, options, now, values, last_timestamp)
         {
             let point = Point {
                 line,
                 series,
-                hash: entry.hash,
+                hash: series_entry.hash,
                 key: cache.key(series),
                 shape,
                 timestamp: tail.timestamp,
@@ -86,7 +86,7 @@ pub(super) fn read_line<S: Sink>(
             predictor.update(cache, raw_key_id, id);
             return FastResult::Accepted { next: tail.end + 1 };
         }
-        predicted = predictor.next_series_shape.get(id as usize).copied().unwrap_or(0);
+        predicted_shape = predictor.next_series_shape.get(id as usize).copied().unwrap_or(0);
     }
     FastResult::Fallback
 }

@@ -11,10 +11,10 @@ const INVALID_BOOLEAN: ParseError = Cow::Borrowed("invalid boolean");
 
 /// The shortest text lengths at which an integer can overflow. Validation skips the range check for shorter
 /// numbers.
-const INTEGER_CHARACTERS_SAFE: usize = 19;
-const UNSIGNED_CHARACTERS_SAFE: usize = 20;
+const INTEGER_OVERFLOW_LENGTH_MIN: usize = 19;
+const UNSIGNED_OVERFLOW_LENGTH_MIN: usize = 20;
 /// A decimal number that is shorter than this and has no exponent is always finite.
-const FLOAT_CHARACTERS_SAFE: usize = 309;
+const FLOAT_OVERFLOW_LENGTH_MIN: usize = 309;
 
 /// Validates the number at `start`. Returns the position of the comma or space after it.
 pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> Result<usize, ParseError> {
@@ -54,7 +54,7 @@ pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> 
             return Err(INVALID_NUMBER);
         }
         let text = &line[start..at - 1];
-        if text.len() >= INTEGER_CHARACTERS_SAFE
+        if text.len() >= INTEGER_OVERFLOW_LENGTH_MIN
             && let Err(reason) = read_i64(text)
         {
             return Err(format!("unable to parse integer {}: {reason}", String::from_utf8_lossy(text)).into());
@@ -64,14 +64,14 @@ pub(super) fn check_number(line: &[u8], start: usize, accept_unsigned: bool) -> 
             return Err(INVALID_NUMBER);
         }
         let text = &line[start..at - 1];
-        if text.len() >= UNSIGNED_CHARACTERS_SAFE
+        if text.len() >= UNSIGNED_OVERFLOW_LENGTH_MIN
             && let Err(reason) = read_u64(text)
         {
             return Err(
                 format!("unable to parse unsigned {}: {reason}", String::from_utf8_lossy(text)).into()
             );
         }
-    } else if has_exponent || at - start >= FLOAT_CHARACTERS_SAFE {
+    } else if has_exponent || at - start >= FLOAT_OVERFLOW_LENGTH_MIN {
         read_f64(&line[start..at])?;
     }
     Ok(at)

@@ -55,19 +55,19 @@ impl fmt::Display for QueryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Statement(text) | Self::UnsupportedType(text) => f.write_str(text),
-            Self::TooManySeries { requested: wanted, max } => {
-                write!(f, "max-select-series limit exceeded: ({wanted}/{max})")
+            Self::TooManySeries { requested, max } => {
+                write!(f, "max-select-series limit exceeded: ({requested}/{max})")
             }
-            Self::TooManyBuckets { requested: wanted, max } => {
-                write!(f, "max-select-buckets limit exceeded: ({wanted}/{max})")
+            Self::TooManyBuckets { requested, max } => {
+                write!(f, "max-select-buckets limit exceeded: ({requested}/{max})")
             }
             // The misspelling matches InfluxDB's message.
-            Self::TooManyPoints { requested: wanted, max } => {
-                write!(f, "max-select-point limit exceeed: ({wanted}/{max})")
+            Self::TooManyPoints { requested, max } => {
+                write!(f, "max-select-point limit exceeed: ({requested}/{max})")
             }
-            Self::MemoryLimitExceeded { requested: wanted, max } => write!(
+            Self::MemoryLimitExceeded { requested, max } => write!(
                 f,
-                "query needs {wanted} bytes of memory, {max} are allowed: narrow the time range, select \
+                "query needs {requested} bytes of memory, {max} are allowed: narrow the time range, select \
                  fewer series, or group by a longer interval"
             ),
             Self::Killed => f.write_str("query interrupted"),

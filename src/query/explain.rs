@@ -84,11 +84,11 @@ fn duration(nanoseconds: i64) -> String {
 
 /// Formats the plan. With subqueries, describes the innermost one, because it reads the data.
 fn plan_lines(select: &SelectStatement, plan: &Plan, shards: u64, cost: &ScanCost) -> Vec<String> {
-    if let [PlannedSource::Subquery(read), ..] = plan.sources.as_slice()
+    if let [PlannedSource::Subquery(subquery), ..] = plan.sources.as_slice()
         && let Some(Source::Subquery(inner)) =
             select.sources.iter().find(|source| matches!(source, Source::Subquery(_)))
     {
-        return plan_lines(inner, &read.plan, shards, cost);
+        return plan_lines(inner, &subquery.plan, shards, cost);
     }
     let mut calls: Vec<&Expr> = Vec::new();
     for field in &select.fields {
@@ -177,7 +177,7 @@ async fn add_cost<D: DataSource>(
     while let Some(plan) = plans.pop() {
         for planned in &plan.sources {
             match planned {
-                PlannedSource::Subquery(read) => plans.push(&read.plan),
+                PlannedSource::Subquery(subquery) => plans.push(&subquery.plan),
                 PlannedSource::Measurement(scan) => {
                     let time: TimeRange = time_range(plan.read_range.0, plan.read_range.1);
                     let request = SchemaQuery {

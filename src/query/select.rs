@@ -149,9 +149,9 @@ fn to_cells(column: Column, output: &Output, fill: Fill) -> Cells {
         Fill::Number(number) => Cell::Float(number),
         _ => return Cells::Typed(column),
     };
-    let is_plain = matches!(output, Output::Call(_) | Output::Aux(_));
+    let is_call_or_aux_column = matches!(output, Output::Call(_) | Output::Aux(_));
     let is_non_numeric = matches!(column.field_type(), FieldType::String | FieldType::Boolean);
-    if !is_plain || !is_non_numeric || column.present.is_none() {
+    if !is_call_or_aux_column || !is_non_numeric || column.present.is_none() {
         return Cells::Typed(column);
     }
     let column = Cells::Typed(column);

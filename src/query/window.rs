@@ -34,18 +34,18 @@ impl Windows {
             return (self.start, self.end.saturating_add(1));
         };
         let time = time.saturating_sub(offset);
-        let zone = self.zone_offset(time);
-        let elapsed = (time.saturating_add(zone)).rem_euclid(every);
+        let utc_offset = self.zone_offset(time);
+        let elapsed = (time.saturating_add(utc_offset)).rem_euclid(every);
         let mut start = if MIN_TIME.saturating_add(elapsed) >= time { MIN_TIME } else { time - elapsed };
         start = start.saturating_add(offset);
         if self.zone.is_some() {
-            start = start.saturating_add(self.correction(zone, start, every));
+            start = start.saturating_add(self.transition_shift(utc_offset, start, every));
         }
         let rest = every - elapsed;
         let mut end = if MAX_TIME - rest <= time { MAX_TIME } else { time + rest };
         end = end.saturating_add(offset);
         if self.zone.is_some() {
-            end = end.saturating_add(self.correction(zone, end, every));
+            end = end.saturating_add(self.transition_shift(utc_offset, end, every));
         }
         (start, end)
     }
@@ -81,8 +81,8 @@ impl Windows {
 
     /// Returns the shift of a window boundary caused by a time zone transition, or 0 if the shift is at least
     /// as long as the window.
-    fn correction(&self, zone: i64, boundary: i64, every: i64) -> i64 {
-        let shift = zone - self.zone_offset(boundary);
+    fn transition_shift(&self, utc_offset: i64, boundary: i64, every: i64) -> i64 {
+        let shift = utc_offset - self.zone_offset(boundary);
         if shift != 0 && shift.abs() < every { shift } else { 0 }
     }
 

@@ -197,16 +197,16 @@ impl ControlGroups {
 
     /// Returns the directories of the process's cgroup and its ancestors, outermost first. In a container the
     /// path may refer to the host's hierarchy, in which case only the root directory exists.
-    fn dirs(&self, resource: &str) -> Vec<PathBuf> {
+    fn dirs(&self, controller: &str) -> Vec<PathBuf> {
         let mut dirs = Vec::new();
         for line in self.membership.lines() {
             let mut parts = line.splitn(3, ':').skip(1);
-            let (Some(resources), Some(path)) = (parts.next(), parts.next()) else { continue };
-            if !resources.split(',').any(|name| name == resource) {
+            let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
+            if !controllers.split(',').any(|name| name == controller) {
                 continue;
             }
             // A hierarchy is named after all of its controllers, and usually has a symlink for each one.
-            let roots = [self.root.join(resources), self.root.join(resource)];
+            let roots = [self.root.join(controllers), self.root.join(controller)];
             let Some(root) = roots.into_iter().find(|root| root.is_dir()) else { continue };
             dirs.push(root.clone());
             let mut dir = root;

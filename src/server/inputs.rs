@@ -255,7 +255,7 @@ fn start_tcp(
     };
     let input = Rc::new(tcp::TcpInput {
         shutdown: Rc::clone(shutdown),
-        authenticator: config.http.auth_enabled.then(|| login_check(services, &settings.database)),
+        authenticator: config.http.auth_enabled.then(|| authenticator(services, &settings.database)),
         writer: Rc::clone(&services.writer),
         runtime: services.cores.runtime().clone(),
         settings,
@@ -499,7 +499,7 @@ fn ensure_database(services: &Rc<Services>, name: &str) {
 }
 
 /// Returns a login check that uses the HTTP users and requires write privilege on `database`.
-fn login_check(services: &Rc<Services>, database: &str) -> login::Authenticator {
+fn authenticator(services: &Rc<Services>, database: &str) -> login::Authenticator {
     let (services, database) = (Rc::clone(services), database.to_owned());
     Rc::new(move |user, password| {
         let (services, database) = (Rc::clone(&services), database.clone());
@@ -536,8 +536,8 @@ where
     let runtime = services.cores.runtime().clone();
     let (task_runtime, serve, shutdown) = (runtime.clone(), Rc::new(serve), Rc::clone(shutdown));
     let accepting = async move {
-        let mut reader = shutdown.reader();
-        while let Some(accepted) = reader.next(listener.accept()).await {
+        let mut guard = shutdown.guard();
+        while let Some(accepted) = guard.run_until_shutdown(listener.accept()).await {
             let accepted = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {

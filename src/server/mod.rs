@@ -188,8 +188,8 @@ impl Node<'_> {
         let config = self.config;
         let (certificates, rpc_auth) = (Certificates::read(config)?, rpc_listener::load_auth(config)?);
         let (mut sockets, address) = sockets::bind(config, cores)?;
-        let (node_sockets, rpc_address) = rpc_listener::bind(config, &rpc_auth, cores)?;
-        for (core, socket) in sockets.iter_mut().zip(node_sockets) {
+        let (rpc_sockets, rpc_address) = rpc_listener::bind(config, &rpc_auth, cores)?;
+        for (core, socket) in sockets.iter_mut().zip(rpc_sockets) {
             core.rpc = socket;
         }
         let descriptor = bootstrap::join::NodeDescriptor {

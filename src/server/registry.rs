@@ -91,8 +91,8 @@ impl NodeServices for ServiceRegistry {
         let service = self.continuous_queries.get().cloned();
         Box::pin(async move {
             let not_running = || "continuous queries are not running on this node".to_owned();
-            let (done, result) = flume::bounded(1);
-            let request = RunRequest { database, name, time, reply: done };
+            let (reply, result) = flume::bounded(1);
+            let request = RunRequest { database, name, time, reply };
             service.ok_or_else(not_running)?.send_async(request).await.map_err(|_| not_running())?;
             result.recv_async().await.map_err(|_| not_running())?
         })
@@ -118,7 +118,7 @@ impl NodeServices for ServiceRegistry {
     }
 
     fn count_senders(&self, begin: bool) -> Vec<SenderCount> {
-        self.http.get().map_or_else(Vec::new, |http| http.requests.count(begin))
+        self.http.get().map_or_else(Vec::new, |http| http.requests.begin_or_end_session(begin))
     }
 
     fn tagged_stats(&self) -> Vec<TaggedStats> {

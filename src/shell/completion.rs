@@ -230,16 +230,16 @@ fn complete_command(before: &str, catalog: &Catalog) -> Completion {
     let fixed_candidates =
         |names: &[&str], kind: &str| names.iter().map(|name| candidate(*name, kind)).collect::<Vec<_>>();
     let measurements =
-        || names(catalog, NameList::Measurements { database: database.clone() }, "measurement");
+        || name_candidates(catalog, NameList::Measurements { database: database.clone() }, "measurement");
     let candidates = match words.first().map(|word| word.to_lowercase()).as_deref() {
         None => BACKSLASH_COMMANDS.iter().map(|word| candidate(word.name, word.help)).collect(),
         Some("use" | "\\c") => match head.trim_end().strip_suffix('.') {
             Some(head) => {
                 let database =
                     head.split_whitespace().last().unwrap_or_default().trim_matches('"').to_owned();
-                names(catalog, NameList::Policies { database }, "retention policy")
+                name_candidates(catalog, NameList::Policies { database }, "retention policy")
             }
-            None => names(catalog, NameList::Databases, "database"),
+            None => name_candidates(catalog, NameList::Databases, "database"),
         },
         Some("format" | "\\f") => fixed_candidates(&FORMATS.map(|(name, _)| name), "format"),
         Some("precision") => fixed_candidates(&PRECISIONS, "precision"),
@@ -247,7 +247,7 @@ fn complete_command(before: &str, catalog: &Catalog) -> Completion {
         Some("clear") => fixed_candidates(&["database", "retention policy"], "setting"),
         Some("chunk") => fixed_candidates(&["size"], ""),
         Some("\\d" | "\\dt") => measurements(),
-        Some("\\drp") => names(catalog, NameList::Databases, "database"),
+        Some("\\drp") => name_candidates(catalog, NameList::Databases, "database"),
         Some("\\chart" | "\\watch") => {
             // Skip the command and the optional interval, then complete the rest as a query.
             let rest =
@@ -265,7 +265,7 @@ fn complete_command(before: &str, catalog: &Catalog) -> Completion {
         Some("insert") if words.len() == 1 && !head.contains(',') => measurements(),
         Some("insert") if words.len() == 2 && words[1].contains(',') && head.ends_with(',') => {
             let measurement = words[1].split(',').next().unwrap_or_default().to_owned();
-            names(catalog, NameList::Tags { database, measurement }, "tag")
+            name_candidates(catalog, NameList::Tags { database, measurement }, "tag")
         }
         Some(_) => Vec::new(),
     };
@@ -290,7 +290,7 @@ impl CursorContext<'_> {
         };
         let last = &self.preceding[self.preceding.len() - 1];
         if last.is("ON") {
-            return names(self.catalog, NameList::Databases, "database");
+            return name_candidates(self.catalog, NameList::Databases, "database");
         }
         if last.is(".") && self.is_in_source() {
             return self.after_dot();
@@ -308,10 +308,14 @@ impl CursorContext<'_> {
             }
         }
         if self.preceding.len() == 2 && first.is("DROP") && last.is("MEASUREMENT") {
-            return names(self.catalog, NameList::Measurements { database: self.database() }, "measurement");
+            return name_candidates(
+                self.catalog,
+                NameList::Measurements { database: self.database() },
+                "measurement",
+            );
         }
         if self.preceding.len() == 2 && first.is("DROP") && last.is("DATABASE") {
-            return names(self.catalog, NameList::Databases, "database");
+            return name_candidates(self.catalog, NameList::Databases, "database");
         }
         if self.expects_source(last) {
             return self.sources();
@@ -347,9 +351,12 @@ impl CursorContext<'_> {
     }
 
     fn sources(&self) -> Vec<Candidate> {
-        let mut candidates =
-            names(self.catalog, NameList::Measurements { database: self.database() }, "measurement");
-        candidates.extend(names(self.catalog, NameList::Databases, "database"));
+        let mut candidates = name_candidates(
+            self.catalog,
+            NameList::Measurements { database: self.database() },
+            "measurement",
+        );
+        candidates.extend(name_candidates(self.catalog, NameList::Databases, "database"));
         candidates
     }
 
@@ -368,19 +375,23 @@ impl CursorContext<'_> {
                 let is_database =
                     self.catalog.names(NameList::Databases).iter().any(|database| database.text == qualifier);
                 match is_database {
-                    true => {
-                        names(self.catalog, NameList::Policies { database: qualifier }, "retention policy")
-                    }
-                    false => names(
+                    true => name_candidates(
+                        self.catalog,
+                        NameList::Policies { database: qualifier },
+                        "retention policy",
+                    ),
+                    false => name_candidates(
                         self.catalog,
                         NameList::Measurements { database: self.database() },
                         "measurement",
                     ),
                 }
             }
-            [_, database, ..] => {
-                names(self.catalog, NameList::Measurements { database: database.name() }, "measurement")
-            }
+            [_, database, ..] => name_candidates(
+                self.catalog,
+                NameList::Measurements { database: database.name() },
+                "measurement",
+            ),
             [] => Vec::new(),
         }
     }
@@ -426,7 +437,7 @@ impl CursorContext<'_> {
 
     fn tags(&self) -> Vec<Candidate> {
         let measurement = self.source().1;
-        names(self.catalog, NameList::Tags { database: self.database(), measurement }, "tag")
+        name_candidates(self.catalog, NameList::Tags { database: self.database(), measurement }, "tag")
     }
 
     fn fields(&self) -> Vec<Candidate> {
@@ -442,7 +453,8 @@ impl CursorContext<'_> {
         let mut candidates = self.fields();
         candidates.extend(self.tags());
         if with_functions {
-            candidates.extend(functions(|kind| !matches!(kind, "fill" | "empty windows" | "time zone")));
+            candidates
+                .extend(function_candidates(|kind| !matches!(kind, "fill" | "empty windows" | "time zone")));
         }
         candidates.extend(keyword_candidates(&["FROM", "AS", "INTO", "DISTINCT"]));
         candidates
@@ -467,7 +479,8 @@ impl CursorContext<'_> {
             candidates.extend(self.tags());
             return candidates;
         }
-        let mut candidates = functions(|kind| matches!(kind, "empty windows" | "fill" | "time zone"));
+        let mut candidates =
+            function_candidates(|kind| matches!(kind, "empty windows" | "fill" | "time zone"));
         candidates.extend(keyword_candidates(&["ORDER BY time DESC", "LIMIT", "SLIMIT", "OFFSET"]));
         candidates
     }
@@ -496,7 +509,7 @@ fn candidate(text: impl Into<String>, kind: &str) -> Candidate {
     Candidate { text: text.into(), kind: kind.to_owned() }
 }
 
-fn names(catalog: &Catalog, list: NameList, kind: &str) -> Vec<Candidate> {
+fn name_candidates(catalog: &Catalog, list: NameList, kind: &str) -> Vec<Candidate> {
     catalog.names(list).iter().map(|name| candidate(quote_ident(&name.text), kind)).collect()
 }
 
@@ -504,7 +517,7 @@ fn keyword_candidates(words: &[&str]) -> Vec<Candidate> {
     words.iter().map(|word| candidate(*word, "keyword")).collect()
 }
 
-fn functions(include: impl Fn(&str) -> bool) -> Vec<Candidate> {
+fn function_candidates(include: impl Fn(&str) -> bool) -> Vec<Candidate> {
     let fill_options = ["null", "none", "previous", "linear"];
     FUNCTIONS
         .iter()

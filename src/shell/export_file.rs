@@ -38,7 +38,7 @@ impl ExportFile {
     /// Starts an export to `path`. Fails if the file exists and is not an earlier export, or is not writable.
     pub fn create(path: &Path) -> io::Result<Self> {
         let in_place = || OutputKind::Export.create(path).map(|file| Self::InPlace(Box::new(file)));
-        let Some(target) = regular_file(path)? else { return in_place() };
+        let Some(target) = resolve_regular_file(path)? else { return in_place() };
         let previous = match target.exists() {
             true => Some(OutputKind::Export.append(&target)?.file.metadata()?),
             false => None,
@@ -152,7 +152,7 @@ fn is_forbidden(error: &io::Error) -> bool {
 }
 
 /// Follows symbolic links to a regular file, which need not exist. Returns `None` for anything else.
-fn regular_file(path: &Path) -> io::Result<Option<PathBuf>> {
+fn resolve_regular_file(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = std::path::absolute(path)?;
     for _ in 0..LINKS_MAX {
         let Some(directory) = path.parent() else { break };

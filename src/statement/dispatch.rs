@@ -27,7 +27,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    fn request<'a>(&'a self, statement: &'a ResolvedStatement) -> show::ShowContext<'a> {
+    fn show_context<'a>(&'a self, statement: &'a ResolvedStatement) -> show::ShowContext<'a> {
         show::ShowContext {
             database: statement.database(),
             retention_policy: statement.retention_policy(),
@@ -51,7 +51,7 @@ pub(crate) async fn execute(
     sink: &mut impl ResultSink,
 ) -> Result<()> {
     let meta = environment.meta();
-    let request = context.request(resolved);
+    let request = context.show_context(resolved);
     match resolved.statement() {
         Statement::Select(_) | Statement::Explain(_) => {
             Err(QueryError::statement("BUG: a SELECT is executed by the read path"))

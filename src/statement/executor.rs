@@ -34,7 +34,7 @@ use crate::read::tracker::{AdmissionClass, Tracker};
 use crate::write::{WriteBackend, Writer};
 
 /// One query may use at most the size of the core's query pool divided by this value.
-const QUERY_POOL_SHARE: u64 = 2;
+const QUERY_POOL_DIVISOR: u64 = 2;
 
 /// The warning for a query that read a shard whose replicas have all been down, and may not have received the
 /// writes that they missed.
@@ -192,7 +192,7 @@ impl Executor {
                 buckets_max: coordinator.max_select_buckets,
                 series_max: coordinator.max_select_series,
                 points_max: coordinator.max_select_point,
-                budget_bytes: query_bytes / QUERY_POOL_SHARE,
+                budget_bytes: query_bytes / QUERY_POOL_DIVISOR,
             },
             timeout: non_zero(coordinator.query_timeout),
             log_after: non_zero(coordinator.log_queries_after),

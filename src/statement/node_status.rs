@@ -157,15 +157,15 @@ impl Reports {
             Some(NodeState::Slow) if !is_local => "late",
             _ => "up",
         };
-        let head = json!({
+        let node_json = json!({
             "id": node.id.0,
             "host": display_address(node),
             "http": node.http_address,
             "this": is_local,
             "state": state,
         });
-        let head = head.to_string();
-        format!("{},\"report\":{}}}", &head[..head.len() - 1], report.as_deref().unwrap_or("null"))
+        let node_json = node_json.to_string();
+        format!("{},\"report\":{}}}", &node_json[..node_json.len() - 1], report.as_deref().unwrap_or("null"))
     }
 
     async fn fetch_report(&self, node: NodeId, topic: Topic) -> Option<String> {

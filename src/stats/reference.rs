@@ -84,7 +84,8 @@ fn reference_page_is_current() {
 
 #[test]
 fn documented_statistics_match_the_code() {
-    let config = tidemark_config::EffectiveConfig::load(None, |_| None).and_then(|keys| keys.config());
+    let config =
+        tidemark_config::EffectiveConfig::load(None, |_| None).and_then(|effective| effective.config());
     let config = config.expect("failed to load the default configuration");
     let shard = ShardStats {
         shard: ShardId(1),

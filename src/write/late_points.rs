@@ -96,8 +96,8 @@ impl LateWatch {
     /// Returns the start of the time bucket that contains `time`. Buckets are aligned to the query's windows.
     fn bucket_start(&self, time: i64) -> i64 {
         // Guard against a non-positive bucket length, because the watch may come from another node.
-        let grain = i128::from(self.granularity_ns.max(1));
-        time.saturating_sub((i128::from(time) - i128::from(self.before)).rem_euclid(grain) as i64)
+        let granularity = i128::from(self.granularity_ns.max(1));
+        time.saturating_sub((i128::from(time) - i128::from(self.before)).rem_euclid(granularity) as i64)
     }
 
     /// Returns the time bucket that contains `time`.
@@ -118,14 +118,14 @@ impl LateWatch {
 
 /// Installs new watches on every core of this node, and returns the late ranges recorded for the old ones.
 pub(crate) async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateRanges> {
-    let mut marks = Vec::new();
+    let mut late_ranges = Vec::new();
     for core in 0..cores.count() {
         match cores.exchange_late_watches(core, watches.to_vec()).await {
-            Ok(recorded) => marks.extend(recorded),
+            Ok(recorded) => late_ranges.extend(recorded),
             Err(error) => tracing::warn!(core, %error, "failed to collect the late points of a core"),
         }
     }
-    marks
+    late_ranges
 }
 
 /// One core's watches and the ranges recorded for each.
@@ -255,9 +255,9 @@ impl WriteObserver for ReplicaRecorder<'_> {
 
     fn stored(&mut self, now: i64) {
         let mut watched = self.late.watches.borrow_mut();
-        for (earlier, buckets) in &self.written {
+        for (initial_watch, buckets) in &self.written {
             // The watches of one query differ only in their source, so any of them can hold the ranges.
-            let current = watched.iter_mut().find(|(watch, _)| watch.id == earlier.id);
+            let current = watched.iter_mut().find(|(watch, _)| watch.id == initial_watch.id);
             let Some((watch, recorded)) = current else { continue };
             let late = TimeRange::new(i64::MIN, watch.late_before(now));
             buckets.as_slice().iter().for_each(|range| recorded.add(range.intersect(&late)));
@@ -374,10 +374,10 @@ mod tests {
         assert!(tracker.may_be_late("db", "rp", 99, 0));
         assert!(!tracker.may_be_late("db", "rp", 100, 0) && !tracker.may_be_late("db", "other", 0, 0));
         write(&tracker, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n", 0);
-        let mut marks = tracker.exchange(vec![]);
-        marks.sort_by_key(|mark| mark.watch_id);
+        let mut late_ranges = tracker.exchange(vec![]);
+        late_ranges.sort_by_key(|mark| mark.watch_id);
         assert_eq!(
-            marks,
+            late_ranges,
             vec![
                 LateRanges { watch_id: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
                 LateRanges { watch_id: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },

@@ -396,14 +396,14 @@ pub(crate) fn format_drop_reason(reason: &DropReason) -> String {
     struct Conflict<'a>(&'a FieldTypeConflict);
     impl fmt::Display for Conflict<'_> {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            let FieldTypeConflict { measurement, field, input_type: given, existing } = self.0;
+            let FieldTypeConflict { measurement, field, input_type, existing } = self.0;
             write!(
                 f,
                 "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, \
                  already exists as type {}",
                 String::from_utf8_lossy(field),
                 String::from_utf8_lossy(measurement),
-                given.name(),
+                input_type.name(),
                 existing.name()
             )
         }

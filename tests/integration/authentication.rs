@@ -226,7 +226,7 @@ fn every_endpoint_enforces_its_access_policy() {
     // With `pprof-auth-enabled`, the debug endpoints require credentials even from localhost.
     let node = node_with_users("pprof-auth-enabled = true\nping-auth-enabled = true\n");
     let client = node.client();
-    for (method, path, anonymous, reader) in [
+    for (method, path, anonymous_status, reader_status) in [
         ("GET", "/ping", 401, 204),
         ("GET", "/health", 401, 200),
         ("GET", "/metrics", 401, 200),
@@ -240,10 +240,10 @@ fn every_endpoint_enforces_its_access_policy() {
         ("POST", "/data/process_continuous_queries", 401, 403),
     ] {
         let status = |headers: &[_]| client.request(method, path, headers, b"").status;
-        assert_eq!(status(&[]), anonymous, "{path} without credentials");
-        assert_eq!(status(&[("Authorization", "Token reader:r")]), reader, "{path} by a reader");
-        let root = status(&[("Authorization", "Token root:ro:ot")]);
-        assert!(root < 300 || path.contains("prom"), "{path} by an administrator: {root}");
+        assert_eq!(status(&[]), anonymous_status, "{path} without credentials");
+        assert_eq!(status(&[("Authorization", "Token reader:r")]), reader_status, "{path} by a reader");
+        let root_status = status(&[("Authorization", "Token root:ro:ot")]);
+        assert!(root_status < 300 || path.contains("prom"), "{path} by an administrator: {root_status}");
     }
 }
 
@@ -268,12 +268,12 @@ fn unauthenticated_writes_do_not_reveal_databases() {
             let reply = client.request("POST", path, &headers[..usize::from(!login.is_empty())], b"m v=1");
             assert_eq!(reply.status, 401, "{path} {login}: {}", reply.body);
         }
-        let reader = client.request("POST", path, &[("Authorization", "Token reader:r")], b"m v=1");
+        let reply = client.request("POST", path, &[("Authorization", "Token reader:r")], b"m v=1");
         let is_missing_database = path.contains("nothere");
         assert!(
-            if is_missing_database { reader.status == 404 } else { [400, 403, 404].contains(&reader.status) },
+            if is_missing_database { reply.status == 404 } else { [400, 403, 404].contains(&reply.status) },
             "{path}: {}",
-            reader.body
+            reply.body
         );
     }
 }

@@ -15,8 +15,8 @@ const WEEK: u64 = 7 * 86_400;
 
 pub fn three_nodes() -> [Node; 3] {
     let first = Node::start_member("");
-    let member = first.bind_address.clone();
-    let nodes = [first, Node::start_member(&member), Node::start_member(&member)];
+    let join_address = first.bind_address.clone();
+    let nodes = [first, Node::start_member(&join_address), Node::start_member(&join_address)];
     wait_until_caught_up(&nodes);
     nodes
 }
@@ -255,9 +255,9 @@ fn nodes_reconnect_after_all_addresses_change() {
         node.kill();
         node.bind_address = format!("127.0.0.1:{}", free_port());
     }
-    let members = nodes.each_ref().map(|node| node.bind_address.as_str()).join(",");
+    let join_addresses = nodes.each_ref().map(|node| node.bind_address.as_str()).join(",");
     for node in &mut nodes {
-        node.join_at(&members);
+        node.join_at(&join_addresses);
         node.restart();
     }
     wait_until_caught_up(&nodes);
@@ -298,9 +298,9 @@ fn rolling_restart_fails_no_requests() {
             }
         });
     }
-    let points = format!(",{},", batches.into_inner() * 2_000);
+    let expected_count = format!(",{},", batches.into_inner() * 2_000);
     for node in &nodes {
-        wait_until("the node has every point", || node.client().query("d", COUNT).contains(&points));
+        wait_until("the node has every point", || node.client().query("d", COUNT).contains(&expected_count));
     }
 }
 

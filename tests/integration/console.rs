@@ -201,8 +201,8 @@ fn proxied_requests_are_not_treated_as_local() {
 #[test]
 fn any_node_reports_health_of_all_nodes() {
     let first = Node::start_member("");
-    let member = first.bind_address.clone();
-    let second = Node::start_member(&member);
+    let join_address = first.bind_address.clone();
+    let second = Node::start_member(&join_address);
     let states = || {
         let nodes = get_json(&second.client(), &[], "/ui/api/health");
         let nodes = nodes.as_array().expect("expected a JSON array").clone();

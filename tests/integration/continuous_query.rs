@@ -137,10 +137,10 @@ fn continuous_query_resumes_after_a_kill() {
     wait_until("every point is in its window", || {
         write(&client, during_outage);
         let total = write(&client, started - 50 * SECOND);
-        let wanted = format!("[0,{total}]");
+        let expected = format!("[0,{total}]");
         let start = Instant::now();
         while start.elapsed() < Duration::from_secs(3) {
-            if client.query("db", "SELECT sum(sum) FROM n").contains(&wanted) {
+            if client.query("db", "SELECT sum(sum) FROM n").contains(&expected) {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(50));
@@ -224,10 +224,10 @@ fn node_restart_does_not_recompute_unchanged_windows() {
     // The follower joins after the write, so it owns no replica of these points. If it did, it would resend
     // them after its restart as recent writes, and they would count as late points.
     let mut follower = start(&leader.bind_address);
-    let write_late = |follower: &Node, minute: i64, run: i64| {
+    let write_late = |follower: &Node, minute: i64, run_minute: i64| {
         wait_until("the follower's late point is computed", || {
             follower.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
-            run_query_at(&client, "cq", run * MINUTE);
+            run_query_at(&client, "cq", run_minute * MINUTE);
             windows(&client, "n").contains(&(minute, 7.0))
         });
     };
@@ -339,13 +339,13 @@ fn points_repaired_after_hint_expiry_trigger_recomputation() {
 
 /// Writes the values 0 to 9, one per window, and backfills the results of the SELECT expression `expression`.
 /// Then writes a late point of 90 to window 5, and returns the stored results from window 4 on.
-fn results_after_late_point(field: &str) -> Vec<f64> {
+fn results_after_late_point(expression: &str) -> Vec<f64> {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let points: String = (0..10).map(|index| format!("m v={index} {}\n", (10 + index) * MINUTE)).collect();
     client.write("db=db", &points);
-    let select = format!("SELECT {field} INTO n FROM m");
+    let select = format!("SELECT {expression} INTO n FROM m");
     client.query("db", &format!("{select} WHERE time >= 10m AND time < 20m GROUP BY time(1m)"));
     client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END"));
     run_query_at(&client, "cq", 30 * MINUTE);

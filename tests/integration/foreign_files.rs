@@ -418,7 +418,7 @@ fn an_export_does_not_replace_a_hand_written_import_file() {
 }
 
 #[test]
-fn a_redirection_replaces_only_results() {
+fn shell_output_redirection_replaces_only_query_results() {
     let node = node_with_point();
     let path = node.data_root().join("out.csv");
     let check = |content: &[u8], is_replaced: bool| {
@@ -511,7 +511,7 @@ fn an_export_of_corrupt_data_keeps_the_previous_one() {
 }
 
 #[test]
-fn a_redirection_replaces_results_in_every_format_without_the_attribute() {
+fn redirection_replaces_unmarked_results_in_every_format() {
     let node = node_with_point();
     for format in ["column", "csv", "json", "table", "vertical", "markdown", "ndjson"] {
         for query in ["SELECT * FROM m", "SHOW DATABASES"] {
@@ -527,7 +527,7 @@ fn a_redirection_replaces_results_in_every_format_without_the_attribute() {
 }
 
 #[test]
-fn hand_written_files_with_the_headings_of_output_are_kept() {
+fn hand_written_files_that_resemble_output_are_kept() {
     let node = node_with_point();
     let [path, lines] = ["by-hand", "lines"].map(|name| node.data_root().join(name));
     fs::write(&lines, "m v=2 2\n").expect("failed to write the file");

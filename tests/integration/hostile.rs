@@ -64,7 +64,7 @@ fn hostile_queries_stay_within_limits_during_ingest() {
         // Stops the writer even if an assertion fails.
         let stop = StopOnDrop(&is_stopped);
         for (statement, expected_messages) in hostile() {
-            let prefix: String = statement.chars().take(100).collect();
+            let statement_start: String = statement.chars().take(100).collect();
             let started = Instant::now();
             let response = client.request(
                 "POST",
@@ -72,15 +72,19 @@ fn hostile_queries_stay_within_limits_during_ingest() {
                 &[("Content-Type", "application/x-www-form-urlencoded")],
                 format!("q={}", crate::support::client::encode(&statement)).as_bytes(),
             );
-            let body: String = response.body.chars().take(300).chain(" … ".chars()).collect::<String>()
+            let excerpt: String = response.body.chars().take(300).chain(" … ".chars()).collect::<String>()
                 + &response.body[response.body.len().saturating_sub(300)..];
             assert!(
                 expected_messages.iter().any(|text| response.body.contains(text)),
-                "{prefix}: {} {body}",
+                "{statement_start}: {} {excerpt}",
                 response.status
             );
-            assert!(started.elapsed() < RESPONSE_TIMEOUT, "{prefix} took {:?}", started.elapsed());
-            assert!(node.resident_bytes() < RESIDENT_BYTES_MAX, "{prefix}: {}", node.resident_bytes());
+            assert!(started.elapsed() < RESPONSE_TIMEOUT, "{statement_start} took {:?}", started.elapsed());
+            assert!(
+                node.resident_bytes() < RESIDENT_BYTES_MAX,
+                "{statement_start}: {}",
+                node.resident_bytes()
+            );
         }
         drop(stop);
         writer.join().expect("the writer thread panicked")

@@ -21,7 +21,7 @@ fn code_and_output(output: &Output) -> (Option<i32>, String) {
     (output.status.code(), format!("{out}{err}"))
 }
 
-fn restored(backup_path: &str) -> (Node, Option<i32>, String) {
+fn restore_into_new_node(backup_path: &str) -> (Node, Option<i32>, String) {
     let mut node = Node::start("[engine]\ncores = 1");
     node.stop();
     let (code, text) = code_and_output(&tidemarkd(&node, &["restore", backup_path]));
@@ -61,7 +61,7 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     assert_eq!(code, Some(0), "{text}");
 
     // Restore recovers the available shards and reports the missing ones.
-    let (partial_node, code, text) = restored(backup_path);
+    let (partial_node, code, text) = restore_into_new_node(backup_path);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("MISSING: one.autogen, group ") && !text.contains("MISSING: two."), "{text}");
     assert_eq!(aggregates(&partial_node, "two"), expected[1]);
@@ -75,7 +75,7 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     assert_eq!(code, Some(0), "{text}");
     assert!(!text.contains("MISSING"), "{text}");
     stdout_of_success(&tidemarkd(&second, &["inspect", "verify", backup_path]));
-    let (complete_node, code, text) = restored(backup_path);
+    let (complete_node, code, text) = restore_into_new_node(backup_path);
     assert_eq!(code, Some(0), "{text}");
     assert_eq!(["one", "two"].map(|database| aggregates(&complete_node, database)), expected);
 }

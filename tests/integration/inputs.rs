@@ -147,7 +147,7 @@ fn collectd_accepts_only_validly_signed_packets() {
         .expect("failed to send");
     client.query_until("collectd", "SELECT * FROM load_v", r#"[[1500000000000000000,"h","load",1.5]]"#);
     // The auth file is reloaded when it changes, at most once per second.
-    let (rejected, points) = (4, 5);
+    let (rejected_column, points_column) = (4, 5);
     let count = |at: usize| -> u64 {
         let stats = client.query("", "SHOW STATS FOR 'collectd'");
         let values = stats.split_once("\"values\":[[").expect("no collectd statistics").1;
@@ -156,12 +156,12 @@ fn collectd_accepts_only_validly_signed_packets() {
     for (users, is_known) in [("bob: bu1lder\n", false), ("alice: w0nderl4nd\n", true)] {
         file("users", users);
         wait_until("the auth file is reloaded", || {
-            let before = [rejected, points].map(count);
+            let before = [rejected_column, points_column].map(count);
             socket
                 .send_to(&decode_hex(&format!("02000029{signature}{unsigned}")), ("127.0.0.1", port))
                 .expect("failed to send");
-            wait_until("the packet is received", || [rejected, points].map(count) != before);
-            (count(rejected) == before[0]) == is_known
+            wait_until("the packet is received", || [rejected_column, points_column].map(count) != before);
+            (count(rejected_column) == before[0]) == is_known
         });
     }
 }

@@ -9,7 +9,7 @@ use crate::support::Node;
 
 /// Writes two policies and two weeks of data, with several field types, deletes and overwrites. Field `f` has
 /// a different type in each week.
-fn fill(node: &Node) {
+fn write_sample_data(node: &Node) {
     let client = node.client();
     client.query("", "CREATE DATABASE d");
     client.query("", "CREATE RETENTION POLICY \"a b\" ON d DURATION INF REPLICATION 1 SHARD DURATION 1d");
@@ -53,7 +53,7 @@ fn sorted(text: &str) -> Vec<&str> {
 #[test]
 fn inspect_reports_and_exports_a_stopped_server() {
     let mut node = Node::start("[engine]\ncores = 2");
-    fill(&node);
+    write_sample_data(&node);
     let from_server = stdout_of_success(&tidemark(&node, &["-export"]));
     let rejected = tidemarkd(&node, &["inspect"]);
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("a server is running on"));
@@ -146,7 +146,7 @@ fn corruption_is_located_and_the_rest_is_exported() {
     let full_export = stdout_of_success(&tidemarkd(&node, &["inspect", "export"]));
     let mut paths = Vec::new();
     collect_files(&node.data_root().join("data/data"), &mut paths);
-    let path = paths.iter().find(|path| path.extension().is_some_and(|ending| ending == "tsm"));
+    let path = paths.iter().find(|path| path.extension().is_some_and(|extension| extension == "tsm"));
     let path = path.expect("no TSM file found");
     let mut bytes = fs::read(path).expect("failed to read the file");
     // This byte is in the data of the first block.

@@ -6,13 +6,14 @@ use std::net::TcpStream;
 use crate::support::{Client, Node, free_port, wait_until};
 
 /// A configuration whose memory limit leaves 16 MiB for request bodies.
-const SMALL: &str = "[engine]\ncores = 1\nmemory = \"64m\"\n";
+const LOW_MEMORY: &str = "[engine]\ncores = 1\nmemory = \"64m\"\n";
 
 #[test]
 fn body_larger_than_the_request_pool_gets_413() {
     let port = free_port();
-    let node =
-        Node::start(&format!("{SMALL}[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\""));
+    let node = Node::start(&format!(
+        "{LOW_MEMORY}[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\""
+    ));
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     let body = vec![b'#'; 20 << 20];
@@ -55,7 +56,7 @@ fn batch_larger_than_the_write_pool_gets_413() {
 
 #[test]
 fn one_mebibyte_url_is_accepted() {
-    let node = Node::start(SMALL);
+    let node = Node::start(LOW_MEMORY);
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     client.write("db=db", "m,host=last v=7 1");
@@ -72,7 +73,9 @@ fn one_mebibyte_url_is_accepted() {
 
 /// Writes a body through each of two low-memory nodes, and checks that both replicas store it.
 fn check_replicated(body: impl Fn(usize) -> String) {
-    let start = |member: &str| Node::start_member_at("127.0.0.1", free_port(), member, SMALL, |_| {});
+    let start = |join_address: &str| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, LOW_MEMORY, |_| {})
+    };
     let first = start("");
     let second = start(&first.bind_address);
     first.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
@@ -103,9 +106,9 @@ const SMALL_WRITE_POOL: &str = "[engine]\ncores = 1\n[data]\ncache-max-memory-si
 
 /// Starts one node with large memory pools and one with `configuration`, and returns them in that order. Both
 /// store every shard of `db`.
-fn start_unequal(configuration: &str) -> (Node, Node) {
-    let start = |member: &str, configuration| {
-        Node::start_member_at("127.0.0.1", free_port(), member, configuration, |_| {})
+fn start_large_and_small_nodes(configuration: &str) -> (Node, Node) {
+    let start = |join_address: &str, configuration| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, configuration, |_| {})
     };
     let large = start("", "[engine]\ncores = 1\nmemory = \"1g\"\n");
     let small = start(&large.bind_address, configuration);
@@ -132,7 +135,7 @@ fn hint_statistic(node: &Node, name: &str) -> Option<u64> {
 
 #[test]
 fn batch_larger_than_a_replica_write_pool_is_split() {
-    let (large, small) = start_unequal(SMALL_WRITE_POOL);
+    let (large, small) = start_large_and_small_nodes(SMALL_WRITE_POOL);
     for (node, times) in [(&large, 1..31), (&small, 31..61)] {
         let body: String = times.map(|time| wide_line(1, time)).collect();
         let reply = node.client().write("db=db&consistency=all", &body);
@@ -143,8 +146,8 @@ fn batch_larger_than_a_replica_write_pool_is_split() {
 
 #[test]
 fn oversized_line_gets_413_unless_consistency_is_met() {
-    for (configuration, fields) in [(SMALL_WRITE_POOL, 30), (SMALL, 180)] {
-        let (large, small) = start_unequal(configuration);
+    for (configuration, fields) in [(SMALL_WRITE_POOL, 30), (LOW_MEMORY, 180)] {
+        let (large, small) = start_large_and_small_nodes(configuration);
         let reply = large.client().write("db=db&consistency=all", &wide_line(fields, 1));
         assert_eq!(reply.status, 413, "{}", reply.body);
         assert_eq!(large.client().write("db=db&consistency=one", &wide_line(fields, 2)).status, 204);
@@ -156,7 +159,7 @@ fn oversized_line_gets_413_unless_consistency_is_met() {
 
 #[test]
 fn oversized_hint_does_not_block_later_hints() {
-    let (large, mut small) = start_unequal(SMALL);
+    let (large, mut small) = start_large_and_small_nodes(LOW_MEMORY);
     small.stop();
     for line in [wide_line(180, 1), wide_line(1, 2)] {
         wait_until("the line is stored", || large.client().write("db=db", &line).status == 204);
@@ -169,7 +172,7 @@ fn oversized_hint_does_not_block_later_hints() {
 
 #[test]
 fn oversized_hint_is_kept_until_its_only_replica_has_more_memory() {
-    let (large, mut small) = start_unequal(SMALL_WRITE_POOL);
+    let (large, mut small) = start_large_and_small_nodes(SMALL_WRITE_POOL);
     let client = large.client();
     client.query("", "CREATE DATABASE single WITH REPLICATION 1");
     // Each node owns some of these series.
@@ -196,7 +199,7 @@ fn oversized_hint_is_kept_until_its_only_replica_has_more_memory() {
 
 #[test]
 fn replicas_agree_on_a_point_with_a_small_and_an_oversized_line() {
-    let (mut large, small) = start_unequal(SMALL_WRITE_POOL);
+    let (mut large, small) = start_large_and_small_nodes(SMALL_WRITE_POOL);
     let wide = |time| wide_line(30, time).replacen("m ", "m v=2,", 1);
     let overwritten: String =
         (0..30).map(|v| wide_line(1, 3).replacen("m ", &format!("m v={v},"), 1)).collect();

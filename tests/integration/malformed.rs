@@ -27,7 +27,7 @@ fn case(method: &'static str, path: &'static str, body: &'static [u8], status: u
 }
 
 /// Builds a case that expects this JSON error response.
-fn error(path: &'static str, body: &'static [u8], status: u16, error: &str) -> Case {
+fn error_case(path: &'static str, body: &'static [u8], status: u16, error: &str) -> Case {
     let text = serde_json::json!({ "error": error }).to_string();
     // Go's JSON encoder escapes HTML special characters.
     let text = text.replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026");
@@ -36,7 +36,7 @@ fn error(path: &'static str, body: &'static [u8], status: u16, error: &str) -> C
 
 /// Builds a case for a line that fails to parse.
 fn parse_error(body: &'static str, reason: &str) -> Case {
-    error(WRITE, body.as_bytes(), 400, &format!("unable to parse '{body}': {reason}"))
+    error_case(WRITE, body.as_bytes(), 400, &format!("unable to parse '{body}': {reason}"))
 }
 
 /// Builds a case that expects a statement-level error with status 200.
@@ -55,11 +55,11 @@ fn writes() -> Vec<Case> {
         case("POST", WRITE, b"", 204, ""),
         case("POST", WRITE, b"\n\n", 204, ""),
         case("POST", WRITE, b"# a comment\n", 204, ""),
-        error("/write", b"m v=1", 400, "database is required"),
-        error("/write?db=%zz", b"m v=1", 400, "database is required"),
-        error("/write?db=nope", b"m v=1", 404, "database not found: \"nope\""),
-        error("/write?db=db&rp=zz", b"m v=1", 500, "retention policy not found: zz"),
-        error("/write?db=db&consistency=zz", b"m v=1", 400, "invalid consistency level"),
+        error_case("/write", b"m v=1", 400, "database is required"),
+        error_case("/write?db=%zz", b"m v=1", 400, "database is required"),
+        error_case("/write?db=nope", b"m v=1", 404, "database not found: \"nope\""),
+        error_case("/write?db=db&rp=zz", b"m v=1", 500, "retention policy not found: zz"),
+        error_case("/write?db=db&consistency=zz", b"m v=1", 400, "invalid consistency level"),
         parse_error("m", "missing fields"),
         parse_error(",a=b v=1", "missing measurement"),
         parse_error("m v=1x", "invalid number"),
@@ -82,30 +82,33 @@ fn writes() -> Vec<Case> {
             "m v=1 99999999999999999999",
             "strconv.ParseInt: parsing \"99999999999999999999\": value out of range",
         ),
-        error(
+        error_case(
             WRITE,
             b"m v=1i 2",
             400,
             "partial write: field type conflict: input field \"v\" on measurement \"m\" is type integer, \
              already exists as type float dropped=1",
         ),
-        error(
+        error_case(
             WRITE,
             b"m,time=1 v=1 2",
             400,
             "partial write: invalid tag key: input tag \"time\" on measurement \"m\" is invalid dropped=1",
         ),
-        error(
+        error_case(
             WRITE,
             b"m time=1 2",
             400,
             "partial write: invalid field name: input field \"time\" on measurement \"m\" is invalid \
              dropped=1",
         ),
-        Case { headers: &[("Content-Encoding", "gzip")], ..error(WRITE, b"no gzip", 400, "unexpected EOF") },
         Case {
             headers: &[("Content-Encoding", "gzip")],
-            ..error(WRITE, TRUNCATED_GZIP, 400, "unexpected EOF")
+            ..error_case(WRITE, b"no gzip", 400, "unexpected EOF")
+        },
+        Case {
+            headers: &[("Content-Encoding", "gzip")],
+            ..error_case(WRITE, TRUNCATED_GZIP, 400, "unexpected EOF")
         },
         case("GET", WRITE, b"", 405, "Method Not Allowed"),
         case("PUT", WRITE, b"m v=1", 405, "Method Not Allowed"),
@@ -115,52 +118,52 @@ fn writes() -> Vec<Case> {
 fn queries() -> Vec<Case> {
     let missing_query_error = "missing required parameter \"q\"";
     vec![
-        error("/query?db=db", b"", 400, missing_query_error),
-        error("/query?db=db&q=", b"", 400, missing_query_error),
-        error("/query?db=db&q=++", b"", 400, missing_query_error),
-        error("/query?db=db&q=%zz", b"", 400, missing_query_error),
+        error_case("/query?db=db", b"", 400, missing_query_error),
+        error_case("/query?db=db&q=", b"", 400, missing_query_error),
+        error_case("/query?db=db&q=++", b"", 400, missing_query_error),
+        error_case("/query?db=db&q=%zz", b"", 400, missing_query_error),
         Case {
             headers: &[("Content-Type", "multipart/form-data; boundary=x")],
-            ..error("/query?db=db", b"junk", 400, missing_query_error)
+            ..error_case("/query?db=db", b"junk", 400, missing_query_error)
         },
-        error(
+        error_case(
             "/query?db=db&q=selec+1",
             b"",
             400,
             "error parsing query: found selec, expected SELECT, DELETE, SHOW, CREATE, DROP, EXPLAIN, GRANT, \
              REVOKE, ALTER, SET, KILL at line 1, char 1",
         ),
-        error(
+        error_case(
             "/query?db=db&q=SELECT+v+FROM+/(/",
             b"",
             400,
             "error parsing query: error parsing regexp: missing closing ): `(` at line 1, char 14",
         ),
-        error(
+        error_case(
             "/query?db=db&params=zz&q=SELECT+v+FROM+m",
             b"",
             400,
             "error parsing query parameters: invalid character 'z' looking for beginning of value",
         ),
-        error(
+        error_case(
             "/query?db=db&params=[]&q=SELECT+v+FROM+m",
             b"",
             400,
             &format!("error parsing query parameters: {JSON_NOT_A_MAP}"),
         ),
-        error(
+        error_case(
             "/query?db=db&params={&q=SELECT+v+FROM+m",
             b"",
             400,
             "error parsing query parameters: unexpected EOF",
         ),
-        error(
+        error_case(
             "/query?db=db&params={%22x%22:null}&q=SELECT+v+FROM+m+WHERE+v=$x",
             b"",
             400,
             "error parsing query: unable to bind parameter with type <nil>",
         ),
-        error(
+        error_case(
             "/query?db=db&q=SELECT+v+FROM+m+WHERE+v=$x",
             b"",
             400,

@@ -107,8 +107,8 @@ fn create_source(root: &Path) {
         .format_for_version(bcrypt::Version::TwoA);
     let user =
         |name: &str, admin, privileges| User { name: name.to_owned(), hash: hash.clone(), admin, privileges };
-    let reads = Privilege { database: "plant".to_owned(), privilege: 1 };
-    let users = vec![user("root", true, Vec::new()), user("reader", false, vec![reads])];
+    let read_privilege = Privilege { database: "plant".to_owned(), privilege: 1 };
+    let users = vec![user("root", true, Vec::new()), user("reader", false, vec![read_privilege])];
     let metadata =
         InfluxMeta { databases, users, last_group_id: 2, last_shard_id: 2, ..InfluxMeta::default() };
     fs::create_dir_all(root.join("meta")).expect("failed to create the directory");

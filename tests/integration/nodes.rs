@@ -25,13 +25,13 @@ const LIST_QUERIES: [u8; 1] = [1];
 /// Sends an RPC and returns the first event of its response.
 fn send_rpc(stream: &mut TcpStream, state: &mut ClientState, method: u16, body: Vec<u8>) -> ClientEvent {
     let request = OutgoingRequest { method, is_urgent: false, body, deadline_ms: None, window: 1_000 };
-    let number = state.start_call(request).expect("no free stream number");
+    let stream_id = state.start_call(request).expect("no free stream number");
     loop {
         state.write_frames(0);
         let unsent = state.wire.unsent().to_vec();
         stream.write_all(&unsent).expect("failed to write to the socket");
         state.wire.mark_sent(unsent.len());
-        if !state.is_sent(number) {
+        if !state.is_sent(stream_id) {
             continue;
         }
         let count = stream.read(state.wire.read_buffer()).expect("failed to read the response");

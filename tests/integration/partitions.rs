@@ -19,7 +19,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of consecutive faults in each run.
 const FAULTS: u64 = 3;
 
-const SECRET: &str = "[nodes]\nshared-secret = \"of three nodes in networks of their own\"\n";
+const SECRET_CONFIG: &str = "[nodes]\nshared-secret = \"of three nodes in networks of their own\"\n";
 
 /// Injects a random fault and returns its description.
 fn inject_fault(network: &Network, random: &mut Random) -> String {
@@ -56,13 +56,13 @@ fn quorum_writes_survive_network_partitions() {
     let mut random = Random::new(seed);
     let network = Network::new(3);
     let first = format!("{}:8088", network.host(1));
-    let configuration = format!("{}{SECRET}[coordinator]\nwrite-timeout = \"2s\"\n", configuration(1));
+    let configuration = format!("{}{SECRET_CONFIG}[coordinator]\nwrite-timeout = \"2s\"\n", configuration(1));
     let start = |node| {
-        let member = if node == 1 { "" } else { first.as_str() };
+        let join_address = if node == 1 { "" } else { first.as_str() };
         Node::start_member_at(
             &network.host(node),
             8088,
-            member,
+            join_address,
             &configuration,
             network.enter_namespace(node),
         )

@@ -11,7 +11,7 @@ fn query(client: &Client, login: &str, parameters: &str, statement: &str) -> Rep
 
 /// Starts a node with the databases `own` and `hidden`. Names and values in each database start with `own_`
 /// or `hidden_`, so that leaks are easy to detect. The user has all privileges on `own` and none on `hidden`.
-fn two_databases() -> Node {
+fn node_with_two_databases() -> Node {
     let node = Node::start("auth-enabled = true");
     let client = node.client();
     query(&client, "", "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
@@ -33,7 +33,7 @@ fn two_databases() -> Node {
 
 #[test]
 fn authorization_checks_the_database_that_a_statement_uses() {
-    let node = two_databases();
+    let node = node_with_two_databases();
     let client = node.client();
     let mut failures = Vec::new();
     let mut check = |statement: &str, db: &str, is_allowed: bool| {

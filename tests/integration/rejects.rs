@@ -112,10 +112,10 @@ fn rejection_on_one_core_enables_recording_on_all() {
     const CORES: usize = 4;
     let node = Node::start(&format!("[engine]\ncores = {CORES}"));
     let client = node.client();
-    let mut tries = 0;
+    let mut attempts = 0;
     wait_until("every other core records its first rejected line", || {
-        tries += 1;
-        let database = format!("db{tries}");
+        attempts += 1;
+        let database = format!("db{attempts}");
         client.query("", &format!("CREATE DATABASE {database}"));
         // A new connection goes to the core with the fewest connections, so each core gets one.
         let mut connections = Vec::new();
@@ -124,7 +124,7 @@ fn rejection_on_one_core_enables_recording_on_all() {
             let response = connections[at].write(&database, &long_body(&format!("m v{at}\n")));
             assert!(response.starts_with("HTTP/1.1 400"), "{response}");
             // Allow time for the notification to reach the other cores.
-            std::thread::sleep(Duration::from_millis(20 * tries));
+            std::thread::sleep(Duration::from_millis(20 * attempts));
         }
         let listed = rejects(&client, &[], &database);
         (1..CORES).all(|at| listed.iter().any(|[_, line, ..]| *line == format!("m v{at}")))

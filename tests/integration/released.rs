@@ -14,7 +14,7 @@ fn archives_dir() -> PathBuf {
 }
 
 /// Starts a node on an unpacked copy of an archived data directory.
-fn open(archive: &Path, into: &Path, configuration: &str) -> Node {
+fn start_from_archive(archive: &Path, into: &Path, configuration: &str) -> Node {
     Node::start_prepared(configuration, unpack(archive, into))
 }
 
@@ -63,7 +63,7 @@ fn released_data_directories_return_the_same_results() {
             // Disable continuous queries, which would resume and add points that the expected results do not
             // have.
             let configuration = format!("[engine]\ncores = {cores}\n[continuous_queries]\nenabled = false\n");
-            let mut node = open(&path, dir.path(), &configuration);
+            let mut node = start_from_archive(&path, dir.path(), &configuration);
             check(&node, &expected_results, &format!("{name}, {cores} cores"));
             assert_eq!(node.client().write("db=two&rp=short", "later v=7 1577836800000000000").status, 204);
             node.kill();
@@ -119,7 +119,7 @@ fn released_server_grows_into_a_cluster_and_fails_over() {
         let databases = response["results"][0]["series"].as_array().expect("expected a JSON array");
         databases
             .iter()
-            .flat_map(|one| one["values"].as_array().expect("expected a JSON array"))
+            .flat_map(|database| database["values"].as_array().expect("expected a JSON array"))
             .all(has_three_owners)
     };
     // New replicas are assigned every few seconds, and start copying only after writes that predate the
@@ -136,7 +136,11 @@ fn released_server_grows_into_a_cluster_and_fails_over() {
 #[test]
 fn users_of_released_servers_log_in() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-    let node = open(&archives_dir().join("a2fd99d-stopped.tar.gz"), dir.path(), "auth-enabled = true\n");
+    let node = start_from_archive(
+        &archives_dir().join("a2fd99d-stopped.tar.gz"),
+        dir.path(),
+        "auth-enabled = true\n",
+    );
     let status = |user: &str, password: &str, statement: &str| {
         let path = format!("/query?db=one&u={user}&p={password}&q={statement}");
         node.client().request("GET", &path, &[], b"").status

@@ -6,7 +6,7 @@ use crate::support::Node;
 
 const QUERY: &str = "SELECT count(v), sum(v), min(v), max(v) FROM m GROUP BY host";
 
-fn fill(node: &Node) -> String {
+fn write_and_query(node: &Node) -> String {
     let client = node.client();
     client.query("", "CREATE DATABASE db");
     for batch in 0..20i64 {
@@ -23,7 +23,7 @@ fn fill(node: &Node) -> String {
 #[test]
 fn clean_restart_preserves_data() {
     let mut node = Node::start("");
-    let before = fill(&node);
+    let before = write_and_query(&node);
     node.stop();
     node.restart();
     assert_eq!(node.client().query("db", QUERY), before);
@@ -32,7 +32,7 @@ fn clean_restart_preserves_data() {
 #[test]
 fn restart_with_different_core_count_preserves_data() {
     let mut node = Node::start("[engine]\ncores = 2\n");
-    let before = fill(&node);
+    let before = write_and_query(&node);
     for cores in [1, 2, 3, 1] {
         node.kill();
         node.configuration = format!("[engine]\ncores = {cores}\n");
@@ -51,7 +51,7 @@ fn restart_with_different_core_count_preserves_data() {
 #[test]
 fn unknown_shard_group_survives_until_metadata_catches_up() {
     let mut node = Node::start("[engine]\ncores = 2\n");
-    let before = fill(&node);
+    let before = write_and_query(&node);
     node.stop();
     let (meta, older) = (node.data_root().join("meta"), node.data_root().join("older"));
     copy_dir(&meta, &older);

@@ -28,8 +28,8 @@ fn only_verified_credentials_allow_a_cross_site_change() {
     assert_eq!(status(&client, "POST", "u=x&p=x", &[CROSS_SITE], create_admin), 403);
     assert_eq!(status(&client, "POST", "", &[], create_admin), 200);
     assert_eq!(status(&client, "POST", "u=x&p=x", &[CROSS_SITE], "CREATE DATABASE db"), 200);
-    let cached = [CROSS_SITE, ("Authorization", "Basic eDp4")];
-    assert_eq!(status(&client, "POST", "", &cached, "CREATE DATABASE db"), 403);
+    let cached_basic_auth = [CROSS_SITE, ("Authorization", "Basic eDp4")];
+    assert_eq!(status(&client, "POST", "", &cached_basic_auth, "CREATE DATABASE db"), 403);
 }
 
 #[test]

@@ -44,11 +44,11 @@ fn unprivileged_user_can_run_sixteen_cores() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o777)).expect("failed to set permissions");
     let configuration = "[engine]\ncores = 16\nmemory = \"1g\"\n";
-    let dirs = dir.path().to_owned();
+    let data_root = dir.path().to_owned();
     let mut node = Node::start_copied(configuration, move |command| {
         as_unprivileged_user(command);
         for (name, subdir) in [("META_DIR", "meta"), ("DATA_DIR", "data"), ("DATA_WAL_DIR", "wal")] {
-            command.env(format!("TIDEMARK_{name}"), dirs.join(subdir));
+            command.env(format!("TIDEMARK_{name}"), data_root.join(subdir));
         }
     });
     node.client().query("", "CREATE DATABASE db");
@@ -91,18 +91,18 @@ fn sigterm_aborts_startup_at_any_stage() {
     };
     let mut was_interrupted = false;
     // `None` sends the signal as soon as the server logs that it is starting.
-    for wait in [0, 3, 6, 10, 15, 20, 30, 50, 80, 120, 200, 300].map(Some).into_iter().chain([None; 5]) {
+    for delay_ms in [0, 3, 6, 10, 15, 20, 30, 50, 80, 120, 200, 300].map(Some).into_iter().chain([None; 5]) {
         node.kill();
         let before = log_counts(&node);
         node.spawn();
-        match wait {
-            Some(wait) => std::thread::sleep(Duration::from_millis(wait)),
+        match delay_ms {
+            Some(delay_ms) => std::thread::sleep(Duration::from_millis(delay_ms)),
             None => _ = wait_until("startup is logged", || log_counts(&node)[0] > before[0]),
         }
         let signaled_at = Instant::now();
         node.signal(libc::SIGTERM);
         node.wait();
-        assert!(signaled_at.elapsed() < EXIT_TIMEOUT, "after {wait:?} ms: {:?}", signaled_at.elapsed());
+        assert!(signaled_at.elapsed() < EXIT_TIMEOUT, "after {delay_ms:?} ms: {:?}", signaled_at.elapsed());
         let after = log_counts(&node);
         was_interrupted |= after[0] > before[0] && after[1] == before[1];
         node.restart();
@@ -197,8 +197,8 @@ fn newer_system_time_zones_take_precedence() {
     fs::write(zones.path().join("tzdata.zi"), "# version 2999a\n").expect("failed to write the file");
     // A TZif file with no transitions, one local time type, and a footer rule for all years.
     let header = [b"TZif2".as_slice(), &[0; 15], &[0; 16], &[0, 0, 0, 1, 0, 0, 0, 4]].concat();
-    let part = [header.as_slice(), &(-25_200i32).to_be_bytes(), &[0, 0], b"-07\0"].concat();
-    let file = [part.as_slice(), &part, b"\n<-07>7\n"].concat();
+    let data_block = [header.as_slice(), &(-25_200i32).to_be_bytes(), &[0, 0], b"-07\0"].concat();
+    let file = [data_block.as_slice(), &data_block, b"\n<-07>7\n"].concat();
     fs::write(zones.path().join("America/Vancouver"), file).expect("failed to write the file");
     let dir = zones.path().to_owned();
     let node = Node::start_prepared("", move |command| {

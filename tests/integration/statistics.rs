@@ -7,10 +7,10 @@ fn vars(client: &Client) -> serde_json::Value {
 }
 
 /// Sums `value` over all statistics called `name`.
-fn sum(vars: &serde_json::Value, name: &str, value: &str) -> i64 {
+fn sum(vars: &serde_json::Value, name: &str, field: &str) -> i64 {
     let members = vars.as_object().expect("/debug/vars is not a JSON object").values();
     let named = members.filter(|member| member["name"] == name);
-    named.filter_map(|member| member["values"][value].as_i64()).sum()
+    named.filter_map(|member| member["values"][field].as_i64()).sum()
 }
 
 #[test]
@@ -22,12 +22,12 @@ fn databases_and_shards_have_statistics() {
     assert_eq!(client.write("db=db", "m,h=a v=\"text\" 2\n").status, 400);
     let before = vars(&client);
     assert_eq!(before["database:db"]["tags"]["database"], "db");
-    let database = |vars: &serde_json::Value, name: &str, value: &str| {
-        vars[format!("database:{name}")]["values"][value].as_i64()
+    let database_statistic = |vars: &serde_json::Value, name: &str, field: &str| {
+        vars[format!("database:{name}")]["values"][field].as_i64()
     };
-    assert_eq!(database(&before, "db", "numMeasurements"), Some(2));
-    assert_eq!(database(&before, "db", "numSeries"), Some(3));
-    assert_eq!(database(&before, "empty", "numSeries"), Some(0));
+    assert_eq!(database_statistic(&before, "db", "numMeasurements"), Some(2));
+    assert_eq!(database_statistic(&before, "db", "numSeries"), Some(3));
+    assert_eq!(database_statistic(&before, "empty", "numSeries"), Some(0));
     assert_eq!(sum(&before, "shard", "writePointsOk"), 3);
     assert_eq!(sum(&before, "shard", "writeValuesOk"), 4);
     assert_eq!(sum(&before, "shard", "writePointsDropped"), 1);
@@ -72,7 +72,7 @@ fn shard_statistics_are_reported_after_restart() {
 }
 
 #[test]
-fn errors_are_escaped_as_go_escapes_them() {
+fn error_json_uses_go_html_escaping() {
     let node = Node::start("");
     let client = node.client();
     let reply = client.write("db=%3Cx%26%3E", "m v=1");

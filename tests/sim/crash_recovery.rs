@@ -169,14 +169,14 @@ async fn poll_at_most<T>(request: impl Future<Output = T>, polls_max: u64) -> Op
 }
 
 /// Returns rows of one series with a very wide schema: either many rows with few fields or one row with many.
-fn sparse_rows(writer: u64, number: u64, random: &mut Random) -> String {
+fn sparse_rows(writer: u64, batch_number: u64, random: &mut Random) -> String {
     let (rows, fields_per_row) = [(0, 1), (60, 1), (6, 10), (1, 200)][random.below(4) as usize];
     let mut text = String::new();
     for row in 0..rows {
         let first = random.below(SPARSE_FIELDS);
         let fields: Vec<String> =
             (first..first + fields_per_row).map(|field| format!("f{field}={row}i")).collect();
-        let time = WORKLOAD.start_ns + number * 1_000 + row % (1 + random.below(rows));
+        let time = WORKLOAD.start_ns + batch_number * 1_000 + row % (1 + random.below(rows));
         text.push_str(&format!("sparse,writer={writer} {} {time}\n", fields.join(",")));
     }
     text
@@ -195,9 +195,9 @@ impl Incarnation {
         match self.end {
             Ending::PowerLoss(change) => {
                 self.disk.stop_at_change(self.disk.changes() + change, StopMode::Hangs);
-                let stopped = self.disk.clone();
+                let disk = self.disk.clone();
                 let power_loss = async move {
-                    stopped.stopped().await;
+                    disk.stopped().await;
                     Ok(Outcome::Normal)
                 };
                 or(power_loss, self.serve(seed)).await
@@ -287,11 +287,11 @@ impl Incarnation {
                 let _ = result_sender.send(None);
             });
         }
-        let (node, reader_flag, runtime) =
+        let (node, should_query, runtime) =
             (Rc::clone(node), Rc::clone(&keep_querying), self.simulation.runtime());
         let mut random = Random::new(random.next());
         self.simulation.runtime().spawn(Priority::Query, async move {
-            while reader_flag.get() {
+            while should_query.get() {
                 let query = node.query(0, "SELECT mean(v), count(s) FROM m GROUP BY sid");
                 let _ = poll_at_most(query, random.below(10 * POLLS_MAX)).await;
                 // Run this rarely, because the wide schema produces many cells.

@@ -159,12 +159,12 @@ async fn check_type_reset(node: &Node, core: usize, statement: &str, is_reset_by
 #[test]
 fn deleting_the_last_series_resets_the_field_type() {
     for (seed, (statement, is_reset_by_week)) in (0..).zip(DELETES) {
-        for restarts in [false, true] {
+        for with_restarts in [false, true] {
             let simulation = Simulation::new(seed);
             let sim = simulation.clone();
             simulation.block_on(async move {
                 let disk = SimDisk::new(seed);
-                let restart = async |node: Node| match restarts {
+                let restart = async |node: Node| match with_restarts {
                     false => node,
                     true => {
                         node.close().await.expect("failed to close the node");

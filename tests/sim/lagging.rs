@@ -66,19 +66,19 @@ fn lagging_node_rejects_writes_to_dropped_shards() {
 fn ddl_skips_a_lagging_node_until_it_catches_up() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 3).await;
-        let create_ms = async |name: &str| {
+        let time_create_database_ms = async |name: &str| {
             let start_ns = world.simulation.now_ns();
             node(&world, 0).query(0, &format!("CREATE DATABASE {name}")).await.expect("DDL statement failed");
             (world.simulation.now_ns() - start_ns) / 1_000_000
         };
         world.disk(2).pause();
-        assert!(create_ms("a").await < 600);
-        assert!(create_ms("b").await < 50);
+        assert!(time_create_database_ms("a").await < 600);
+        assert!(time_create_database_ms("b").await < 50);
         world.simulation.runtime().sleep(Duration::from_secs(30)).await;
         world.disk(2).resume();
         world.simulation.runtime().sleep(Duration::from_secs(3)).await;
         with_stalled_disk(&world, async {
-            create_ms("c").await;
+            time_create_database_ms("c").await;
             assert!(node(&world, 2).cores().view().current().database("c").is_some());
         })
         .await;

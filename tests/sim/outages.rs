@@ -253,16 +253,18 @@ fn node_returns_no_stale_results_after_a_long_outage() {
 #[test]
 fn restarted_replica_that_missed_writes_is_not_read() {
     const SERIES: i64 = 20;
-    for (joined_ms, restarted_ms) in [0, 150, 600].into_iter().flat_map(|first| [(first, 0), (first, 120)]) {
+    for (after_join_ms, after_restart_ms) in
+        [0, 150, 600].into_iter().flat_map(|first| [(first, 0), (first, 120)])
+    {
         simulate_cluster(async move |world| {
             let runtime = world.simulation.runtime();
             start_with_data(&world, 2).await;
-            runtime.sleep(Duration::from_millis(joined_ms)).await;
+            runtime.sleep(Duration::from_millis(after_join_ms)).await;
             world.kill(1, false);
             let lines: String = (0..SERIES).map(|host| format!("m,host=h{host} v=1i 1\n")).collect();
             node(&world, 2).write_with_consistency(One, 0, &lines).await.expect("write failed");
             world.start(1, 1).await.expect("failed to start the node");
-            runtime.sleep(Duration::from_millis(restarted_ms)).await;
+            runtime.sleep(Duration::from_millis(after_restart_ms)).await;
             let check_node = async |node_index| {
                 for _ in 0..40 {
                     let result = node(&world, node_index).query(0, "SELECT v FROM m WHERE time = 1").await;
@@ -271,7 +273,7 @@ fn restarted_replica_that_missed_writes_is_not_read() {
                     assert_eq!(
                         rows as i64,
                         SERIES,
-                        "node {}, {joined_ms} and {restarted_ms} ms",
+                        "node {}, {after_join_ms} and {after_restart_ms} ms",
                         node_index + 1
                     );
                     runtime.sleep(Duration::from_millis(50)).await;

@@ -166,7 +166,7 @@ const NODES: u64 = 3;
 const HOUR: i64 = 3_600_000_000_000;
 
 /// Returns rows for 12 series that span multiple shard groups. All sums are exact in any order of addition.
-fn body() -> String {
+fn sample_lines() -> String {
     let mut body = String::new();
     for row in 0..600 {
         let (host, time) = (row % 12, row * 500 * HOUR / 600);
@@ -248,7 +248,7 @@ async fn create_and_load_database(node: &Node, replicas: u32) {
     node.query(0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}"))
         .await
         .expect("failed to create the database");
-    write(node, &body()).await;
+    write(node, &sample_lines()).await;
 }
 
 /// Writes the rows that belong to the node's own shards and ignores the error for the rest.

@@ -74,7 +74,7 @@ struct Writer<'a> {
     options: &'a Options,
     client: Client,
     bodies: Vec<ShiftableBody>,
-    written: usize,
+    batches_sent: usize,
     pass_ns: i64,
 }
 
@@ -84,7 +84,7 @@ impl<'a> Writer<'a> {
         let bodies =
             workload::generate(workload, options.batch).into_iter().map(ShiftableBody::new).collect();
         let pass_ns = i64::from(workload.steps) * i64::from(workload.interval) * 1_000_000_000;
-        Self { options, client: Client::new(&options.target.address), bodies, written: 0, pass_ns }
+        Self { options, client: Client::new(&options.target.address), bodies, batches_sent: 0, pass_ns }
     }
 
     /// Writes until `duration` has elapsed or the queries have finished. `query` is the index of the
@@ -93,20 +93,20 @@ impl<'a> Writer<'a> {
         &mut self,
         query: &AtomicUsize,
         duration: Duration,
-        written: &mut WriteStats,
+        stats: &mut WriteStats,
     ) -> Result<(), String> {
         let path = format!("/write?db={}", encode(&self.options.target.database));
         let started = Instant::now();
         while query.load(Ordering::Relaxed) != QUERIES_DONE && started.elapsed() < duration {
-            let (pass, at) = (self.written / self.bodies.len(), self.written % self.bodies.len());
-            self.written += 1;
+            let (pass, at) = (self.batches_sent / self.bodies.len(), self.batches_sent % self.bodies.len());
+            self.batches_sent += 1;
             let body = &mut self.bodies[at];
             body.shift_timestamps(pass as i64 * self.pass_ns);
             let started_at = Instant::now();
             let response = self.client.post(&path, "", &body.bytes)?;
             let latency_us = started_at.elapsed().as_micros() as u64;
-            let _ = written.latency_us.record(latency_us);
-            written.batches.push((latency_us, query.load(Ordering::Relaxed)));
+            let _ = stats.latency_us.record(latency_us);
+            stats.batches.push((latency_us, query.load(Ordering::Relaxed)));
             if response.status != 204 {
                 return Err(format!("{}: {}", response.status, String::from_utf8_lossy(&response.body)));
             }
@@ -195,13 +195,13 @@ pub fn run(options: &Options) -> Result<(), String> {
         query.store(0, Ordering::Relaxed);
         writer.write(&query, Duration::from_secs(options.seconds) / options.rounds, &mut alone)?;
         let (started_at, steal_ticks_before) = (Instant::now(), stolen_ticks());
-        let (written, query_result) = std::thread::scope(|scope| {
+        let (write_result, query_result) = std::thread::scope(|scope| {
             let writer_thread = scope.spawn(|| writer.write(&query, Duration::MAX, &mut concurrent));
             let query_result = run_queries(options, &queries, &forms, &query);
             query.store(QUERIES_DONE, Ordering::Relaxed);
             (writer_thread.join().expect("the writing thread panicked"), query_result)
         });
-        query_result.and(written)?;
+        query_result.and(write_result)?;
         query_time += started_at.elapsed();
         steal_ticks += stolen_ticks() - steal_ticks_before;
     }

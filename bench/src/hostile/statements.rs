@@ -17,7 +17,7 @@ pub const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m
 pub type Hostile = (String, &'static [&'static str]);
 
 pub fn hostile() -> Vec<Hostile> {
-    let either = |field: &str, count: usize| {
+    let or_conditions = |field: &str, count: usize| {
         (0..count).map(|at| format!("{field} = 'h{at}'")).collect::<Vec<_>>().join(" OR ")
     };
     let nested = |open: &str, inner: &str, close: &str, times: usize| {
@@ -36,9 +36,9 @@ pub fn hostile() -> Vec<Hostile> {
         ),
         (format!("SELECT v{} FROM m", " + v".repeat(50_000)), &[DEEP]),
         (format!("SELECT {}v FROM m", "-".repeat(100_000)), &["error parsing query"]),
-        (format!("SELECT v FROM many WHERE {}", either("host", 50_000)), &[LARGE]),
-        (format!("SELECT v FROM many WHERE {}", either("host", 5_000)), &[RESULT]),
-        (format!("SELECT v FROM m WHERE {}", either("s", 50_000)), &[LARGE]),
+        (format!("SELECT v FROM many WHERE {}", or_conditions("host", 50_000)), &[LARGE]),
+        (format!("SELECT v FROM many WHERE {}", or_conditions("host", 5_000)), &[RESULT]),
+        (format!("SELECT v FROM m WHERE {}", or_conditions("s", 50_000)), &[LARGE]),
         (format!("SHOW TAG VALUES WITH KEY IN ({})", vec!["\"host\""; 90_000].join(", ")), &[RESULT, LARGE]),
         (format!("SELECT mean(v) FROM m {within} GROUP BY time(1ns)"), &[MEMORY]),
         ("SELECT count(v) FROM m GROUP BY time(1ns)".to_owned(), &[MEMORY]),

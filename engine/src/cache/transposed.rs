@@ -192,7 +192,7 @@ impl ColumnLookup {
 
     /// Appends the columns with this name and another type to `columns`.
     fn other_types(&mut self, fields: &[Field], field: &Field, columns: &mut Vec<usize>) {
-        let is_other = |at: &usize| fields[*at].is_retyped(field);
+        let is_other = |at: &usize| fields[*at].conflicts_with(field);
         if fields.len() <= LINEAR_SEARCH_MAX {
             return columns.extend((0..fields.len()).filter(is_other));
         }

@@ -183,11 +183,11 @@ impl<D: Disk> Merge<D> {
     pub(crate) async fn step(&mut self, budget_bytes: u64, yield_budget: &YieldBudget) -> Result<bool> {
         let until = self.counts.bytes_read + budget_bytes;
         loop {
-            let mut is_filled = false;
+            let mut was_refilled = false;
             for input in &mut self.inputs {
-                is_filled |= input.fill(self.read_ahead_bytes, &mut self.counts).await?;
+                was_refilled |= input.fill(self.read_ahead_bytes, &mut self.counts).await?;
             }
-            if is_filled {
+            if was_refilled {
                 self.charge(0)?;
                 if self.counts.bytes_read > until {
                     return Ok(true);

@@ -68,10 +68,10 @@ pub(crate) struct MatchCost {
 impl MatchCost {
     /// Charges one match, plus `ns` for other work, to the yield budget.
     #[inline]
-    pub(crate) async fn charge(self, pace: &YieldBudget, ns: u64) {
+    pub(crate) async fn charge(self, yield_budget: &YieldBudget, ns: u64) {
         match self.is_lower_bound {
-            true => pace.consume_at_least(self.ns + ns).await,
-            false => pace.consume(self.ns + ns).await,
+            true => yield_budget.consume_at_least(self.ns + ns).await,
+            false => yield_budget.consume(self.ns + ns).await,
         }
     }
 }
@@ -225,7 +225,7 @@ fn take_filter_with_depth(bytes: &mut &[u8], depth: usize) -> Option<TagFilter> 
     let depth = depth.checked_sub(1)?;
     let (&kind, rest) = bytes.split_first()?;
     *bytes = rest;
-    let take_name = |bytes: &mut &[u8]| {
+    let take_string = |bytes: &mut &[u8]| {
         let length = usize::try_from(take_varint(bytes)?).ok()?;
         let (head, rest) = bytes.split_at_checked(length)?;
         *bytes = rest;
@@ -237,11 +237,11 @@ fn take_filter_with_depth(bytes: &mut &[u8], depth: usize) -> Option<TagFilter> 
             *bytes = rest;
             TagFilter::Constant(constant != 0)
         }
-        1 => TagFilter::Equal { name: take_name(bytes)?, value: take_name(bytes)? },
-        2 => TagFilter::NotEqual { name: take_name(bytes)?, value: take_name(bytes)? },
+        1 => TagFilter::Equal { name: take_string(bytes)?, value: take_string(bytes)? },
+        2 => TagFilter::NotEqual { name: take_string(bytes)?, value: take_string(bytes)? },
         3 | 4 => {
-            let name = take_name(bytes)?;
-            let pattern = String::from_utf8(take_name(bytes)?).ok()?;
+            let name = take_string(bytes)?;
+            let pattern = String::from_utf8(take_string(bytes)?).ok()?;
             if kind == 3 {
                 TagFilter::Matches { name, pattern }
             } else {

@@ -18,7 +18,7 @@ pub(super) type ColumnGroup = SmallVec<[usize; 2]>;
 
 impl Field {
     /// Returns whether `other` has the same name but a different type.
-    pub(crate) fn is_retyped(&self, other: &Self) -> bool {
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         self.field_type != other.field_type && self.name == other.name
     }
 }
@@ -32,7 +32,7 @@ impl Rows {
         }
         if fields.len() <= LINEAR_SEARCH_MAX {
             return (1..fields.len())
-                .any(|at| fields[..at].iter().any(|field| field.is_retyped(&fields[at])));
+                .any(|at| fields[..at].iter().any(|field| field.conflicts_with(&fields[at])));
         }
         let mut names = HashSet::with_capacity(fields.len());
         !fields.iter().all(|field| names.insert(&field.name))

@@ -528,13 +528,13 @@ mod tests {
         fn sorting_distinct_timestamps_matches_sorted_input(
             late in prop::collection::vec((0usize..200, 1usize..9), 0..20),
             shuffled in Just((0..200).collect::<Vec<i64>>()).prop_shuffle(),
-            sources in Just((0..20).collect::<Vec<i64>>()).prop_shuffle(),
+            run_order in Just((0..20).collect::<Vec<i64>>()).prop_shuffle(),
             mode in 0..3,
         ) {
             let expected: Vec<i64> = (0..200).collect();
             let mut times = match mode {
                 0 => shuffled,
-                1 => sources.iter().flat_map(|source| source * 10..source * 10 + 10).collect(),
+                1 => run_order.iter().flat_map(|source| source * 10..source * 10 + 10).collect(),
                 _ => expected.clone(),
             };
             for (at, by) in late {
@@ -558,7 +558,7 @@ mod tests {
                 ),
                 1..4,
             ),
-            cut in (0i64..30, 0i64..30),
+            bounds in (0i64..30, 0i64..30),
         ) {
             let mut model = Model::new();
             let mut rows = Rows::default();
@@ -586,7 +586,7 @@ mod tests {
             prop_assert!(rows.is_in_order());
             prop_assert_eq!(read(&rows), model.clone());
 
-            let range = TimeRange::new(cut.0, cut.1);
+            let range = TimeRange::new(bounds.0, bounds.1);
             let mut removed = rows.clone();
             removed.remove(range);
             removed.drop_absent();

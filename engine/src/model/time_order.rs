@@ -148,25 +148,25 @@ mod tests {
 
     /// Sorts and verifies the rows. Returns the number of steps and the cost of the most expensive one.
     fn check(times: &[i64]) -> (usize, u64) {
-        let (mut order, mut steps, mut work_max) = (IncrementalSort::default(), 0, 0);
+        let (mut sort, mut steps, mut step_ns_max) = (IncrementalSort::default(), 0, 0);
         // Abandon a first sort halfway, to check that `clear` resets everything.
         for _ in 0..count_steps(times) / 2 {
-            order.step(times);
+            sort.step(times);
         }
-        order.clear();
-        while !order.is_complete(times.len()) {
-            work_max = work_max.max(order.step(times));
+        sort.clear();
+        while !sort.is_complete(times.len()) {
+            step_ns_max = step_ns_max.max(sort.step(times));
             steps += 1;
         }
         let mut expected: Vec<u32> = (0..times.len() as u32).collect();
         expected.sort_by_key(|at| times[*at as usize]);
-        assert!(order.positions() == expected, "order differs from a stable sort");
-        (steps, work_max)
+        assert!(sort.positions() == expected, "order differs from a stable sort");
+        (steps, step_ns_max)
     }
 
     fn count_steps(times: &[i64]) -> usize {
-        let mut order = IncrementalSort::default();
-        (0..).take_while(|_| !order.is_complete(times.len()) && order.step(times) < u64::MAX).count()
+        let mut sort = IncrementalSort::default();
+        (0..).take_while(|_| !sort.is_complete(times.len()) && sort.step(times) < u64::MAX).count()
     }
 
     /// Returns pseudorandom timestamps below `span`.
@@ -183,8 +183,8 @@ mod tests {
     fn sort_is_stable_and_runs_in_short_steps() {
         for rows in [1, 2, INITIAL_RUN_ROWS, INITIAL_RUN_ROWS + 1, 100_000, 9 * INITIAL_RUN_ROWS] {
             for span in [3, 1_000, 1 << 30] {
-                let (_, work_max) = check(&random_times(rows, span));
-                assert!(work_max <= 250_000, "{rows} rows below {span}: a step took {work_max} ns");
+                let (_, step_ns_max) = check(&random_times(rows, span));
+                assert!(step_ns_max <= 250_000, "{rows} rows below {span}: a step took {step_ns_max} ns");
             }
         }
         check(&(0..50_000).rev().collect::<Vec<_>>());
@@ -196,15 +196,15 @@ mod tests {
         let mut times: Vec<i64> = (0..100_000).collect();
         times.chunks_mut(10).for_each(|rows| rows.reverse());
         let runs = times.len().div_ceil(INITIAL_RUN_ROWS);
-        let mut order = IncrementalSort::default();
+        let mut sort = IncrementalSort::default();
         for _ in 0..runs {
-            order.step(&times);
+            sort.step(&times);
         }
-        let mut work = 0;
-        while !order.is_complete(times.len()) {
-            work += order.step(&times);
+        let mut cost_ns = 0;
+        while !sort.is_complete(times.len()) {
+            cost_ns += sort.step(&times);
         }
-        assert!(work <= (runs * 10 * (MERGE_NS + 1)) as u64, "{work} ns for {runs} runs");
+        assert!(cost_ns <= (runs * 10 * (MERGE_NS + 1)) as u64, "{cost_ns} ns for {runs} runs");
         check(&times);
     }
 }

@@ -394,7 +394,7 @@ mod tests {
         #[test]
         fn highest_version_wins_per_field_in_any_merge_order(
             writes in prop::collection::vec(arbitrary_write(), 1..20),
-            first in 0usize..20,
+            first_merge_at in 0usize..20,
             stripped in (0u64..7, 0u64..7),
             deleted in (0i64..4, 0i64..4, 0u64..7),
         ) {
@@ -402,7 +402,7 @@ mod tests {
             for (at, write) in writes.iter().enumerate() {
                 put(&mut model, write);
                 rows.append(&row(write));
-                if at == first {
+                if at == first_merge_at {
                     rows.sort_and_deduplicate();
                     prop_assert_eq!(read(&rows), model.clone());
                 }

@@ -63,7 +63,7 @@ struct CursorInput {
     /// The unconsumed rows of the most recently read block.
     head: Option<Rows>,
     /// The tombstones that apply to this series in this input's source.
-    masks: Vec<Mask>,
+    tombstones: Vec<Mask>,
 }
 
 /// Maps a timestamp to a sort key that ascends in the scan direction. The mapping is its own inverse.
@@ -109,7 +109,7 @@ impl Cursor {
                 unlisted: None,
                 was_listed: false,
                 head: None,
-                masks: Vec::new(),
+                tombstones: Vec::new(),
             })
             .collect();
         Self { inputs, time, descending, rows_hint, pending_merges: Vec::new() }
@@ -268,7 +268,7 @@ impl Cursor {
             input.location.blocks = None;
         }
         (input.blocks, input.unlisted, input.was_listed) = (Some(blocks), listed.unlisted, true);
-        input.masks = listed.masks;
+        input.tombstones = listed.tombstones;
         Ok(())
     }
 
@@ -284,7 +284,7 @@ impl Cursor {
             && let Some(block) = input.blocks.as_mut().and_then(VecDeque::pop_front)
         {
             let span = TimeRange::new(block.time_min, block.time_max.saturating_add(1));
-            if !input.masks.iter().any(|mask| mask.time.overlaps(&span)) {
+            if !input.tombstones.iter().any(|mask| mask.time.overlaps(&span)) {
                 let is_fully_in_range = time.start <= span.start && span.end <= time.end;
                 let block = match block.rows {
                     1 if is_fully_in_range => match block.into_rows() {
@@ -325,7 +325,7 @@ impl Cursor {
         let (input, time) = (&self.inputs[at], directed_time(first, self.descending));
         let block = input.blocks.as_ref().filter(|_| input.head.is_none())?.front()?;
         let is_edge = time == if self.descending { block.time_max } else { block.time_min };
-        if !is_edge || input.masks.iter().any(|mask| mask.time.contains(time)) {
+        if !is_edge || input.tombstones.iter().any(|mask| mask.time.contains(time)) {
             return None;
         }
         let row = sources.edge_row(block, fields, self.descending)?;
@@ -358,7 +358,7 @@ impl Cursor {
         let mut rows = sources.read_to_merge(&block, fields).await?;
         rows.retain_range(self.time);
         let input = &mut self.inputs[at];
-        input.masks.iter().for_each(|mask| mask.apply(&mut rows));
+        input.tombstones.iter().for_each(|mask| mask.apply(&mut rows));
         input.head = (!rows.is_empty()).then_some(rows);
         Ok(())
     }

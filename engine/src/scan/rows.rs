@@ -102,11 +102,12 @@ impl SeriesReader {
     }
 
     pub(super) async fn bound<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> Result<Option<i64>> {
-        let rest = self.buffered_rows.as_ref().and_then(|rest| match context.descending {
-            true => rest.times.last(),
-            false => rest.times.first(),
-        });
-        let bound = match rest {
+        let next_buffered_time =
+            self.buffered_rows.as_ref().and_then(|next_buffered_time| match context.descending {
+                true => next_buffered_time.times.last(),
+                false => next_buffered_time.times.first(),
+            });
+        let bound = match next_buffered_time {
             Some(time) => Some(*time),
             None => self.cursor.bound(context.sources, &self.key, &context.projection.fields).await?,
         };
@@ -176,17 +177,17 @@ impl SeriesReader {
             let columns = context.projection.outputs.len() as u64 + 1;
             let cost_ns = ITEM_NS + (COLUMN_NS + VALUE_NS * stored.len() as u64) * columns;
             context.sources.yield_budget.consume(cost_ns).await;
-            let mut resume = context.last_time(&stored.times);
+            let mut resume_after = context.last_time(&stored.times);
             let mut rows = context.projection.project(&self.projection, stored);
             if let Some(unread) = unread {
                 if rows.len() > rows_max {
                     let start = if context.descending { rows.len() - rows_max } else { 0 };
                     rows.retain_range(start, start + rows_max);
-                    resume = context.last_time(&rows.times);
+                    resume_after = context.last_time(&rows.times);
                     is_truncated = true;
                 }
                 if is_truncated {
-                    self.cursor.put_back(unread, resume);
+                    self.cursor.put_back(unread, resume_after);
                 }
             }
             if rows.is_empty() {
@@ -469,22 +470,22 @@ impl SeriesMerger {
         };
         // In lookahead mode, the first row of a series does not count toward the limit.
         let rows_hint = match (merge.rows_max, limit) {
-            (Some(rows), _) => rows,
+            (Some(reader), _) => reader,
             (None, 0) => usize::MAX,
             (None, limit) => usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_add(1)),
         };
         for series in series {
-            let Some(mut rows) = SeriesReader::open(context, series, rows_hint) else { continue };
+            let Some(mut reader) = SeriesReader::open(context, series, rows_hint) else { continue };
             if let Err(error) = context.budget.reserve(SERIES_BYTES) {
                 merge.finish(context.budget);
                 return Err(error);
             }
-            match rows.bound(context).await? {
+            match reader.bound(context).await? {
                 None => context.budget.release(SERIES_BYTES),
                 Some(bound) => {
                     let sort_time = if lookahead { i64::MIN } else { bound };
                     merge.heap.push(Reverse((sort_time, merge.series.len() as u32)));
-                    merge.series.push(MergeInput { reader: rows, chunk: None, at: 0, reserved_bytes: 0 });
+                    merge.series.push(MergeInput { reader, chunk: None, at: 0, reserved_bytes: 0 });
                 }
             }
         }

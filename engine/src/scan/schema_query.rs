@@ -181,13 +181,14 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
             }
             let mut fields: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
             // Fields of files with tombstones, which may have no values left.
-            let mut masked_fields: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
+            let mut fields_with_tombstones: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
             let mut tag_keys: BTreeSet<Vec<u8>> = BTreeSet::new();
             for shard in &self.shards {
                 for file in &shard.files {
                     if file.span().overlaps(&self.request.time) {
                         let schema = file.reader.schema().await?;
-                        let target_set = if file.masks.is_some() { &mut masked_fields } else { &mut fields };
+                        let target_set =
+                            if file.tombstones.is_some() { &mut fields_with_tombstones } else { &mut fields };
                         for (_, field, field_type) in schema.fields_of(name) {
                             target_set.insert((field.to_vec(), field_type));
                             self.yield_budget.consume(NAME_NS).await;
@@ -201,11 +202,11 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                     fields.extend(shard.cache.fields_of(name));
                 }
             }
-            if !masked_fields.is_subset(&fields) {
+            if !fields_with_tombstones.is_subset(&fields) {
                 let mut stream = sources.series(None, AccessPattern::All).await?;
                 while let Some(series) = stream.next(&sources).await? {
                     sources.add_remaining_fields(&series, &mut fields).await?;
-                    if masked_fields.is_subset(&fields) {
+                    if fields_with_tombstones.is_subset(&fields) {
                         break;
                     }
                 }
@@ -240,7 +241,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
 
     /// Returns whether a filter or tombstones make it necessary to visit every series.
     fn needs_series_scan(&self, sources: &Sources<D>) -> bool {
-        self.filter().is_some() || sources.has_masks()
+        self.filter().is_some() || sources.has_tombstones()
     }
 
     async fn series(&self, names: &BTreeSet<Vec<u8>>) -> Result<Vec<Vec<u8>>> {

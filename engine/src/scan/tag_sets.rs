@@ -74,12 +74,12 @@ impl<D: Disk> TagSets<D> {
                         .map(|stream| TagSetSeries::Stream { stream, counts_toward_limit: true });
                     return Ok(stream.map(|tag_set_series| (group, tag_set_series, 0)));
                 }
-                Self::Many { tag_sets: listed, resume_after: more_after } => match (
-                    if request.descending { listed.pop_last() } else { listed.pop_first() },
-                    more_after.take(),
+                Self::Many { tag_sets, resume_after } => match (
+                    if request.descending { tag_sets.pop_last() } else { tag_sets.pop_first() },
+                    resume_after.take(),
                 ) {
                     (Some((values, SeriesList { series, bytes })), more) => {
-                        *more_after = more;
+                        *resume_after = more;
                         let group = ScanGroup { values };
                         let tag_set_series = match series {
                             Some(list) => TagSetSeries::List(list.into()),

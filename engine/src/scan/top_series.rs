@@ -19,7 +19,7 @@ type SortKey = Vec<Vec<u8>>;
 
 pub(crate) struct TopSeries<'a> {
     order: &'a SeriesOrder,
-    names: TagNames,
+    group_by_tags: TagNames,
     /// The row filter. A series is skipped if none of its rows can pass.
     row_filter: Option<Program>,
     count_max: usize,
@@ -39,7 +39,14 @@ impl<'a> TopSeries<'a> {
             SeriesOrder::TagSets(names) => TagNames::new(names.iter().map(Vec::as_slice)),
         };
         let rows = rows.map(|rows| Program::compile(rows, Division::Integer)).transpose()?;
-        Ok(Self { order, names, row_filter: rows, count_max, selected: BTreeMap::new(), budget })
+        Ok(Self {
+            order,
+            group_by_tags: names,
+            row_filter: rows,
+            count_max,
+            selected: BTreeMap::new(),
+            budget,
+        })
     }
 
     /// Returns whether `count_max` series have been collected.
@@ -77,7 +84,7 @@ impl<'a> TopSeries<'a> {
                     series_key::tags(key).flat_map(|(name, value)| [name.into_owned(), value.into_owned()]);
                 std::iter::once(series_key::measurement(key).into_owned()).chain(tags).collect()
             }
-            SeriesOrder::TagSets(names) => vec![tag_set_sort_key(names, &self.names.values(key))],
+            SeriesOrder::TagSets(names) => vec![tag_set_sort_key(names, &self.group_by_tags.values(key))],
         }
     }
 

@@ -72,8 +72,9 @@ impl ReorderBuffer {
 
     /// Adds an accepted batch. If the buffer then exceeds its capacity, removes and returns the first batch.
     pub(crate) fn add(&mut self, resolved: ResolvedBatch) -> Option<ResolvedBatch> {
-        let later = self.batches.iter().rev().take_while(|buffered| resolved.can_precede(buffered)).count();
-        self.batches.insert(self.batches.len() - later, resolved);
+        let overtaken =
+            self.batches.iter().rev().take_while(|buffered| resolved.can_precede(buffered)).count();
+        self.batches.insert(self.batches.len() - overtaken, resolved);
         (self.batches.len() > BUFFERED_BATCHES_MAX).then(|| self.batches.remove(0))
     }
 

@@ -176,9 +176,9 @@ impl<D: Disk> Store<D> {
         let inner = &*self.0;
         let shards = inner.shards.borrow();
         let pinning_shard = inner.wal.get().and_then(|wal| {
-            let is_long =
+            let is_nearly_full =
                 wal.live_bytes() > wal.live_bytes_max() / WAL_SNAPSHOT_FRACTION.1 * WAL_SNAPSHOT_FRACTION.0;
-            wal.oldest_unsnapshotted().filter(|_| is_long)
+            wal.oldest_unsnapshotted().filter(|_| is_nearly_full)
         });
         if let Some(shard) = pinning_shard.and_then(|(shard, _)| shards.get(&shard)) {
             return Some(shard.clone());
@@ -394,7 +394,7 @@ impl<D: Disk> Store<D> {
         let files = &file_set.files[plan.start..plan.start + plan.count];
         let inputs: Vec<u64> = files.iter().map(|file| file.entry.id).collect();
         let omitted_versions = self.omittable_versions(shard, file_set, plan);
-        let is_masked =
+        let needs_rewrite =
             inputs.iter().any(|id| file_set.tombstones.iter().any(|tombstone| tombstone.masks_file(*id)))
                 || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
         let temperature = match plan.level {
@@ -402,7 +402,7 @@ impl<D: Disk> Store<D> {
             _ => Temperature::Hot,
         };
         let mut manifest = (*file_set.manifest).clone();
-        if let ([file], false) = (files, is_masked)
+        if let ([file], false) = (files, needs_rewrite)
             && (temperature == Temperature::Hot || file.reader().await?.meta().is_cold)
         {
             // A single file that needs no rewriting only changes its level.

@@ -45,11 +45,11 @@ impl Drop for CapacityWaiter<'_> {
 
 /// Returns the lowest version in a commit group.
 fn version_min(group: &[PendingCommit]) -> Option<Version> {
-    let work_version = |work: &CommitOperation| match work {
+    let operation_version = |work: &CommitOperation| match work {
         CommitOperation::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
         CommitOperation::Delete { tombstone, .. } => tombstone.predicate.before,
     };
-    group.iter().filter_map(|pending| work_version(&pending.work)).min()
+    group.iter().filter_map(|pending| operation_version(&pending.work)).min()
 }
 
 impl<D: Disk> Store<D> {
@@ -263,7 +263,7 @@ impl<D: Disk> Store<D> {
     async fn apply(&self, pending: PendingCommit, sequence: u64, is_last: bool) {
         let inner = &*self.0;
         let wal_id = inner.options.wal_id;
-        let (mut rows_rejected, mut is_first_of_shard, mut backlog_error) = (0, false, None);
+        let (mut rows_rejected, mut is_shard_newly_dirty, mut backlog_error) = (0, false, None);
         match pending.work {
             CommitOperation::Write { writes } => {
                 let is_deferred = self.should_defer_writes();
@@ -276,7 +276,7 @@ impl<D: Disk> Store<D> {
                         continue;
                     }
                     let shard = inner.shards.borrow().get(&write.shard).cloned();
-                    is_first_of_shard |= shard.is_none_or(|shard| !shard.needs_snapshot());
+                    is_shard_newly_dirty |= shard.is_none_or(|shard| !shard.needs_snapshot());
                     rows_rejected += self.apply_write(write, sequence).dropped;
                 }
             }
@@ -287,7 +287,7 @@ impl<D: Disk> Store<D> {
                         continue;
                     }
                     let shard = self.shard(shard);
-                    is_first_of_shard |= !shard.needs_snapshot();
+                    is_shard_newly_dirty |= !shard.needs_snapshot();
                     shard.record_delete(wal_id, sequence, tombstone.predicate.before);
                     self.delete_from_cache(&shard, &tombstone).await;
                 }
@@ -308,7 +308,7 @@ impl<D: Disk> Store<D> {
             (None, _) => Err(Error::Full { what: "the shard cache".into() }),
         });
         // The background task may be in a long idle sleep, and it now has work to schedule.
-        if is_first_of_shard || rows_rejected > 0 || self.is_snapshot_due() {
+        if is_shard_newly_dirty || rows_rejected > 0 || self.is_snapshot_due() {
             inner.background_signal.raise();
         }
         // Applying a batch can take a millisecond, so let other tasks run.

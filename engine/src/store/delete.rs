@@ -207,8 +207,8 @@ impl<D: Disk> Store<D> {
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         // Record the tombstone even if it masks no file, so that late writes are checked against it.
         let is_recorded = file_set.tombstones.iter().any(|tombstone| tombstone.predicate == *predicate);
-        let is_new = predicate.before.is_some() && self.has_peers() && !is_recorded;
-        if files.is_empty() && !is_new {
+        let must_record = predicate.before.is_some() && self.has_peers() && !is_recorded;
+        if files.is_empty() && !must_record {
             // If an earlier attempt at this delete failed to write the manifest, the retry must write it.
             return Ok(shard.is_manifest_dirty().then(|| (file_set.clone(), file_set)));
         }

@@ -43,12 +43,12 @@ impl<D: Disk> Store<D> {
     /// The initial value comes from [`StoreOptions`](super::StoreOptions).
     pub fn set_watermark(&self, watermark: u64) {
         let inner = &*self.0;
-        let before = inner.watermark.replace(watermark);
+        let previous = inner.watermark.replace(watermark);
         let mut needs_planning = false;
         for shard in inner.shards.borrow().values() {
             shard.has_peers.set(self.has_peers());
             let Some(file_set) = shard.loaded_files() else { continue };
-            let is_newly_below_watermark = |version: Version| (before..watermark).contains(&version.0);
+            let is_newly_below_watermark = |version: Version| (previous..watermark).contains(&version.0);
             let files = file_set.manifest.files.iter().filter_map(|file| file.versions);
             let deletes = file_set.manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
             if files.map(|(_, max)| max).chain(deletes).any(is_newly_below_watermark) {

@@ -11,18 +11,18 @@ use std::sync::LazyLock;
 static SEEDS: LazyLock<[RandomState; 2]> = LazyLock::new(Default::default);
 
 /// Maximum number of fingerprints cached per file.
-const CACHED_SETS_MAX: usize = 16;
+const CACHED_FINGERPRINTS_MAX: usize = 16;
 
 /// A fingerprint of one measurement's series, which are contiguous in the file.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct KeySet {
+pub(crate) struct SeriesFingerprint {
     digest: [u64; 2],
     /// Position of the first series.
-    pub first: u32,
+    pub first_position: u32,
     count: u32,
 }
 
-impl KeySet {
+impl SeriesFingerprint {
     /// Returns whether both fingerprints describe the same series in the same order.
     pub(crate) fn equals(&self, other: &Self) -> bool {
         self.count == other.count && self.digest == other.digest
@@ -30,20 +30,20 @@ impl KeySet {
 }
 
 /// Builds a [`SeriesFingerprint`] from all series of a measurement, in order.
-pub(crate) struct KeySetBuilder {
+pub(crate) struct FingerprintBuilder {
     hashers: [DefaultHasher; 2],
     first: u32,
     count: u32,
     has_gap: bool,
 }
 
-impl Default for KeySetBuilder {
+impl Default for FingerprintBuilder {
     fn default() -> Self {
         Self { hashers: SEEDS.each_ref().map(BuildHasher::build_hasher), first: 0, count: 0, has_gap: false }
     }
 }
 
-impl KeySetBuilder {
+impl FingerprintBuilder {
     pub(crate) fn add(&mut self, position: u32, key: &[u8]) {
         if self.count == 0 {
             self.first = position;
@@ -55,11 +55,11 @@ impl KeySetBuilder {
 
     /// Returns `None` if there are no series or they are not contiguous. For example, the key of measurement
     /// `m!` sorts between the keys `m` and `m,a=1`.
-    pub(crate) fn finish(self) -> Option<KeySet> {
+    pub(crate) fn finish(self) -> Option<SeriesFingerprint> {
         let Self { hashers, first, count, has_gap } = self;
-        (count > 0 && !has_gap).then(|| KeySet {
+        (count > 0 && !has_gap).then(|| SeriesFingerprint {
             digest: hashers.map(|hasher| hasher.finish()),
-            first,
+            first_position: first,
             count,
         })
     }
@@ -67,17 +67,19 @@ impl KeySetBuilder {
 
 /// The cached fingerprints of a file, by measurement.
 #[derive(Default)]
-pub(super) struct KeySets(RefCell<Vec<(Vec<u8>, KeySet)>>);
+pub(super) struct FingerprintCache(RefCell<Vec<(Vec<u8>, SeriesFingerprint)>>);
 
-impl KeySets {
-    pub(crate) fn get(&self, measurement: &[u8]) -> Option<KeySet> {
-        self.0.borrow().iter().find(|(name, _)| name == measurement).map(|(_, set)| *set)
+impl FingerprintCache {
+    pub(crate) fn get(&self, measurement: &[u8]) -> Option<SeriesFingerprint> {
+        self.0.borrow().iter().find(|(name, _)| name == measurement).map(|(_, fingerprint)| *fingerprint)
     }
 
-    pub(crate) fn insert(&self, measurement: &[u8], set: KeySet) {
-        let mut sets = self.0.borrow_mut();
-        if sets.len() < CACHED_SETS_MAX && !sets.iter().any(|(name, _)| name == measurement) {
-            sets.push((measurement.to_vec(), set));
+    pub(crate) fn insert(&self, measurement: &[u8], fingerprint: SeriesFingerprint) {
+        let mut fingerprints = self.0.borrow_mut();
+        if fingerprints.len() < CACHED_FINGERPRINTS_MAX
+            && !fingerprints.iter().any(|(name, _)| name == measurement)
+        {
+            fingerprints.push((measurement.to_vec(), fingerprint));
         }
     }
 }
@@ -86,29 +88,29 @@ impl KeySets {
 mod tests {
     use super::*;
 
-    fn set(first: u32, keys: &[&str]) -> KeySet {
-        let mut builder = KeySetBuilder::default();
+    fn fingerprint(first: u32, keys: &[&str]) -> SeriesFingerprint {
+        let mut builder = FingerprintBuilder::default();
         (first..).zip(keys).for_each(|(position, key)| builder.add(position, key.as_bytes()));
         builder.finish().expect("series positions are not contiguous")
     }
 
     #[test]
     fn equality_depends_on_keys_not_positions() {
-        assert!(set(0, &["m,a=1", "m,a=2"]).equals(&set(7, &["m,a=1", "m,a=2"])));
-        assert!(!set(0, &["m,a=1", "m,a=2"]).equals(&set(0, &["m,a=1", "m,a=3"])));
-        assert!(!set(0, &["m,a=1", "m,a=2"]).equals(&set(0, &["m,a=1"])));
+        assert!(fingerprint(0, &["m,a=1", "m,a=2"]).equals(&fingerprint(7, &["m,a=1", "m,a=2"])));
+        assert!(!fingerprint(0, &["m,a=1", "m,a=2"]).equals(&fingerprint(0, &["m,a=1", "m,a=3"])));
+        assert!(!fingerprint(0, &["m,a=1", "m,a=2"]).equals(&fingerprint(0, &["m,a=1"])));
         assert!(
-            !set(0, &["m,a=12", "m,a=3"]).equals(&set(0, &["m,a=1", "2m,a=3"])),
+            !fingerprint(0, &["m,a=12", "m,a=3"]).equals(&fingerprint(0, &["m,a=1", "2m,a=3"])),
             "key boundaries must affect the fingerprint"
         );
     }
 
     #[test]
-    fn non_contiguous_series_have_no_key_set() {
-        let mut builder = KeySetBuilder::default();
+    fn non_contiguous_series_have_no_fingerprint() {
+        let mut builder = FingerprintBuilder::default();
         builder.add(0, b"m");
         builder.add(2, b"m,a=1");
         assert!(builder.finish().is_none());
-        assert!(KeySetBuilder::default().finish().is_none());
+        assert!(FingerprintBuilder::default().finish().is_none());
     }
 }

@@ -74,7 +74,7 @@ pub use block::BlockRows;
 pub use block_cache::BlockCache;
 pub use footer::FileMeta;
 pub use index::BlockEntry;
-pub(crate) use key_set::{KeySet, KeySetBuilder};
+pub(crate) use key_set::{FingerprintBuilder, SeriesFingerprint};
 pub use reader::{
     ColumnSelection, ColumnSummary, LazyBlockList, SeriesCursor, SeriesEntry, TagValues, TsmReader,
 };

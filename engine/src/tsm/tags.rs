@@ -236,7 +236,7 @@ impl TagBuilder {
     /// Returns the pages in key order, each with its directory entry. The caller fills in the offset and
     /// checksum.
     pub(crate) fn into_pages(self) -> impl Iterator<Item = (Vec<u8>, TagPageEntry)> {
-        let mut entries = Entries { columns: Columns::new(self.columns), ..Entries::default() };
+        let mut entries = Entries { tag_keys: RemainingTagKeys::new(self.columns), ..Entries::default() };
         let mut has_entry = entries.next();
         std::iter::from_fn(move || {
             if !has_entry {
@@ -260,7 +260,7 @@ impl TagBuilder {
 /// A cursor over all keys and posting lists of a builder, in key order.
 #[derive(Default)]
 struct Entries {
-    columns: Columns,
+    tag_keys: RemainingTagKeys,
     current: Option<ValueCursor>,
     prefix: [u8; KEY_PREFIX_BYTES],
     /// The current key and its encoded posting list.
@@ -271,11 +271,11 @@ struct Entries {
 
 /// The builder's remaining tag keys, in order.
 #[derive(Default)]
-struct Columns {
+struct RemainingTagKeys {
     rest: std::vec::IntoIter<(u32, Option<u16>, ValuePostings)>,
 }
 
-impl Columns {
+impl RemainingTagKeys {
     fn new(columns: Vec<Vec<ValuePostings>>) -> Self {
         let tag_keys: Vec<_> = columns
             .into_iter()
@@ -326,7 +326,7 @@ impl Entries {
     fn next(&mut self) -> bool {
         loop {
             let Some(current) = &mut self.current else {
-                let Some((measurement, tag_key, values)) = self.columns.rest.next() else { return false };
+                let Some((measurement, tag_key, values)) = self.tag_keys.rest.next() else { return false };
                 self.prefix = key_prefix(measurement, tag_key);
                 self.current = Some(ValueCursor::new(values));
                 continue;

@@ -84,14 +84,14 @@ const ENCODE_COST_NS: u64 = 12;
 /// Adds blocks and index pages to the block cache as they are written.
 struct WriteThrough {
     cache: Rc<BlockCache>,
-    file: u64,
+    cache_file_id: u64,
     path: String,
     is_finished: bool,
 }
 
 impl WriteThrough {
     fn cache_page(&self, bytes: &[u8], offset: u64) {
-        self.cache.put_written(self.file, offset, || {
+        self.cache.put_written(self.cache_file_id, offset, || {
             let page = IndexPage::new(bytes.to_vec(), offset).ok()?;
             // A page with only inline blocks holds the data of many short series, which would crowd out other
             // entries, so it is not cached.
@@ -163,8 +163,12 @@ impl<D: Disk> TsmWriter<D> {
     /// anything is written.
     pub(crate) fn with_cache(mut self, cache: &Rc<BlockCache>) -> Self {
         let file = cache.begin_file(&self.path);
-        self.write_through =
-            Some(WriteThrough { cache: cache.clone(), file, path: self.path.clone(), is_finished: false });
+        self.write_through = Some(WriteThrough {
+            cache: cache.clone(),
+            cache_file_id: file,
+            path: self.path.clone(),
+            is_finished: false,
+        });
         self
     }
 
@@ -339,7 +343,7 @@ impl<D: Disk> TsmWriter<D> {
         if !extent.is_inline {
             if let Some(write_through) = &self.write_through {
                 let block = || Some(CacheEntry::Block(BlockBytes::verified(&encoder.data)));
-                write_through.cache.put_written(write_through.file, offset, block);
+                write_through.cache.put_written(write_through.cache_file_id, offset, block);
             }
             self.append(&encoder.data).await?;
         }

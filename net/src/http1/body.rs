@@ -128,15 +128,15 @@ impl RequestBody {
         let result = match encoding {
             Encoding::Identity => self.copy_into(&mut buffer).await,
             Encoding::Gzip => {
-                let mut inflate = MultiGzDecoder::new(buffer);
-                let result = self.inflate_into(&mut inflate).await;
+                let mut decoder = MultiGzDecoder::new(buffer);
+                let result = self.inflate_into(&mut decoder).await;
                 let finished = match result {
                     Ok(is_empty) if is_empty => Ok(()),
-                    Ok(_) => inflate.try_finish().map_err(|error| gzip_error(inflate.get_mut(), error)),
+                    Ok(_) => decoder.try_finish().map_err(|error| gzip_error(decoder.get_mut(), error)),
                     Err(error) => Err(error),
                 };
                 // The buffer is complete only if `finished` is `Ok`.
-                buffer = std::mem::replace(inflate.get_mut(), Buffer::placeholder());
+                buffer = std::mem::replace(decoder.get_mut(), Buffer::placeholder());
                 finished
             }
         };
@@ -170,12 +170,12 @@ impl RequestBody {
     }
 
     /// Decompresses the body into the decoder's buffer. Returns whether the body was empty.
-    async fn inflate_into(&mut self, inflate: &mut MultiGzDecoder<Buffer>) -> Result<bool> {
+    async fn inflate_into(&mut self, decoder: &mut MultiGzDecoder<Buffer>) -> Result<bool> {
         let mut is_empty = true;
         while let Some(data) = self.frame().await? {
             for chunk in data.chunks(INFLATE_STEP_BYTES) {
                 is_empty = false;
-                inflate.write_all(chunk).map_err(|error| gzip_error(inflate.get_mut(), error))?;
+                decoder.write_all(chunk).map_err(|error| gzip_error(decoder.get_mut(), error))?;
                 // Decompression is CPU-bound, so yield to the core's other tasks.
                 futures_lite::future::yield_now().await;
             }

@@ -185,7 +185,7 @@ impl DisconnectDetector {
     }
 
     pub(crate) fn is_input_exhausted(&self) -> bool {
-        self.cancellable.get().is_some_and(|watch| matches!(watch.input, InputState::Exhausted { .. }))
+        self.cancellable.get().is_some_and(|request| matches!(request.input, InputState::Exhausted { .. }))
     }
 
     fn set_input(&self, input: InputState) {

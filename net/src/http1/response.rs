@@ -120,12 +120,12 @@ impl Body for ResponseBody {
 struct Gzip {
     chunks: Chunks,
     encoder: Option<GzEncoder<Vec<u8>>>,
-    flushes: bool,
+    flush_each_chunk: bool,
 }
 
 impl Gzip {
-    fn new(chunks: Chunks, flushes: bool) -> Self {
-        Self { chunks, encoder: Some(GzEncoder::new(Vec::new(), Compression::fast())), flushes }
+    fn new(chunks: Chunks, flush_each_chunk: bool) -> Self {
+        Self { chunks, encoder: Some(GzEncoder::new(Vec::new(), Compression::fast())), flush_each_chunk }
     }
 }
 
@@ -139,7 +139,7 @@ impl Stream for Gzip {
             match ready!(this.chunks.as_mut().poll_next(cx)) {
                 Some(Ok(chunk)) => {
                     encoder.write_all(&chunk)?;
-                    if this.flushes {
+                    if this.flush_each_chunk {
                         encoder.flush()?;
                     }
                     let compressed = std::mem::take(encoder.get_mut());

@@ -15,8 +15,8 @@ use crate::socket::sim::{Faults, pair};
 async fn echo(pool: Pool, bytes_max: u64, request: Request<RequestBody>) -> Response<ResponseBody> {
     let (head, body) = request.into_parts();
     let collected = async {
-        let first = RequestBody::initial_reservation(&head.headers, bytes_max)?;
-        let reservation = pool.reserve(first).await?;
+        let initial_bytes = RequestBody::initial_reservation(&head.headers, bytes_max)?;
+        let reservation = pool.reserve(initial_bytes).await?;
         body.collect(Encoding::from_headers(&head.headers), bytes_max, reservation).await
     };
     match collected.await {

@@ -141,7 +141,7 @@ impl ServerState {
         let deadline_ms = (argument > 0).then(|| self.now_ms + u64::from(argument));
         let response_window = ResponseWindow::new(window);
         let (chunks, sent, end, is_scheduled, is_canceled) = Default::default();
-        let state = Call {
+        let call = Call {
             size,
             remaining,
             deadline_ms,
@@ -152,7 +152,7 @@ impl ServerState {
             is_scheduled,
             is_canceled,
         };
-        self.calls.insert(stream, state);
+        self.calls.insert(stream, call);
         self.payload_offset = CALL_HEAD_BYTES;
         Ok(ServerEvent::Call { stream, method, size })
     }
@@ -174,7 +174,7 @@ impl ServerState {
 
     /// Returns whether the stream has response chunks waiting to be sent. The handler must then wait before
     /// it queues another.
-    pub(crate) fn is_full(&self, stream: u32) -> bool {
+    pub(crate) fn has_queued_chunks(&self, stream: u32) -> bool {
         self.calls.get(&stream).is_some_and(|call| !call.chunks.is_empty())
     }
 

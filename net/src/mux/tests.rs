@@ -42,8 +42,8 @@ fn response_lengths(method: u16) -> Vec<usize> {
 /// The client's record of an open call.
 struct ClientCall {
     method: u16,
-    chunks: Vec<usize>,
-    chunk: Vec<u8>,
+    chunk_lengths: Vec<usize>,
+    partial_chunk: Vec<u8>,
 }
 
 /// The server's record of an open call.
@@ -101,8 +101,10 @@ impl Pair {
             window: RESPONSE_WINDOW,
         };
         let stream = self.client.start_call(request).unwrap();
-        self.client_calls
-            .insert(stream, ClientCall { method: self.started_calls, chunks: Vec::new(), chunk: Vec::new() });
+        self.client_calls.insert(
+            stream,
+            ClientCall { method: self.started_calls, chunk_lengths: Vec::new(), partial_chunk: Vec::new() },
+        );
     }
 
     fn cancel_oldest(&mut self) {
@@ -116,10 +118,10 @@ impl Pair {
     /// Delivers a random number of bytes to the server and handles its events.
     fn deliver_requests(&mut self) -> Result<(), CloseReason> {
         self.client.write_frames(self.now_ms);
-        let space = self.server.wire.read_buffer();
-        assert!(space.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX), "read buffer exceeds two frames");
-        let count = self.random.below(200_000).min(space.len()).min(self.client.wire.unsent().len());
-        space[..count].copy_from_slice(&self.client.wire.unsent()[..count]);
+        let buffer = self.server.wire.read_buffer();
+        assert!(buffer.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX), "read buffer exceeds two frames");
+        let count = self.random.below(200_000).min(buffer.len()).min(self.client.wire.unsent().len());
+        buffer[..count].copy_from_slice(&self.client.wire.unsent()[..count]);
         self.client.wire.mark_sent(count);
         self.server.wire.mark_received(count, self.now_ms);
         while let Some(event) = self.server.next_event()? {
@@ -176,7 +178,7 @@ impl Pair {
         let mut ready: Vec<u32> = ready.collect();
         ready.sort_unstable();
         for stream in ready {
-            if self.server.is_full(stream) || self.random.below(3) == 0 {
+            if self.server.has_queued_chunks(stream) || self.random.below(3) == 0 {
                 continue;
             }
             match self.server_calls.get_mut(&stream).unwrap().chunks.pop_front() {
@@ -193,13 +195,13 @@ impl Pair {
     fn deliver_responses(&mut self) -> Result<(), CloseReason> {
         self.server.write_frames(self.now_ms);
         self.server.take_drained();
-        let space = self.client.wire.read_buffer();
-        let count = self.random.below(200_000).min(space.len()).min(self.server.wire.unsent().len());
-        space[..count].copy_from_slice(&self.server.wire.unsent()[..count]);
+        let buffer = self.client.wire.read_buffer();
+        let count = self.random.below(200_000).min(buffer.len()).min(self.server.wire.unsent().len());
+        buffer[..count].copy_from_slice(&self.server.wire.unsent()[..count]);
         if let Some(bit) = self.flipped_bit
             && (self.delivered_bytes..self.delivered_bytes + count).contains(&(bit / 8))
         {
-            space[bit / 8 - self.delivered_bytes] ^= 1 << (bit % 8);
+            buffer[bit / 8 - self.delivered_bytes] ^= 1 << (bit % 8);
         }
         self.delivered_bytes += count;
         self.server.wire.mark_sent(count);
@@ -208,20 +210,20 @@ impl Pair {
             match event {
                 ClientEvent::Response { stream, ends_chunk, is_last } => {
                     let client_call = self.client_calls.get_mut(&stream).unwrap();
-                    client_call.chunk.extend_from_slice(self.client.payload());
-                    if ends_chunk && !client_call.chunk.is_empty() {
+                    client_call.partial_chunk.extend_from_slice(self.client.payload());
+                    if ends_chunk && !client_call.partial_chunk.is_empty() {
                         let expected = content(
                             client_call.method,
-                            client_call.chunks.len() + 1,
-                            client_call.chunk.len(),
+                            client_call.chunk_lengths.len() + 1,
+                            client_call.partial_chunk.len(),
                         );
-                        assert!(client_call.chunk == expected, "chunk bytes differ from those sent");
-                        client_call.chunks.push(client_call.chunk.len());
-                        client_call.chunk.clear();
+                        assert!(client_call.partial_chunk == expected, "chunk bytes differ from those sent");
+                        client_call.chunk_lengths.push(client_call.partial_chunk.len());
+                        client_call.partial_chunk.clear();
                     }
                     if is_last {
                         assert_eq!(
-                            client_call.chunks,
+                            client_call.chunk_lengths,
                             response_lengths(client_call.method),
                             "response has the wrong chunks"
                         );

@@ -85,7 +85,7 @@ impl ConnectionSide for ClientSide {
                 ClientEvent::Response { stream, ends_chunk, is_last } => {
                     self.on_data(stream, ends_chunk, is_last)
                 }
-                ClientEvent::Reset { stream, code } => self.close(stream, Err(code.into())),
+                ClientEvent::Reset { stream, code } => self.end_response(stream, Err(code.into())),
                 ClientEvent::GoAway(reason) => {
                     self.close_reason.get_or_insert_with(|| reason.to_string());
                     self.mux.wire.go_away(CloseReason::GoingAway);
@@ -137,7 +137,7 @@ impl ClientSide {
         if response.partial.len() > CHUNK_BYTES_MAX {
             let too_long = format!("response exceeds the limit of {CHUNK_BYTES_MAX} bytes");
             self.mux.cancel(stream);
-            return self.close(stream, Err(RequestError::Unknown(too_long)));
+            return self.end_response(stream, Err(RequestError::Unknown(too_long)));
         }
         if ends_chunk && !response.is_unary && !response.partial.is_empty() {
             let chunk = std::mem::take(&mut response.partial);
@@ -145,13 +145,13 @@ impl ClientSide {
             response.wake();
         }
         if is_last {
-            self.close(stream, Ok(()));
+            self.end_response(stream, Ok(()));
         } else {
             self.mux.grant_credit(stream, response.window());
         }
     }
 
-    fn close(&mut self, stream: u32, outcome: Result<(), RequestError>) {
+    fn end_response(&mut self, stream: u32, outcome: Result<(), RequestError>) {
         if let Some(response) = self.responses.get_mut(&stream) {
             response.outcome = Some(outcome);
             response.wake();

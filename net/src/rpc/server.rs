@@ -248,7 +248,7 @@ impl ChunkSender {
     pub async fn send(&self, chunk: Vec<u8>) -> bool {
         let is_ready = poll_fn(|cx| {
             self.shared.with(|side| match side.handlers.get_mut(&self.stream) {
-                Some(handler) if !handler.is_canceled => match side.mux.is_full(self.stream) {
+                Some(handler) if !handler.is_canceled => match side.mux.has_queued_chunks(self.stream) {
                     true => handler.wait(cx),
                     false => Poll::Ready(true),
                 },

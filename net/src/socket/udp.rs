@@ -23,7 +23,7 @@ const CONTROL_WORDS: usize = 8;
 pub struct Datagrams {
     bytes: Vec<u8>,
     /// The length and sender of each datagram.
-    lengths: Vec<(usize, Peer)>,
+    entries: Vec<(usize, Peer)>,
     dropped: u32,
 }
 
@@ -31,7 +31,7 @@ impl Default for Datagrams {
     fn default() -> Self {
         Self {
             bytes: vec![0; DATAGRAMS_MAX * DATAGRAM_BYTES_MAX],
-            lengths: Vec::with_capacity(DATAGRAMS_MAX),
+            entries: Vec::with_capacity(DATAGRAMS_MAX),
             dropped: 0,
         }
     }
@@ -41,12 +41,12 @@ impl Datagrams {
     /// Returns the datagrams and their senders in order of arrival.
     pub fn iter(&self) -> impl Iterator<Item = (Peer, &[u8])> {
         let slots = self.bytes.chunks_exact(DATAGRAM_BYTES_MAX);
-        slots.zip(&self.lengths).map(|(bytes, &(length, from))| (from, &bytes[..length]))
+        slots.zip(&self.entries).map(|(bytes, &(length, from))| (from, &bytes[..length]))
     }
 
     #[cfg(test)]
     pub(crate) fn is_empty(&self) -> bool {
-        self.lengths.is_empty()
+        self.entries.is_empty()
     }
 
     /// Returns the kernel's last reported count of drops on this socket. The count wraps around.
@@ -56,7 +56,7 @@ impl Datagrams {
 
     /// Receives a batch of queued datagrams without waiting.
     pub(crate) fn receive(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
-        self.lengths.clear();
+        self.entries.clear();
         let mut vectors: Vec<libc::iovec> = self
             .bytes
             .chunks_exact_mut(DATAGRAM_BYTES_MAX)
@@ -100,7 +100,7 @@ impl Datagrams {
             // SAFETY: the kernel wrote an address of this length, within the buffer's size.
             let address = unsafe { SockAddr::new(address, message.msg_hdr.msg_namelen) };
             let from = address.as_socket().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.ip());
-            self.lengths.push(((message.msg_len as usize).min(DATAGRAM_BYTES_MAX), Peer::Udp(from)));
+            self.entries.push(((message.msg_len as usize).min(DATAGRAM_BYTES_MAX), Peer::Udp(from)));
             if let Some(dropped) = overflow_count(&message.msg_hdr) {
                 self.dropped = dropped;
             }

@@ -104,7 +104,7 @@ impl Query {
         let client = self.0.client().clone();
         let (request, queued_at) = (Request::new(client.connections()), Instant::now());
         let begin = move |lease: &Lease| {
-            let client = connect(client, lease, queued_at)?;
+            let client = client_for_lease(client, lease, queued_at)?;
             self.0.with_client(client).series().inspect_err(|_| lease.release())
         };
         let parts = request.spawn(queued_at, begin)?.join().await?;
@@ -251,7 +251,7 @@ async fn send<T: Send + 'static>(
 ) -> Result<T, Error> {
     let (request, client) = (Request::new(client.connections()), client.clone());
     let task = request.spawn(start, move |lease| {
-        let result = call(connect(client, lease, start)?);
+        let result = call(client_for_lease(client, lease, start)?);
         lease.release();
         result
     })?;
@@ -259,7 +259,7 @@ async fn send<T: Send + 'static>(
 }
 
 /// Returns a blocking client that uses the connection of `lease`, for a request that was due at `start`.
-fn connect(client: crate::Client, lease: &Lease, start: Instant) -> Result<crate::Client, Error> {
+fn client_for_lease(client: crate::Client, lease: &Lease, start: Instant) -> Result<crate::Client, Error> {
     if start.elapsed() > client.request_timeout() {
         return Err(Error::unavailable("timed out waiting for the client's other requests to finish"));
     }

@@ -218,7 +218,7 @@ fn find_shard(meta: &ClusterMeta, gap: Gap) -> Option<&ShardInfo> {
 
 impl<D: Disk> HintQueues<D> {
     /// Summarizes this core's gaps for the replication status. See [`super::Hints::gaps`].
-    pub(super) fn gap_clocks(&self) -> GapTimestamps {
+    pub(super) fn gap_timestamps(&self) -> GapTimestamps {
         let (inner, mut summary) = (&*self.0, GapTimestamps::default());
         let (recorded, now_ns) = (inner.gaps.recorded.borrow(), inner.context.runtime.monotonic_ns());
         inner.gaps.recently_reported.borrow_mut().retain(|(.., until_ns)| *until_ns > now_ns);

@@ -394,7 +394,7 @@ impl<D: Disk> Hints for HintQueues<D> {
     }
 
     fn gaps(&self) -> GapTimestamps {
-        self.gap_clocks()
+        self.gap_timestamps()
     }
 
     fn statistics(&self) -> Vec<TaggedStats> {

@@ -204,17 +204,21 @@ impl<D: Disk> HintQueues<D> {
     /// Replays one group of hints. Rejected hints move to the end of the queue, and oversized ones to their
     /// own queue.
     async fn send_hints(&self, queue: &Queue<D>, hints: Vec<Hint>, bytes: u64) -> Result<ReplayOutcome> {
-        let Some(left) = self.deliver(queue, &hints, bytes).await? else {
+        let Some(undelivered) = self.deliver(queue, &hints, bytes).await? else {
             return Ok(ReplayOutcome::NoResponse);
         };
-        for hint in left.too_large {
-            self.set_aside(queue, hint).await?;
+        for hint in undelivered.too_large {
+            self.move_to_oversized_queue(queue, hint).await?;
         }
-        if left.rejected.is_empty() {
+        if undelivered.rejected.is_empty() {
             return Ok(ReplayOutcome::Accepted);
         }
-        self.enqueue(queue.node, &left.rejected).await?;
-        Ok(if left.rejected.len() == left.sent { ReplayOutcome::Rejected } else { ReplayOutcome::Accepted })
+        self.enqueue(queue.node, &undelivered.rejected).await?;
+        Ok(if undelivered.rejected.len() == undelivered.sent {
+            ReplayOutcome::Rejected
+        } else {
+            ReplayOutcome::Accepted
+        })
     }
 
     /// Sends hints to the queue's node, or queues them for the current owners of their shards. Returns those
@@ -244,9 +248,10 @@ impl<D: Disk> HintQueues<D> {
                 self.enqueue(owner.node, &[hint.entry()]).await?;
             }
         }
-        let mut left = Undelivered { sent: to_send.len(), rejected: Vec::new(), too_large: Vec::new() };
+        let mut undelivered =
+            Undelivered { sent: to_send.len(), rejected: Vec::new(), too_large: Vec::new() };
         if to_send.is_empty() {
-            return Ok(Some(left));
+            return Ok(Some(undelivered));
         }
         let Ok(results) = self.write_to(queue, queue.node, &to_send).await else { return Ok(None) };
         for ((hint, _), result) in to_send.into_iter().zip(results) {
@@ -255,11 +260,11 @@ impl<D: Disk> HintQueues<D> {
                     add(&queue.counts.sent_points, hint.batch.row_count() as u64)
                 }
                 ReplicaWriteResult::OwnersChanged(_) | ReplicaWriteResult::Rejected(_) => {
-                    left.rejected.push(hint.entry())
+                    undelivered.rejected.push(hint.entry())
                 }
                 ReplicaWriteResult::TooLarge(_) => {
                     if !self.replace_with_gap(queue, hint).await? {
-                        left.too_large.push(hint);
+                        undelivered.too_large.push(hint);
                     }
                 }
             }
@@ -267,7 +272,7 @@ impl<D: Disk> HintQueues<D> {
         if let Some(pause) = (bytes * 1_000_000_000).checked_div(inner.limits.rate_bytes) {
             inner.context.runtime.sleep(Duration::from_nanos(pause)).await;
         }
-        Ok(Some(left))
+        Ok(Some(undelivered))
     }
 
     /// Sends `node` hints from `queue` with the epochs of their shards, in parts if necessary.
@@ -296,7 +301,7 @@ impl<D: Disk> HintQueues<D> {
     }
 
     /// Durably appends a hint from `queue` to the queue of oversized hints for the same node.
-    async fn set_aside(&self, queue: &Queue<D>, hint: &Hint) -> Result<()> {
+    async fn move_to_oversized_queue(&self, queue: &Queue<D>, hint: &Hint) -> Result<()> {
         let number = OVERSIZED_BASE + self.0.context.core.0 as u64;
         self.append(queue.node, number, encode_record(&[hint.entry()])).await
     }
@@ -343,12 +348,12 @@ impl<D: Disk> HintQueues<D> {
                     continue;
                 }
                 let bytes = hint.batch.as_bytes().len() as u64;
-                let Some(left) = self.deliver(queue, std::slice::from_ref(hint), bytes).await? else {
+                let Some(undelivered) = self.deliver(queue, std::slice::from_ref(hint), bytes).await? else {
                     return Ok(ReplayOutcome::Rejected);
                 };
-                rejected += left.rejected.len();
-                too_large += left.too_large.len();
-                if left.rejected.is_empty() && left.too_large.is_empty() {
+                rejected += undelivered.rejected.len();
+                too_large += undelivered.too_large.len();
+                if undelivered.rejected.is_empty() && undelivered.too_large.is_empty() {
                     delivered.insert((sequence, at));
                 }
             }

@@ -23,7 +23,7 @@ struct Cluster {
     /// Every call with a write of this shard exceeds the request pool.
     oversized_shard: Cell<u64>,
     /// The nodes whose pools are large enough for that shard.
-    large: RefCell<Vec<u64>>,
+    large_pool_nodes: RefCell<Vec<u64>>,
     /// The numbers of the accepted writes, per node, in arrival order.
     accepted: RefCell<BTreeMap<u64, Vec<u64>>>,
     /// The gaps reported to peers, with the affected node.
@@ -79,7 +79,8 @@ impl Nodes for MockNodes {
         _: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
         let is_oversized = |request: &ReplicaWrite| {
-            request.write.shard.0 == self.0.oversized_shard.get() && !self.0.large.borrow().contains(&node.0)
+            request.write.shard.0 == self.0.oversized_shard.get()
+                && !self.0.large_pool_nodes.borrow().contains(&node.0)
         };
         if method == RpcMethod::Write
             && decode_batches(&body).expect("malformed write").iter().any(is_oversized)
@@ -369,7 +370,7 @@ fn oversized_hint_is_kept_until_a_replica_stores_it() {
             assert_eq!(queues.oldest(), Some(vec![(NodeId(2), BASE_TIMESTAMP + 1)]));
             assert!(fixture.cluster.reported.borrow().is_empty());
             fixture.cluster.rejected_shard.set(0);
-            fixture.cluster.large.borrow_mut().push(replica);
+            fixture.cluster.large_pool_nodes.borrow_mut().push(replica);
             fixture.runtime.sleep(Duration::from_secs(10)).await;
             assert_eq!(fixture.cluster.accepted_by(replica).last(), Some(&1));
             assert_eq!(fixture.cluster.reported.borrow().len(), usize::from(replica == 1));
@@ -466,9 +467,9 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
         fixture.cluster.received_until.set(BASE_TIMESTAMP + 10);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.fetched.take(), [(2, 5, 9), (2, 7, 9)]);
-        let clocks = Hints::gaps(&queues);
+        let gap_timestamps = Hints::gaps(&queues);
         assert_eq!(
-            (clocks.since, clocks.versions_from),
+            (gap_timestamps.since, gap_timestamps.versions_from),
             (vec![], Some(BASE_TIMESTAMP + 5)),
             "the node is as current as all reachable replicas"
         );

@@ -93,14 +93,8 @@ pub(super) async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(Repli
             None => pending,
         });
     }
-    let PendingReplication {
-        timestamp: clock,
-        replicated_until: settled,
-        oldest_pending,
-        received,
-        gaps,
-        is_busy,
-    } = total?;
+    let PendingReplication { timestamp: clock, replicated_until, oldest_pending, received, gaps, is_busy } =
+        total?;
     let progress = cores.cluster_progress();
     let woken = || progress.dormant.iter().filter(|(node, since)| received.get(node) >= Some(since));
     let status = ReplicationStatus {
@@ -108,7 +102,7 @@ pub(super) async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(Repli
         index: cores.view().current().index,
         clock,
         ceiling: cores.hlc_upper_bound(),
-        replicated_until: settled,
+        replicated_until,
         others_replicated_until: woken().map(|(_, since)| *since).fold(progress.replicated_until, u64::min),
         pending: oldest_pending.into_iter().collect(),
         lagging: progress.oldest_missing.iter().map(|(node, _)| *node).collect(),

@@ -152,7 +152,9 @@ impl<D: Disk> Server<D> {
             CoreRequest::RunContinuousQueries { database, name, time } => CoreReply::ContinuousQueriesRun(
                 self.services.run_continuous_queries(database, name, time).await,
             ),
-            CoreRequest::CountSenders(begin) => CoreReply::Senders(self.services.count_senders(begin)),
+            CoreRequest::CountSenders(is_enabled) => {
+                CoreReply::Senders(self.services.count_senders(is_enabled))
+            }
             CoreRequest::TaggedStats => CoreReply::Tagged(self.services.tagged_stats()),
             CoreRequest::StatementStats => CoreReply::Statements(self.services.statement_stats()),
             CoreRequest::WatchRejects(database) => {
@@ -281,11 +283,11 @@ impl<D: Disk> Server<D> {
 
     fn pending_replication(&self) -> Option<PendingReplication> {
         let (timestamp, oldest_pending) = (self.cores.version().0, self.cores.in_flight().oldest());
-        let settled = oldest_pending.values().copied().fold(timestamp, u64::min);
+        let replicated_until = oldest_pending.values().copied().fold(timestamp, u64::min);
         let (received, gaps) = (self.received.borrow().clone(), self.services.gaps());
         let mut pending = PendingReplication {
             timestamp,
-            replicated_until: settled,
+            replicated_until,
             oldest_pending,
             received,
             gaps,

@@ -42,7 +42,7 @@ pub trait NodeServices: 'static {
     /// Stores encoded batches as hints for all other owners of their shards. The hints are durable on
     /// success.
     fn hint_other_owners(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
-    fn count_senders(&self, begin: bool) -> Vec<SenderCount>;
+    fn count_senders(&self, is_enabled: bool) -> Vec<SenderCount>;
     fn tagged_stats(&self) -> Vec<TaggedStats>;
     fn statement_stats(&self) -> Vec<StatementStats>;
     fn history(&self, since_ms: i64) -> NodeHistory;

@@ -143,7 +143,7 @@ mod tests {
 
     const NOW_MS: i64 = 100_000;
 
-    fn described(text: &str) -> Description {
+    fn describe_text(text: &str) -> Description {
         describe(text, &Parameters::new(), NOW_MS * 1_000_000).expect("failed to parse the query")
     }
 
@@ -161,7 +161,7 @@ mod tests {
             ("SELECT \"into\" FROM m WHERE s = '; drop it'", Effect::Read),
             ("/* x */ EXPLAIN SELECT v FROM m", Effect::Read),
         ] {
-            assert_eq!(described(text).effect, expected, "{text}");
+            assert_eq!(describe_text(text).effect, expected, "{text}");
         }
     }
 
@@ -174,7 +174,7 @@ mod tests {
             ("CREATE SUBSCRIPTION s ON d.p DESTINATIONS ALL 'http://host:8086'", false),
             ("SELECT v FROM m WHERE s = 'wrong password'", false),
         ] {
-            assert_eq!(described(text).has_secret, expected, "{text}");
+            assert_eq!(describe_text(text).has_secret, expected, "{text}");
         }
     }
 
@@ -190,14 +190,14 @@ mod tests {
             ("SELECT v FROM m WHERE time >= '1970-01-02' tz('Asia/Tokyo')", Some(15 * 3_600_000), None),
             ("SELECT v FROM m WHERE time != 1s", None, None),
         ] {
-            let description = described(text);
+            let description = describe_text(text);
             assert_eq!((description.from, description.to), (from, to), "{text}");
         }
     }
 
     #[test]
     fn the_source_keeps_its_retention_policy() {
-        let source = described("SELECT v FROM (SELECT v FROM \"week\".\"a b\")").source;
+        let source = describe_text("SELECT v FROM (SELECT v FROM \"week\".\"a b\")").source;
         assert_eq!(source.as_deref(), Some("week.\"a b\""));
     }
 }

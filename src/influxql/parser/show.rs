@@ -15,7 +15,7 @@ impl Parser<'_> {
             Token::Field => {
                 let next = self.next();
                 match next.token {
-                    Token::Key => self.parse_key_cardinality(CardinalitySubject::FieldKey),
+                    Token::Key => self.parse_required_cardinality(CardinalitySubject::FieldKey),
                     Token::Keys => self.parse_show_field_keys(),
                     _ => Err(ParseError::expected(&next, &["KEY", "KEYS"])),
                 }
@@ -24,7 +24,7 @@ impl Parser<'_> {
                 self.expect(Token::For)?;
                 Ok(Statement::ShowGrants { user: self.parse_ident()? })
             }
-            Token::Measurement => self.parse_key_cardinality(CardinalitySubject::Measurement),
+            Token::Measurement => self.parse_required_cardinality(CardinalitySubject::Measurement),
             Token::Measurements => self.parse_show_measurements(),
             Token::Queries => Ok(Statement::ShowQueries),
             Token::Retention => {
@@ -43,7 +43,7 @@ impl Parser<'_> {
             Token::Tag => {
                 let next = self.next();
                 match next.token {
-                    Token::Key => self.parse_key_cardinality(CardinalitySubject::TagKey),
+                    Token::Key => self.parse_required_cardinality(CardinalitySubject::TagKey),
                     Token::Keys => self.parse_show_tag_keys(),
                     Token::Values => self.parse_show_tag_values(),
                     _ => Err(ParseError::expected(&next, &["KEY", "KEYS", "VALUES"])),
@@ -215,7 +215,7 @@ impl Parser<'_> {
     }
 
     /// Parses a required `[EXACT] CARDINALITY …`.
-    fn parse_key_cardinality(&mut self, subject: CardinalitySubject) -> Result<Statement> {
+    fn parse_required_cardinality(&mut self, subject: CardinalitySubject) -> Result<Statement> {
         let next = self.next();
         let exact = match next.token {
             Token::Exact => {

@@ -110,8 +110,8 @@ pub(crate) struct CollectdInput {
 impl CollectdInput {
     /// Receives datagrams until shutdown.
     pub(crate) async fn receive<S: DatagramSource>(&self, source: S) {
-        let (mut reader, mut datagrams) = (self.shutdown.reader(), Datagrams::default());
-        while let Some(received) = reader.next(source.receive_many(&mut datagrams)).await {
+        let (mut guard, mut datagrams) = (self.shutdown.guard(), Datagrams::default());
+        while let Some(received) = guard.run_until_shutdown(source.receive_many(&mut datagrams)).await {
             match received {
                 Ok(_) => {
                     for (from, datagram) in datagrams.iter() {

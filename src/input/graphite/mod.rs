@@ -74,9 +74,9 @@ impl GraphiteInput {
 
     async fn read(&self, stream: &mut BoxStream) -> io::Result<()> {
         let (from, mut bytes) = (stream.peer(), Vec::new());
-        let (mut reader, mut chunk) = (self.shutdown.reader(), vec![0; READ_BYTES]);
+        let (mut guard, mut chunk) = (self.shutdown.guard(), vec![0; READ_BYTES]);
         loop {
-            let count = reader.read(stream, &mut chunk).await?;
+            let count = guard.read(stream, &mut chunk).await?;
             if count == 0 {
                 self.handle_lines(from, &bytes).await;
                 return Ok(());
@@ -93,8 +93,8 @@ impl GraphiteInput {
 
     /// Receives datagrams until shutdown.
     pub(crate) async fn receive<S: DatagramSource>(&self, source: S) {
-        let (mut reader, mut datagrams) = (self.shutdown.reader(), Datagrams::default());
-        while let Some(received) = reader.next(source.receive_many(&mut datagrams)).await {
+        let (mut guard, mut datagrams) = (self.shutdown.guard(), Datagrams::default());
+        while let Some(received) = guard.run_until_shutdown(source.receive_many(&mut datagrams)).await {
             match received {
                 Ok(_) => {
                     for (from, datagram) in datagrams.iter() {

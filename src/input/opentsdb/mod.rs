@@ -22,7 +22,7 @@ use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
 use super::batch::{Batcher, add};
-use super::shutdown::{Reader, Shutdown};
+use super::shutdown::{Shutdown, ShutdownGuard};
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Writer};
 
@@ -91,12 +91,12 @@ impl fmt::Display for PutError {
 impl<B: Backend + 'static> OpenTsdbInput<B> {
     /// Serves a connection until it closes or the server shuts down.
     pub(crate) async fn serve(self: &Rc<Self>, mut stream: BoxStream) -> io::Result<()> {
-        let (mut reader, mut prefix) = (self.shutdown.reader(), vec![0; READ_BYTES]);
-        let count = reader.read(&mut stream, &mut prefix).await?;
+        let (mut guard, mut prefix) = (self.shutdown.guard(), vec![0; READ_BYTES]);
+        let count = guard.read(&mut stream, &mut prefix).await?;
         prefix.truncate(count);
         if is_http(&prefix) {
             // HTTP connections are drained with those of the main API.
-            drop(reader);
+            drop(guard);
             add(&self.counters.http_connections, 1);
             let stream: BoxStream = Box::new(Peeked::new(prefix, stream));
             let result = self.connections.serve(stream, |peer, request| {
@@ -108,7 +108,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         add(&self.counters.telnet_connections, 1);
         let open_connections = &self.counters.telnet_connections_open_now;
         open_connections.set(open_connections.get() + 1);
-        let result = self.serve_telnet(&mut stream, &mut reader, prefix).await;
+        let result = self.serve_telnet(&mut stream, &mut guard, prefix).await;
         open_connections.set(open_connections.get() - 1);
         result
     }
@@ -116,7 +116,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
     async fn serve_telnet(
         &self,
         stream: &mut BoxStream,
-        reader: &mut Reader<'_>,
+        guard: &mut ShutdownGuard<'_>,
         mut bytes: Vec<u8>,
     ) -> io::Result<()> {
         let (from, mut chunk) = (stream.peer(), vec![0; READ_BYTES]);
@@ -132,7 +132,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
                 add(&self.counters.telnet_read_errors, 1);
                 return Err(io::Error::other("opentsdb line exceeds the maximum length"));
             }
-            let count = reader.read(stream, &mut chunk).await?;
+            let count = guard.read(stream, &mut chunk).await?;
             if count == 0 {
                 self.handle_line(from, &bytes).await;
                 return Ok(());

@@ -117,12 +117,12 @@ impl<B: Backend> OpenTsdbInput<B> {
         mut put_result: PutResult,
     ) -> Result<PutResult, WriteError> {
         let request = self.batcher.settings.request(self.runtime.wall_ns());
-        let result = self.writer.write_points(&request, &points).await;
-        self.writer.rejects.record_points(&request, &result, points, || Senders::single("", from));
-        match result {
-            Ok(result) => put_result.stored = result.points,
-            Err(WriteError::Partial { reason, dropped, written: result }) => {
-                put_result.stored = result;
+        let written = self.writer.write_points(&request, &points).await;
+        self.writer.rejects.record_points(&request, &written, points, || Senders::single("", from));
+        match written {
+            Ok(written) => put_result.stored = written.points,
+            Err(WriteError::Partial { reason, dropped, written }) => {
+                put_result.stored = written;
                 put_result.record_failures(dropped, || json!({ "error": reason }));
             }
             Err(error) => return Err(error),

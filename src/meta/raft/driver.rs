@@ -390,10 +390,10 @@ impl<D: Disk> Driver<D> {
         }
         self.campaign_if_only_voter();
         let (term, is_leader, now_ns) = (self.raw_node.raft.term, self.is_leader(), self.now_ns());
-        let (leader, shared, raw) = (self.leader_node(), &self.shared, &mut self.raw_node);
+        let (leader, shared, raw_node) = (self.leader_node(), &self.shared, &mut self.raw_node);
         self.proposals.send(term, is_leader, now_ns, |bytes| match leader {
             // This fails if too many entries are uncommitted or a leadership transfer is in progress.
-            _ if is_leader => raw.propose(Vec::new(), bytes).is_ok(),
+            _ if is_leader => raw_node.propose(Vec::new(), bytes).is_ok(),
             None => false,
             Some(node) => {
                 let response = shared.transport.call(node, RaftRpc::Propose, bytes);
@@ -512,14 +512,14 @@ impl<D: Disk> Driver<D> {
     }
 
     fn decode_snapshot(&self, snapshot: &Snapshot) -> Result<SnapshotState> {
-        let meta = snapshot.get_metadata();
+        let snapshot_meta = snapshot.get_metadata();
         let state_machine =
             StateMachine::from_bytes(&snapshot.data).map_err(|malformed| unsupported_format(malformed.0))?;
         Ok(SnapshotState {
             member: self.shared.member,
-            index: meta.index,
-            term: meta.term,
-            members: meta.get_conf_state().clone(),
+            index: snapshot_meta.index,
+            term: snapshot_meta.term,
+            members: snapshot_meta.get_conf_state().clone(),
             state_machine,
         })
     }
@@ -581,9 +581,9 @@ impl<D: Disk> Driver<D> {
         if self.raw_node.store().is_snapshot_requested.take() {
             let state = self.snapshot_state();
             let mut snapshot = Snapshot::default();
-            let meta = snapshot.mut_metadata();
-            (meta.index, meta.term) = (state.index, state.term);
-            *meta.mut_conf_state() = state.members;
+            let snapshot_meta = snapshot.mut_metadata();
+            (snapshot_meta.index, snapshot_meta.term) = (state.index, state.term);
+            *snapshot_meta.mut_conf_state() = state.members;
             snapshot.data = state.state_machine.to_bytes().into();
             self.raw_node.mut_store().snapshot = Some(snapshot);
         }
@@ -633,7 +633,7 @@ impl<D: Disk> Driver<D> {
         let mut log = std::mem::take(self.raw_node.mut_store());
         log.members = self.members.clone();
         match new_raw_node(self.shared.member, self.applied, log) {
-            Ok(raw) => self.raw_node = raw,
+            Ok(raw_node) => self.raw_node = raw_node,
             Err(error) => return self.halt(error),
         }
         self.randomize_election_timeout();

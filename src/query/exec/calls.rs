@@ -591,9 +591,9 @@ async fn transform_call(
         pipeline.insert(0, transformer);
         argument = *inner;
     }
-    let mut windows = argument.finish_argument(rows_needed, buckets_max, termination, control).await?;
+    let mut filler = argument.finish_argument(rows_needed, buckets_max, termination, control).await?;
     while let rows_left @ 1.. = rows_needed.saturating_sub(outermost.out.times.len() as u64) {
-        let mut points = windows.next(rows_left.min(STEP_POINTS as u64), control).await?;
+        let mut points = filler.next(rows_left.min(STEP_POINTS as u64), control).await?;
         let is_end = points.times.is_empty();
         for transformer in &mut pipeline {
             push_in_batches(&points, control, |times, values| transformer.push(times, values)).await?;

@@ -53,7 +53,7 @@ impl FirstLastResolver {
                 return Ok(());
             }
             if !self.results.contains_key(call) {
-                let results = read(scan, plan, source, control, call).await?;
+                let results = read_first_last(scan, plan, source, control, call).await?;
                 self.results.insert(*call, results);
             }
             if let Some((time, value)) = self.results.get(call).and_then(|results| results.get(group)) {
@@ -66,7 +66,7 @@ impl FirstLastResolver {
 }
 
 /// Reads the result of `call` for every tag set.
-async fn read<D: DataSource>(
+async fn read_first_last<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,
     source: &D,

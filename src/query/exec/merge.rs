@@ -24,7 +24,7 @@ use crate::source::ChunkStream;
 
 /// Merges the per-core streams of one scan.
 pub(crate) struct MergedScan<S> {
-    heads: Vec<StreamCursor<S>>,
+    cursors: Vec<StreamCursor<S>>,
     descending: bool,
     kinds: Vec<PartialKind>,
     /// The window start for a query without GROUP BY time(). Each stream covers part of the time range and
@@ -103,9 +103,10 @@ impl<S: ChunkStream> StreamCursor<S> {
 impl<S: ChunkStream> MergedScan<S> {
     /// Creates a merge of `streams`. `kinds` lists the request's partial aggregates.
     pub(crate) fn new(streams: Vec<S>, descending: bool, kinds: Vec<PartialKind>) -> Self {
-        let head = |stream| StreamCursor { stream, allowed_tag_sets: None, chunk: None, at: 0, ended: false };
+        let cursor =
+            |stream| StreamCursor { stream, allowed_tag_sets: None, chunk: None, at: 0, ended: false };
         Self {
-            heads: streams.into_iter().map(head).collect(),
+            cursors: streams.into_iter().map(cursor).collect(),
             descending,
             kinds,
             single_window_start: None,
@@ -122,7 +123,7 @@ impl<S: ChunkStream> MergedScan<S> {
         kinds: Vec<PartialKind>,
         single_window_start: Option<i64>,
     ) -> Self {
-        let head = |(stream, allowed)| StreamCursor {
+        let cursor = |(stream, allowed)| StreamCursor {
             stream,
             allowed_tag_sets: allowed,
             chunk: None,
@@ -130,7 +131,7 @@ impl<S: ChunkStream> MergedScan<S> {
             ended: false,
         };
         Self {
-            heads: streams.into_iter().map(head).collect(),
+            cursors: streams.into_iter().map(cursor).collect(),
             descending,
             kinds,
             single_window_start,
@@ -147,24 +148,24 @@ impl<S: ChunkStream> MergedScan<S> {
 
     /// Returns the summed peak memory of the streams that have finished.
     pub(crate) fn peak_bytes(&self) -> u64 {
-        self.heads.iter().map(|head| head.stream.peak_bytes()).sum()
+        self.cursors.iter().map(|cursor| cursor.stream.peak_bytes()).sum()
     }
 
     /// Returns the next chunk. Groups are ordered, as are the rows within a group.
     pub(crate) async fn next(&mut self) -> Result<Option<MergedChunk>> {
         if self.tie_merger.is_some()
-            && let Some(rows) = self.tied_rows().await?
+            && let Some(rows) = self.next_rows_in_tie_order().await?
         {
             return Ok(Some(rows));
         }
         // Lookahead rows are not in time order and must not be reordered.
         let reverses_ties = self.descending && self.tie_order.is_none();
-        for head in &mut self.heads {
-            head.fill(reverses_ties).await?;
+        for cursor in &mut self.cursors {
+            cursor.fill(reverses_ties).await?;
         }
         let mut next_group: Option<&ScanGroup> = None;
-        for head in &self.heads {
-            if let Some(group) = head.group()
+        for cursor in &self.cursors {
+            if let Some(group) = cursor.group()
                 && next_group.is_none_or(|next_group| {
                     group.cmp(next_group) == if self.descending { Ordering::Greater } else { Ordering::Less }
                 })
@@ -174,44 +175,46 @@ impl<S: ChunkStream> MergedScan<S> {
         }
         let Some(group) = next_group.cloned() else { return Ok(None) };
         if let Some(order) = &self.tie_order {
-            self.tie_merger = Some((group, TieMerger::new(order.clone(), self.heads.len())));
-            return self.tied_rows().await;
+            self.tie_merger = Some((group, TieMerger::new(order.clone(), self.cursors.len())));
+            return self.next_rows_in_tie_order().await;
         }
-        let mut group_heads = Vec::new();
-        for (at, head) in self.heads.iter().enumerate() {
-            if head.group() == Some(&group) {
-                group_heads.push(at);
+        let mut group_cursors = Vec::new();
+        for (at, cursor) in self.cursors.iter().enumerate() {
+            if cursor.group() == Some(&group) {
+                group_cursors.push(at);
             }
         }
-        match self.heads[group_heads[0]].chunk {
-            Some(ScanChunk::Partials { .. }) => self.partials(group, &group_heads).await.map(Some),
-            _ => Ok(Some(self.rows(group, &group_heads))),
+        match self.cursors[group_cursors[0]].chunk {
+            Some(ScanChunk::Partials { .. }) => {
+                self.merge_group_partials(group, &group_cursors).await.map(Some)
+            }
+            _ => Ok(Some(self.merge_group_rows(group, &group_cursors))),
         }
     }
 
     /// Returns the next rows of the current tag set, or `None` at its end.
-    async fn tied_rows(&mut self) -> Result<Option<MergedChunk>> {
-        let Some((group, ties)) = &mut self.tie_merger else { return Ok(None) };
-        while let MergeStep::NeedsChunk(stream) = ties.step() {
-            let head = &mut self.heads[stream];
-            head.fill(false).await?;
-            if head.group() == Some(&*group)
-                && let Some(chunk) = head.chunk.take()
+    async fn next_rows_in_tie_order(&mut self) -> Result<Option<MergedChunk>> {
+        let Some((group, tie_merger)) = &mut self.tie_merger else { return Ok(None) };
+        while let MergeStep::NeedsChunk(stream) = tie_merger.step() {
+            let cursor = &mut self.cursors[stream];
+            cursor.fill(false).await?;
+            if cursor.group() == Some(&*group)
+                && let Some(chunk) = cursor.chunk.take()
             {
-                ties.push_chunk(stream, chunk);
+                tie_merger.push_chunk(stream, chunk);
             } else {
-                ties.end_stream(stream);
+                tie_merger.end_stream(stream);
             }
         }
-        match ties.rows() {
+        match tie_merger.take_rows() {
             Some((times, columns)) => Ok(Some(MergedChunk::Rows { group: group.clone(), times, columns })),
             None => {
-                let Some((group, ties)) = self.tie_merger.take() else { return Ok(None) };
+                let Some((group, tie_merger)) = self.tie_merger.take() else { return Ok(None) };
                 // `first` and `last` do not need the remaining rows of the tag set.
-                for head in self.heads.iter_mut().filter(|_| ties.is_first_last()) {
-                    while head.group() == Some(&group) {
-                        head.chunk = None;
-                        head.fill(false).await?;
+                for cursor in self.cursors.iter_mut().filter(|_| tie_merger.is_first_last()) {
+                    while cursor.group() == Some(&group) {
+                        cursor.chunk = None;
+                        cursor.fill(false).await?;
                     }
                 }
                 Ok(None)
@@ -220,18 +223,22 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Reads and merges all partial aggregates of a group from every core.
-    async fn partials(&mut self, group: ScanGroup, group_heads: &[usize]) -> Result<MergedChunk> {
+    async fn merge_group_partials(
+        &mut self,
+        group: ScanGroup,
+        group_cursors: &[usize],
+    ) -> Result<MergedChunk> {
         let mut parts: Vec<(Vec<i64>, Vec<PartialColumn>)> = Vec::new();
-        for &index in group_heads {
-            let head = &mut self.heads[index];
-            while head.group() == Some(&group) {
-                if let Some(ScanChunk::Partials { mut windows, partials, .. }) = head.chunk.take() {
+        for &index in group_cursors {
+            let cursor = &mut self.cursors[index];
+            while cursor.group() == Some(&group) {
+                if let Some(ScanChunk::Partials { mut windows, partials, .. }) = cursor.chunk.take() {
                     if let Some(start) = self.single_window_start {
                         windows.fill(start);
                     }
                     parts.push((windows, partials));
                 }
-                head.fill(self.descending).await?;
+                cursor.fill(self.descending).await?;
             }
         }
         if parts.len() == 1
@@ -247,11 +254,11 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Merges the rows of a group until one core's chunk is exhausted.
-    fn rows(&mut self, group: ScanGroup, group_heads: &[usize]) -> MergedChunk {
-        if let [index] = group_heads {
-            let head = &mut self.heads[*index];
-            let at = head.at;
-            if let Some(ScanChunk::Rows { mut times, mut columns, .. }) = head.chunk.take() {
+    fn merge_group_rows(&mut self, group: ScanGroup, group_cursors: &[usize]) -> MergedChunk {
+        if let [index] = group_cursors {
+            let cursor = &mut self.cursors[*index];
+            let at = cursor.at;
+            if let Some(ScanChunk::Rows { mut times, mut columns, .. }) = cursor.chunk.take() {
                 if at > 0 {
                     columns = columns.iter().map(|column| rows::slice(column, at..times.len())).collect();
                     times.drain(..at);
@@ -263,14 +270,15 @@ impl<S: ChunkStream> MergedScan<S> {
         let descending = self.descending;
         // Compute the row order first, then copy each column in one pass.
         let mut order: Vec<RowRef> = Vec::new();
-        let mut at: Vec<usize> = self.heads.iter().map(|head| head.at).collect();
+        let mut at: Vec<usize> = self.cursors.iter().map(|cursor| cursor.at).collect();
         loop {
             // Find the two cursors with the earliest rows. The first can advance until it reaches the second.
             let mut first: Option<usize> = None;
             let mut second: Option<usize> = None;
-            for &index in group_heads {
-                let before =
-                    |other: usize| precedes(&self.heads, (index, at[index]), (other, at[other]), descending);
+            for &index in group_cursors {
+                let before = |other: usize| {
+                    precedes(&self.cursors, (index, at[index]), (other, at[other]), descending)
+                };
                 if first.is_none_or(before) {
                     second = first;
                     first = Some(index);
@@ -279,10 +287,10 @@ impl<S: ChunkStream> MergedScan<S> {
                 }
             }
             let Some(first) = first else { break };
-            let times = self.heads[first].times();
+            let times = self.cursors[first].times();
             let mut end = at[first] + 1;
             if let Some(second) = second {
-                let limit = self.heads[second].times()[at[second]];
+                let limit = self.cursors[second].times()[at[second]];
                 while end < times.len() && (if descending { times[end] > limit } else { times[end] < limit })
                 {
                     end += 1;
@@ -296,13 +304,13 @@ impl<S: ChunkStream> MergedScan<S> {
             }
         }
         let times =
-            order.iter().map(|(head, row)| self.heads[*head as usize].times()[*row as usize]).collect();
-        let chunks: Vec<&[Column]> = self.heads.iter().map(StreamCursor::columns).collect();
+            order.iter().map(|(cursor, row)| self.cursors[*cursor as usize].times()[*row as usize]).collect();
+        let chunks: Vec<&[Column]> = self.cursors.iter().map(StreamCursor::columns).collect();
         let columns = gather(&chunks, &order);
-        for (head, at) in self.heads.iter_mut().zip(at) {
-            head.at = at;
-            if head.at >= head.times().len() {
-                head.chunk = None;
+        for (cursor, at) in self.cursors.iter_mut().zip(at) {
+            cursor.at = at;
+            if cursor.at >= cursor.times().len() {
+                cursor.chunk = None;
             }
         }
         MergedChunk::Rows { group, times, columns }
@@ -338,11 +346,11 @@ fn reverse_ties(chunk: ScanChunk) -> ScanChunk {
 
 /// Returns whether row `a` sorts before row `b` by time and series key, in the query's direction. Each is a
 /// pair of cursor index and row index.
-fn precedes<S>(heads: &[StreamCursor<S>], a: (usize, usize), b: (usize, usize), descending: bool) -> bool {
+fn precedes<S>(cursors: &[StreamCursor<S>], a: (usize, usize), b: (usize, usize), descending: bool) -> bool {
     let (
         Some(ScanChunk::Rows { times, series, series_keys, .. }),
         Some(ScanChunk::Rows { times: b_times, series: b_series, series_keys: b_keys, .. }),
-    ) = (&heads[a.0].chunk, &heads[b.0].chunk)
+    ) = (&cursors[a.0].chunk, &cursors[b.0].chunk)
     else {
         return false;
     };

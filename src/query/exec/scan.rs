@@ -59,7 +59,7 @@ pub(crate) async fn open<D: DataSource>(
         budget_bytes: limits.budget_bytes,
         series_max: limits.series_max,
     };
-    series_limit::check_series(source, scan, plan, &limits).await?;
+    series_limit::check_series_limit(source, scan, plan, &limits).await?;
     let kinds = plan.partials.iter().flat_map(|partials| &partials.calls).map(|call| call.kind).collect();
     let with_tie_order = |merged: MergedScan<D::Stream>| match tie_order {
         Some(order) => merged.with_tie_order(order),

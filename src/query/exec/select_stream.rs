@@ -382,11 +382,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 /// Converts a bucket limit error to a memory error if the memory budget determined the limit.
 fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
     match error {
-        QueryError::TooManyBuckets { requested: wanted, max }
-            if max == windows_max && max != limits.buckets_max =>
-        {
+        QueryError::TooManyBuckets { requested, max } if max == windows_max && max != limits.buckets_max => {
             QueryError::MemoryLimitExceeded {
-                requested: wanted.saturating_mul(FILLED_WINDOW_BYTES),
+                requested: requested.saturating_mul(FILLED_WINDOW_BYTES),
                 max: limits.budget_bytes,
             }
         }

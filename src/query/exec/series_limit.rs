@@ -146,7 +146,7 @@ async fn fetch_series_keys<D: DataSource>(
 
 /// Enforces `max-select-series` per shard group. The cores cannot do so, because each sees only its own
 /// series.
-pub(crate) async fn check_series<D: DataSource>(
+pub(crate) async fn check_series_limit<D: DataSource>(
     source: &D,
     scan: &MeasurementScan,
     plan: &Plan,

@@ -75,10 +75,10 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                         limit_prefix,
                     }
                 }
-                PlannedSource::Subquery(read) => {
+                PlannedSource::Subquery(subquery) => {
                     interleaved |= plan.sources.len() > 1;
-                    let stream = SelectStream::new(&read.plan, source, control.clone(), seed);
-                    SourceState::Subquery { read, stream: Box::new(stream), current: None }
+                    let stream = SelectStream::new(&subquery.plan, source, control.clone(), seed);
+                    SourceState::Subquery { read: subquery, stream: Box::new(stream), current: None }
                 }
             };
             streams.push(SourceStream { state, head: None, at: 0, ended: false });
@@ -133,11 +133,11 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 
     /// Returns the next run of rows that come from a single source.
     async fn next_merged(&mut self) -> Result<Option<InputBatch>> {
-        let Self { plan, source, control, streams, heap: pending, .. } = self;
+        let Self { plan, source, control, streams, heap, .. } = self;
         let tie_columns: &[usize] =
             if plan.calls.is_empty() { &plan.aux[..plan.selected_aux_count] } else { &[] };
-        let pending = match pending {
-            Some(pending) => pending,
+        let heap = match heap {
+            Some(heap) => heap,
             None => {
                 let mut non_empty = Vec::new();
                 for (at, input) in streams.iter_mut().enumerate() {
@@ -149,13 +149,13 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 go_heap::init(&mut non_empty, &|a, b| {
                     precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
                 });
-                pending.insert(non_empty)
+                heap.insert(non_empty)
             }
         };
-        let pop = |pending: &mut Vec<usize>, streams: &VecDeque<SourceStream<'a, D>>| {
-            go_heap::pop(pending, &|a, b| precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns))
+        let pop = |heap: &mut Vec<usize>, streams: &VecDeque<SourceStream<'a, D>>| {
+            go_heap::pop(heap, &|a, b| precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns))
         };
-        let Some(current) = pop(pending, streams) else { return Ok(None) };
+        let Some(current) = pop(heap, streams) else { return Ok(None) };
         let first = streams[current].at;
         loop {
             let input = &mut streams[current];
@@ -173,16 +173,16 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 // InfluxDB pushes a source's next row onto the heap before the next pop.
                 input.fill(plan, *source, control).await?;
                 if input.head.is_some() {
-                    go_heap::push(pending, current, &|a, b| {
+                    go_heap::push(heap, current, &|a, b| {
                         precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
                     });
                 }
                 return Ok(head);
             }
-            go_heap::push(pending, current, &|a, b| {
+            go_heap::push(heap, current, &|a, b| {
                 precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
             });
-            if pending[0] != current {
+            if heap[0] != current {
                 let (input, end) = (&streams[current], streams[current].at);
                 control.charge(MERGE_ROW_NS * (end - first) as u64).await?;
                 let Some(InputBatch::Rows(batch)) = &input.head else { return Ok(None) };
@@ -192,7 +192,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                     columns: batch.columns.iter().map(|column| rows::slice(column, first..end)).collect(),
                 })));
             }
-            pop(pending, streams);
+            pop(heap, streams);
         }
     }
 }
@@ -309,8 +309,8 @@ impl<D: DataSource> SourceStream<'_, D> {
 
     /// Records the peak memory of a scan that is closed early.
     fn record_peak_memory(&self, control: &Control) {
-        if let SourceState::Scan { merged: Some(open), .. } = &self.state {
-            control.record_scan_peak(open.peak_bytes());
+        if let SourceState::Scan { merged: Some(merged_scan), .. } = &self.state {
+            control.record_scan_peak(merged_scan.peak_bytes());
         }
     }
 
@@ -325,10 +325,10 @@ impl<D: DataSource> SourceStream<'_, D> {
                             .map_or(plan.read_range, |limit_prefix| limit_prefix.read_range);
                         *merged = Some(open(scan, plan, source, control, read, *mode).await?);
                     }
-                    let Some(open) = merged else { return Ok(()) };
+                    let Some(merged_scan) = merged else { return Ok(()) };
                     if reversed.is_none() && mode.is_descending(plan) == plan.ascending {
                         let mut fetched = Vec::new();
-                        while let Some(chunk) = open.next().await? {
+                        while let Some(chunk) = merged_scan.next().await? {
                             fetched.push(chunk);
                         }
                         fetched.reverse();
@@ -336,7 +336,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                     }
                     let mut fetched = match reversed {
                         Some(reversed) => reversed.next(),
-                        None => open.next().await?,
+                        None => merged_scan.next().await?,
                     };
                     if let Some(fetched) = &mut fetched {
                         first_last.resolve(scan, plan, source, control, fetched).await?;
@@ -345,13 +345,13 @@ impl<D: DataSource> SourceStream<'_, D> {
                         && !attempted_prefix.is_enough(fetched.as_ref())
                     {
                         // The prefix was not enough. Scan the whole range.
-                        control.record_scan_peak(open.peak_bytes());
+                        control.record_scan_peak(merged_scan.peak_bytes());
                         *merged = None;
                         continue;
                     }
                     match fetched {
                         None => {
-                            control.record_scan_peak(open.peak_bytes());
+                            control.record_scan_peak(merged_scan.peak_bytes());
                             self.ended = true;
                             *merged = None;
                             None
@@ -424,7 +424,7 @@ impl LimitPrefix {
         }
         let windows = plan.limit.checked_add(plan.offset)?;
         let length = i64::try_from(windows).ok()?.checked_mul(every)?;
-        let read = if plan.ascending {
+        let read_range = if plan.ascending {
             let next = plan.windows.start_of(start).checked_add(length)?;
             (start > MIN_TIME && next <= end).then_some((start, next - 1))
         } else {
@@ -437,7 +437,7 @@ impl LimitPrefix {
             Fill::None => usize::try_from(windows).ok()?,
             _ => 1,
         };
-        Some(Self { read_range: read?, windows_min })
+        Some(Self { read_range: read_range?, windows_min })
     }
 
     fn is_enough(&self, chunk: Option<&MergedChunk>) -> bool {
@@ -476,8 +476,8 @@ fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk)
 }
 
 /// Converts a subquery's rows to inputs. Returns `None` if no row matches the condition.
-fn subquery_rows_to_input(read: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
-    if let Some(filter) = &read.filter {
+fn subquery_rows_to_input(subquery: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
+    if let Some(filter) = &subquery.filter {
         let selected = filter.select(&batch.times, &batch.columns);
         if selected.count() < batch.times.len() {
             let order = selected_rows(&selected);
@@ -488,7 +488,7 @@ fn subquery_rows_to_input(read: &SubqueryRead, plan: &Plan, mut batch: RowBatch)
     if batch.times.is_empty() {
         return None;
     }
-    let columns = read
+    let columns = subquery
         .positions
         .iter()
         .zip(&plan.inputs)

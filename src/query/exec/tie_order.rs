@@ -102,7 +102,7 @@ pub(crate) struct TieMerger {
 pub(crate) enum MergeStep {
     /// Supply this stream's next chunk with [`TieMerger::push_chunk`], or call [`TieMerger::end_stream`].
     NeedsChunk(usize),
-    /// Call [`TieMerger::rows`], because the output chunk is full or the merge is complete.
+    /// Call [`TieMerger::take_rows`], because the output chunk is full or the merge is complete.
     RowsReady,
 }
 
@@ -196,7 +196,7 @@ impl TieMerger {
     }
 
     /// Takes the rows merged since the last call, or returns `None` if there are none.
-    pub(crate) fn rows(&mut self) -> Option<(Vec<i64>, Vec<Column>)> {
+    pub(crate) fn take_rows(&mut self) -> Option<(Vec<i64>, Vec<Column>)> {
         let out = std::mem::take(&mut self.out);
         if out.is_empty() {
             return None;
@@ -342,7 +342,7 @@ mod tests {
             while ties.step() == MergeStep::NeedsChunk(0) {
                 ties.end_stream(0);
             }
-            let Some((times, columns)) = ties.rows() else { break };
+            let Some((times, columns)) = ties.take_rows() else { break };
             assert!(times.len() <= CHUNK_ROWS, "chunk has too many rows: {}", times.len());
             all_times.extend(times);
             out.extend((0..columns[0].len()).map(|row| match columns[0].get(row) {

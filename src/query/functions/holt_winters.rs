@@ -34,13 +34,13 @@ const INITIAL_WEIGHT: f64 = 0.5;
 const EPSILON: f64 = 1.0e-4;
 const ITERATIONS_MAX: usize = 1000;
 /// Maximum number of windows in a fit, which iterates over them thousands of times.
-const SLOTS_MAX: usize = 1 << 20;
+const WINDOWS_MAX: usize = 1 << 20;
 /// Maximum season length. The size of the simplex grows quadratically with it.
 const SEASON_MAX: usize = 1024;
 /// Estimated cost of evaluating the model for one point, in nanoseconds.
-const SLOT_NS: usize = 20;
+const POINT_NS: usize = 20;
 /// Points evaluated between yield checks.
-const STEP_SLOTS: usize = 1024;
+const STEP_POINTS: usize = 1024;
 
 /// Returns the forecast for one series, preceded by the fitted points if requested. The input may have gaps.
 pub(crate) async fn forecast(
@@ -52,7 +52,7 @@ pub(crate) async fn forecast(
     let interval = options.interval.max(1);
     let season = if options.season > 1 { options.season } else { 0 };
     let (Some(&first), Some(&last)) = (times.first(), times.last()) else { return Ok(Vec::new()) };
-    if times.len() < season || slot_of(last, interval) <= slot_of(first, interval) {
+    if times.len() < season || window_index(last, interval) <= window_index(first, interval) {
         return Ok(Vec::new());
     }
     if season > SEASON_MAX {
@@ -60,11 +60,11 @@ pub(crate) async fn forecast(
             "holt_winters() season length must be at most {SEASON_MAX}, got {season}"
         )));
     }
-    if slot_of(last, interval) - slot_of(first, interval) >= SLOTS_MAX as i64 {
+    if window_index(last, interval) - window_index(first, interval) >= WINDOWS_MAX as i64 {
         return Ok(Vec::new());
     }
     let series = resample(times, values, interval);
-    let slots = series.len();
+    let window_count = series.len();
     let model = Model { season, series };
     let mut best: Option<(f64, Vec<f64>)> = None;
     let mut guess = model.first_guess();
@@ -86,31 +86,31 @@ pub(crate) async fn forecast(
         }
     }
     let Some((_, mut parameters)) = best else { return Ok(Vec::new()) };
-    let fitted = model.run(&mut parameters, slots + options.horizon, control).await?;
+    let fitted = model.run(&mut parameters, window_count + options.horizon, control).await?;
     let points = fitted
         .into_iter()
         .enumerate()
-        .filter(|(slot, value)| (options.with_fit || *slot >= slots) && value.is_finite())
-        .map(|(slot, value)| match options.with_fit {
-            true => (first + slot as i64 * interval, value),
-            false => (last + (slot - slots + 1) as i64 * interval, value),
+        .filter(|(window, value)| (options.with_fit || *window >= window_count) && value.is_finite())
+        .map(|(window, value)| match options.with_fit {
+            true => (first + window as i64 * interval, value),
+            false => (last + (window - window_count + 1) as i64 * interval, value),
         });
     Ok(points.collect())
 }
 
 /// Returns `time / interval`, rounded to the nearest integer.
-fn slot_of(time: i64, interval: i64) -> i64 {
+fn window_index(time: i64, interval: i64) -> i64 {
     time / interval + i64::from(time % interval > interval / 2)
 }
 
 /// Returns one value per interval, with NaN for gaps. The first point in each interval wins.
 fn resample(times: &[i64], values: &[f64], interval: i64) -> Vec<f64> {
-    let first = slot_of(times[0], interval);
+    let first = window_index(times[0], interval);
     let mut series = Vec::new();
     for (time, value) in times.iter().zip(values) {
-        let slot = (slot_of(*time, interval) - first) as usize;
-        if slot >= series.len() {
-            series.resize(slot, f64::NAN);
+        let window = (window_index(*time, interval) - first) as usize;
+        if window >= series.len() {
+            series.resize(window, f64::NAN);
             series.push(*value);
         }
     }
@@ -160,13 +160,13 @@ impl Model {
         let mut damping = phi;
         let mut out = Vec::with_capacity(length);
         out.push(value);
-        for slot in 1..length {
-            if slot % STEP_SLOTS == 0 {
-                control.charge((SLOT_NS * STEP_SLOTS) as u64).await?;
+        for window in 1..length {
+            if window % STEP_POINTS == 0 {
+                control.charge((POINT_NS * STEP_POINTS) as u64).await?;
             }
-            let at = (2 * slot - 2).checked_rem(self.season);
+            let at = (2 * window - 2).checked_rem(self.season);
             let seasonal = at.map_or(1.0, |at| seasons[at]);
-            let seasonal_ahead = at.map_or(1.0, |at| seasons[(at + slot) % self.season]);
+            let seasonal_ahead = at.map_or(1.0, |at| seasons[(at + window) % self.season]);
             let (last_level, last_trend) = (level, trend);
             level = alpha * (value / seasonal) + (1.0 - alpha) * (last_level + phi * last_trend);
             trend = beta * (level - last_level) + (1.0 - beta) * phi * last_trend;
@@ -174,10 +174,10 @@ impl Model {
                 seasons[at] = gamma * (value / (last_level + phi * last_trend)) + (1.0 - gamma) * seasonal;
             }
             value = (level + damping * trend) * seasonal_ahead;
-            damping += power(phi, slot);
+            damping += power(phi, window);
             out.push(value);
         }
-        control.charge((SLOT_NS * (length % STEP_SLOTS + rest.len())) as u64).await?;
+        control.charge((POINT_NS * (length % STEP_POINTS + rest.len())) as u64).await?;
         Ok(out)
     }
 
@@ -185,7 +185,7 @@ impl Model {
     async fn error(&self, parameters: &mut [f64], control: &Control) -> Result<f64> {
         let fitted = self.run(parameters, self.series.len(), control).await?;
         let mut error = 0.0;
-        for (fitted, values) in fitted.chunks(STEP_SLOTS).zip(self.series.chunks(STEP_SLOTS)) {
+        for (fitted, values) in fitted.chunks(STEP_POINTS).zip(self.series.chunks(STEP_POINTS)) {
             for (fit, value) in fitted.iter().zip(values).filter(|(_, value)| !value.is_nan()) {
                 if fit.is_nan() {
                     return Ok(f64::INFINITY);

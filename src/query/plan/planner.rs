@@ -98,7 +98,7 @@ impl Planner<'_> {
         let mut calls_by_text: HashMap<String, Vec<usize>> = HashMap::new();
         for expr in all_calls {
             let same_text = calls_by_text.entry(expr_text(expr)).or_default();
-            if !same_text.iter().any(|at| call_exprs[*at] == expr) {
+            if !same_text.iter().any(|measurement| call_exprs[*measurement] == expr) {
                 same_text.push(call_exprs.len());
                 call_exprs.push(expr);
             }
@@ -138,17 +138,19 @@ impl Planner<'_> {
 
         // A nonexistent field has no type, but a numeric fill still gives it a value.
         let is_filled = matches!(compiled.fill, Fill::Integer(_) | Fill::Number(_));
-        let slot = |expr: &Expr| -> Option<Option<usize>> {
+        let column_index = |expr: &Expr| -> Option<Option<usize>> {
             if let Expr::Call(_) = expr
-                && let Some(at) = calls_by_text.get(&expr_text(expr))
-                && let Some(at) = at.iter().find(|at| call_exprs[**at] == expr)
+                && let Some(measurement) = calls_by_text.get(&expr_text(expr))
+                && let Some(measurement) =
+                    measurement.iter().find(|measurement| call_exprs[**measurement] == expr)
             {
-                return Some(call_positions[*at]);
+                return Some(call_positions[*measurement]);
             }
             if let Expr::VarRef(var) = expr {
                 let kind = self.var_type(var);
-                let at = inputs.get(&var.name, kind).filter(|at| *at < selected_aux_count)?;
-                return Some((kind != Type::Unknown || is_filled).then_some(calls.len() + at));
+                let measurement =
+                    inputs.get(&var.name, kind).filter(|measurement| *measurement < selected_aux_count)?;
+                return Some((kind != Type::Unknown || is_filled).then_some(calls.len() + measurement));
             }
             None
         };
@@ -159,27 +161,33 @@ impl Planner<'_> {
         };
         let mut outputs = Vec::with_capacity(fields.len() + outer_tags.len());
         for field in substituted.iter() {
-            outputs.push(match slot(field.expr.unparenthesized()) {
-                Some(Some(at)) if at < calls.len() => Output::Call(at),
-                Some(Some(at)) => Output::Aux(at - calls.len()),
+            outputs.push(match column_index(field.expr.unparenthesized()) {
+                Some(Some(measurement)) if measurement < calls.len() => Output::Call(measurement),
+                Some(Some(measurement)) => Output::Aux(measurement - calls.len()),
                 Some(None) => Output::Absent,
-                None => Output::Computed(Box::new(ColumnExpr::compile(&field.expr, Division::Float, &slot)?)),
+                None => Output::Computed(Box::new(ColumnExpr::compile(
+                    &field.expr,
+                    Division::Float,
+                    &column_index,
+                )?)),
             });
             self.charge(1).await?;
         }
         outputs.extend(point_tags.iter().filter_map(|tag| {
             let input = inputs.get(&tag.name, Type::Tag)?;
-            aux.iter().position(|at| *at == input).map(Output::Aux)
+            aux.iter().position(|measurement| *measurement == input).map(Output::Aux)
         }));
         for tag in outer_tags {
             outputs.push(match dimensions.iter().position(|dimension| dimension == tag) {
-                Some(at) => Output::Dimension(at),
+                Some(measurement) => Output::Dimension(measurement),
                 None if call_exprs.is_empty() => {
                     let input = inputs.get_or_insert(tag, Type::Tag);
-                    Output::Tag(aux.iter().position(|at| *at == input).unwrap_or_else(|| {
-                        aux.push(input);
-                        aux.len() - 1
-                    }))
+                    Output::Tag(aux.iter().position(|measurement| *measurement == input).unwrap_or_else(
+                        || {
+                            aux.push(input);
+                            aux.len() - 1
+                        },
+                    ))
                 }
                 None => Output::Absent,
             });
@@ -192,8 +200,8 @@ impl Planner<'_> {
         let mut sources = Vec::with_capacity(resolved.sources.len());
         for source in &resolved.sources {
             match source {
-                ResolvedSource::Measurement(at) => {
-                    if let Some(scan) = self.plan_measurement(at, &inputs.list).await? {
+                ResolvedSource::Measurement(measurement) => {
+                    if let Some(scan) = self.plan_measurement(measurement, &inputs.list).await? {
                         sources.push(PlannedSource::Measurement(Box::new(scan)));
                     }
                 }

@@ -27,10 +27,10 @@ pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
     let (rows_needed, is_raw, has_one_source) =
         (plan.rows_needed(), plan.calls.is_empty(), plan.sources.len() == 1);
     for source in &mut plan.sources {
-        let PlannedSource::Subquery(read) = source else { continue };
-        let inner = &mut read.plan;
+        let PlannedSource::Subquery(subquery) = source else { continue };
+        let inner = &mut subquery.plan;
         if rows_needed < u64::MAX && can_apply_row_limit(inner) {
-            if is_raw && read.filter.is_none() {
+            if is_raw && subquery.filter.is_none() {
                 apply_row_limit(inner, rows_needed);
             } else if has_one_source
                 && let Some(windows) = filled_windows(inner).filter(|windows| *windows > windows_max)
@@ -38,7 +38,7 @@ pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
                 let spare = if inner.is_regrouped() { REGROUPED_SPARE_ROWS } else { SPARE_ROWS };
                 let rows = rows_needed.saturating_add(spare).min(windows_max.div_ceil(PREFIX_DIVISOR));
                 apply_row_limit(inner, rows);
-                read.prefix = Some(Prefix { rows, windows });
+                subquery.prefix = Some(Prefix { rows, windows });
             }
         }
         push_down_limit(inner, windows_max);
@@ -79,8 +79,8 @@ fn filled_windows(plan: &Plan) -> Option<u64> {
         return None;
     }
     if plan.calls.is_empty() {
-        let [PlannedSource::Subquery(read)] = plan.sources.as_slice() else { return None };
-        return filled_windows(&read.plan);
+        let [PlannedSource::Subquery(subquery)] = plan.sources.as_slice() else { return None };
+        return filled_windows(&subquery.plan);
     }
     let windows = &plan.windows;
     let every = windows.interval?.every.unsigned_abs();

@@ -126,7 +126,7 @@ impl Plan {
     pub(crate) fn reads_one_measurement(&self) -> bool {
         match self.sources.as_slice() {
             [PlannedSource::Measurement(_)] => true,
-            [PlannedSource::Subquery(read)] => read.plan.reads_one_measurement(),
+            [PlannedSource::Subquery(subquery)] => subquery.plan.reads_one_measurement(),
             _ => false,
         }
     }

@@ -207,7 +207,7 @@ fn math_type(name: &str, types: &[Type]) -> Type {
     }
 }
 
-fn is_number_literal(expr: &Expr) -> bool {
+fn is_integer_literal(expr: &Expr) -> bool {
     matches!(expr.unparenthesized(), Expr::Integer(_) | Expr::Unsigned(_))
 }
 
@@ -219,8 +219,8 @@ fn binary_type(binary: &Binary, resolve: &dyn Fn(&tidemark_influxql::ast::VarRef
     if mixed && !op.is_comparison() {
         // A signed literal is converted to unsigned. An unsigned literal is too large for a signed integer,
         // so it is an error.
-        let literal_left = is_number_literal(&binary.left);
-        let literal_right = is_number_literal(&binary.right);
+        let literal_left = is_integer_literal(&binary.left);
+        let literal_right = is_integer_literal(&binary.right);
         if literal_left || literal_right {
             let literal = if literal_left { left } else { right };
             if literal == Type::Unsigned {

@@ -33,8 +33,8 @@ pub(crate) struct Heartbeat {
 
 impl Heartbeat {
     pub(crate) fn new() -> Rc<Self> {
-        let (idle_beats, waiting, wakes) = Default::default();
-        Rc::new(Self { started: Instant::now(), idle_beats, waiters: waiting, wake_count: wakes })
+        let (idle_beats, waiters, wake_count) = Default::default();
+        Rc::new(Self { started: Instant::now(), idle_beats, waiters, wake_count })
     }
 
     /// Records that the core has work again after a pause.

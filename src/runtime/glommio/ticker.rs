@@ -102,7 +102,7 @@ impl Ticker {
         idle_max: Duration,
         backoff: u32,
     ) -> Self {
-        let (idle, tasks, is_active, starts, is_guarded, next) = Default::default();
+        let (idle, tasks, is_active, generation, is_post_slice_timer_armed, next) = Default::default();
         let yielder = CpuYielder { backoff, next };
         let (linked, heartbeat, always_yields) = (None, Rc::clone(heartbeat), false);
         Self {
@@ -113,9 +113,9 @@ impl Ticker {
             tasks,
             is_active,
             linked,
-            generation: starts,
+            generation,
             heartbeat,
-            is_post_slice_timer_armed: is_guarded,
+            is_post_slice_timer_armed,
             yielder,
             always_yields,
         }

@@ -327,7 +327,7 @@ impl Service {
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
             let Some(last_run) = progress.last_run else { continue };
             let id = watch_id(&job.key);
-            let ranges = late_ranges.iter().filter(|mark| mark.watch_id == id).flat_map(|mark| &mark.ranges);
+            let ranges = late_ranges.iter().filter(|late| late.watch_id == id).flat_map(|late| &late.ranges);
             ranges.for_each(|late| {
                 progress.pending_ranges.add(job.definition.recompute_range(*late, last_run))
             });

@@ -86,9 +86,9 @@ impl Definition {
             duration => duration,
         };
         let windows = |every| unbounded_windows(every, offset, compiled.zone);
-        let (windows, runs) = (windows(interval), windows(every));
+        let (windows, run_schedule) = (windows(interval), windows(every));
         let history = History::of(&select, interval);
-        Ok(Self { windows, run_schedule: runs, select, interval, run_interval: every, look_back, history })
+        Ok(Self { windows, run_schedule, select, interval, run_interval: every, look_back, history })
     }
 
     /// Returns the time of the due run, if any. Returns `now` if the query has never run or the clock has

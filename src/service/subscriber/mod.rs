@@ -350,9 +350,9 @@ mod tests {
         {
             apply(&mut meta, &command).expect("failed to apply the command");
         }
-        let stats: Vec<_> =
+        let queues: Vec<_> =
             required_queues(&meta).into_iter().map(|queue| (queue.name, queue.urls.len())).collect();
-        assert_eq!(stats, [("one".to_owned(), 1), ("one".to_owned(), 1), ("two".to_owned(), 2)]);
+        assert_eq!(queues, [("one".to_owned(), 1), ("one".to_owned(), 1), ("two".to_owned(), 2)]);
     }
 
     #[test]

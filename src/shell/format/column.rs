@@ -11,7 +11,7 @@ pub(crate) struct Column {
     writer: Tabwriter,
     /// The last series header printed. A chunk that continues this series does not repeat it.
     previous: Series,
-    results: usize,
+    results_written: usize,
 }
 
 impl Formatter for Column {
@@ -26,7 +26,7 @@ impl Formatter for Column {
 
 impl Column {
     pub(crate) fn new(is_terminal: bool) -> Self {
-        Self { is_terminal, writer: Tabwriter::default(), previous: Series::default(), results: 0 }
+        Self { is_terminal, writer: Tabwriter::default(), previous: Series::default(), results_written: 0 }
     }
 
     fn result(&mut self, result: &StatementResult, out: &mut dyn Write) -> io::Result<()> {
@@ -37,10 +37,10 @@ impl Column {
         if let Some(first) = result.series.first().filter(|_| !is_continued) {
             self.previous = first.header();
         }
-        if !is_continued && self.results > 0 {
+        if !is_continued && self.results_written > 0 {
             self.writer.write("\n", out)?;
         }
-        self.results += 1;
+        self.results_written += 1;
         let mut text = String::new();
         for (at, series) in result.series.iter().enumerate() {
             if !is_continued {

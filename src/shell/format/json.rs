@@ -49,7 +49,7 @@ impl Writer {
         }
         if let Some(error) = response.error.as_ref().filter(|error| !error.is_empty()) {
             object.key(self, "error");
-            string(error, &mut self.text);
+            push_json_string(error, &mut self.text);
         }
         object.close(self, '}');
     }
@@ -67,15 +67,15 @@ impl Writer {
                 let mut object = Container::default();
                 object.open(writer, '{');
                 object.key(writer, "level");
-                string(&message.level, &mut writer.text);
+                push_json_string(&message.level, &mut writer.text);
                 object.key(writer, "text");
-                string(&message.text, &mut writer.text);
+                push_json_string(&message.text, &mut writer.text);
                 object.close(writer, '}');
             });
         }
         if let Some(error) = result.error.as_ref().filter(|error| !error.is_empty()) {
             object.key(self, "error");
-            string(error, &mut self.text);
+            push_json_string(error, &mut self.text);
         }
         object.close(self, '}');
     }
@@ -85,7 +85,7 @@ impl Writer {
         object.open(self, '{');
         if !series.name.is_empty() {
             object.key(self, "name");
-            string(&series.name, &mut self.text);
+            push_json_string(&series.name, &mut self.text);
         }
         let tags = series.sorted_tags();
         if !tags.is_empty() {
@@ -94,13 +94,13 @@ impl Writer {
             inner.open(self, '{');
             for (key, value) in tags {
                 inner.key(self, key);
-                string(value, &mut self.text);
+                push_json_string(value, &mut self.text);
             }
             inner.close(self, '}');
         }
         if !series.columns.is_empty() {
             object.key(self, "columns");
-            self.list(&series.columns, |writer, column| string(column, &mut writer.text));
+            self.list(&series.columns, |writer, column| push_json_string(column, &mut writer.text));
         }
         if !series.values.is_empty() {
             object.key(self, "values");
@@ -125,7 +125,7 @@ impl Writer {
 
     fn value(&mut self, value: &Value) {
         match value {
-            Value::String(text) => string(text, &mut self.text),
+            Value::String(text) => push_json_string(text, &mut self.text),
             other => self.text.push_str(&other.to_string()),
         }
     }
@@ -153,7 +153,7 @@ impl Container {
 
     fn key(&mut self, writer: &mut Writer, name: &str) {
         self.next(writer);
-        string(name, &mut writer.text);
+        push_json_string(name, &mut writer.text);
         writer.text.push_str(if writer.pretty { ": " } else { ":" });
     }
 
@@ -174,7 +174,7 @@ impl Container {
 }
 
 /// Appends a JSON string with the HTML-safe escapes that Go uses.
-pub(crate) fn string(text: &str, out: &mut String) {
+pub(crate) fn push_json_string(text: &str, out: &mut String) {
     out.push('"');
     for char in text.chars() {
         match char {

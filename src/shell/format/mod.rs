@@ -19,7 +19,7 @@ mod vertical;
 
 pub(crate) use escape::escape_controls;
 pub(crate) use formatter::Formatter;
-pub(crate) use json::string as json_string;
+pub(crate) use json::push_json_string as json_string;
 pub(crate) use line_protocol::{Schema, SchemaSource};
 pub(crate) use tabwriter::Tabwriter;
 

@@ -59,7 +59,7 @@ impl Statements {
         let existing = match (&self.existing_policies[database], statement) {
             (Ok(existing), _) => existing,
             // A user with only write privileges can neither list nor change the policies.
-            (Err(_), _) if is_listed(connection, database)? => {
+            (Err(_), _) if is_database_visible(connection, database)? => {
                 return Ok(Outcome::Skipped(format!(
                     "database {database} already exists and is not changed by: {text}"
                 )));
@@ -121,13 +121,13 @@ fn execute(connection: &Connection, text: &str) -> Result<Outcome, RequestError>
 }
 
 /// Returns whether the database exists and the user has any privilege on it.
-fn is_listed(connection: &Connection, database: &str) -> Result<bool, RequestError> {
+fn is_database_visible(connection: &Connection, database: &str) -> Result<bool, RequestError> {
     let response = query(connection, "SHOW DATABASES")?;
-    Ok(response.is_ok_and(|response| names(&response).iter().any(|name| name == database)))
+    Ok(response.is_ok_and(|response| first_column(&response).iter().any(|name| name == database)))
 }
 
 /// Returns the first column of a response.
-fn names(response: &QueryResponse) -> Vec<String> {
+fn first_column(response: &QueryResponse) -> Vec<String> {
     let rows = response.results.iter().flat_map(|result| &result.series).flat_map(|series| &series.values);
     rows.filter_map(|row| row.first().map(value_to_string)).collect()
 }
@@ -137,7 +137,7 @@ fn list_policies(
     database: &str,
 ) -> Result<Result<Vec<String>, String>, RequestError> {
     Ok(match query(connection, &format!("SHOW RETENTION POLICIES ON {}", quote_ident(database)))? {
-        Ok(response) => Ok(names(&response)),
+        Ok(response) => Ok(first_column(&response)),
         Err(error) if error.starts_with("database not found") => Ok(Vec::new()),
         Err(error) => Err(format!("failed to list the retention policies of {database}: {error}")),
     })

@@ -44,7 +44,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const MAX_ATTEMPTS: usize = 5;
 
 /// Size of the TSM footer, whose checksums cover the rest of the file.
-const FOOTER: u64 = FOOTER_BYTES as u64;
+const FOOTER_LENGTH: u64 = FOOTER_BYTES as u64;
 
 /// The subdirectory that holds a native backup while a portable one is made from it.
 const STAGING: &str = "tidemark-staging";
@@ -391,12 +391,12 @@ impl Backup<'_> {
                 missing_shards += errors.len();
             }
         }
-        let own: HashSet<String> = previous.into_iter().chain([meta]).flat_map(shard_dirs).collect();
+        let known_shards: HashSet<String> = previous.into_iter().chain([meta]).flat_map(shard_dirs).collect();
         // Write the metadata last, after the shards that it describes.
         let mut meta = meta.clone();
         retain_groups(&mut meta, |group| !dropped_groups.contains(&group.id));
         save(self.directory.path(), METADATA_FILE, &encode_meta(&meta))?;
-        self.remove_obsolete_shards(own, &meta)?;
+        self.remove_obsolete_shards(known_shards, &meta)?;
         outln!("{} in {} s", format_size(self.downloaded_bytes), self.started.elapsed().as_secs());
         if missing_shards > 0 {
             outln!("{missing_shards} shards are missing; run the same command again when they are available");
@@ -471,7 +471,7 @@ impl Backup<'_> {
         path: &Path,
     ) -> Result<bool, ShardError> {
         let Ok(file) = File::open(path) else { return Ok(false) };
-        let at = length.saturating_sub(FOOTER);
+        let at = length.saturating_sub(FOOTER_LENGTH);
         let mut footer = vec![0; (length - at) as usize];
         let is_same_length = file.metadata().is_ok_and(|metadata| metadata.len() == length);
         if !is_same_length || file.read_exact_at(&mut footer, at).is_err() {
@@ -531,12 +531,13 @@ impl Backup<'_> {
 
     /// Deletes the shard directories in `known_shards` (those of this run and the previous one) that `meta`
     /// no longer lists. Any other shard may belong to another backup that links to the same directory.
-    fn remove_obsolete_shards(&self, mut own: HashSet<String>, meta: &ClusterMeta) -> Result<()> {
-        shard_dirs(meta).for_each(|shard| _ = own.remove(&shard));
-        let groups: HashSet<&str> = own.iter().filter_map(|shard| Some(shard.rsplit_once('/')?.0)).collect();
+    fn remove_obsolete_shards(&self, mut known_shards: HashSet<String>, meta: &ClusterMeta) -> Result<()> {
+        shard_dirs(meta).for_each(|shard| _ = known_shards.remove(&shard));
+        let groups: HashSet<&str> =
+            known_shards.iter().filter_map(|shard| Some(shard.rsplit_once('/')?.0)).collect();
         self.directory.delete("data", |name| {
             let shard: Vec<&str> = name.split('/').take(3).collect();
-            groups.contains(name) || own.contains(&shard.join("/"))
+            groups.contains(name) || known_shards.contains(&shard.join("/"))
         })
     }
 }

@@ -21,24 +21,24 @@ use crate::{Result, with_path};
 pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
     let unpacked = native_dir.join("influxdb");
     write_tsm_files(meta, native_dir, ".", &unpacked)?;
-    let time = unused_time(dir)?;
+    let time = unused_file_prefix(dir)?;
     let mut files = Vec::new();
     for database in &meta.databases {
         for policy in &database.retention_policies {
             for group in policy.live_groups() {
                 let prefix = format!("{}/{}/{}", database.name, policy.name, group.id);
-                let (shard, meta_file_name) =
+                let (shard_dir, file_name) =
                     (unpacked.join("data").join(&prefix), format!("{time}.s{}.tar.gz", group.id));
-                if fs::read_dir(&shard).map_err(with_path(&shard))?.next().is_none() {
+                if fs::read_dir(&shard_dir).map_err(with_path(&shard_dir))?.next().is_none() {
                     continue;
                 }
-                let path = dir.join(&meta_file_name);
-                let size = archive(&shard, &prefix, &path).map_err(with_path(&path))?;
+                let path = dir.join(&file_name);
+                let size = archive(&shard_dir, &prefix, &path).map_err(with_path(&path))?;
                 files.push(json!({
                     "database": database.name,
                     "policy": policy.name,
                     "shardID": group.id.0,
-                    "fileName": meta_file_name,
+                    "fileName": file_name,
                     "size": size,
                     "lastModified": 0,
                 }));
@@ -47,11 +47,11 @@ pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result
     }
     let (metadata, locked_out) = to_influxdb_meta(meta)?;
     let inner = metadata.encode_to_vec();
-    let (size, meta_file_name) = (inner.len(), format!("{time}.meta"));
+    let (size, file_name) = (inner.len(), format!("{time}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };
-    let path = dir.join(&meta_file_name);
+    let path = dir.join(&file_name);
     write_private(&path, &outer.encode_to_vec())?;
-    let meta = json!({ "fileName": meta_file_name, "size": size });
+    let meta = json!({ "fileName": file_name, "size": size });
     let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
     let path = dir.join(format!("{time}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
@@ -60,7 +60,7 @@ pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result
 
 /// Returns the prefix for the backup's file names: the current time, or the next second that no other backup
 /// in the directory uses.
-fn unused_time(dir: &Path) -> Result<String> {
+fn unused_file_prefix(dir: &Path) -> Result<String> {
     let entries = fs::read_dir(dir).map_err(with_path(dir))?.flatten();
     let names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     let mut time = chrono::Utc::now();
@@ -82,8 +82,8 @@ fn archive(shard: &Path, prefix: &str, path: &Path) -> io::Result<u64> {
         let entry = entry?;
         tar.append_path_with_name(entry.path(), Path::new(prefix).join(entry.file_name()))?;
     }
-    let CountingWriter { inner: to, bytes } = tar.into_inner()?;
-    to.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
+    let CountingWriter { inner: encoder, bytes } = tar.into_inner()?;
+    encoder.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
     Ok(bytes)
 }
 

@@ -221,8 +221,8 @@ impl Restore<'_> {
     }
 
     fn send(&self, target_group: &ShardGroupInfo, shard: usize, path: &Path) -> Result<()> {
-        let name = series_key::hash(path.as_os_str().as_encoded_bytes());
-        self.target.send(target_group, &target_group.shards[shard], name, path)
+        let upload_id = series_key::hash(path.as_os_str().as_encoded_bytes());
+        self.target.send(target_group, &target_group.shards[shard], upload_id, path)
     }
 
     /// Repartitions a file's rows across the shards of `target_group` and uploads them.

@@ -94,7 +94,7 @@ impl Target {
         &self,
         group: &ShardGroupInfo,
         shard: &ShardInfo,
-        name: u64,
+        upload_id: u64,
         path: &Path,
     ) -> Result<()> {
         let file = File::open(path).map_err(with_path(path))?;
@@ -105,10 +105,10 @@ impl Target {
             for offset in (0..length).step_by(CHUNK_BYTES) {
                 chunk.resize((length - offset).min(CHUNK_BYTES as u64) as usize, 0);
                 file.read_exact_at(&mut chunk, offset).map_err(with_path(path))?;
-                let parameters = [("name", name), ("offset", offset)];
+                let parameters = [("name", upload_id), ("offset", offset)];
                 replica.request(&self.connection, "POST", "file", &parameters, Some(&chunk))?;
             }
-            replica.request(&self.connection, "POST", "file", &[("name", name)], Some(&[]))?;
+            replica.request(&self.connection, "POST", "file", &[("name", upload_id)], Some(&[]))?;
         }
         Ok(())
     }

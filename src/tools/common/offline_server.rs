@@ -43,10 +43,14 @@ pub(crate) struct OfflineServer {
 impl OfflineServer {
     /// Starts the server and waits until it responds. `config` must have been loaded from `path`. The server
     /// logs to a file in `work`.
-    pub(crate) fn start(path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
+    pub(crate) fn start(
+        config_path: Option<&Path>,
+        config: &Config,
+        work: &Path,
+    ) -> Result<(Self, Connection)> {
         let started_at = Instant::now();
         loop {
-            match Self::try_to_start(path, config, work) {
+            match Self::try_to_start(config_path, config, work) {
                 Err(error) if error.contains(LOCKED_MESSAGE) && started_at.elapsed() < LOCK_TIMEOUT => {
                     std::thread::sleep(POLL_INTERVAL);
                 }
@@ -55,7 +59,7 @@ impl OfflineServer {
         }
     }
 
-    fn try_to_start(path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
+    fn try_to_start(config_path: Option<&Path>, config: &Config, work: &Path) -> Result<(Self, Connection)> {
         let (dir, log) = (work.join("server"), work.join("server.log"));
         // Clean up after a killed run.
         remove_socket_directory(&dir);
@@ -70,8 +74,8 @@ impl OfflineServer {
             command.uid(owner.user).gid(owner.group);
         }
         command.arg("run").arg("-offline-socket").arg(socket_in(0));
-        if let Some(path) = path {
-            command.arg("-config").arg(path);
+        if let Some(config_path) = config_path {
+            command.arg("-config").arg(config_path);
         }
         let stderr_file = file.try_clone().map_err(with_path(&log))?;
         // Pass the socket directory as file descriptor 0.

@@ -293,9 +293,9 @@ pub(crate) fn uncovered_time(
     Ok(find_uncovered_time(&inputs, group.time(), covered))
 }
 
-fn find_uncovered_time(inputs: &Inputs, span: TimeRange, covered: &[TimeRange]) -> Option<i64> {
+fn find_uncovered_time(inputs: &Inputs, group_range: TimeRange, covered: &[TimeRange]) -> Option<i64> {
     let is_uncovered =
-        |time: &i64| !span.contains(*time) && !covered.iter().any(|group| group.contains(*time));
+        |time: &i64| !group_range.contains(*time) && !covered.iter().any(|group| group.contains(*time));
     let (mut diagnostics, mut series) = (Diagnostics::default(), Series::default());
     let (mut buffers, mut times) = (HashMap::<usize, ReadAheadBuffer>::new(), Vec::new());
     let mut cursor = inputs.series_cursor(&mut diagnostics);
@@ -304,7 +304,7 @@ fn find_uncovered_time(inputs: &Inputs, span: TimeRange, covered: &[TimeRange]) 
             match &part.values {
                 Values::Blocks { entries, .. } => {
                     for entry in entries {
-                        if span.contains(entry.min_time) && span.contains(entry.max_time) {
+                        if group_range.contains(entry.min_time) && group_range.contains(entry.max_time) {
                             continue;
                         }
                         if let Some(time) = [entry.min_time, entry.max_time].into_iter().find(is_uncovered) {

@@ -18,17 +18,19 @@ const MIX_VALUE: u64 = 0xd6e8_feb8_6659_fd93;
 
 impl Checksum {
     /// Adds a column of values from one series.
-    pub(crate) fn add(&mut self, series: u64, times: &[i64], column: &Column) {
+    pub(crate) fn add(&mut self, series_hash: u64, times: &[i64], column: &Column) {
         if let Some(present) = &column.present {
             self.values += present.count() as u64;
             for at in present.ones() {
-                self.hash = self.hash.wrapping_add(hash_point(series, times[at], bits_at(&column.data, at)));
+                self.hash =
+                    self.hash.wrapping_add(hash_point(series_hash, times[at], bits_at(&column.data, at)));
             }
             return;
         }
         self.values += times.len() as u64;
         let mut sum = self.hash;
-        let mut add_point = |time: i64, bits: u64| sum = sum.wrapping_add(hash_point(series, time, bits));
+        let mut add_point =
+            |time: i64, bits: u64| sum = sum.wrapping_add(hash_point(series_hash, time, bits));
         match &column.data {
             ColumnData::Float(values) => {
                 times.iter().zip(values).for_each(|(time, value)| add_point(*time, value.to_bits()));
@@ -48,8 +50,8 @@ impl Checksum {
 }
 
 #[inline(always)]
-fn hash_point(series: u64, time: i64, bits: u64) -> u64 {
-    let position = (time as u64 ^ series).wrapping_mul(MIX_TIME);
+fn hash_point(series_hash: u64, time: i64, bits: u64) -> u64 {
+    let position = (time as u64 ^ series_hash).wrapping_mul(MIX_TIME);
     let mixed = (bits ^ position ^ position >> 32).wrapping_mul(MIX_VALUE);
     mixed ^ mixed >> 29
 }

@@ -158,9 +158,9 @@ impl Inputs {
             Input::File { file, .. } => Cursor::File { keys: file.keys(), is_exhausted: false },
             Input::Wal(cache) => Cursor::Wal { rest: cache.keys.iter(), next: None },
         });
-        let mut walk = MergedSeriesCursor { cursors: cursors.collect(), key: Vec::new() };
-        walk.cursors.iter_mut().for_each(|cursor| cursor.advance(diagnostics));
-        walk
+        let mut merged = MergedSeriesCursor { cursors: cursors.collect(), key: Vec::new() };
+        merged.cursors.iter_mut().for_each(|cursor| cursor.advance(diagnostics));
+        merged
     }
 }
 

@@ -123,7 +123,7 @@ fn create_policy(
     target: &Target,
     database: &Database,
     policy: &Policy,
-    is_new: bool,
+    is_new_database: bool,
     pause_retention: bool,
     notes: &mut Vec<String>,
 ) -> Result<bool> {
@@ -148,7 +148,7 @@ fn create_policy(
         replica_n,
         shard_group_duration: Some(policy.group_duration),
     };
-    let make_default = is_new && database.default_policy == policy.name;
+    let make_default = is_new_database && database.default_policy == policy.name;
     let name = database.name.clone();
     target.propose(&Command::CreateRetentionPolicy { database: name, spec, make_default }).map(|_| true)
 }
@@ -222,7 +222,7 @@ pub(crate) fn finish(
                 if target_policy.subscriptions.iter().any(|existing| existing.name == subscription.name) {
                     continue;
                 }
-                if subscription.destinations.iter().any(|url| points_at(url, target)) {
+                if subscription.destinations.iter().any(|url| is_target_url(url, target)) {
                     outcome.notes.push(format!("skipped {name} because its destination is this server"));
                     continue;
                 }
@@ -282,7 +282,7 @@ fn resume_retention(
 }
 
 /// Returns whether a subscription destination is the target itself, which would forward points in a loop.
-fn points_at(url: &str, target: &Target) -> bool {
+fn is_target_url(url: &str, target: &Target) -> bool {
     let Ok(mut addresses) = host_and_port(url).to_socket_addrs() else { return false };
     let server = &target.connection.target().address;
     match target.connection.target().unix {
@@ -291,11 +291,11 @@ fn points_at(url: &str, target: &Target) -> bool {
             u32::from(address.port()) == server.port && UdpSocket::bind((address.ip(), 0)).is_ok()
         }),
         None => {
-            let own: Vec<_> = (server.host.as_str(), server.port as u16)
+            let target_addresses: Vec<_> = (server.host.as_str(), server.port as u16)
                 .to_socket_addrs()
                 .map(Iterator::collect)
                 .unwrap_or_default();
-            addresses.any(|address| own.contains(&address))
+            addresses.any(|address| target_addresses.contains(&address))
         }
     }
 }

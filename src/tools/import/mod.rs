@@ -119,7 +119,7 @@ fn now_ns() -> i64 {
 /// Prints the outcome of a metadata step. Returns whether nothing is missing.
 fn print_outcome(outcome: metadata::Outcome) -> bool {
     outcome.notes.iter().for_each(|note| outln!("note: {note}"));
-    outcome.failures.iter().for_each(|lost| outln!("MISSING: {lost}"));
+    outcome.failures.iter().for_each(|failure| outln!("MISSING: {failure}"));
     outcome.failures.is_empty()
 }
 

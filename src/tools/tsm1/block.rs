@@ -95,7 +95,7 @@ impl Decoder {
             2 => {
                 let first = bytes.u64()?;
                 let delta = bytes.varint()?.wrapping_mul(scale);
-                let count = count(bytes.varint()?)?;
+                let count = check_count(bytes.varint()?)?;
                 out.extend((0..count).map(|at| first.wrapping_add(delta.wrapping_mul(at)) as i64));
             }
             _ => return Err(Malformed("unknown timestamp encoding")),
@@ -111,13 +111,15 @@ impl Decoder {
         let (head, rest) = bytes.split_first().ok_or(Malformed("block has no values"))?;
         match (out, head >> 4) {
             (ColumnData::Float(values), 1) => float::decode(rest, &mut self.padded, values),
-            (ColumnData::Integer(values), encoding) => integers(encoding, rest, |value| values.push(value)),
+            (ColumnData::Integer(values), encoding) => {
+                decode_integers(encoding, rest, |value| values.push(value))
+            }
             (ColumnData::Unsigned(values), encoding) => {
-                integers(encoding, rest, |value| values.push(value as u64))
+                decode_integers(encoding, rest, |value| values.push(value as u64))
             }
             (ColumnData::Boolean(values), 1) => {
                 let mut rest = ByteReader(rest);
-                let count = count(rest.varint()?)? as usize;
+                let count = check_count(rest.varint()?)? as usize;
                 if rest.0.len() < count.div_ceil(8) {
                     return Err(Malformed("truncated boolean block"));
                 }
@@ -161,7 +163,7 @@ pub(super) fn decompress(bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
     snap::raw::Decoder::new().decompress(bytes, out).map(drop).map_err(to_malformed)
 }
 
-fn count(number: u64) -> Result<u64> {
+fn check_count(number: u64) -> Result<u64> {
     if number <= VALUES_MAX as u64 { Ok(number) } else { Err(Malformed("block value count is too large")) }
 }
 
@@ -171,7 +173,7 @@ fn decode_raw(bytes: &[u8], mut on_value: impl FnMut(u64)) -> Result<()> {
     if rest.is_empty() { Ok(()) } else { Err(Malformed("raw block length is not a multiple of 8")) }
 }
 
-fn integers(encoding: u8, bytes: &[u8], mut on_value: impl FnMut(i64)) -> Result<()> {
+fn decode_integers(encoding: u8, bytes: &[u8], mut on_value: impl FnMut(i64)) -> Result<()> {
     let mut bytes = ByteReader(bytes);
     let mut value = 0i64;
     let mut add = |delta: u64| {
@@ -187,7 +189,7 @@ fn integers(encoding: u8, bytes: &[u8], mut on_value: impl FnMut(i64)) -> Result
         2 => {
             add(bytes.u64()?);
             let delta = bytes.varint()?;
-            let count = count(bytes.varint()?)?;
+            let count = check_count(bytes.varint()?)?;
             (0..count).for_each(|_| add(delta));
             Ok(())
         }

@@ -13,7 +13,7 @@ use tidemark_engine::model::binary::Malformed;
 
 use super::Result;
 
-const END: u64 = 0x7ff8_0000_0000_0001;
+const END_MARKER: u64 = 0x7ff8_0000_0000_0001;
 
 /// Covers reading one value (at most 77 bits) plus one word past the end of the input.
 const PADDING: usize = 24;
@@ -30,7 +30,7 @@ pub(crate) fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> 
         if bits.at > end {
             return Err(Malformed("float block has no end marker"));
         }
-        if value == END {
+        if value == END_MARKER {
             return Ok(());
         }
         out.push(f64::from_bits(value));
@@ -85,7 +85,7 @@ impl BitReader<'_> {
 pub(crate) fn encode(values: &[f64], out: &mut Vec<u8>) {
     let mut bits = BitWriter { out, word: 0, free: 64 };
     let (mut previous, mut window) = (None, None);
-    for value in values.iter().map(|value| value.to_bits()).chain([END]) {
+    for value in values.iter().map(|value| value.to_bits()).chain([END_MARKER]) {
         let Some(last) = previous.replace(value) else {
             bits.put(value, 64);
             continue;

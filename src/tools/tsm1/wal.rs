@@ -19,7 +19,7 @@ use super::block::{decompress, type_of};
 use super::{ByteReader, Result};
 
 /// Approximate memory overhead per key.
-const KEY_BYTES: usize = 160;
+const KEY_OVERHEAD_BYTES: usize = 160;
 
 /// Timestamps and values of one type, in write order. The last value for a timestamp wins.
 #[derive(Debug, Clone, PartialEq)]
@@ -112,13 +112,13 @@ impl Cache {
         let (key, count) = (bytes.bytes(length)?, bytes.u32()?);
         if !self.keys.contains_key(key) {
             self.keys.insert(key.to_vec(), Vec::new());
-            self.bytes += key.len() + KEY_BYTES;
+            self.bytes += key.len() + KEY_OVERHEAD_BYTES;
         }
-        let parts = self.keys.get_mut(key).expect("BUG: the key was just inserted");
-        if parts.last().is_none_or(|last| last.values.field_type() != field_type) {
-            parts.push(TimedValues { times: Vec::new(), values: Column::empty(field_type).data });
+        let runs = self.keys.get_mut(key).expect("BUG: the key was just inserted");
+        if runs.last().is_none_or(|last| last.values.field_type() != field_type) {
+            runs.push(TimedValues { times: Vec::new(), values: Column::empty(field_type).data });
         }
-        let TimedValues { times, values } = parts.last_mut().expect("BUG: the key has at least one run");
+        let TimedValues { times, values } = runs.last_mut().expect("BUG: the key has at least one run");
         let before = bytes.0.len();
         for _ in 0..count {
             let time = bytes.i64()?;
@@ -139,10 +139,10 @@ impl Cache {
     }
 
     fn delete(&mut self, key: &[u8], from: i64, to: i64) {
-        let Some(parts) = self.keys.get_mut(key) else { return };
-        parts.iter_mut().for_each(|part| part.retain(|time| time < from || time > to));
-        parts.retain(|part| !part.times.is_empty());
-        if parts.is_empty() {
+        let Some(runs) = self.keys.get_mut(key) else { return };
+        runs.iter_mut().for_each(|part| part.retain(|time| time < from || time > to));
+        runs.retain(|part| !part.times.is_empty());
+        if runs.is_empty() {
             self.keys.remove(key);
         }
     }

@@ -60,8 +60,8 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
 
 impl<L: LocalReplica> AuthorityClient<'_, L> {
     fn current_authority(&self, routed: &RoutedBatch) -> NodeId {
-        let data = self.replicas.metadata();
-        data.live_group(routed.group.id).map_or(routed.group.type_authority, |group| group.type_authority)
+        let meta = self.replicas.metadata();
+        meta.live_group(routed.group.id).map_or(routed.group.type_authority, |group| group.type_authority)
     }
 
     async fn try_resolve(

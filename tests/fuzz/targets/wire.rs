@@ -23,13 +23,13 @@ pub fn http1(bytes: &[u8]) {
         let connections = Connections::new(pool.clone(), || 0);
         let serve = connections.serve(server, |_, request| read_body(pool.clone(), request));
         let run_client = async {
-            let reading = async {
+            let send_and_drain = async {
                 let _ = client.write_all(bytes).await;
                 let _ = client.close().await;
                 let mut buffer = [0; 1024];
                 while client.read(&mut buffer).await.is_ok_and(|count| count > 0) {}
             };
-            reading.await;
+            send_and_drain.await;
             Ok(())
         };
         let _ = or(serve, run_client).await;

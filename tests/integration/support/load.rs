@@ -45,12 +45,12 @@ impl Load {
 
     /// Runs the workload in the background while calling `action`, and stops when it returns. `action` may
     /// kill the server.
-    pub fn run(&mut self, client: &Client, interrupt: impl FnOnce()) {
-        self.run_on(std::slice::from_ref(client), |_| interrupt());
+    pub fn run(&mut self, client: &Client, action: impl FnOnce()) {
+        self.run_on(std::slice::from_ref(client), |_| action());
     }
 
     /// Like [`run`](Self::run), but sends each change to a random node.
-    pub fn run_on(&mut self, nodes: &[Client], interrupt: impl FnOnce(&Self)) {
+    pub fn run_on(&mut self, nodes: &[Client], action: impl FnOnce(&Self)) {
         self.rounds += 1;
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -63,7 +63,7 @@ impl Load {
             scope.spawn(move || query_until_stopped(nodes, stopped));
             // Stops the threads even if `action` panics, because the scope waits for them.
             let _stop_guard = StopOnDrop(&stop);
-            interrupt(self);
+            action(self);
         });
     }
 
@@ -128,8 +128,8 @@ impl Load {
 
     /// Like [`check`](Self::check), but verifies a server restored from the most recent backup.
     pub fn check_backup(&self, client: &Client, context: &str) {
-        let copy = self.oracle.lock().expect("lock poisoned").for_backup();
-        copy.verify(read_all(client)).unwrap_or_else(|error| panic!("{context}: {error}"));
+        let backup_oracle = self.oracle.lock().expect("lock poisoned").for_backup();
+        backup_oracle.verify(read_all(client)).unwrap_or_else(|error| panic!("{context}: {error}"));
     }
 
     /// Returns the number of batches whose last change was acknowledged.

@@ -47,21 +47,21 @@ impl Node {
 
     /// Starts a node that joins the cluster at `join_address`, or bootstraps one if the address is empty. It
     /// uses one core, because many nodes share the machine.
-    pub fn start_member(member: &str) -> Self {
-        Self::start_member_at("127.0.0.1", free_port(), member, "[engine]\ncores = 1", |_| {})
+    pub fn start_member(join_address: &str) -> Self {
+        Self::start_member_at("127.0.0.1", free_port(), join_address, "[engine]\ncores = 1", |_| {})
     }
 
     /// Starts a cluster node on the given host and RPC port. `prepare` customizes its command.
     pub fn start_member_at(
         host: &str,
         rpc_port: u16,
-        member: &str,
+        join_address: &str,
         configuration: &str,
         prepare: impl Fn(&mut Command) + Send + Sync + 'static,
     ) -> Self {
-        let (mut node, member) = (Self::stopped(configuration), member.to_owned());
+        let (mut node, join_address) = (Self::stopped(configuration), join_address.to_owned());
         (node.host, node.bind_address) = (host.to_owned(), format!("{host}:{rpc_port}"));
-        node.prepare = Box::new(move |command| prepare(command.env("TIDEMARK_JOIN", &member)));
+        node.prepare = Box::new(move |command| prepare(command.env("TIDEMARK_JOIN", &join_address)));
         node.restart();
         node
     }
@@ -130,10 +130,10 @@ impl Node {
 
     /// Starts a node with this RPC address, expects it to fail to join the cluster at `join_address`, and
     /// returns the log.
-    pub fn join_error(bind_address: &str, member: &str) -> String {
+    pub fn join_error(bind_address: &str, join_address: &str) -> String {
         let mut node = Self::stopped("");
         node.bind_address = bind_address.to_owned();
-        node.join_at(member);
+        node.join_at(join_address);
         node.expect_startup_failure()
     }
 

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 const IMAGE_BYTES: u64 = 1 << 30;
 
 /// `FS_IOC_SHUTDOWN`, and its flag to skip the journal flush.
-const SHUTDOWN: libc::c_ulong = 0x8004_587d;
-const WITHOUT_FLUSH: u32 = 2;
+const FS_IOC_SHUTDOWN: libc::c_ulong = 0x8004_587d;
+const NO_LOG_FLUSH: u32 = 2;
 
 /// Maximum time to wait for a device or mount operation.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -67,7 +67,7 @@ impl Volume {
             LossMode::Shutdown => {
                 let root = File::open(self.path()).expect("failed to open the mount point");
                 // SAFETY: the ioctl only reads one `u32` through the pointer.
-                let result = unsafe { libc::ioctl(root.as_raw_fd(), SHUTDOWN, &WITHOUT_FLUSH) };
+                let result = unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &NO_LOG_FLUSH) };
                 assert_eq!(result, 0, "failed to shut down the file system");
             }
             LossMode::Cache => {

@@ -412,9 +412,9 @@ impl World {
     }
 
     /// Returns the states of a batch that a query started at `start_ns` may observe.
-    fn allowed_states(&self, writer: u64, number: u64, start_ns: u64) -> Vec<BatchState> {
+    fn allowed_states(&self, writer: u64, batch_number: u64, start_ns: u64) -> Vec<BatchState> {
         let history = self.history.borrow();
-        let operations = history.get(&(writer, number)).map_or(&[][..], |operations| operations);
+        let operations = history.get(&(writer, batch_number)).map_or(&[][..], |operations| operations);
         let is_visible = |operation: &Operation| {
             operation.acknowledged_ns.is_some_and(|ns| ns + VISIBLE_AFTER.as_nanos() as u64 <= start_ns)
         };
@@ -624,9 +624,9 @@ fn run_seeds() {
     let mut faults = BTreeMap::from(Fault::ALL.map(|fault| (fault, 0)));
     for seed in first_seed..first_seed + count {
         let world = World::new(seed);
-        let running = Rc::clone(&world);
+        let world_handle = Rc::clone(&world);
         let result = catch_unwind(AssertUnwindSafe(|| {
-            running.simulation.clone().block_on(run(Rc::clone(&running), seed))
+            world_handle.simulation.clone().block_on(run(Rc::clone(&world_handle), seed))
         }));
         let failure = match result {
             Ok(Ok(())) => None,

@@ -25,10 +25,10 @@ pub struct BatchBuilder {
     rows_length: usize,
     row_count: u32,
     /// The previous series key and row, for prefix compression and delta encoding.
-    key: Vec<u8>,
+    previous_key: Vec<u8>,
     previous: RowBase,
     /// Minimum and maximum timestamp. Valid only if there are rows.
-    times: (i64, i64),
+    time_span: (i64, i64),
     /// Size of the previous batch, used as a capacity hint for the next.
     capacity_hint: usize,
 }
@@ -50,7 +50,7 @@ impl BatchBuilder {
         if self.head.is_empty() {
             self.begin();
         }
-        let shared = shared_prefix(&self.key, key);
+        let shared = shared_prefix(&self.previous_key, key);
         let rest = &key[shared..];
         self.head.extend_from_slice(&hash.to_le_bytes());
         match (shared, rest.len()) {
@@ -63,8 +63,8 @@ impl BatchBuilder {
             }
         }
         self.head.extend_from_slice(rest);
-        self.key.truncate(shared);
-        self.key.extend_from_slice(rest);
+        self.previous_key.truncate(shared);
+        self.previous_key.extend_from_slice(rest);
         self.series_count += 1;
         self.series_count - 1
     }
@@ -106,8 +106,8 @@ impl BatchBuilder {
         write_varints(out, &mut length, numbers);
         copy_values(&mut out[length..length + values.len()], values);
         self.previous = RowBase { series: series.wrapping_add(1), timestamp };
-        self.times =
-            extend_time_span(if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.times }, timestamp);
+        self.time_span =
+            extend_time_span(if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.time_span }, timestamp);
         self.rows_length += length + values.len();
         self.row_count += 1;
     }
@@ -145,11 +145,11 @@ impl BatchBuilder {
             bytes.shrink_to_fit();
         }
         let batch = Batch {
-            shapes: entry_offsets(self.shape_count, HEADER_BYTES + series_bytes, |at| {
+            shape_offsets: entry_offsets(self.shape_count, HEADER_BYTES + series_bytes, |at| {
                 shape_length(&bytes[at..])
             }),
             rows_at: (HEADER_BYTES + series_bytes + self.shapes.len()) as u32,
-            times: if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.times },
+            times: if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.time_span },
             bytes,
         };
         self.capacity_hint = length;
@@ -161,7 +161,7 @@ impl BatchBuilder {
         self.head.clear();
         self.shapes.clear();
         self.rows_length = 0;
-        self.key.clear();
+        self.previous_key.clear();
         self.previous = RowBase::default();
         (self.series_count, self.shape_count, self.row_count) = (0, 0, 0);
     }

@@ -45,7 +45,7 @@ impl std::error::Error for BatchError {}
 pub struct Batch {
     bytes: Vec<u8>,
     /// Offset of each shape entry.
-    shapes: Vec<u32>,
+    shape_offsets: Vec<u32>,
     rows_at: u32,
     times: (i64, i64),
 }
@@ -91,7 +91,8 @@ impl Batch {
         if at != rows_at {
             return Err(BatchError("shape table has the wrong length"));
         }
-        let mut batch = Self { bytes, shapes, rows_at: rows_at as u32, times: EMPTY_TIME_SPAN };
+        let mut batch =
+            Self { bytes, shape_offsets: shapes, rows_at: rows_at as u32, times: EMPTY_TIME_SPAN };
         batch.times = batch.check_rows(&header)?;
         Ok(batch)
     }
@@ -101,18 +102,18 @@ impl Batch {
         let mut rest = &self.bytes[self.rows_at as usize..];
         let (mut previous, mut times) = (RowBase::default(), EMPTY_TIME_SPAN);
         // Consecutive rows usually share a shape, so cache the properties of the last one.
-        let (mut last_shape, mut fixed_length, mut integers) = (u32::MAX, None, None);
+        let (mut last_shape, mut fixed_length, mut integer_fields) = (u32::MAX, None, None);
         for _ in 0..header.rows {
             let (row, after) = take_row(rest, &mut previous).ok_or(BatchError("invalid row"))?;
-            if row.series >= header.series || row.shape as usize >= self.shapes.len() {
+            if row.series >= header.series || row.shape as usize >= self.shape_offsets.len() {
                 return Err(BatchError("row refers to an unknown series or shape"));
             }
             if row.shape != last_shape {
                 (last_shape, fixed_length) = (row.shape, fixed_values_length(self.shape(row.shape)));
-                integers = integer_count(self.shape(row.shape));
+                integer_fields = integer_count(self.shape(row.shape));
             }
             let is_valid = fixed_length == Some(row.values.len())
-                || integers.is_some_and(|count| are_integers(row.values, count));
+                || integer_fields.is_some_and(|count| are_integers(row.values, count));
             if !is_valid {
                 check_values(self.shape(row.shape), row.values)?;
             }
@@ -186,7 +187,7 @@ impl Batch {
     }
 
     pub fn shape_count(&self) -> usize {
-        self.shapes.len()
+        self.shape_offsets.len()
     }
 
     pub fn row_count(&self) -> usize {
@@ -205,7 +206,7 @@ impl Batch {
     }
 
     pub fn shape(&self, position: u32) -> ShapeRef<'_> {
-        ShapeRef { bytes: &self.bytes[self.shapes[position as usize] as usize..self.rows_at as usize] }
+        ShapeRef { bytes: &self.bytes[self.shape_offsets[position as usize] as usize..self.rows_at as usize] }
     }
 
     /// Iterates over the rows in arrival order.
@@ -279,9 +280,9 @@ impl<'a> SeriesTable<'a> {
         let (hash, rest) = self.rest.split_first_chunk::<8>()?;
         let mut rest = rest;
         let [shared, length] = take_varints(&mut rest)?;
-        let (key, rest) = rest.split_at_checked(length as usize)?;
+        let (suffix, rest) = rest.split_at_checked(length as usize)?;
         self.rest = rest;
-        Some((u64::from_le_bytes(*hash), shared as usize, key))
+        Some((u64::from_le_bytes(*hash), shared as usize, suffix))
     }
 }
 

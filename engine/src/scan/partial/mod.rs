@@ -605,8 +605,8 @@ impl<T: kernel::Scalar> SelectorState<T> {
         present: Option<&Bitmap>,
         rows: Range<usize>,
     ) {
-        let is_extreme = matches!(self.kind, PartialKind::Min | PartialKind::Max);
-        if is_extreme && present.is_none() && self.present.get(slot) {
+        let is_min_or_max = matches!(self.kind, PartialKind::Min | PartialKind::Max);
+        if is_min_or_max && present.is_none() && self.present.get(slot) {
             // Few series contain a window's minimum or maximum, so check the value before searching for its
             // row.
             let Some((earliest, latest)) = rows.clone().next().zip(rows.clone().next_back()) else { return };
@@ -631,12 +631,12 @@ impl<T: kernel::Scalar> SelectorState<T> {
 impl SelectorState<Vec<u8>> {
     fn offer_string(&mut self, slot: usize, time: i64, value: &[u8]) {
         // Most values lose on their timestamp alone, so copy the string only if it can win or tie.
-        let wins_by_time = match self.kind {
+        let can_win_by_time = match self.kind {
             PartialKind::First => time <= self.times[slot],
             PartialKind::Last => time >= self.times[slot],
             _ => true,
         };
-        if !self.present.get(slot) || wins_by_time {
+        if !self.present.get(slot) || can_win_by_time {
             self.offer(slot, time, value.to_vec());
         }
     }

@@ -27,10 +27,10 @@ impl<D: Disk> Sources<D> {
     ) -> BlockListing {
         let is_too_large = |rows: usize| rows > rows_max(fields.len());
         let lazy_block = |(time_min, time_max, rows)| {
-            let body = BlockData::CachedLazy { position };
-            Block { time_min, time_max, rows, source, data: body }
+            let data = BlockData::CachedLazy { position };
+            Block { time_min, time_max, rows, source, data }
         };
-        let (newest, oldest) = match hint {
+        let (newest, oldest_rows_cutoff) = match hint {
             // `CacheView::newest` ignores versions, so it cannot be used when versions decide overwrites.
             Some(LimitHint { descending: true, .. }) if self.has_versions => (None, None),
             Some(LimitHint { rows, descending: true }) => (cache.newest(position, time, fields, rows), None),
@@ -41,7 +41,7 @@ impl<D: Disk> Sources<D> {
         };
         let last = time.end.min(cache.time_range().end).saturating_sub(1);
         let row_count = cache.row_count(position);
-        let (rows, rest) = match (newest, oldest) {
+        let (rows, rest) = match (newest, oldest_rows_cutoff) {
             (Some(NewestRows { rows, older: unlisted, rows_scanned }), _) => {
                 self.yield_budget.consume(8 * rows_scanned as u64).await;
                 (Some(rows), Some((unlisted.time_min, unlisted.time_max, unlisted.rows)))
@@ -72,7 +72,7 @@ impl<D: Disk> Sources<D> {
             }
             rest => (rest.into_iter().map(lazy_block).collect(), None),
         };
-        let mut listing = BlockListing { blocks, unlisted, masks: Vec::new() };
+        let mut listing = BlockListing { blocks, unlisted, tombstones: Vec::new() };
         listing.blocks.extend(rows.and_then(|rows| {
             Some(Block {
                 time_min: *rows.times.first()?,

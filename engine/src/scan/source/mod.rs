@@ -27,14 +27,15 @@ use crate::model::{Column, Field, FieldType, Rows, TagFilter, TimeRange, Value, 
 use crate::shard::{CacheView, ShardView};
 use crate::task::YieldBudget;
 use crate::tsm::{
-    BlockEntry, ColumnSelection, ColumnSummary, FieldId, KeySet, LazyBlockList, Statistics, TsmReader,
+    BlockEntry, ColumnSelection, ColumnSummary, FieldId, LazyBlockList, SeriesFingerprint, Statistics,
+    TsmReader,
 };
 
 pub(crate) use self::series::SeriesStream;
 
 /// Looks up the tombstones that apply to a series in one file, given the series key. Each is returned as a
 /// [`Mask`], which describes the deleted rows.
-pub type Masks = Rc<dyn Fn(&[u8]) -> Vec<Mask>>;
+pub type TombstoneLookup = Rc<dyn Fn(&[u8]) -> Vec<Mask>>;
 
 /// The sources of one shard. Cheap to clone.
 pub struct ShardSources<D: Disk> {
@@ -48,7 +49,7 @@ pub struct ShardSources<D: Disk> {
 pub struct FileSource<D: Disk> {
     pub reader: TsmReader<D>,
     /// `None` if the file has no tombstones.
-    pub masks: Option<Masks>,
+    pub tombstones: Option<TombstoneLookup>,
     /// Prevents the file from being removed while it is read.
     pub pinned: Option<Rc<ShardFile<D>>>,
 }
@@ -61,7 +62,7 @@ impl<D: Disk> Clone for ShardSources<D> {
 
 impl<D: Disk> Clone for FileSource<D> {
     fn clone(&self) -> Self {
-        Self { reader: self.reader.clone(), masks: self.masks.clone(), pinned: self.pinned.clone() }
+        Self { reader: self.reader.clone(), tombstones: self.tombstones.clone(), pinned: self.pinned.clone() }
     }
 }
 
@@ -82,12 +83,12 @@ impl<D: Disk> ShardSources<D> {
                     view.tombstones.iter().filter(|tombstone| tombstone.masks_file(id)).cloned().collect();
                 let reader = file.reader().await?;
                 let meta = *reader.meta();
-                let masks: Option<Masks> = (!tombstones.is_empty()).then(|| {
+                let masks: Option<TombstoneLookup> = (!tombstones.is_empty()).then(|| {
                     Rc::new(move |key: &[u8]| {
                         masks(&tombstones, id, key).map(|mask| mask.for_file(&meta)).collect()
-                    }) as Masks
+                    }) as TombstoneLookup
                 });
-                files.push(FileSource { reader, masks, pinned: Some(file.clone()) });
+                files.push(FileSource { reader, tombstones: masks, pinned: Some(file.clone()) });
             }
             shards.push(Self { files, cache: view.cache });
         }
@@ -101,8 +102,8 @@ impl<D: Disk> FileSource<D> {
         file_span(&self.reader)
     }
 
-    fn masks_for_series(&self, key: &[u8]) -> Vec<Mask> {
-        self.masks.as_ref().map_or_else(Vec::new, |masks| masks(key))
+    fn tombstones_for_series(&self, key: &[u8]) -> Vec<Mask> {
+        self.tombstones.as_ref().map_or_else(Vec::new, |masks| masks(key))
     }
 }
 
@@ -188,7 +189,7 @@ pub(crate) struct BlockListing {
     /// The time range of the blocks that were not listed. They follow the listed blocks in the scan
     /// direction.
     pub unlisted: Option<TimeRange>,
-    pub masks: Vec<Mask>,
+    pub tombstones: Vec<Mask>,
 }
 
 /// Statistics of one column of a block, available without reading the block. A statistic is `None` if the
@@ -294,7 +295,7 @@ impl<D: Disk> Sources<D> {
         let mut mirrors: Vec<Vec<MirrorFile>> = vec![Vec::new(); self.sources.len()];
         // The source index and series fingerprint of each file whose keys are scanned. A later file with the
         // same fingerprint becomes a *mirror* of that file and is not scanned.
-        let mut scanned: Vec<(usize, KeySet)> = Vec::new();
+        let mut scanned: Vec<(usize, SeriesFingerprint)> = Vec::new();
         for at in self.access_order(access) {
             let file = match &self.sources[at] {
                 Source::Cache(cache) => {
@@ -305,27 +306,31 @@ impl<D: Disk> Sources<D> {
                 }
                 Source::File { file, .. } => file,
             };
-            let set = file.reader.key_set(&self.measurement);
-            if let Some(set) = set
-                && let Some((other, other_set)) = scanned.iter().find(|(_, other)| other.equals(&set))
+            let fingerprint = file.reader.series_fingerprint(&self.measurement);
+            if let Some(fingerprint) = fingerprint
+                && let Some((other, other_fingerprint)) =
+                    scanned.iter().find(|(_, other)| other.equals(&fingerprint))
             {
-                let mirror =
-                    MirrorFile { source: at as u32, first: set.first, scanned_first: other_set.first };
+                let mirror = MirrorFile {
+                    source: at as u32,
+                    first: fingerprint.first_position,
+                    scanned_first: other_fingerprint.first_position,
+                };
                 mirrors[*other].push(mirror);
                 continue;
             }
             inputs[at] = match matching_positions(&file.reader, &self.measurement, filter, &self.yield_budget)
                 .await?
             {
-                None => SeriesInput::all_series(file, &self.measurement, set),
+                None => SeriesInput::all_series(file, &self.measurement, fingerprint),
                 Some(positions) => SeriesInput::Selected { positions, next: 0, keys: VecDeque::new() },
             };
             // Scanning a file's keys also finds its blocks, whereas a mirror needs one lookup per series. If
             // all blocks are needed, scanning every file is cheaper, so this file gets no mirrors.
-            if let Some(set) = set
+            if let Some(fingerprint) = fingerprint
                 && (access != AccessPattern::All || matches!(inputs[at], SeriesInput::Selected { .. }))
             {
-                scanned.push((at, set));
+                scanned.push((at, fingerprint));
             }
         }
         SeriesStream::open(self, inputs, mirrors, matcher).await
@@ -404,7 +409,7 @@ impl<D: Disk> Sources<D> {
                         },
                     })
                     .collect();
-                Ok(BlockListing { blocks, unlisted: older, masks: file.masks_for_series(key) })
+                Ok(BlockListing { blocks, unlisted: older, tombstones: file.tombstones_for_series(key) })
             }
         }
     }
@@ -542,8 +547,10 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Returns whether any file has tombstones.
-    pub(crate) fn has_masks(&self) -> bool {
-        self.sources.iter().any(|source| matches!(source, Source::File { file, .. } if file.masks.is_some()))
+    pub(crate) fn has_tombstones(&self) -> bool {
+        self.sources
+            .iter()
+            .any(|source| matches!(source, Source::File { file, .. } if file.tombstones.is_some()))
     }
 
     /// Returns the number of rows that a series has in caches.
@@ -613,7 +620,7 @@ impl Block {
     pub(crate) fn into_rows(self) -> std::result::Result<Rows, Self> {
         match self.data {
             BlockData::Cached(rows) => Ok(Rc::unwrap_or_clone(rows)),
-            body => Err(Self { data: body, ..self }),
+            data => Err(Self { data, ..self }),
         }
     }
 

@@ -28,12 +28,12 @@ impl<D: Disk> Sources<D> {
             let Source::File { file, .. } = &self.sources[location.occurrence.source as usize] else {
                 return Ok(true);
             };
-            if file.masks_for_series(&series.key).is_empty() {
+            if file.tombstones_for_series(&series.key).is_empty() {
                 return Ok(true);
             }
             let listing = self.list_blocks(location, &series.key, &[], TimeRange::ALL, None).await?;
             for block in &listing.blocks {
-                if !matches!(self.remaining(block, &listing.masks).await?, Remaining::Nothing) {
+                if !matches!(self.remaining(block, &listing.tombstones).await?, Remaining::Nothing) {
                     return Ok(true);
                 }
             }
@@ -57,13 +57,13 @@ impl<D: Disk> Sources<D> {
             let Source::File { file, names, .. } = &self.sources[location.occurrence.source as usize] else {
                 continue;
             };
-            if file.masks.is_none() {
+            if file.tombstones.is_none() {
                 continue;
             }
             let listing = self.list_blocks(location, &series.key, &[], TimeRange::ALL, None).await?;
             for block in &listing.blocks {
                 let BlockData::File { entries, at, .. } = &block.data else { continue };
-                match self.remaining(block, &listing.masks).await? {
+                match self.remaining(block, &listing.tombstones).await? {
                     Remaining::Nothing => {}
                     Remaining::Edge => {
                         for summary in file.reader.summaries(&entries[*at as usize])? {

@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::index::active::SeriesPosition;
 use crate::index::tag_filter::{MatchCost, TagMatcher};
 use crate::model::series_key;
-use crate::tsm::{KeySet, KeySetBuilder, SeriesCursor, SeriesEntry};
+use crate::tsm::{FingerprintBuilder, SeriesCursor, SeriesEntry, SeriesFingerprint};
 
 /// A stream of series in key order, returned by [`Sources::series`].
 pub(crate) struct SeriesStream<D: Disk> {
@@ -62,7 +62,7 @@ pub(super) enum SeriesInput<D: Disk> {
         /// The measurement followed by a comma, which is the prefix of all other keys.
         prefix: Vec<u8>,
         /// Computes the file's series fingerprint during the scan, if it is not known yet.
-        key_set_builder: Option<Box<KeySetBuilder>>,
+        fingerprint_builder: Option<Box<FingerprintBuilder>>,
     },
     /// Series selected through the postings. Their keys are read in batches.
     Selected {
@@ -80,18 +80,18 @@ impl<D: Disk> SeriesInput<D> {
     pub(super) fn all_series(
         file: &FileSource<D>,
         measurement: &[u8],
-        cached_key_set: Option<KeySet>,
+        cached_fingerprint: Option<SeriesFingerprint>,
     ) -> Self {
         let mut prefix = Vec::new();
         series_key::escape_measurement_into(&mut prefix, measurement);
         let untagged_key = prefix.clone();
         prefix.push(b',');
-        let key_set_builder = cached_key_set.is_none().then(Box::default);
+        let fingerprint_builder = cached_fingerprint.is_none().then(Box::default);
         Self::All {
             cursor: Box::new(file.reader.cursor(&untagged_key)),
             untagged_key: Some(untagged_key),
             prefix,
-            key_set_builder,
+            fingerprint_builder,
         }
     }
 }
@@ -154,17 +154,18 @@ impl<D: Disk> SeriesStream<D> {
             }
             (
                 Source::File { file, .. },
-                SeriesInput::All { cursor, untagged_key, prefix, key_set_builder },
+                SeriesInput::All { cursor, untagged_key, prefix, fingerprint_builder },
             ) => loop {
                 self.match_cost.charge(&sources.yield_budget, 500).await;
                 let series = &mut self.entry;
                 let next = cursor.next_lazy(series).await?;
                 let is_ended = next.is_none() || (untagged_key.is_none() && !series.key.starts_with(prefix));
                 let Some(lazy_blocks) = next.filter(|_| !is_ended) else {
-                    if let Some(set) =
-                        key_set_builder.take().and_then(|key_set_builder| key_set_builder.finish())
+                    if let Some(fingerprint) = fingerprint_builder
+                        .take()
+                        .and_then(|fingerprint_builder| fingerprint_builder.finish())
                     {
-                        file.reader.cache_key_set(&sources.measurement, set);
+                        file.reader.cache_series_fingerprint(&sources.measurement, fingerprint);
                     }
                     break;
                 };
@@ -178,8 +179,8 @@ impl<D: Disk> SeriesStream<D> {
                         **cursor = file.reader.cursor(prefix);
                     }
                 }
-                if let Some(key_set_builder) = key_set_builder {
-                    key_set_builder.add(series.position, &series.key);
+                if let Some(fingerprint_builder) = fingerprint_builder {
+                    fingerprint_builder.add(series.position, &series.key);
                 }
                 if self.matcher.matches_key(&series.key) {
                     let occurrence = Occurrence { source, position: series.position };

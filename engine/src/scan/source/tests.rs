@@ -40,7 +40,7 @@ async fn write_file(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource
     writer.finish((1, 1), (1, 1)).await.expect("failed to finish the file");
     let reader =
         TsmReader::open(disk, &path, BlockCache::new(1 << 20)).await.expect("failed to open the file");
-    FileSource { reader, masks: None, pinned: None }
+    FileSource { reader, tombstones: None, pinned: None }
 }
 
 /// Returns every matching series with its value in each source.

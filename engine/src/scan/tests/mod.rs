@@ -10,7 +10,7 @@ use futures_lite::future::block_on;
 use proptest::prelude::*;
 
 use super::request::*;
-use super::source::{FileSource, Masks};
+use super::source::{FileSource, TombstoneLookup};
 use super::*;
 use crate::cache::ReadSelection;
 use crate::codec::Temperature;
@@ -201,11 +201,12 @@ async fn build_shards_with_block_rows(steps: &[Step], block_rows: usize) -> Vec<
             .enumerate()
             .map(|(at, reader)| {
                 let deletes = deletes.clone();
-                let masks: Masks = Rc::new(move |key: &[u8]| {
-                    let masking = deletes.iter().filter(|delete| delete.2 > at && has_host(key, delete.0));
-                    masking.map(|delete| delete.1.into()).collect()
+                let tombstones: TombstoneLookup = Rc::new(move |key: &[u8]| {
+                    let matching_deletes =
+                        deletes.iter().filter(|delete| delete.2 > at && has_host(key, delete.0));
+                    matching_deletes.map(|delete| delete.1.into()).collect()
                 });
-                FileSource { reader, masks: Some(masks), pinned: None }
+                FileSource { reader, tombstones: Some(tombstones), pinned: None }
             })
             .collect();
         let shard =

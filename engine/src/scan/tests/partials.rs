@@ -175,7 +175,7 @@ fn aggregates_use_statistics_instead_of_reading_blocks() {
             let shard = Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
             let view = shard.view(&disk, &cache).await.expect("failed to get a shard view");
             let sources = ShardSources {
-                files: vec![FileSource { reader, masks: None, pinned: None }],
+                files: vec![FileSource { reader, tombstones: None, pinned: None }],
                 cache: view.cache,
             };
             let scan = |kinds: &[PartialKind], every: Option<i64>, rows: Option<Expr>| {

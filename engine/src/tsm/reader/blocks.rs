@@ -107,7 +107,7 @@ impl<D: Disk> TsmReader<D> {
     async fn load_whole_block(&self, blocks: &[BlockEntry]) -> Result<Rc<BlockBytes>> {
         let inner = &*self.inner;
         let first = &blocks[0];
-        if let Some(CacheEntry::Block(block)) = inner.cache.get(inner.cache_file, first.data_at) {
+        if let Some(CacheEntry::Block(block)) = inner.cache.get(inner.cache_file_id, first.data_at) {
             return Ok(block);
         }
         let mut end = first.data_at + first.data_length;
@@ -116,7 +116,7 @@ impl<D: Disk> TsmReader<D> {
             let next_end = next.data_at + next.data_length;
             let is_next =
                 !next.is_inline && next.data_at == end && next_end - first.data_at <= READ_AHEAD_BYTES_MAX;
-            if !is_next || inner.cache.contains(inner.cache_file, next.data_at) {
+            if !is_next || inner.cache.contains(inner.cache_file_id, next.data_at) {
                 break;
             }
             (end, count) = (next_end, count + 1);
@@ -126,7 +126,7 @@ impl<D: Disk> TsmReader<D> {
         for block in &blocks[..count] {
             let at = (block.data_at - first.data_at) as usize;
             let block_bytes = BlockBytes::unverified(&bytes[at..at + block.data_length as usize]);
-            inner.cache.put(inner.cache_file, block.data_at, CacheEntry::Block(block_bytes.clone()));
+            inner.cache.put(inner.cache_file_id, block.data_at, CacheEntry::Block(block_bytes.clone()));
             first_block.get_or_insert(block_bytes);
         }
         first_block.ok_or_else(|| Error::Invalid("BUG: no block to read".to_owned()))
@@ -176,11 +176,11 @@ impl<D: Disk> TsmReader<D> {
         let inner = &*self.inner;
         let mut chunks = Vec::new();
         let mut uncached_chunks: Vec<Chunk> = Vec::new();
-        let selection = selected.iter().flat_map(|(group, columns)| {
+        let selected_chunks = selected.iter().flat_map(|(group, columns)| {
             std::iter::once(group.times).chain(columns.iter().map(|column| column.chunk))
         });
-        for chunk in selection.filter(|chunk| chunk.length > 0) {
-            match inner.cache.get(inner.cache_file, block.data_at + chunk.at as u64) {
+        for chunk in selected_chunks.filter(|chunk| chunk.length > 0) {
+            match inner.cache.get(inner.cache_file_id, block.data_at + chunk.at as u64) {
                 Some(CacheEntry::Bytes(bytes)) if bytes.len() == chunk.length => {
                     chunks.push((chunk.at, bytes))
                 }
@@ -198,7 +198,7 @@ impl<D: Disk> TsmReader<D> {
                 let chunk_bytes: Rc<[u8]> = chunk_bytes.into();
                 if should_cache {
                     let offset = block.data_at + chunk.at as u64;
-                    inner.cache.put(inner.cache_file, offset, CacheEntry::Bytes(chunk_bytes.clone()));
+                    inner.cache.put(inner.cache_file_id, offset, CacheEntry::Bytes(chunk_bytes.clone()));
                 }
                 chunks.push((chunk.at, chunk_bytes));
             }

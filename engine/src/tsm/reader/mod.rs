@@ -15,7 +15,7 @@ use super::FieldId;
 use super::block_cache::{BlockCache, CacheEntry};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC};
 use super::index::{BlockEntry, IndexPage, NewestBlocks, TopLevel, decompress_page};
-use super::key_set::{KeySet, KeySets};
+use super::key_set::{FingerprintCache, SeriesFingerprint};
 use super::open_file::OpenFile;
 use super::schema::{Schema, TagPageEntry};
 use super::statistics::Statistics;
@@ -56,14 +56,14 @@ struct Inner<D: Disk> {
     footer: Footer,
     top: TopLevel,
     schema: OnceCell<Rc<Schema>>,
-    key_sets: KeySets,
+    fingerprints: FingerprintCache,
     cache: Rc<BlockCache>,
-    cache_file: u64,
+    cache_file_id: u64,
 }
 
 impl<D: Disk> Drop for Inner<D> {
     fn drop(&mut self) {
-        self.cache.evict_file(self.cache_file);
+        self.cache.evict_file(self.cache_file_id);
     }
 }
 
@@ -143,14 +143,14 @@ impl ColumnSelection<'_> {
 /// An encoded posting list from a tag page.
 struct EncodedPositions<'a> {
     bytes: &'a [u8],
-    series: u32,
+    series_count: u32,
 }
 
 impl EncodedPositions<'_> {
     /// Appends the positions to `out` in ascending order.
     fn decode(&self, out: &mut Positions) -> Result<(), DecodeError> {
         let mut bytes = self.bytes;
-        postings::decode(&mut bytes, self.series, out)?;
+        postings::decode(&mut bytes, self.series_count, out)?;
         if bytes.is_empty() { Ok(()) } else { Err(DecodeError("trailing bytes after a posting list")) }
     }
 }
@@ -191,8 +191,17 @@ impl<D: Disk> TsmReader<D> {
         }
         let top = TopLevel::take(top, length).map_err(|error| corrupted(section.offset, error))?;
         let cache_file = cache.open_file(path);
-        let (schema, key_sets) = Default::default();
-        let inner = Inner { path: path.to_owned(), file, footer, top, schema, key_sets, cache, cache_file };
+        let (schema, fingerprints) = Default::default();
+        let inner = Inner {
+            path: path.to_owned(),
+            file,
+            footer,
+            top,
+            schema,
+            fingerprints,
+            cache,
+            cache_file_id: cache_file,
+        };
         Ok(Self { inner: Rc::new(inner) })
     }
 
@@ -245,11 +254,11 @@ impl<D: Disk> TsmReader<D> {
     async fn page(&self, at: usize) -> Result<Rc<IndexPage>> {
         let inner = &*self.inner;
         let entry = &inner.top.pages[at];
-        if let Some(CacheEntry::Page(page)) = inner.cache.get(inner.cache_file, entry.offset) {
+        if let Some(CacheEntry::Page(page)) = inner.cache.get(inner.cache_file_id, entry.offset) {
             return Ok(page);
         }
         let page = self.read_page(at).await?;
-        inner.cache.put(inner.cache_file, entry.offset, CacheEntry::Page(page.clone()));
+        inner.cache.put(inner.cache_file_id, entry.offset, CacheEntry::Page(page.clone()));
         Ok(page)
     }
 
@@ -302,10 +311,10 @@ impl<D: Disk> TsmReader<D> {
     /// are not filtered.
     pub(crate) async fn list_blocks(&self, lazy: &LazyBlockList, time: TimeRange) -> Result<Vec<BlockEntry>> {
         let mut blocks = Vec::new();
-        let LazyBlockList { page, entries, continuation: rest } = lazy;
+        let LazyBlockList { page, entries, continuation } = lazy;
         self.or_corrupt(page.offset, page.blocks(entries.clone(), &mut blocks))?;
-        let Some(rest) = rest else { return Ok(blocks) };
-        for at in rest.intermediate_pages.clone() {
+        let Some(continuation) = continuation else { return Ok(blocks) };
+        for at in continuation.intermediate_pages.clone() {
             let entry = &self.inner.top.pages[at];
             if entry.max_time < time.start || entry.min_time >= time.end {
                 continue;
@@ -318,7 +327,10 @@ impl<D: Disk> TsmReader<D> {
             };
             self.or_corrupt(page.offset, page.blocks(entries, &mut blocks))?;
         }
-        self.or_corrupt(rest.page.offset, rest.page.blocks(rest.entries.clone(), &mut blocks))?;
+        self.or_corrupt(
+            continuation.page.offset,
+            continuation.page.blocks(continuation.entries.clone(), &mut blocks),
+        )?;
         Ok(blocks)
     }
 
@@ -330,31 +342,33 @@ impl<D: Disk> TsmReader<D> {
         time: TimeRange,
         rows: usize,
     ) -> Result<NewestBlocks> {
-        let LazyBlockList { page, entries, continuation: rest } = lazy;
-        let Some(rest) = rest else {
+        let LazyBlockList { page, entries, continuation } = lazy;
+        let Some(continuation) = continuation else {
             return self.or_corrupt(page.offset, page.newest_blocks(entries.clone(), time, rows));
         };
-        let newest =
-            self.or_corrupt(rest.page.offset, rest.page.newest_blocks(rest.entries.clone(), time, rows))?;
+        let newest = self.or_corrupt(
+            continuation.page.offset,
+            continuation.page.newest_blocks(continuation.entries.clone(), time, rows),
+        )?;
         let row_count: usize = newest.blocks.iter().map(|block| block.rows as usize).sum();
         if row_count < rows || newest.blocks.is_empty() {
             return Ok(NewestBlocks { blocks: self.list_blocks(lazy, time).await?, older: None });
         }
         // The blocks in all earlier pages are older than the ones found.
-        let start = self.inner.top.pages[rest.intermediate_pages.start - 1].min_time;
+        let start = self.inner.top.pages[continuation.intermediate_pages.start - 1].min_time;
         let end = newest.older.map_or(newest.blocks[0].min_time, |older| older.end);
         let older = TimeRange::new(start, end);
         Ok(NewestBlocks { blocks: newest.blocks, older: older.overlaps(&time).then_some(older) })
     }
 
     /// Returns the fingerprint of a measurement's series, if an earlier scan cached it.
-    pub(crate) fn key_set(&self, measurement: &[u8]) -> Option<KeySet> {
-        self.inner.key_sets.get(measurement)
+    pub(crate) fn series_fingerprint(&self, measurement: &[u8]) -> Option<SeriesFingerprint> {
+        self.inner.fingerprints.get(measurement)
     }
 
     /// Caches the fingerprint computed by a scan over all series of a measurement.
-    pub(crate) fn cache_key_set(&self, measurement: &[u8], set: KeySet) {
-        self.inner.key_sets.insert(measurement, set);
+    pub(crate) fn cache_series_fingerprint(&self, measurement: &[u8], fingerprint: SeriesFingerprint) {
+        self.inner.fingerprints.insert(measurement, fingerprint);
     }
 
     /// Returns the series keys at `positions`, which must be ascending. Reads each page once.
@@ -404,12 +418,12 @@ impl<D: Disk> TsmReader<D> {
     async fn tag_page(&self, schema: &Schema, at: usize) -> Result<Rc<TagPage>> {
         let inner = &*self.inner;
         let entry = &schema.tag_pages[at];
-        if let Some(CacheEntry::TagPage(page)) = inner.cache.get(inner.cache_file, entry.offset) {
+        if let Some(CacheEntry::TagPage(page)) = inner.cache.get(inner.cache_file_id, entry.offset) {
             return Ok(page);
         }
         let bytes = self.read_verified(entry.offset, entry.length, entry.crc, "tag page").await?;
         let page = Rc::new(TagPage::new(bytes));
-        inner.cache.put(inner.cache_file, entry.offset, CacheEntry::TagPage(page.clone()));
+        inner.cache.put(inner.cache_file_id, entry.offset, CacheEntry::TagPage(page.clone()));
         Ok(page)
     }
 
@@ -455,7 +469,7 @@ impl<D: Disk> TsmReader<D> {
                 return Err(DecodeError("tag page: unknown tag key"));
             }
             positions.clear();
-            EncodedPositions { bytes, series: self.meta().series }.decode(&mut positions)?;
+            EncodedPositions { bytes, series_count: self.meta().series }.decode(&mut positions)?;
             sum += visit(key, &positions);
             Ok(true)
         });
@@ -485,7 +499,7 @@ impl<D: Disk> TsmReader<D> {
         let offset = schema.tag_pages[at].offset;
         if let Some(bytes) = self.or_corrupt(offset, page.find(key))? {
             let series = self.meta().series;
-            self.or_corrupt(offset, EncodedPositions { bytes, series }.decode(&mut positions))?;
+            self.or_corrupt(offset, EncodedPositions { bytes, series_count: series }.decode(&mut positions))?;
         }
         Ok(positions)
     }
@@ -542,7 +556,7 @@ impl<D: Disk> TsmReader<D> {
             let bytes = self.read_verified(page.offset, page.length, page.crc, "tag page").await?;
             let visited = visit_page(&bytes, |_, bytes| {
                 positions.clear();
-                EncodedPositions { bytes, series: self.meta().series }.decode(&mut positions)?;
+                EncodedPositions { bytes, series_count: self.meta().series }.decode(&mut positions)?;
                 Ok(true)
             });
             self.or_corrupt(page.offset, visited)?;

@@ -78,7 +78,7 @@ impl<D: Disk> TagValues<D> {
     pub(crate) fn positions(&self, out: &mut Positions) -> Result<()> {
         let bytes = &self.page.bytes[self.positions.clone()];
         let series = self.reader.meta().series;
-        self.or_corrupt(EncodedPositions { bytes, series }.decode(out))
+        self.or_corrupt(EncodedPositions { bytes, series_count: series }.decode(out))
     }
 
     /// Advances to the page's next entry and returns whether it belongs to the tag key. After the key's last

@@ -200,15 +200,15 @@ fn numbers_round_trip_exactly() {
     floats.extend([2f64.powi(53) + 2.0, 2f64.powi(63), -2f64.powi(63), 2f64.powi(64)]);
     let mut integers = vec![i64::MIN, i64::MAX, (1 << 53) + 1, -(1 << 53) - 1];
     // The only `f32` whose shortest decimal form changes when it is rounded to an `f64` first.
-    let mut singles = vec![7.038531e-26f32, 21.3, f32::MAX, -0.0];
+    let mut floats_f32 = vec![7.038531e-26f32, 21.3, f32::MAX, -0.0];
     for _ in 0..1_000 {
         let bits = any::<u64>().new_tree(&mut runner).unwrap().current();
         floats.extend([f64::from_bits(bits), bits as f64, bits as f64 / 1e17]);
         integers.push(bits as i64);
-        singles.push(f32::from_bits(bits as u32));
+        floats_f32.push(f32::from_bits(bits as u32));
     }
     floats.retain(|number| number.is_finite());
-    singles.retain(|number| number.is_finite());
+    floats_f32.retain(|number| number.is_finite());
 
     /// Writes `numbers` and reads them back as `R`. Debug output distinguishes all floats, even -0 from 0.
     fn check<W: Copy + Debug + Into<Value>, R: DeserializeOwned + Debug>(client: &Client, numbers: &[W]) {
@@ -223,7 +223,7 @@ fn numbers_round_trip_exactly() {
         }
     }
     check::<f64, f64>(&client, &floats);
-    check::<f32, f32>(&client, &singles);
+    check::<f32, f32>(&client, &floats_f32);
     check::<i64, i64>(&client, &integers);
     check::<i64, i128>(&client, &integers);
 }

@@ -13,19 +13,19 @@ fn point(number: i64) -> Point {
     Point::new("m").field("v", number).time_ns(number)
 }
 
-fn stored() -> String {
+fn success_response() -> String {
     http_response(204, "", "")
 }
 
 /// Returns options that send a batch only when it is full or flushed.
-fn batches(points: usize) -> WriterOptions {
+fn options_with_batch_size(points: usize) -> WriterOptions {
     WriterOptions { points, interval: Duration::MAX, ..WriterOptions::default() }
 }
 
 #[test]
 fn close_sends_the_last_partial_batch() {
-    let mock = Mock::new(vec![stored(), stored(), stored()]);
-    let writer = Writer::new(Client::new(&mock.url), batches(2));
+    let mock = Mock::new(vec![success_response(), success_response(), success_response()]);
+    let writer = Writer::new(Client::new(&mock.url), options_with_batch_size(2));
     for number in 0..5 {
         writer.write(&point(number)).unwrap();
     }
@@ -36,8 +36,8 @@ fn close_sends_the_last_partial_batch() {
 
 #[test]
 fn partial_batch_is_sent_after_the_interval() {
-    let mock = Mock::new(vec![stored()]);
-    let options = WriterOptions { interval: Duration::from_millis(1), ..batches(100) };
+    let mock = Mock::new(vec![success_response()]);
+    let options = WriterOptions { interval: Duration::from_millis(1), ..options_with_batch_size(100) };
     let writer = Writer::new(Client::new(&mock.url), options);
     writer.write(&point(1)).unwrap();
     // The request arrives without a flush.
@@ -48,8 +48,8 @@ fn partial_batch_is_sent_after_the_interval() {
 #[test]
 fn flush_returns_failed_batches() {
     let partial = http_response(400, "", r#"{"error":"partial write: no dropped=1"}"#);
-    let mock = Mock::new(vec![http_response(400, "", r#"{"error":"no"}"#), partial, stored()]);
-    let writer = Writer::new(Client::new(&mock.url), batches(2));
+    let mock = Mock::new(vec![http_response(400, "", r#"{"error":"no"}"#), partial, success_response()]);
+    let writer = Writer::new(Client::new(&mock.url), options_with_batch_size(2));
     for number in 0..5 {
         writer.write(&point(number)).unwrap();
     }
@@ -63,8 +63,11 @@ fn flush_returns_failed_batches() {
 #[test]
 fn full_buffer_blocks_writes_until_space_is_free() {
     // The buffer holds one point, so each write waits for the previous one.
-    let mock = Mock::new((0..5).map(|_| stored()).collect());
-    let writer = Writer::new(Client::new(&mock.url), WriterOptions { buffer_bytes: 10, ..batches(100) });
+    let mock = Mock::new((0..5).map(|_| success_response()).collect());
+    let writer = Writer::new(
+        Client::new(&mock.url),
+        WriterOptions { buffer_bytes: 10, ..options_with_batch_size(100) },
+    );
     for number in 0..5 {
         writer.write(&point(number)).unwrap();
     }
@@ -74,9 +77,9 @@ fn full_buffer_blocks_writes_until_space_is_free() {
 
 #[test]
 fn buffer_full_of_failures_rejects_writes_until_flush() {
-    let mock = Mock::new(vec![http_response(503, "", ""), stored()]);
+    let mock = Mock::new(vec![http_response(503, "", ""), success_response()]);
     let client = Client::new(&mock.url).retry_for(Duration::ZERO);
-    let writer = Writer::new(client, WriterOptions { buffer_bytes: 10, ..batches(1) });
+    let writer = Writer::new(client, WriterOptions { buffer_bytes: 10, ..options_with_batch_size(1) });
     writer.write(&point(1)).unwrap();
     assert_eq!(writer.write(&point(2)), Err(Error::BufferFull));
     assert_eq!(writer.flush().unwrap_err().points(), 1);
@@ -87,11 +90,12 @@ fn buffer_full_of_failures_rejects_writes_until_flush() {
 
 #[test]
 fn dropped_writer_sends_buffered_points() {
-    let mock = Mock::new(vec![stored(), stored()]);
-    let writer = Writer::new(Client::new(&mock.url), batches(100));
+    let mock = Mock::new(vec![success_response(), success_response()]);
+    let writer = Writer::new(Client::new(&mock.url), options_with_batch_size(100));
     writer.write(&point(1)).unwrap();
     drop(writer);
-    let writer = asynchronous::Writer::new(Client::new(&mock.url).asynchronous(), batches(100));
+    let writer =
+        asynchronous::Writer::new(Client::new(&mock.url).asynchronous(), options_with_batch_size(100));
     block_on(writer.write(&point(2))).unwrap();
     drop(writer);
     assert_eq!(mock.requests()[1].body, "m v=2i 2\n");
@@ -100,8 +104,9 @@ fn dropped_writer_sends_buffered_points() {
 #[test]
 fn rejected_batches_leave_the_buffer() {
     let partial = http_response(400, "", r#"{"error":"partial write: field type conflict dropped=1"}"#);
-    let mock = Mock::new(vec![partial.clone(), http_response(404, "", ""), partial, stored()]);
-    let writer = Writer::new(Client::new(&mock.url), WriterOptions { buffer_bytes: 10, ..batches(1) });
+    let mock = Mock::new(vec![partial.clone(), http_response(404, "", ""), partial, success_response()]);
+    let writer =
+        Writer::new(Client::new(&mock.url), WriterOptions { buffer_bytes: 10, ..options_with_batch_size(1) });
     for number in 0..4 {
         writer.write(&point(number)).unwrap();
     }
@@ -113,7 +118,7 @@ fn rejected_batches_leave_the_buffer() {
 fn unparsable_points_count_as_unwritten() {
     let partial = r#"{"error":"partial write: unable to parse 'm': time outside range dropped=0"}"#;
     let mock = Mock::new(vec![http_response(400, "", partial)]);
-    let writer = Writer::new(Client::new(&mock.url), batches(2));
+    let writer = Writer::new(Client::new(&mock.url), options_with_batch_size(2));
     writer.write(&point(1)).unwrap();
     writer.write(&point(i64::MAX)).unwrap();
     assert_eq!(writer.close().unwrap_err().points(), 2);
@@ -123,8 +128,15 @@ fn unparsable_points_count_as_unwritten() {
 fn a_batch_that_is_too_large_is_split_between_points() {
     let never_fits = http_response(503, "", "no room for 9 bytes of a request body; the pool has 8");
     for too_large in [http_response(413, "", ""), never_fits] {
-        let mock = Mock::new(vec![too_large.clone(), stored(), too_large.clone(), too_large, stored()]);
-        let writer = Writer::new(Client::new(&mock.url).retry_for(Duration::ZERO), batches(3));
+        let mock = Mock::new(vec![
+            too_large.clone(),
+            success_response(),
+            too_large.clone(),
+            too_large,
+            success_response(),
+        ]);
+        let writer =
+            Writer::new(Client::new(&mock.url).retry_for(Duration::ZERO), options_with_batch_size(3));
         for time in 0..3 {
             writer.write(&Point::new("m").field("s", "a\nb").time_ns(time)).unwrap();
         }
@@ -140,13 +152,17 @@ fn a_batch_that_is_too_large_is_split_between_points() {
 
 #[test]
 fn the_callback_gets_every_failed_batch_without_a_flush() {
-    let mock = Mock::new(vec![http_response(400, "", "no"), http_response(503, "", "busy"), stored()]);
+    let mock =
+        Mock::new(vec![http_response(400, "", "no"), http_response(503, "", "busy"), success_response()]);
     let client = Client::new(&mock.url).retry_for(Duration::ZERO);
     let (sender, failed) = mpsc::channel();
-    let writer =
-        Writer::with_error_callback(client, WriterOptions { buffer_bytes: 10, ..batches(1) }, move |batch| {
+    let writer = Writer::with_error_callback(
+        client,
+        WriterOptions { buffer_bytes: 10, ..options_with_batch_size(1) },
+        move |batch| {
             sender.send(format!("{}: {}", batch.error, batch.lines)).unwrap();
-        });
+        },
+    );
     for number in 0..3 {
         writer.write(&point(number)).unwrap();
     }
@@ -158,9 +174,11 @@ fn the_callback_gets_every_failed_batch_without_a_flush() {
 
 #[test]
 fn a_panic_in_the_callback_loses_no_batch() {
-    let mock = Mock::new(vec![http_response(400, "", ""), stored()]);
+    let mock = Mock::new(vec![http_response(400, "", ""), success_response()]);
     let client = Client::new(&mock.url).asynchronous();
-    let writer = asynchronous::Writer::with_error_callback(client, batches(1), |_| panic!("in the callback"));
+    let writer = asynchronous::Writer::with_error_callback(client, options_with_batch_size(1), |_| {
+        panic!("in the callback")
+    });
     block_on(writer.write(&point(1))).unwrap();
     block_on(writer.write(&point(2))).unwrap();
     assert_eq!(block_on(writer.close()).unwrap_err().batches[0].lines, "m v=1i 1\n");
@@ -172,7 +190,7 @@ fn a_dropped_writer_reports_failures_on_standard_error() {
     // The test runs itself as a child process to capture its standard error.
     const URL: &str = "TIDEMARK_TEST_MOCK_URL";
     if let Ok(url) = std::env::var(URL) {
-        return Writer::new(Client::new(&url), batches(2)).write(&point(1)).unwrap();
+        return Writer::new(Client::new(&url), options_with_batch_size(2)).write(&point(1)).unwrap();
     }
     let mock = Mock::new(vec![http_response(400, "", "no")]);
     let mut child = Command::new(std::env::current_exe().unwrap());

@@ -431,7 +431,7 @@ impl WatermarkTracker {
             tracked.iter().map(|(_, member)| member.replicated_until).min().unwrap_or(u64::MAX);
         let reachable =
             self.members.iter().filter(|(node, _)| **node == self.local_node || is_reachable(**node));
-        let known_index = reachable.map(|(_, member)| member.index()).min().unwrap_or(0);
+        let reachable_applied_index = reachable.map(|(_, member)| member.index()).min().unwrap_or(0);
         let statuses =
             self.members.iter().filter_map(|(node, member)| Some((*node, &member.status.as_ref()?.0)));
         let missing = |node: &NodeId| {
@@ -445,7 +445,7 @@ impl WatermarkTracker {
             oldest_missing: lagging,
             replicated_until,
             dormant: dormant.iter().map(|(node, member)| (**node, member.replicated_until)).collect(),
-            reachable_applied_index: known_index,
+            reachable_applied_index,
             all_applied_index: self.members.values().map(Member::index).min().unwrap_or(0),
             newest_index: self.statuses().map(|status| status.index).max().unwrap_or(0),
             is_in_minority: self.is_in_minority,

@@ -159,7 +159,7 @@ fn cancellation_stops_reads_but_not_writes() {
 
 #[test]
 fn partitioned_peer_turns_slow_then_unreachable_then_recovers() {
-    simulate(10, SECRET, |runtime, network, node_1, _two| async move {
+    simulate(10, SECRET, |runtime, network, node_1, _node_2| async move {
         assert!(node_1.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await.is_ok());
         network.set_link_open(host(2), host(1), false);
         let lost = node_1.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT);

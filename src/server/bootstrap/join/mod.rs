@@ -103,19 +103,19 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let has_data = !data_disk.list("data").await.map_err(error_text)?.is_empty();
     let identity = identity(runtime, data_disk, &meta.current(), meta.member(), has_data).await?;
-    let start = Startup { runtime, meta: &meta, descriptor, identity };
+    let startup = Startup { runtime, meta: &meta, descriptor, identity };
     let member_identity = match &peers {
         Some(peers) => {
             let (nodes, address) = (Rc::clone(&peers.nodes), descriptor.tcp_address.clone());
             let service = MetaService::new(meta.clone(), nodes, runtime.clone(), address);
             let _ = peers.meta_service.set(Rc::new(service));
             match (meta.is_single_node(), meta.current().node(identity.node).is_some()) {
-                (true, _) => start.bootstrap(data_disk).await?,
-                (false, true) => start.rejoin(peers),
-                (false, false) => start.join(peers, data_disk, has_data).await?,
+                (true, _) => startup.bootstrap(data_disk).await?,
+                (false, true) => startup.rejoin(peers),
+                (false, false) => startup.join(peers, data_disk, has_data).await?,
             }
         }
-        None => start.bootstrap(data_disk).await?,
+        None => startup.bootstrap(data_disk).await?,
     };
     let is_current = meta.read_index(READ_INDEX_TIMEOUT).await == Some(meta.current().index);
     let cluster_meta = meta.current();
