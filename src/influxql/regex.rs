@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn oversized_pattern_is_rejected() {
-        let error = compile("an oversized pattern compiled").expect_err("too large");
+        let error = compile("((a{1000}){1000}){1000}").expect_err("an oversized pattern compiled");
         assert!(error.contains("too large"), "{error}");
     }
 }

@@ -144,7 +144,7 @@ fn backup_under_load_contains_all_acknowledged_points() {
     client.query("", "CREATE DATABASE db");
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let backup_path = dir.path().to_str().expect("invalid UTF-8");
-    let mut load = Load::new(seed("backup"));
+    let mut load = Load::new(seed("TIDEMARK_BACKUP_SEED"));
     for round in 1..=rounds {
         load.run(&client, || std::thread::sleep(Duration::from_millis(700)));
         let before = load.acknowledged();

@@ -122,7 +122,7 @@ fn examples_write_import_and_query() {
     )
     .unwrap();
     let imported = example("importer", &[&server.url, "weather", "air", table.to_str().unwrap()]);
-    assert_eq!(imported, "4 rows are stored\n");
+    assert_eq!(imported, "imported 4 rows\n");
     let output = example("dashboard", &[&server.url, "weather", "3600", "14400"]);
     assert_eq!(output.lines().count(), 6, "{output}");
     for line in ["3600 Oslo: -4.0 °C\n", "7200 Oslo: –\n", "10800 Oslo: 1.0 °C\n", "7200 San José: 21.0 °C\n"]
