@@ -181,7 +181,7 @@ impl<D: Disk> Merge<D> {
     /// Merges about `budget_bytes` of input and returns whether more remains. Fails with [`Error::Full`] if
     /// the pool is too small for this many files.
     pub(crate) async fn step(&mut self, budget_bytes: u64, yield_budget: &YieldBudget) -> Result<bool> {
-        let until = self.counts.bytes_read + budget_bytes;
+        let until = self.counts.bytes_read.saturating_add(budget_bytes);
         loop {
             let mut was_refilled = false;
             for input in &mut self.inputs {
