@@ -138,7 +138,8 @@ mod tests {
             before in 0usize..40,
         ) {
             let runs =
-                (0..).zip(runs).flat_map(|(at, (lateness, length))| (at * 5 - lateness..).take(length as usize));
+                (0..).zip(runs)
+                    .flat_map(|(at, (lateness, length))| (at * 5 - lateness..).take(length as usize));
             let mut times: Vec<i64> = runs.collect();
             let before = before.min(times.len());
             times[..before].sort();
