@@ -397,6 +397,11 @@ impl Backup<'_> {
         retain_groups(&mut meta, |group| !dropped_groups.contains(&group.id));
         save(self.directory.path(), METADATA_FILE, &encode_meta(&meta))?;
         self.remove_obsolete_shards(known_shards, &meta)?;
+        let current_groups: HashSet<_> = live_groups(&meta).map(|(_, _, group)| group.id).collect();
+        let previous_groups = previous.into_iter().flat_map(live_groups);
+        for removed in previous_groups.filter(|(_, _, group)| !current_groups.contains(&group.id)) {
+            outln!("{}: removed from the backup", describe_group(removed));
+        }
         outln!("{} in {} s", format_size(self.downloaded_bytes), self.started.elapsed().as_secs());
         if missing_shards > 0 {
             outln!("{missing_shards} shards are missing; run the same command again when they are available");
