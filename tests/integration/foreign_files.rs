@@ -605,6 +605,7 @@ fn backup_with_a_moving_start_keeps_a_rolling_window() {
     let groups = || fs::read_dir(directory.join("data")).expect("failed to list the directory").count();
     stdout_of_success(&backup(&node, &[], &directory));
     assert_eq!(groups(), 2);
-    stdout_of_success(&backup(&node, &["-start", "2020-01-01T00:00:00Z"], &directory));
+    let output = stdout_of_success(&backup(&node, &["-start", "2020-01-01T00:00:00Z"], &directory));
+    assert_eq!(output.matches("removed from the backup").count(), 1, "{output}");
     assert_eq!(groups(), 1);
 }
