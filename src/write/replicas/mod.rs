@@ -1,14 +1,15 @@
 //! Replicates batches to all owners of their shards, and decides when to acknowledge the client.
 //!
 //! 1. In a single-node cluster, batches go directly to the local cores.
-//! 2. Rows with conflicting field types are dropped ([`field_types`]), and retries that cannot succeed are
-//!    rejected ([`retry_filter`]).
+//! 2. Rows with conflicting field types are dropped ([`field_types`]). A client's retry is rejected early
+//!    while too few owners are reachable for its consistency level ([`retry_filter`]).
 //! 3. The batches get a version and are tracked as in flight to each owner (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others.
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running.
 //! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
-//!    owners that accepted a batch keep it, and the others receive it later.
+//!    owners that accepted a batch keep it, and the others receive it later. The exception is a batch that
+//!    every owner rejects as too large: each keeps the rows that fit it, and no hint is stored.
 //!
 //! A request that is too large for an owner is [split](crate::cluster::replication::split). A single row that
 //! exceeds the owner's limit counts as a failure at every consistency level, because a hint does not
@@ -119,7 +120,7 @@ pub(crate) struct PeerContext {
     pub runtime: Runtime,
     /// How long to wait for owners.
     pub write_timeout: Duration,
-    /// The bytes in flight to each node.
+    /// Limits the bytes in flight to each node.
     pub send_credits: RefCell<BTreeMap<NodeId, Pool>>,
 }
 
