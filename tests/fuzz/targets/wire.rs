@@ -5,7 +5,9 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use http::{Request, Response};
 use tidemark_engine::Error;
 use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
-use tidemark_engine::model::{Batch, Column, FieldType, ShardGroupId, ShardId, TimeRange, Value};
+use tidemark_engine::model::{
+    Batch, Column, FieldType, ShardGroupId, ShardId, ShardRef, TagFilter, TimeRange, Value,
+};
 use tidemark_engine::scan::request::*;
 use tidemark_net::http1::{Connections, Encoding, RequestBody, ResponseBody};
 use tidemark_net::pool::Pool;
