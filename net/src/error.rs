@@ -15,7 +15,8 @@ pub enum Error {
     Timeout(&'static str),
     /// A body exceeds the size limit, before or after decompression.
     TooLarge { bytes_max: u64 },
-    /// The pool of request bodies is full; the peer may try again.
+    /// The memory pool for request bodies is full, and the peer may try again. `requested` is the total size
+    /// that the body needs and `limit` is the pool's capacity, both in bytes.
     PoolFull { requested: u64, limit: u64 },
     /// A body failed to decompress. The message matches that of Go's gzip reader.
     Gzip(&'static str),

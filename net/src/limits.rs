@@ -6,7 +6,8 @@ use std::time::Duration;
 /// A smaller buffer needs more system calls, and a larger one more memory.
 pub(crate) const READ_BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum headers per request. They fit in the read buffer along with a long request line.
+/// Maximum number of headers per request. This many typical headers fit in the read buffer along with a long
+/// request line.
 pub(crate) const HEADERS_MAX: usize = 100;
 
 /// Maximum bytes of a request line passed to hyper, which rejects URLs over 65,534 bytes.
@@ -33,8 +34,8 @@ pub(crate) const LINGER_MAX: Duration = Duration::from_secs(5);
 /// Compressed bytes to inflate between two yields.
 pub(crate) const INFLATE_STEP_BYTES: usize = 32 << 10;
 
-/// Time allowed from the first byte of a request to the end of its head, so that a slow client cannot hold a
-/// connection indefinitely.
+/// Time allowed from the first byte of a request to the end of its headers, so that a slow client cannot hold
+/// a connection indefinitely.
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum time without progress while reading a body.
@@ -51,12 +52,13 @@ pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(200);
 /// How long a keep-alive connection may go without a request. Agents write every 10 s to a few minutes.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// `TCP_NOTSENT_LOWAT` for connections that also carry urgent messages. On a saturated connection, it cut
-/// response latency from 24 ms to 2 to 4 ms.
+/// `TCP_NOTSENT_LOWAT` for RPC connections on which latency-sensitive calls could queue behind bulk data. On
+/// a saturated connection, it cut response latency from 24 ms to between 2 and 4 ms.
 pub(crate) const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// Length of a listener's accept queue in the kernel.
 pub(crate) const ACCEPT_BACKLOG: i32 = 1024;
 
-/// A connection without requests for this long does not count as load when new ones are assigned to cores.
+/// A connection counts as idle after this long without a request. Idle connections are ignored when new
+/// connections are balanced across cores.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_millis(500);

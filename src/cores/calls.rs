@@ -2,6 +2,9 @@
 //!
 //! A read-only request is cancelled when its caller goes away. A mutating request always runs to completion,
 //! because dropping its future could leave the change half applied.
+//!
+//! A *credit* is a reservation of space in the target core's mailbox. It bounds the memory of queued
+//! requests.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,8 +1,8 @@
-//! Cancels the parts of a query that run on other cores, and waits for them to stop.
+//! Cancels the subtasks of a query that run on other cores, and waits for them to stop.
 //!
-//! A cancelled query responds only after all its parts have stopped, so a client that retries finds their
-//! memory free. Each part has a channel of capacity one. The caller sends on it to cancel, and the worker
-//! holds the receiver until it has released all other resources.
+//! A cancelled query responds only after all its subtasks have stopped, so their memory is free by the time
+//! the client retries. Each subtask has a channel of capacity one. The caller sends on it to cancel, and the
+//! subtask holds the receiver until it has released all other resources.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -31,13 +31,13 @@ pub(crate) async fn until_cancelled(work: impl Future<Output = ()>, cancel: flum
 }
 
 impl CancelledWork {
-    /// Cancels a part and tracks it until it stops. Only the cancellation sender is retained, not the part's
-    /// results.
+    /// Cancels a subtask and tracks it until it stops. Only the cancellation sender is retained, not the
+    /// subtask's results.
     pub(crate) fn add(&self, cancel_sender: &flume::Sender<()>) {
         let _ = cancel_sender.try_send(());
         let mut parts = self.0.borrow_mut();
-        // Remove stopped parts here, because `wait_stopped` is never called for a disconnected client. Do so
-        // only when the vector is full, because a query may cancel thousands of parts at once.
+        // Remove stopped subtasks here, because `wait_stopped` is never called for a disconnected client. Do
+        // so only when the vector is full, because a query may cancel thousands of subtasks at once.
         if parts.len() == parts.capacity() {
             parts.retain(|part| !part.is_disconnected());
         }

@@ -30,8 +30,8 @@ impl Cores {
         }
     }
 
-    /// Registers fields with the core that decides the shard group's field types (its type authority core).
-    /// Returns the assigned types.
+    /// Registers fields with the core that assigns field types for the shard group, and returns the
+    /// assigned types.
     pub(crate) async fn register_fields(
         &self,
         group: ShardGroupId,
@@ -76,7 +76,8 @@ impl Cores {
         }
     }
 
-    /// Returns a core's pending replication, or `None` while the core is still loading its hints.
+    /// Returns the writes that a core has yet to deliver to other replicas, or `None` while the core is still
+    /// loading its hinted handoff queues.
     pub async fn pending_replication(&self, core: usize) -> Result<Option<PendingReplication>> {
         match self.call(core, CoreRequest::PendingReplication).await? {
             CoreReply::PendingReplication(pending) => Ok(pending),
@@ -138,8 +139,9 @@ impl Cores {
         }
     }
 
-    /// Sets the time ranges in which a core tracks late writes for continuous queries. Returns the ranges
-    /// that received late writes since the last call.
+    /// Sets the time ranges in which a core watches for late writes, which are points in intervals that a
+    /// continuous query has already processed. Returns the ranges that received such writes since the last
+    /// call.
     pub(crate) async fn exchange_late_watches(
         &self,
         core: usize,
@@ -164,7 +166,7 @@ impl Cores {
         }
     }
 
-    /// Starts or stops counting requests per client on a core, and returns the counts so far.
+    /// Starts (`is_start`) or stops counting requests per client on a core, and returns the counts so far.
     pub(crate) async fn count_client_requests(
         &self,
         core: usize,
@@ -176,7 +178,7 @@ impl Cores {
         }
     }
 
-    /// Returns a core's tagged statistics.
+    /// Returns a core's statistics that are reported with their own tags instead of as node-wide totals.
     pub(crate) async fn tagged_stats(&self, core: usize) -> Result<Vec<TaggedStats>> {
         match self.call(core, CoreRequest::TaggedStats).await? {
             CoreReply::Tagged(stats) => Ok(stats),
@@ -200,7 +202,8 @@ impl Cores {
         }
     }
 
-    /// Returns the node's rejected lines, newest first. An empty name selects all databases.
+    /// Returns recent line protocol lines that this node rejected, newest first. An empty name selects all
+    /// databases.
     pub(crate) async fn rejected_lines(&self, database: String) -> Result<Vec<Reject>> {
         match self.call(0, CoreRequest::Rejects { database }).await? {
             CoreReply::Rejects(rejects) => rejects,

@@ -22,7 +22,8 @@ pub(crate) fn node_of((_, node): Version) -> NodeId {
 /// The clock state that all cores of a node share.
 #[derive(Clone)]
 pub(super) struct SharedClock {
-    /// The minimum offset that each core requires. All cores use the greatest.
+    /// Per core, the offset in nanoseconds from monotonic time that puts the clock past every timestamp that
+    /// the core has observed. All cores use the greatest offset.
     offsets: Gauges,
     /// The last timestamp that each core issued. Monotonic time alone cannot order versions, because its
     /// resolution is milliseconds on some machines.
@@ -86,7 +87,8 @@ mod tests {
         // An older timestamp has no effect.
         core_0.observe(2_000, 40);
         assert_eq!(core_0.next(40).0, 5_001 + 10);
-        // After a restart with an earlier wall clock, the node observes the versions in its WALs.
+        // After a restart with an earlier wall clock, the node catches up by observing the versions in its
+        // WALs.
         let [core_0, core_1] = [0, 1].map(|core| Clock::new(SharedClock::new(2), core, 7, 300, 0));
         core_0.observe(later.0, 5);
         assert!(core_0.next(5) > later);

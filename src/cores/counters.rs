@@ -106,6 +106,7 @@ pub struct CoreStats {
     pub counters: CounterValues,
     pub store: StoreStats,
     pub net: NetStats,
+    /// Bytes reserved for request bodies, out of `body_pool_limit`.
     pub body_pool_used: u64,
     pub body_pool_limit: u64,
     /// The number of Raft voters. Zero except on core 0, which runs the meta store.

@@ -6,7 +6,7 @@ use tidemark_engine::model::{ShardRef, Version};
 
 /// An operation on shard files. The response is a byte string whose encoding depends on the operation.
 pub enum FileRequest {
-    /// Writes part of an incoming file. The sender chooses `name`.
+    /// Writes a byte range of an incoming file. `name` is an id that the sender chooses for the file.
     Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
     /// Installs a fully received file as the oldest file of its shard.
     Install { shard: ShardRef, name: u64 },
@@ -20,10 +20,10 @@ pub enum FileRequest {
     FreeSpace,
     /// Flushes a shard and returns its manifest. The listed files stay readable for a limited time.
     List { shard: ShardRef },
-    /// Exports the rows with versions in `span` to a separate file, which stays readable for a limited time.
-    /// `token` must be unique per call.
+    /// Exports the rows with versions in `span` to a separate file and returns a manifest that lists it. The
+    /// file stays readable for a limited time. `token` must be unique per call.
     ListNewer { shard: ShardRef, span: Range<Version>, token: u64 },
-    /// Returns the HLC timestamp up to which the shard has received all writes.
+    /// Returns the hybrid logical clock timestamp up to which the shard has received all writes.
     Watermark { shard: ShardRef },
     /// Returns the core's WAL id and the position up to which the shard no longer needs that WAL.
     WalPosition { shard: ShardRef },
@@ -37,6 +37,7 @@ pub enum FileRequest {
 pub(super) const READ_BYTES_MAX: u64 = 4 << 20;
 
 impl FileRequest {
+    /// Returns the size of the file data that the request or its response carries.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Put { bytes, .. } => bytes.len() as u64,

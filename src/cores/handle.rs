@@ -1,4 +1,7 @@
 //! [`Cores`], through which code on one core sends requests and scans to any core and reads node-wide state.
+//!
+//! Each core receives messages in a mailbox. A sender first reserves *credit*, a share of the bytes that it
+//! may have in flight to that core. HLC stands for the hybrid logical clock that versions writes and deletes.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::pin;
@@ -30,8 +33,8 @@ use super::scans::{PulledScan, ScanBatch, ScanStream};
 /// queue elsewhere.
 pub(super) const PAIR_BYTES_MAX: u64 = 32 << 20;
 
-/// Separate credit for field type requests. A write sends them while it holds write credit, so with a single
-/// pool two cores saturated with each other's writes would deadlock.
+/// Separate credit for field type requests. A core sends these while it serves a write, whose sender still
+/// holds credit. With a single pool, two cores saturated with each other's writes would deadlock.
 const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
 
 /// Handles the requests addressed to a core. Implemented by [`super::serve::Server`].
@@ -58,6 +61,7 @@ struct Inner {
     mailboxes: Vec<flume::Sender<Message>>,
     /// Remaining send credit per destination core.
     credits: Vec<Pool>,
+    /// Like `credits`, but only for field type requests.
     field_credits: Vec<Pool>,
     handler: OnceCell<Rc<dyn RequestHandler>>,
     runtime: Runtime,
@@ -113,7 +117,7 @@ impl Cores {
 
     /// Sets the handler of this core's requests. Called once, when the store is open.
     pub(super) fn set_handler(&self, handler: Rc<dyn RequestHandler>) {
-        assert!(self.0.handler.set(handler).is_ok(), "BUG: a core opened twice");
+        assert!(self.0.handler.set(handler).is_ok(), "BUG: the core's request handler was set twice");
     }
 
     pub(super) fn write_timeout(&self) -> Duration {
@@ -137,6 +141,7 @@ impl Cores {
         &self.0.counters
     }
 
+    /// Returns the number of connections assigned to each core.
     pub(crate) fn connections(&self) -> &Gauges {
         &self.0.gauges.connections
     }
@@ -182,13 +187,13 @@ impl Cores {
         self.0.clock.observe(timestamp, self.0.runtime.monotonic_ns());
     }
 
-    /// Records the start of this incarnation, to which all later versions belong. One core calls this for the
-    /// whole node.
+    /// Records the HLC timestamp at which this run of the node started, which separates its versions from
+    /// those issued before the restart. One core calls this for the whole node.
     pub(crate) fn record_start(&self) {
         self.0.gauges.start_timestamp.set(0, self.version().0);
     }
 
-    /// Returns the HLC timestamp of the previous incarnation's last write on this core.
+    /// Returns the greatest HLC timestamp in the WALs that this core replayed at startup.
     pub(crate) fn replayed_timestamp(&self) -> u64 {
         self.0.replayed_timestamp.get()
     }
@@ -197,7 +202,7 @@ impl Cores {
         self.0.replayed_timestamp.set(timestamp);
     }
 
-    /// Returns the HLC timestamp at which this incarnation started.
+    /// Returns the HLC timestamp at which this run of the node started.
     pub fn start_timestamp(&self) -> u64 {
         self.0.gauges.start_timestamp.max()
     }
@@ -290,8 +295,9 @@ impl Cores {
         }
     }
 
-    /// Starts concurrent scans on several cores. `is_entire_query` means that no other node takes part. In
-    /// that case a single scan on this core is pulled on demand; otherwise scans run ahead of the consumer.
+    /// Starts concurrent scans, each on the core that it is paired with. `is_entire_query` means that no
+    /// other node takes part in the query. If so, and the only scan is on this core, it produces chunks on
+    /// demand. Otherwise scans run ahead of the consumer.
     pub(crate) async fn scan(
         &self,
         requests: Vec<(usize, ScanRequest)>,

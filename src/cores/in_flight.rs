@@ -1,5 +1,8 @@
 //! Tracks versioned writes that have not reached all their replicas. The replication watermark, the timestamp
 //! below which all writes are fully replicated, is derived from this state.
+//!
+//! Write timestamps here come from the hybrid logical clock (HLC) that versions writes. They are unrelated to
+//! the timestamps of points.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,14 +64,15 @@ pub struct PendingReplication {
     pub oldest_pending: BTreeMap<NodeId, u64>,
     /// The newest timestamp received from each node.
     pub received: BTreeMap<NodeId, u64>,
+    /// Missed writes whose hints were dropped.
     pub gaps: GapTimestamps,
-    /// Whether the core will write a file soon. If the watermark advances first, that file need not store
-    /// versions.
+    /// Whether the core is ingesting fast enough to write a data file within seconds. If the watermark
+    /// advances first, that file need not store row versions.
     pub is_busy: bool,
 }
 
-/// The writes that nodes are missing and that no longer have hints. Those nodes fetch them from other
-/// replicas.
+/// The timestamps of gaps. A gap is a range of writes that a node missed and whose hints were dropped, so the
+/// node must repair it from other replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GapTimestamps {
     /// The oldest missing HLC timestamp per node.
@@ -124,14 +128,14 @@ impl PendingReplication {
 /// The cluster's replication progress, as last reported to this node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterProgress {
-    /// This node has received all its writes with a lower HLC timestamp.
+    /// This node has received every write addressed to it that has a lower HLC timestamp.
     pub watermark: u64,
     /// Whether this node knows a leader, which implies that it is not in a minority partition.
     pub has_leader: bool,
     /// Nodes that have been missing writes for longer than the normal replication delay.
     pub behind: Vec<NodeId>,
-    /// Nodes that were down and may be missing every write since. Other lagging nodes miss at most the writes
-    /// that were in flight when a coordinator stopped.
+    /// Nodes that were down and may be missing every write since they went down. Other lagging nodes miss at
+    /// most the writes that were in flight when a coordinator stopped.
     pub recovering: Vec<NodeId>,
     /// The metadata index that all reachable nodes have applied.
     pub reachable_applied_index: u64,
@@ -150,9 +154,9 @@ pub struct ClusterProgress {
     pub unreachable: Vec<(NodeId, u64)>,
     /// Every write that this node received from others with a lower timestamp has reached all its owners.
     pub replicated_until: u64,
-    /// Unreachable nodes whose writes have all been re-replicated, each with an HLC timestamp.
-    /// `replicated_until` ignores such a node until a write with that timestamp or a later one arrives from
-    /// it.
+    /// Unreachable nodes whose writes this node has already forwarded to the other owners, each with an HLC
+    /// timestamp. Such a node does not hold back `replicated_until` until it sends a write with that
+    /// timestamp or a later one.
     pub dormant: Vec<(NodeId, u64)>,
     /// All writes with a lower timestamp have arrived here, except those whose hints were dropped.
     pub arrived_until: u64,

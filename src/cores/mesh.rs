@@ -15,9 +15,10 @@ pub(super) struct SharedGauges {
     /// Running queries.
     pub queries: Gauges,
     pub clock: SharedClock,
-    /// The HLC timestamp at which the node became ready. One slot per node.
+    /// The hybrid logical clock (HLC) timestamp at which the node became ready. A single value for the whole
+    /// node.
     pub start_timestamp: Gauges,
-    /// The persisted HLC upper bound. One slot per node.
+    /// The persisted upper bound of the HLC. A single value for the whole node.
     pub hlc_upper_bound: Gauges,
 }
 
@@ -32,7 +33,8 @@ pub struct MeshEndpoint {
 impl MeshEndpoint {
     /// Creates the endpoints of `cores` cores, in core order.
     pub fn create_all(cores: usize) -> Vec<Self> {
-        // These channels need no bound, because a sender must reserve byte credits before it sends data.
+        // These channels need no bound, because senders limit the bytes that they have in flight to each
+        // core.
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let gauges = SharedGauges {
             connections: Gauges::new(cores),

@@ -17,7 +17,7 @@ pub(super) enum Message {
     },
     Scan {
         request: ScanRequest,
-        /// Whether the query already counts as long-running.
+        /// Whether the query has run long enough to be scheduled at lower priority.
         is_long: bool,
         batches: flume::Sender<Result<ScanBatch>>,
         /// A message on this channel, or its closing, cancels the scan.

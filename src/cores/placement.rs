@@ -12,8 +12,8 @@ pub(crate) fn core_of(slot: u64, cores: usize) -> usize {
     (slot % cores as u64) as usize
 }
 
-/// Returns the core that decides a shard group's field types. If another node is the type authority, this
-/// core stores the field types that it assigned.
+/// Returns the core that decides a shard group's field types. If another node decides them, this core stores
+/// the types that the other node assigned.
 pub(crate) fn type_authority_core(group: ShardGroupId, cores: usize) -> usize {
     (group.0 % cores as u64) as usize
 }

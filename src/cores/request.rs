@@ -16,7 +16,8 @@ use super::counters::CoreStats;
 use super::file_request::FileRequest;
 use super::in_flight::{ClusterProgress, PendingReplication};
 
-/// Mailbox credit that a request needs in addition to its body, including space for the reply.
+/// Bytes that a request counts against the receiver's mailbox limit in addition to its body, including space
+/// for the reply.
 const REQUEST_OVERHEAD_BYTES: u64 = 256;
 
 /// A request to another core or to the current one.
@@ -39,7 +40,8 @@ pub enum CoreRequest {
     Delete(DeleteRequest),
     /// Removes the data of these shards. Sent to every core.
     DropShards(Vec<ShardRef>),
-    /// Sent to every core when a measurement has lost its last series in a group.
+    /// Frees a measurement's field types. Sent to every core when the measurement has lost its last series in
+    /// the shard group.
     ForgetMeasurement {
         group: ShardGroupId,
         measurement: Vec<u8>,
@@ -75,8 +77,8 @@ pub enum CoreRequest {
     KillQuery {
         id: u64,
     },
-    /// Sets the time ranges in which a core tracks late writes for continuous queries. Returns the ranges
-    /// that received late writes since the last call.
+    /// Sets the time ranges in which a core watches for late writes (see [`LateWatch`]). Returns the ranges
+    /// that received late writes since the previous request.
     ExchangeLate(Vec<LateWatch>),
     /// Runs the matching continuous queries as if the current time were `time`. An empty `database` or `name`
     /// matches everything. Core 0 only.
@@ -95,8 +97,8 @@ pub enum CoreRequest {
     History {
         since_ms: i64,
     },
-    /// Reports that another core rejected lines for this database. The core then buffers large bodies for it
-    /// instead of streaming them.
+    /// Reports that another core rejected lines for this database. The receiving core then buffers the
+    /// database's large write bodies instead of streaming them, so that it can record their rejected lines.
     WatchRejects(String),
     /// Stores rejected lines. Core 0 only.
     StoreRejects(Vec<(DatabaseId, Reject)>),
@@ -164,7 +166,7 @@ pub struct StatementStats {
     pub longest_ns: u64,
     /// The highest peak memory use of any run.
     pub memory_bytes: u64,
-    /// When the last run finished, in milliseconds.
+    /// When the last run finished, in milliseconds since the Unix epoch.
     pub last_ms: i64,
     /// The slowest run among those whose full text may be stored.
     pub example: Option<StatementExample>,
@@ -283,8 +285,8 @@ impl CoreRequest {
         matches!(self, Self::SchemaQuery(_) | Self::ShardStats(_))
     }
 
-    /// Returns the mailbox credit that the request and its reply need. `None` marks a small, rare request
-    /// that must get through even when data fills the mailbox.
+    /// Returns the bytes that the request and its reply count against the receiver's mailbox limit. `None`
+    /// marks a small, rare request that must get through even when data fills the mailbox.
     pub(crate) fn bytes(&self) -> Option<u64> {
         let body: u64 = match self {
             Self::Write { writes } => {

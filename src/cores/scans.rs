@@ -38,7 +38,9 @@ enum Source {
 
 struct ChannelSource {
     batches: flume::Receiver<Result<ScanBatch>>,
+    /// The unread chunks of the current batch.
     chunks: std::vec::IntoIter<ScanChunk>,
+    /// Whether the scan's last batch has been received.
     is_last: bool,
     peak_bytes: u64,
     /// Cancels the scan, which holds the receiver until it has stopped.
@@ -83,7 +85,8 @@ impl ScanStream {
         (Self(Source::Channel(source)), sender, cancel)
     }
 
-    /// Hints that the first batch will arrive soon and that this core has no other work for the query.
+    /// Makes the stream busy-poll briefly for its first batch instead of sleeping. Call this if the batch
+    /// will arrive soon and this core has no other work for the query.
     pub(super) fn expect_soon(&mut self) {
         if let Source::Channel(source) = &mut self.0 {
             source.is_expected_soon = true;

@@ -83,7 +83,7 @@ pub struct MetadataExchange {
     pub receiver: flume::Receiver<InitialState>,
 }
 
-/// The store options that do not depend on cluster metadata.
+/// The store options that do not depend on cluster metadata. See [`StoreOptions`] for details.
 #[derive(Debug, Clone)]
 pub struct StoreSetup {
     /// The WAL this core writes.
@@ -94,11 +94,15 @@ pub struct StoreSetup {
     pub bytes: u64,
     /// Limit on this core's caches, regardless of its memory share.
     pub cache_bytes_max: u64,
+    /// The total cache size at which a snapshot starts.
     pub cache_snapshot_bytes: u64,
+    /// Time without writes after which a shard is snapshotted.
     pub cache_cold_ns: u64,
+    /// Time without writes after which a shard is fully compacted.
     pub full_cold_ns: u64,
     pub wal_segment_bytes: u64,
     pub wal_bytes_max: u64,
+    /// Whether full compactions use the slower codec that compresses better.
     pub cold_codec: bool,
     pub files_open_max: usize,
     pub scrub_interval_ns: u64,
@@ -129,10 +133,13 @@ impl BarrierController {
     /// Waits for all cores to arrive, then releases them. Returns the error of a core that failed first.
     pub async fn release_all(&self) -> Result<(), String> {
         for _ in &self.release {
-            self.arrivals.recv_async().await.map_err(|_| "a core exited unexpectedly".to_owned())??;
+            self.arrivals
+                .recv_async()
+                .await
+                .map_err(|_| "a core exited unexpectedly during startup".to_owned())??;
         }
         for release in &self.release {
-            release.send(()).map_err(|_| "a core exited unexpectedly".to_owned())?;
+            release.send(()).map_err(|_| "a core exited unexpectedly during startup".to_owned())?;
         }
         Ok(())
     }
@@ -162,6 +169,7 @@ pub struct Core<D: Disk> {
     /// Connections transferred from other cores.
     pub connections: flume::Receiver<Accepted>,
     pub barrier: StartupBarrier,
+    /// Receives a message when the store's WAL commit loop has exited.
     commit_ended: flume::Receiver<()>,
 }
 

@@ -45,7 +45,8 @@ pub enum Priority {
     Ingest,
     /// Connections that send queries. Every [`Self::Query`] task also starts here.
     Interactive,
-    /// Scans and the processing of their results.
+    /// Scans and the processing of their results. A task moves from the interactive queue to this one, which
+    /// gets less CPU time, once it has run for several milliseconds. It is then called a *long query*.
     Query,
     /// Snapshots and compaction.
     Background,
@@ -178,7 +179,7 @@ impl Runtime {
     }
 
     /// Returns whether the core is running only short queries. Running queries inline and spinning only help
-    /// in that case. With writes or long queries, each part of a query has to wait for a time slice anyway.
+    /// in that case. With writes or long queries, each task of a query has to wait for a time slice anyway.
     #[inline]
     pub fn is_lightly_loaded(&self) -> bool {
         self.0.is_lightly_loaded()

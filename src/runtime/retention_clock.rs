@@ -14,14 +14,14 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const HOUR_NS: i64 = 3_600 * 1_000_000_000;
-/// The largest forward jump that is trusted immediately, and how long a larger jump must persist to be
-/// trusted.
+/// The largest forward jump of the system clock that is trusted immediately.
 const AHEAD_MAX_NS: i64 = HOUR_NS;
+/// How long a larger jump must persist before it is trusted.
 const DISTRUST_MAX_NS: i64 = 24 * HOUR_NS;
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum time between saves. Saving more often would write more to disk than a node with a low write rate
-/// does. After a restart, the saved time lags by up to this interval plus the downtime. The interval is half
-/// of [`AHEAD_MAX_NS`], so that a short downtime does not look like a clock jump.
+/// Minimum time between saves. On a node with a low write rate, more frequent saves would write more to disk
+/// than the data does. After a restart, the saved time lags by up to this interval plus the downtime. The
+/// interval is half of [`AHEAD_MAX_NS`], so that a short downtime does not look like a clock jump.
 const SAVE_INTERVAL_NS: i64 = AHEAD_MAX_NS / 2;
 
 /// How far the system clock is ahead of the retention clock. Only [`start`] and its thread write this.

@@ -48,6 +48,7 @@ struct Inner {
     killed_machines: RefCell<BTreeSet<u64>>,
     /// Runnable tasks. The mutex is needed only because wakers must be `Send` and `Sync`.
     ready: Arc<Mutex<Vec<u64>>>,
+    /// Pending timers, keyed by due time in nanoseconds and a unique ID.
     timers: RefCell<BTreeMap<(u64, u64), Waker>>,
 }
 

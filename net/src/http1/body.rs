@@ -52,7 +52,7 @@ pub fn is_length_missing(parts: &http::request::Parts) -> bool {
 
 /// A body that has not been read.
 pub struct RequestBody {
-    /// `None` once the body has been read to its end.
+    /// `None` after the whole body has been read.
     incoming: Option<Incoming>,
     connection: Rc<Connection>,
 }
@@ -249,6 +249,7 @@ struct Buffer {
     bytes: Vec<u8>,
     /// `None` in a placeholder buffer.
     budget: Option<BodyBudget>,
+    /// Why the last `write` failed, kept because the gzip decoder returns only an `io::Error`.
     push_error: Option<Error>,
 }
 
@@ -258,6 +259,7 @@ impl Buffer {
         Self { bytes, budget: Some(BodyBudget { bytes: 0, bytes_max, reservation }), push_error: None }
     }
 
+    /// Returns an empty buffer to leave in the gzip decoder when the real buffer is moved out.
     fn placeholder() -> Self {
         Self { bytes: Vec::new(), budget: None, push_error: None }
     }

@@ -42,7 +42,7 @@ pub(super) struct Connection {
     pub table: Rc<ConnectionTable>,
     /// Requests whose response has not been fully passed to hyper.
     pub requests_active: Cell<u32>,
-    /// When the first bytes of a still incomplete request head arrived.
+    /// When the first bytes of an incomplete request head (request line and headers) arrived.
     pub head_since_ms: Cell<Option<u64>>,
     /// A handler is waiting for body bytes.
     pub is_reading_body: Cell<bool>,
@@ -50,14 +50,17 @@ pub(super) struct Connection {
     pub unread_body: Cell<Option<UnreadBody>>,
     /// The handler polled the body, so a client that expects `100 Continue` will send it.
     pub was_body_polled: Cell<bool>,
-    /// When draining of a rejected body began. Setting this to `None` stops the draining.
+    /// When the server began to drain (read and discard) a body that the handler did not read. Setting this
+    /// to `None` stops the draining.
     pub draining_since_ms: Cell<Option<u64>>,
     /// When the connection began to linger: to discard input after its last response, so that closing does
     /// not reset the connection before the peer has read the response.
     pub lingering_since_ms: Cell<Option<u64>>,
     /// The socket's send buffer is full.
     pub is_write_blocked: Cell<bool>,
+    /// Time of the last read, or of the end of the last request if that is later.
     pub last_read_ms: Cell<u64>,
+    /// Time of the last write, or the time at which writing became blocked if that is later.
     pub last_write_ms: Cell<u64>,
     pub hangup: DisconnectDetector,
     pub state: Cell<ConnectionState>,
@@ -69,6 +72,7 @@ pub(super) enum ConnectionState {
     Serve,
     /// Finish the current request, then close.
     Finish,
+    /// Timed out in the named phase, such as "reading the request body".
     Expired(&'static str),
 }
 

@@ -48,7 +48,7 @@ impl Cancellation {
 /// Per-connection state for detecting a client disconnect.
 #[derive(Default)]
 pub(super) struct DisconnectDetector {
-    /// The number of the current request, or of the next one.
+    /// Sequence number of the current request on this connection, or of the next request if none is active.
     request_number: Cell<u64>,
     /// Set while the current request may be cancelled.
     cancellable: Cell<Option<CancellableRequest>>,
@@ -86,7 +86,7 @@ enum InputState {
     /// A read is pending, and wakes the connection when the input ends.
     Open,
     /// The input has ended or the next request has begun, so a read can no longer detect a disconnect. The
-    /// socket is checked once per tick instead.
+    /// socket is instead checked after each call to `DisconnectDetector::tick`, about once per second.
     Exhausted {
         is_check_due: bool,
     },
@@ -144,7 +144,8 @@ impl DisconnectDetector {
         self.output.take();
     }
 
-    /// Returns whether the connection must be woken to check its socket.
+    /// Schedules a socket check if reads can no longer detect a disconnect. Returns whether it did, in which
+    /// case the caller must wake the connection.
     pub(crate) fn tick(&self) -> bool {
         let is_due = self.is_input_exhausted();
         if is_due {
@@ -153,6 +154,7 @@ impl DisconnectDetector {
         is_due
     }
 
+    /// Returns the next action. A scheduled socket check is returned only once.
     pub(crate) fn next_step(&self, now_ms: impl FnOnce() -> u64) -> Step {
         let Some(cancellable) = self.cancellable.get().filter(|_| !self.is_disconnected()) else {
             return Step::Wait;

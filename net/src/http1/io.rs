@@ -1,8 +1,11 @@
 //! Adapts a futures stream to hyper's I/O traits.
 //!
-//! hyper provides read buffers that may be uninitialized. `read_now` lets the kernel fill them directly. For
-//! `poll_read` the buffer is zeroed first, so that soundness does not depend on the stream. Only a small part
-//! is zeroed and used, to keep that cheap.
+//! hyper provides read buffers that may be uninitialized. [`Stream::read_now`] lets the kernel fill them
+//! directly. For `poll_read` the buffer is zeroed first, so that soundness does not depend on the stream.
+//! Only the first 8 KiB are zeroed and used, to keep that cheap.
+//!
+//! A *probe* is one byte of the response that is sent early. If the client has closed its socket, the probe
+//! triggers a TCP reset, which reveals the disconnect.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -58,7 +61,7 @@ impl<S: Stream> HyperIo<S> {
         self.stream
     }
 
-    /// See [`RequestLine::take_overflow`].
+    /// See [`RequestLine::take_query_tail`].
     pub(super) fn take_overflow(&mut self) -> Option<crate::Result<Overflow>> {
         self.request_line.take_overflow()
     }

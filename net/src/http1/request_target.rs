@@ -4,7 +4,7 @@
 //! These bytes are percent-encoded before hyper sees them. Only the request line is changed.
 //!
 //! hyper also limits a URL to 64 KiB, and InfluxDB does not. The rest of a longer query string bypasses hyper
-//! as an [`Overflow`], and [`query`] returns the complete string.
+//! as a [`QueryTail`], and [`query`] returns the complete string.
 
 use http::Request;
 use http::request::Parts;
@@ -62,7 +62,8 @@ pub(super) struct RequestLine {
     part: Option<Part>,
     /// Bytes of this line passed to hyper so far.
     passed: usize,
-    /// After an error, the rest of the query string is discarded.
+    /// The part of the query string that is too long for hyper. After an error, the rest of the query string
+    /// is discarded.
     overflow: Option<Result<Overflow>>,
 }
 
@@ -76,7 +77,7 @@ enum Part {
 
 impl RequestLine {
     /// Scans the next input bytes, which may start a request if `may_begin` is set. Returns replacement bytes
-    /// (possibly empty) for hyper, or `None` to pass the input unchanged. Memory for an [`Overflow`] is
+    /// (possibly empty) for hyper, or `None` to pass the input unchanged. Memory for a [`QueryTail`] is
     /// reserved from `pool`.
     pub(crate) fn encode(&mut self, bytes: &[u8], may_begin: bool, pool: &Pool) -> Option<Vec<u8>> {
         if self.part.is_none() {
@@ -112,7 +113,8 @@ impl RequestLine {
         Some(encoded)
     }
 
-    /// Returns the overflow of the request that hyper has just parsed.
+    /// Takes the end of the query string of the request that hyper has just parsed. Returns `None` if hyper
+    /// received the whole URL.
     pub(crate) fn take_overflow(&mut self) -> Option<Result<Overflow>> {
         self.overflow.take()
     }

@@ -14,7 +14,7 @@ use hyper::body::{Body, Frame, SizeHint};
 
 use super::connection::{ActiveRequest, Connection};
 
-/// Buffered responses larger than this are compressed incrementally as they are sent.
+/// A buffered response larger than this is compressed in slices of this size while it is sent.
 const GZIP_STEP_BYTES: usize = 64 << 10;
 
 type Chunks = Pin<Box<dyn Stream<Item = io::Result<Bytes>>>>;

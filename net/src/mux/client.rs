@@ -1,4 +1,8 @@
 //! Client state machine of a connection: sends requests and receives responses.
+//!
+//! Each call uses one stream. A response is a sequence of chunks (application messages), and a chunk may span
+//! several frames. The *request window* limits the total size of the requests of all open calls. *Credit* is
+//! the number of response bytes that the server may send on a stream.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -38,6 +42,7 @@ pub enum ClientEvent {
 #[derive(Debug)]
 struct Call {
     request: OutgoingRequest,
+    /// Request size in bytes. It is stored separately because the body is freed once it has been sent.
     size: u32,
     /// Number of request bytes already framed.
     sent: usize,
@@ -69,7 +74,8 @@ enum ControlFrame {
 pub struct ClientState {
     pub wire: FramedConnection,
     calls: BTreeMap<u32, Call>,
-    /// The next stream ID. This array, `waiting` and `request_windows` are indexed by [`flow_class`].
+    /// The next stream ID. This array, `waiting` and `request_windows` have one entry for urgent calls and
+    /// one for normal calls (see [`flow_class`]).
     next_stream: [u32; 2],
     /// Requests that do not fit in the request window yet.
     waiting: [VecDeque<u32>; 2],

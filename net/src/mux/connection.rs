@@ -30,6 +30,7 @@ pub struct FramedConnection {
     /// Range of `input` that holds the payload of the last parsed frame.
     payload: std::ops::Range<usize>,
     output: Vec<u8>,
+    /// Length of the prefix of `output` that has already been written to the socket.
     sent: usize,
     last_received_ms: u64,
     /// When the outstanding PING was issued.
@@ -37,7 +38,9 @@ pub struct FramedConnection {
     is_ping_due: bool,
     /// Argument of the PING to reply to. Only the most recent PING gets a reply.
     pong: Option<u32>,
+    /// The reason for a GOAWAY that has been queued but not yet written to `output`.
     goaway: Option<CloseReason>,
+    /// Whether a GOAWAY has ever been queued. At most one is sent.
     is_going_away: bool,
 }
 
@@ -116,6 +119,7 @@ impl FramedConnection {
         self.output.len() - self.sent < OUTPUT_BYTES_MAX
     }
 
+    /// Appends a frame to the output. Its payload is the concatenation of the two slices.
     pub(crate) fn write_frame(&mut self, header: Header, payload: [&[u8]; 2]) {
         if self.sent == self.output.len() {
             self.output.clear();

@@ -70,7 +70,9 @@ impl Kind {
     }
 }
 
+/// Flag: this is the last frame of the response.
 pub(crate) const LAST: u8 = 1;
+/// Flag: the current chunk (one message of a streamed response) continues in the next frame.
 pub(crate) const CONTINUES: u8 = 2;
 
 /// A frame header without the length and checksums, which this module computes and verifies.

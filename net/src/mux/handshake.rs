@@ -54,7 +54,9 @@ pub enum Lane {
 /// Limits on the total size of in-flight requests that a node accepts on one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestLimits {
+    /// Limit for normal requests.
     pub request_bytes: u32,
+    /// Separate limit for urgent requests, so that they never wait for normal ones.
     pub urgent_bytes: u32,
 }
 
@@ -142,6 +144,7 @@ impl std::error::Error for HandshakeError {}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Hello {
+    /// The lowest and highest supported protocol version.
     versions: (u16, u16),
     lane: Lane,
     has_proof: bool,
@@ -213,8 +216,8 @@ enum Expect {
     Nothing,
 }
 
-/// Handshake state machine for one side of a connection. The caller alternates between sending
-/// [`output`](Self::output) and reading exactly [`bytes_needed`](Self::bytes_needed) bytes.
+/// Handshake state machine for one side of a connection. The caller alternates between sending the result of
+/// [`take_output`](Self::take_output) and reading exactly [`bytes_needed`](Self::bytes_needed) bytes.
 pub struct Handshake {
     role: Role,
     local: Hello,
@@ -223,6 +226,7 @@ pub struct Handshake {
     output: Vec<u8>,
     /// Both encoded hello messages, the client's first.
     transcript: Vec<u8>,
+    /// The bytes of the peer's hello message received so far.
     received: Vec<u8>,
     peer: Option<Hello>,
 }
@@ -440,6 +444,8 @@ mod tests {
         }
     }
 
+    /// Runs a handshake. `client` is (cluster ID, node ID, secret, expected server node ID), and `server` is
+    /// (cluster ID, node ID, secret).
     fn check(
         client: (u64, u64, &str, u64),
         server: (u64, u64, &str),

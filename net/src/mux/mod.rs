@@ -14,8 +14,9 @@
 //! (flow control), [`connection`] (state shared by both sides), then the client and server state machines.
 //!
 //! - Only the node that opened a connection sends requests on it. A stream carries one call. It starts with
-//!   the request and ends with the last frame of the response, even if the client has canceled it. Both sides
-//!   count the request against the window until then, so their accounting always agrees.
+//!   the request and ends with the last frame of the response, even if the client has canceled it. Until
+//!   then, both sides count the request against the connection's limit on in-flight request bytes, so their
+//!   accounting always agrees.
 //! - Invalid input closes the connection with a [`CloseReason`] and has no other effect.
 //! - At most two frames of input are buffered. The consumer of the events owns the received data of each
 //!   call.

@@ -28,12 +28,14 @@ struct Call {
     /// Number of request bytes not yet received.
     remaining: u32,
     deadline_ms: Option<u64>,
-    /// Response chunks that have not been completely framed.
+    /// Response chunks (application messages) that have not been completely written as frames.
     chunks: VecDeque<Vec<u8>>,
     /// Number of bytes of the first chunk already framed.
     sent: usize,
     response_window: ResponseWindow,
+    /// How the response ends, or `None` if it has not been ended yet.
     end: Option<Completion>,
+    /// Whether the stream is in `ServerState::send_queue`.
     is_scheduled: bool,
     is_canceled: bool,
 }
@@ -56,11 +58,13 @@ pub struct ServerState {
     send_queue: SendQueue,
     /// Streams whose queued chunks have all been framed.
     drained: Vec<u32>,
+    /// The time last passed to `write_frames` or `cancel_expired`. Deadlines of new calls start from it.
     now_ms: u64,
     /// Offset of the request bytes in the last payload. It skips the prefix of a CALL frame.
     payload_offset: usize,
 }
 
+/// Returns the index into `last_stream` and `request_windows`: 0 for an urgent stream, 1 otherwise.
 fn flow_class(stream: u32) -> usize {
     usize::from(!is_urgent(stream))
 }
@@ -235,7 +239,7 @@ impl ServerState {
         }
     }
 
-    /// Returns the streams that have become ready for another chunk since the last call.
+    /// Takes the streams whose queued chunks have all been framed, so that their handlers can queue more.
     pub(crate) fn take_drained(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.drained)
     }

@@ -49,6 +49,7 @@ struct ClientCall {
 /// The server's record of an open call.
 struct ServerCall {
     method: u16,
+    /// The request size, or `usize::MAX` once the whole request has arrived.
     size: usize,
     request: Vec<u8>,
     chunks: VecDeque<Vec<u8>>,

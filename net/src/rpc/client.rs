@@ -28,6 +28,7 @@ pub enum RequestError {
     NotSent(String),
     /// The server may have executed the request.
     Unknown(String),
+    /// The server does not know the method. The request had no effect.
     Unsupported,
     /// The request exceeds the server's memory pool. It had no effect, and a retry cannot succeed.
     TooLarge,
@@ -48,7 +49,9 @@ struct ClientSide {
 struct ResponseBuffer {
     chunks: VecDeque<Vec<u8>>,
     partial: Vec<u8>,
+    /// Whether the caller wants the response as one message. All of it then accumulates in `partial_chunk`.
     is_unary: bool,
+    /// `None` until the response has ended or failed.
     outcome: Option<Result<(), RequestError>>,
     reader: Option<Waker>,
 }
@@ -191,8 +194,8 @@ impl Client {
         self.0.with(|side| side.is_busy())
     }
 
-    /// Runs the keepalive check. Call it about once per second. If `keep_alive` is set, the peer is probed
-    /// frequently even while no calls are open.
+    /// Runs the keepalive check. Call it about once per second. If `keep_alive` is set, an idle peer is
+    /// pinged about every second instead of every minute.
     pub fn tick(&self, keep_alive: bool) {
         self.0.tick(keep_alive);
     }

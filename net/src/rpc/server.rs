@@ -24,6 +24,7 @@ struct ServerSide {
     pool: Pool,
     /// Requests that are still being received.
     receiving: BTreeMap<u32, IncomingRequest>,
+    /// Complete requests, with their stream IDs, that have not been passed to the `serve` callback yet.
     ready: Vec<(u32, IncomingRequest)>,
     /// Calls that are being handled.
     handlers: BTreeMap<u32, HandlerState>,
@@ -243,8 +244,8 @@ pub struct ChunkSender {
 }
 
 impl ChunkSender {
-    /// Waits until the previous chunk has been framed, then queues this one. Returns `false` if the call was
-    /// canceled.
+    /// Waits until the previous chunk has been written to the connection's output buffer, then queues this
+    /// one. Returns `false` if the call was canceled.
     pub async fn send(&self, chunk: Vec<u8>) -> bool {
         let is_ready = poll_fn(|cx| {
             self.shared.with(|side| match side.handlers.get_mut(&self.stream) {

@@ -24,7 +24,8 @@ impl<S: Stream> Draining<S> {
         Self { stream, has_failed: false }
     }
 
-    /// Runs an output operation. Returns `discarded` if it fails, or if an earlier one did.
+    /// Runs a write, flush or close. If it fails, or an earlier one did, reports success with the value of
+    /// `discarded()`.
     fn poll_output<T>(
         &mut self,
         operation: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,

@@ -125,6 +125,7 @@ pub(crate) fn count_drops(socket: BorrowedFd<'_>) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
+/// Returns the kernel's drop count (`SO_RXQ_OVFL`) if it is attached to this datagram.
 fn overflow_count(header: &libc::msghdr) -> Option<u32> {
     // SAFETY: the kernel set the control buffer and its length, and the macros stay within it. An
     // `SO_RXQ_OVFL` message holds a `u32`, which is read unaligned.

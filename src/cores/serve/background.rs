@@ -12,7 +12,7 @@ use tidemark_runtime::Runtime;
 /// Bytes that a compaction processes before it yields.
 const BACKGROUND_STEP_BYTES: u64 = 256 << 10;
 
-/// Delay after a failed background step. It lets the disk recover and limits log volume.
+/// Delay before background work resumes after an error. It lets the disk recover and limits log volume.
 const BACKGROUND_RETRY: Duration = Duration::from_secs(5);
 
 /// Interval between progress logs of a long compaction.
@@ -41,7 +41,7 @@ impl CompactionLogger {
     }
 }
 
-/// Runs background steps one at a time until the store closes.
+/// Runs snapshots, compactions and scrubs in small increments, one at a time, until the store closes.
 pub(crate) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
     let mut logger = CompactionLogger::default();
     loop {

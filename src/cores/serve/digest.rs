@@ -13,7 +13,8 @@ use tidemark_runtime::Priority;
 
 use super::Server;
 
-/// After each step, sleep this many times its duration. This limits digests to 1% of a core.
+/// After each increment of a digest computation, sleep this many times as long as the increment took. This
+/// limits digests to 1% of a core.
 const PAUSE_FACTOR: u32 = 99;
 
 /// The state of a shard's digest on one node.

@@ -2,7 +2,7 @@
 //! tasks.
 //!
 //! - One task drains the mailbox and spawns a task per request at that request's priority.
-//! - Background steps run one at a time, at a priority that gets only leftover CPU time.
+//! - Snapshots and compactions run in small increments, one at a time, at a low priority.
 //!
 //! Only this module and [`super::start`] access a [`Store`].
 
@@ -61,7 +61,7 @@ pub(super) async fn drain<D: Disk>(
 /// other's writes.
 pub(super) async fn propagate_read_only<D: Disk>(store: Store<D>, cores: Cores) {
     let reason = store.wait_until_read_only().await;
-    tracing::error!(%reason, core = cores.this(), "read-only now; restart to accept writes again");
+    tracing::error!(%reason, core = cores.this(), "node is read-only; restart it to accept writes again");
     cores.broadcast(|| CoreRequest::SetReadOnly(reason.clone())).await;
 }
 

@@ -30,8 +30,8 @@ use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, PulledScan, ScanBat
 /// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A core counts as busy at this write rate, which fills a file within seconds. The rate is measured over
-/// `BUSY_WINDOW_NS`.
+/// A core counts as busy at this write rate, which fills a data file within seconds. The rate is measured
+/// over `BUSY_WINDOW_NS`.
 const BUSY_VALUES_PER_SECOND: u64 = 500_000;
 const BUSY_WINDOW_NS: u64 = 400_000_000;
 
@@ -45,7 +45,7 @@ pub(crate) struct Server<D: Disk> {
     pub(super) digests: RefCell<Digests>,
     /// The last write rate sample: its time, the total of values written, and whether the core was busy.
     write_rate_sample: Cell<(u64, u64, bool)>,
-    /// See [`PendingReplication::received`].
+    /// The newest hybrid logical clock timestamp among the writes received from each node.
     received: RefCell<BTreeMap<NodeId, u64>>,
 }
 
@@ -187,7 +187,8 @@ impl<D: Disk> Server<D> {
                 .and_modify(|timestamp| *timestamp = version.0.max(*timestamp))
                 .or_insert(version.0);
             let unknown_fields = self.store.unknown_fields(write.group, &write.batch);
-            // A late batch, such as a hint, must not restore field types that a delete has freed.
+            // A delayed batch, such as one from hinted handoff, must not restore field types that a delete
+            // has freed.
             if unknown_fields.is_empty()
                 || write.batch.are_types_checked() && self.store.may_be_deleted(write)
             {
@@ -273,7 +274,8 @@ impl<D: Disk> Server<D> {
     /// Installs newer metadata on this core.
     fn install_local(&self, meta: Arc<ClusterMeta>) {
         if meta.nodes.len() > 1 && self.cores.view().current().nodes.len() == 1 {
-            // Other nodes can now send writes, and some may arrive out of order.
+            // Other nodes can now send writes, and some may arrive out of order. Reset the watermark, the
+            // timestamp below which the store assumes that no more writes will arrive.
             self.store.set_watermark(0);
         }
         self.update_joining_shards(&meta);
@@ -299,6 +301,7 @@ impl<D: Disk> Server<D> {
         Some(pending)
     }
 
+    /// Returns whether the write rate is at least [`BUSY_VALUES_PER_SECOND`]. Resamples it when due.
     fn is_busy(&self) -> bool {
         let (now_ns, values) = (self.now_ns(), self.store.values_written());
         let (since_ns, previous_values, _) = self.write_rate_sample.get();
@@ -310,8 +313,8 @@ impl<D: Disk> Server<D> {
         self.write_rate_sample.get().2
     }
 
-    /// Tells the store which shards this node is a joining owner of. It receives their new writes but has not
-    /// copied their older rows yet.
+    /// Tells the store which shards this node has just become an owner of. The node receives their new writes
+    /// but has not copied their older rows yet.
     pub(in crate::cores) fn update_joining_shards(&self, meta: &ClusterMeta) {
         let joining = meta.shards_on(NodeId(self.cores.node()));
         let joining = joining.filter(|(.., owner)| owner.state == OwnerState::Joining);
@@ -344,6 +347,8 @@ impl<D: Disk> Server<D> {
         }
     }
 
+    /// Stores hints for the other owners of the WAL's writes that node `from` coordinated at or after the
+    /// hybrid logical clock timestamp `since`. Returns the number of writes.
     async fn re_replicate(&self, from: NodeId, since: u64) -> Result<u64> {
         let (mut wal_tail, mut count) = (self.store.wal_tail(since).await?, 0);
         while let Some(writes) =

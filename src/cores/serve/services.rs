@@ -21,6 +21,8 @@ pub trait NodeServices: 'static {
     fn kill_query(&self, id: u64) -> KillOutcome;
     /// Called after this core installs newer metadata.
     fn metadata_changed(&self);
+    /// Sets the time ranges to watch for late writes, which make continuous queries recompute past windows.
+    /// Returns the ranges that received late writes since the last call.
     fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateRanges>;
     /// Returns an observer for a write to `group`, or `None` if no continuous query reads that group.
     /// `time` is any timestamp of the write.
@@ -37,18 +39,22 @@ pub trait NodeServices: 'static {
     /// Returns the oldest HLC timestamp among this core's hints for each node, or `None` while hints from
     /// before the restart are still loading.
     fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>>;
-    /// Returns the gaps known to this core: writes that nodes are missing and that have no hints.
+    /// Returns the timestamps of writes that other nodes missed and whose hints this core dropped.
     fn gaps(&self) -> GapTimestamps;
     /// Stores encoded batches as hints for all other owners of their shards. The hints are durable on
     /// success.
     fn hint_other_owners(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
+    /// Starts or stops counting requests per client, and returns the counts so far.
     fn count_senders(&self, is_enabled: bool) -> Vec<SenderCount>;
+    /// Returns statistics per listener, destination or database.
     fn tagged_stats(&self) -> Vec<TaggedStats>;
     fn statement_stats(&self) -> Vec<StatementStats>;
     fn history(&self, since_ms: i64) -> NodeHistory;
     /// Called when another core rejected lines for a database. Does nothing unless this core streams large
     /// request bodies.
     fn watch_rejects(&self, _database: &str) {}
+    /// Stores rejected line protocol lines for later inspection.
     fn store_rejects(&self, rejects: Vec<(DatabaseId, Reject)>);
+    /// Returns the stored rejected lines of a database, or of all databases if the name is empty.
     fn rejects(&self, database: String) -> LocalFuture<Result<Vec<Reject>>>;
 }

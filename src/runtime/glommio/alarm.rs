@@ -1,5 +1,6 @@
 //! Timers that wake the executor without waking a task. glommio can sleep although a task is runnable (a
-//! missed wakeup). These timers end such a sleep even if the wakeup of the periodic timer task is missed too.
+//! missed wakeup). A periodic timer task normally ends such a sleep, but its own wakeup can be missed too.
+//! These timers cover that case.
 
 use std::cell::RefCell;
 use std::future::Future;

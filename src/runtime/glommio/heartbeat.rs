@@ -28,6 +28,7 @@ pub(crate) struct Heartbeat {
     idle_beats: Cell<u32>,
     /// Tasks waiting for a tick. They are woken early when an idle core gets work.
     waiters: RefCell<Vec<Waker>>,
+    /// Number of times that `waiters` were woken early. A waiter detects a wakeup by a change in this count.
     wake_count: Cell<u64>,
 }
 
@@ -47,6 +48,7 @@ impl Heartbeat {
         self.set_idle_beats(self.idle_beats.get().min(FAST_BEATS));
     }
 
+    /// Sets `idle_beats`, and wakes the waiting tasks if the core was idle.
     fn set_idle_beats(&self, beats: u32) {
         if self.idle_beats.replace(beats) < BEATS_UNTIL_IDLE {
             return;

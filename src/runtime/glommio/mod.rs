@@ -43,8 +43,8 @@ use self::ticker::{Ticker, with_ticker};
 use super::host::{MEMLOCK_BYTES_PER_CORE, deprioritize_thread};
 use super::{LocalFuture, Priority, Runtime, RuntimeBackend};
 
-/// Size of the registered read buffers for each of a core's three rings. The size is reduced to fit the
-/// locked memory limit. Reads that do not fit use ordinary memory.
+/// Size of the registered read buffers for each of a core's three io_uring rings. The size is reduced to fit
+/// the locked memory limit. Reads that do not fit use ordinary memory.
 const IO_MEMORY_BYTES: usize = 4 << 20;
 const IO_MEMORY_BYTES_MIN: usize = 64 << 10;
 
@@ -80,8 +80,9 @@ const FIRST_SLICE: Duration = Duration::from_secs(3600);
 /// running one. No slice may therefore be much longer than the others. With 2 ms for `Control`, every queue
 /// got 2 ms slices whenever a `Control` task became ready during a slice.
 ///
-/// glommio allows at most 1,000 shares. On a core that is saturated with writes, a long query gets one
-/// seventh of the time, the same as background work. With 400 shares it got two fifths, which delayed writes.
+/// glommio allows at most 1,000 shares. On a core that is saturated with writes, a long query (one that has
+/// run for more than 8 ms) gets one seventh of the time, the same as background work. With 400 shares it got
+/// two fifths, which delayed writes.
 fn shares(priority: Priority) -> (Shares, Latency) {
     match priority {
         Priority::Control => (Shares::Static(1000), Latency::Matters(DEFAULT_SLICE)),
@@ -95,6 +96,7 @@ fn shares(priority: Priority) -> (Shares, Latency) {
 /// The origin of monotonic time for all cores.
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 
+/// The production [`RuntimeBackend`] of one core.
 struct Core {
     queues: [TaskQueueHandle; 5],
     random: Cell<u64>,
@@ -256,8 +258,8 @@ impl RuntimeBackend for Core {
     }
 }
 
-/// Capacity of the helper thread's queue. Further work is rejected, because a longer queue suggests a
-/// password-guessing attack.
+/// Capacity of the helper thread's queue. Further work is rejected. The thread hashes passwords, so a longer
+/// queue suggests a password-guessing attack.
 const HELPER_QUEUE_MAX: usize = 1024;
 
 type Work = Box<dyn FnOnce() + Send>;

@@ -18,9 +18,9 @@ use super::spawn::spawn_into;
 use super::ticker::{Ticker, TickerGuard, with_ticker};
 use crate::LocalFuture;
 
-/// A query that has run for this long on a core moves to the long-query queue, where it runs seven times
-/// slower under ingest load. Interactive queries must therefore finish within this time even on a slow
-/// machine.
+/// A query that has run for this long on a core moves to the queue for long queries, where it runs seven
+/// times slower under ingest load. A query must therefore finish within this time to feel interactive, and
+/// the value leaves room for slow machines.
 pub(crate) const SHORT_QUERY_MAX: Duration = Duration::from_millis(8);
 
 /// Time slice of a short query. After a yield, the query is polled again until the slice is used up.

@@ -15,8 +15,9 @@ use super::heartbeat::Heartbeat;
 use super::spawn::spawn_into;
 use crate::LocalFuture;
 
-/// The timer interval while queries run, and how long the timer continues afterward, because queries may be
-/// waiting for other cores. The interval stays constant while there is other work, and grows otherwise.
+/// The timer interval while queries run, and how long the timer continues after the last poll, because
+/// queries may be waiting for other cores. During that time the interval stays constant if the core has
+/// non-query work, and grows otherwise.
 const QUERY_TICK: Duration = Duration::from_micros(250);
 const QUERY_TICK_IDLE_MAX: Duration = Duration::from_millis(10);
 
@@ -39,12 +40,14 @@ pub(crate) struct Ticker {
     interval: Duration,
     /// How long the timer keeps running without work.
     idle_max: Duration,
+    /// Time since a task was last polled, computed by adding up the timer's delays.
     idle: Cell<Duration>,
     /// Number of tasks that use this ticker.
     tasks: Cell<usize>,
     /// True while the timer runs at its base interval.
     pub is_active: Cell<bool>,
-    /// Another ticker. While it is active, this one does not slow down.
+    /// Set on the query ticker to the ticker for non-query work. While that ticker is active, this one does
+    /// not slow down.
     linked: Option<Rc<Self>>,
     /// Number of times that the timer task was started. A task exits once a newer one has started.
     generation: Cell<u64>,
@@ -62,6 +65,7 @@ pub(crate) struct Ticker {
 /// whole OS time slice each time, so each yield is followed by a pause of `backoff` times its duration.
 struct CpuYielder {
     backoff: u32,
+    /// The earliest time of the next yield.
     next: Cell<Option<Instant>>,
 }
 

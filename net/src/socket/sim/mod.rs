@@ -45,7 +45,9 @@ impl Default for Faults {
 struct Direction {
     bytes: VecDeque<u8>,
     bytes_sent: u64,
+    /// Closed in an orderly way. Buffered bytes can still be read.
     is_closed: bool,
+    /// Reset by an injected fault. Reads and writes fail.
     is_cut: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -59,6 +61,7 @@ impl Direction {
     }
 }
 
+/// The state that both ends of a connection share.
 struct Wire {
     directions: [Direction; 2],
     /// The network link for each direction.

@@ -15,6 +15,7 @@ use super::{Connecting, Connector, Faults, PipeListener};
 pub struct Network(Rc<Inner>);
 
 struct Inner {
+    /// The seed of the next connection.
     seed: Cell<u64>,
     faults: Faults,
     listeners: RefCell<HashMap<SocketAddr, PipeListener>>,
