@@ -29,6 +29,7 @@ impl CpuInstant {
     }
 }
 
+/// A xorshift64 random number generator.
 struct Random(u64);
 
 impl Random {
@@ -67,6 +68,8 @@ fn main() {
     }
 }
 
+/// Prints the CPU time per value of `work`, which processes `count` values per call. Reports the best of five
+/// runs.
 fn measure(name: &str, count: usize, mut work: impl FnMut()) {
     let rounds = 20_000_000 / count.max(1) + 1;
     let mut best = f64::MAX;

@@ -13,7 +13,8 @@ use crate::support::{
     Model, Point, SECOND, apply_to_model, normalized, open, options, read_all, run, run_until_idle, shards,
 };
 
-/// Approximate number of disk changes from startup until all data is in TSM files.
+/// Approximate number of operations that modify the disk between startup and the point when all data is in
+/// TSM files.
 const RECOVERY_CHANGES: u64 = 25;
 
 /// Opens a store, runs the workload, and closes the store.
@@ -26,8 +27,8 @@ async fn run_workload(disk: &SimDisk, history: &RefCell<History>) -> tidemark_en
     .await
 }
 
-/// Runs the workload until the disk stops at `change`. Returns the disk and the history that the client
-/// observed.
+/// Runs the workload until the simulated disk hangs at its `change`-th modifying operation. Returns the disk
+/// and the history that the client observed.
 fn run_until_change(change: u64) -> (SimDisk, History) {
     let disk = SimDisk::new(change + 7);
     disk.stop_at_change(change, StopMode::Hangs);
@@ -80,8 +81,8 @@ fn power_loss_at_any_point_preserves_acknowledged_writes() {
     }
 }
 
-/// After a kill, the next process can read data that was never synced. It must not rely on that data, which a
-/// power loss can still erase.
+/// If only the process is killed, the page cache survives, so the next process can read data that was never
+/// synced. It must not rely on that data, which a power loss can still erase.
 #[test]
 fn power_loss_after_a_kill_causes_no_loss_or_corruption() {
     let disk = SimDisk::new(1);
@@ -136,6 +137,7 @@ fn changing_the_core_count_preserves_data() {
         for (version, cores) in (1..).zip([2u64, 1, 2, 2, 1]) {
             let round = version as usize - 1;
             let mut stores: Vec<Store<SimDisk>> = Vec::new();
+            // WAL entries that one core replayed for shards that now belong to another core.
             let mut foreign = Vec::new();
             for core in 0..cores {
                 // There are at most two WALs, and exactly one core replays each.

@@ -48,6 +48,7 @@ fn run_workload(disk: &SimDisk) -> RefCell<History> {
     history
 }
 
+/// Reopens the store and asserts that it holds every acknowledged operation. `when` describes the fault.
 fn check_all_acknowledged(disk: &SimDisk, history: &History, when: &str) {
     let store = block_on(open(disk, options(0, &[0]))).unwrap_or_else(|error| panic!("{when}: {error}"));
     let stored = run(&store, async { normalized(read_all(&store).await.expect("read failed")) });
@@ -112,6 +113,7 @@ fn failed_read_is_never_wrong_and_leaves_store_writable() {
     assert!(errors > 0, "no read failed");
 }
 
+/// A disk fault: no free space, or a failure of the write or sync with this index.
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Full,

@@ -13,6 +13,8 @@ use tidemark_engine::tsm::{BlockCache, TsmReader};
 
 use crate::tsm_sample::{Contents, PATH, contents, disk, file_bytes, write};
 
+/// Returns the contents of a golden file. If `TIDEMARK_GOLDEN` is set, first overwrites the file with
+/// `bytes`.
 fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     if std::env::var_os("TIDEMARK_GOLDEN").is_some() {

@@ -1,4 +1,5 @@
-//! Tests background work in an idle store, and its interaction with concurrent writes.
+//! Tests background work (snapshots, compactions, WAL removal and scrubbing) in an idle store, and its
+//! interaction with concurrent writes. A *step* is one call to `Store::background_step`.
 
 use std::task::Poll;
 
@@ -127,8 +128,8 @@ fn cold_sparse_cache_is_compacted_into_one_file() {
     });
 }
 
-/// Commits several batches in one WAL record while running background steps, so that snapshots occur between
-/// the batches.
+/// Commits four batches in one WAL record while running `steps` background steps, so that snapshots occur
+/// between the batches. `points_for` returns the points of each batch. Returns the expected contents.
 fn write_during_snapshots(store: &Store<SimDisk>, steps: u64, points_for: fn(u8) -> Vec<Point>) -> Model {
     let mut model = Model::new();
     run(store, async {
@@ -219,6 +220,7 @@ async fn join_all<F: Future<Output = tidemark_engine::Result<()>> + Unpin>(mut f
     .await;
 }
 
+/// Returns points whose timestamps do not overlap those of any other `writer`.
 fn shifted(writer: u8) -> Vec<Point> {
     let mut points = points(writer);
     points.iter_mut().for_each(|point| point.time += i64::from(writer) * 10);

@@ -77,7 +77,7 @@ fn measure_peak<T>(work: impl FnOnce() -> T) -> (T, u64) {
 /// Allowance for memory that no pool tracks, such as WAL buffers, plans and the current batch.
 const UNCOUNTED_BYTES: u64 = 12 << 20;
 
-/// The most that a single step may exceed a pool's limit by.
+/// How far a pool may exceed its limit, because a unit of work that has started runs to completion.
 const STEP_BYTES: u64 = 8 << 20;
 
 /// How rows use the fields of their measurement.
@@ -96,7 +96,7 @@ struct RowPattern {
 #[derive(Debug, Clone, Copy)]
 enum Order {
     Ascending,
-    /// Alternates between two clocks with a fixed offset.
+    /// Rows alternate between two ascending sequences of timestamps, one of which is 1,001 positions ahead.
     TwoClocks,
     Shuffled,
 }
@@ -348,7 +348,7 @@ fn sparse_rows_with_thousands_of_fields_use_bounded_memory() {
     assert!(block_on(read_files(&store)).expect("read failed") == normalized(model));
 }
 
-/// Enough memory to compact about three of the files below, plus the writer's buffer.
+/// Enough memory to compact about three of the files that `points` produces, plus the writer's buffer.
 const POOL_BYTES: u64 = 1_700_000;
 const ROUNDS: u8 = 10;
 

@@ -40,11 +40,12 @@ enum Operation {
     Wait(u64),
     /// A power loss.
     Crash,
-    /// A clean shutdown and restart, with snapshots if the value is true.
+    /// A clean shutdown and restart. If the value is true, the caches are flushed to TSM files first.
     Restart(bool),
 }
 
-/// When a write that overlaps a drop reaches the store.
+/// When a write that is concurrent with `DROP MEASUREMENT` reaches the store. A drop first deletes the
+/// measurement's rows and then removes its field types.
 #[derive(Debug, Clone, Copy)]
 enum Overlap {
     /// It is still being committed when the delete starts.
@@ -72,6 +73,7 @@ impl Types {
         }
     }
 
+    /// Returns the points that have no field type conflict.
     fn admitted(&self, points: &[Point]) -> Vec<Point> {
         let fits = |point: &Point, kind: u8| {
             let registered = self.0.get(&(shard_of(point).group, point.measurement, field_name(kind)));
@@ -135,7 +137,7 @@ fn delete_from(model: &mut Model, measurement: Option<u8>, tag: Option<u8>, rang
     }
 }
 
-/// How a session of the store ends.
+/// Why a session ended. A session is the time between opening and stopping the store.
 enum SessionEnd {
     Done,
     Crash,
@@ -392,8 +394,8 @@ async fn write_and_compact(store: &Store<SimDisk>) {
     assert_eq!(normalized(read_all(store).await.expect("read failed")), normalized(model));
 }
 
-/// A small block between large ones has no neighbor to merge with. Unless it is copied, every compaction
-/// would re-encode it.
+/// A small block between large ones has no small neighbor to merge with. It must be copied as is, or every
+/// compaction would re-encode it.
 #[test]
 fn compaction_merges_only_adjacent_small_blocks() {
     let disk = SimDisk::new(4);

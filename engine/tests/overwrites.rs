@@ -43,6 +43,7 @@ enum Step {
     /// Advances time by this many seconds and runs the background work that is due.
     Wait(u64),
     Crash,
+    /// A clean shutdown and restart. If the value is true, the caches are flushed to TSM files first.
     Restart(bool),
 }
 
@@ -142,8 +143,11 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
 /// A replica that receives the events in its own order.
 struct Replica<'a> {
     events: &'a [Event],
+    /// Indices into `events`, in the order of delivery.
     order: Vec<usize>,
+    /// Number of entries of `order` that have been delivered.
     arrived: usize,
+    /// The simulated time in nanoseconds.
     now: u64,
     /// The lowest HLC timestamp of the writes that this replica never receives.
     first_missing: u64,
@@ -227,14 +231,15 @@ impl Replica<'_> {
     }
 }
 
-/// Returns options for a store with peers. The caches are so small that one generation is often sealed while
-/// another receives rows.
+/// Returns options for a store with peers. The caches are so small that a snapshot is often pending while new
+/// rows arrive.
 fn replica_options() -> StoreOptions {
     StoreOptions { watermark: 0, cache_snapshot_bytes: 400, ..options(0, &[0]) }
 }
 
 /// Runs a replica through `steps`, delivers the remaining events, compacts it fully, and returns its
-/// contents.
+/// contents. `lateness` gives the number of positions by which each event is delayed, and repeats if it is
+/// too short.
 fn final_contents(events: &[Event], lateness: &[usize], steps: &[Step], seed: u64) -> Model {
     let mut order: Vec<usize> = (0..events.len()).collect();
     order.sort_by_key(|event| event + lateness[event % lateness.len()]);

@@ -1,4 +1,5 @@
-//! The store removes only its own files, closes them first, and keeps working when a removal fails.
+//! Tests file removal. The store must remove only files that it created, close them first, and keep working
+//! when a removal fails.
 
 use futures_lite::future::block_on;
 use tidemark_engine::disk::Disk;
@@ -164,7 +165,8 @@ fn unremovable_temp_file_does_not_block_a_snapshot() {
     assert_eq!(run(&store, read_all(&store)).expect("read failed").len(), 1);
 }
 
-/// Returns metadata in which only the test shard is live.
+/// Returns cluster metadata in which only the test shard exists, so that `sweep` removes the files of other
+/// shards.
 fn live_shards() -> LiveShards {
     let groups = [(ShardGroupId(1), vec![ShardId(10)])].into_iter().collect();
     LiveShards { groups, last_group: ShardGroupId(5), last_shard: ShardId(50) }

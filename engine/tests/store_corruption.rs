@@ -38,6 +38,7 @@ fn killed_store() -> (SimDisk, Model) {
     (disk.kill(), contents.remove(0))
 }
 
+/// Opens the store. Returns its contents and the paths of the files that were reported as corrupt.
 fn read(disk: &SimDisk) -> Result<(Model, Vec<String>)> {
     let store = block_on(open(disk, options(0, &[0])))?;
     let model = run(&store, read_all(&store))?;
@@ -59,6 +60,7 @@ fn with_file(files: &[(String, Vec<u8>)], path: &str, bytes: Vec<u8>) -> SimDisk
     disk
 }
 
+/// Replaces the file at `path` with `bytes`, reads the store, and asserts that it returns no wrong values.
 fn check(
     files: &[(String, Vec<u8>)],
     path: &str,

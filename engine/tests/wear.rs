@@ -18,8 +18,8 @@ fn points(series: u8, time: u64) -> Vec<Point> {
     (0..series).map(|tag| Point { measurement: 0, tag, time, fields: vec![(0, tag ^ time as u8)] }).collect()
 }
 
-/// Sends one request per interval, and asserts that each writes at most its WAL record plus `extra_bytes` to
-/// disk.
+/// Sends one request per interval. Asserts that the average request writes at most its WAL record, rounded up
+/// to whole disk blocks, plus `extra_bytes` to disk.
 fn check(series: u8, interval_s: u64, requests: u64, extra_bytes: u64) {
     let disk = SimDisk::new(1);
     let store = open_with_defaults(&disk);

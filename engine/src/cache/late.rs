@@ -1,5 +1,4 @@
-//! Sorts slightly late rows while they are read. A *shape* is a measurement plus the ordered list of fields
-//! that a row has.
+//! Sorts slightly late rows while they are read from the cache, using a small sliding window.
 //!
 //! When two cores parse two requests concurrently, a few rows of a series can arrive after newer rows from
 //! the other request.
@@ -9,7 +8,7 @@ use crate::index::active::ShapePosition;
 /// Number of rows buffered in case an earlier row follows.
 const WINDOW_ROWS: usize = 32;
 
-/// A cached row: timestamp, shape and encoded values.
+/// A cached row: timestamp, shape (the ID of its measurement and field list) and encoded values.
 pub(super) type Row<'a> = (i64, ShapePosition, &'a [u8]);
 
 /// The most recently read rows, sorted by timestamp and then by arrival.
@@ -27,8 +26,8 @@ impl<'a> ReorderBuffer<'a> {
         Self { rows: [(0, 0, &[]); WINDOW_ROWS], first: 0, count: 0, last_emitted: i64::MIN }
     }
 
-    /// Adds a row, first emitting the earliest row if the buffer is full. Returns false if the new row is
-    /// older than a row that was already emitted.
+    /// Adds a row. If the buffer is full, first passes the earliest row to `out`. Returns false if the new
+    /// row is older than a row that was already emitted, in which case the output will not be sorted.
     #[inline]
     pub(crate) fn push(&mut self, row: Row<'a>, out: impl FnOnce(Row<'a>)) -> bool {
         if self.count == WINDOW_ROWS {

@@ -1,5 +1,5 @@
-//! The row lists of a generation, indexed by series position. A *generation* holds the rows that a shard
-//! cached between two snapshots.
+//! The row lists of one cache generation (the rows that a shard cached between two snapshots). There is one
+//! list per series, indexed by the series' position in the active index.
 //!
 //! The lists are stored in pages, because a single vector would be copied repeatedly as it grows to millions
 //! of series.

@@ -1,10 +1,13 @@
 //! The write cache: one generation of a shard's rows that are not yet in TSM files. A *shape* is a
 //! measurement plus the ordered list of fields that a row has.
 //!
-//! Writes go to the shard's *hot* generation. A snapshot *seals* it and starts a new one. Both share the
-//! [`ActiveIndex`], so series and shape positions are valid in either. A sealed generation may accept late
-//! rows for a short time and is immutable afterwards. It is freed once its TSM file is in the manifest and no
-//! reader holds it.
+//! Writes go to the shard's *hot* generation. A snapshot *seals* that generation and starts a new one. Both
+//! generations share the [`ActiveIndex`], which assigns each series and shape a small integer, its
+//! *position*. A sealed generation may accept late rows for a short time and is immutable afterwards. It is
+//! freed once its TSM file is in the manifest and no reader holds it.
+//!
+//! A batch's *version* is its (HLC timestamp, node ID) pair. Normally the last row to arrive wins a duplicate
+//! timestamp. If the generation *tracks versions*, the row with the highest version wins instead.
 //!
 //! Each series stores its rows in arrival order, in a linked list of chunks allocated from one arena. Chunks
 //! grow from 32 B to 4 KiB of row data, so that a series with one row is cheap and a busy series is read
@@ -72,14 +75,18 @@ const ROW_HEADER_MAX: usize = 5 + 10 + 5;
 /// One generation of one shard's cache.
 #[derive(Debug)]
 pub struct Cache {
+    /// One row list per series, indexed by series position.
     lists: RowLists,
+    /// The arena that holds the chunks. A chunk's address is `page index << PAGE_BITS | offset in the page`.
     pages: Vec<Vec<u8>>,
+    /// Total size of `pages`.
     page_bytes: u64,
     /// Bytes allocated from the last page.
     page_used: usize,
     /// The timestamp that the first row of a list or long chunk is encoded relative to.
     base_time: i64,
     rows: u64,
+    /// Number of series that have at least one row.
     series: u64,
     /// Row counts by shape position. Shorter than the index's shape list if the newest shapes have no rows in
     /// this generation.
@@ -90,8 +97,9 @@ pub struct Cache {
     versions: Option<(Version, Version)>,
     /// Whether new rows store their batch number.
     tracks_versions: bool,
-    /// Batch versions, indexed by batch number.
+    /// The versions of the inserted batches. A row's *batch number* is an index into this vector.
     batch_versions: Vec<Version>,
+    /// Series and shapes that got their first row since the last call to `take_first_seen`.
     first_seen: FirstSeen,
 }
 
@@ -105,12 +113,16 @@ pub(crate) struct FirstSeen {
 /// The chunk list that holds the rows of one series.
 #[derive(Debug, Clone, Copy, Default)]
 struct RowList {
+    /// Timestamp of the most recently appended row, which is not necessarily the maximum.
     last_time: i64,
+    /// Difference between the last two timestamps, for delta-of-delta encoding.
     last_delta: i64,
     /// Addresses of the first and last chunks. 0 means none and is never allocated.
     head: u32,
     tail: u32,
+    /// Bytes used in the last chunk, including its header.
     tail_used: u32,
+    /// Allocated size of the last chunk.
     tail_bytes: u32,
     /// Offset of the last row within the last chunk.
     last_row: u32,
@@ -132,6 +144,7 @@ impl RowList {
     }
 }
 
+/// Flag in `RowList::rows` that marks a list whose timestamps are not strictly increasing.
 const OUT_OF_ORDER: u32 = 1 << 31;
 /// Flag in a chunk's "bytes used" field that marks a long chunk.
 const LONG_CHUNK_FLAG: u32 = 1 << 31;
@@ -245,7 +258,8 @@ impl Cache {
         self.versions.filter(|_| self.tracks_versions)
     }
 
-    /// Prepares for a replay that may deliver a batch or delete with this version again.
+    /// Enables version tracking and widens the version range to include `version`. Call this if a replay may
+    /// deliver a batch or delete with that version again.
     pub(crate) fn expect_version(&mut self, version: Version) {
         self.track_versions();
         self.record_version(version);
@@ -256,7 +270,8 @@ impl Cache {
         self.versions = Some((min.min(version), max.max(version)));
     }
 
-    /// Returns the version of a row, which is looked up by the batch number stored after its values.
+    /// Returns the version of a row, which is looked up by the batch number stored after its values. Returns
+    /// `None` if the row was inserted before version tracking began.
     fn version_of(&self, shape: &Shape, mut values: &[u8]) -> Option<Version> {
         for field in &shape.fields {
             values = &values[value_length(values, field.field_type)?..];
@@ -495,7 +510,8 @@ impl Cache {
         true
     }
 
-    /// Finalizes the header of a full tail chunk. `span` is its [`tail_span`](Self::tail_span).
+    /// Finalizes the header of a full tail chunk and links it to the chunk at address `next`. `span` is the
+    /// tail's minimum and maximum timestamp, or `None` for a short chunk.
     fn close_tail(&mut self, list: &RowList, span: Option<(i64, i64)>, next: u32) {
         let used = list.tail_used;
         let chunk = self.chunk_mut(list.tail);
@@ -509,7 +525,8 @@ impl Cache {
         }
     }
 
-    /// Allocates `bytes` zeroed bytes within one page and returns their address, which is never 0.
+    /// Allocates `bytes` zeroed bytes within one page and returns their address, which is never 0. Returns
+    /// `None` if the generation is full.
     fn allocate(&mut self, bytes: usize) -> Option<u32> {
         let fits = self.pages.last().is_some_and(|page| self.page_used + bytes <= page.len());
         if !fits {
@@ -595,7 +612,8 @@ impl Cache {
             // `values` still ends with the batch number, if the row had one.
             self.append::<false>(position, shape, timestamp, &values, 0);
         }
-        // The series is not new, and positions may be reassigned before the next `take_first_seen`.
+        // `append` recorded the series as newly seen, although it is not new. Discard that entry, because its
+        // position may be reassigned before the next `take_first_seen`.
         self.first_seen = FirstSeen::default();
         removed as u64
     }
@@ -644,8 +662,9 @@ fn write_span(chunk: &mut [u8], (min, max): (i64, i64)) {
     chunk[32..40].copy_from_slice(&max.to_le_bytes());
 }
 
-/// Records in a long tail chunk that the timestamp decreased from `from` to `to`. Together with the chunk's
-/// first and last rows, this determines its [`tail_span`](Cache::tail_span).
+/// Updates a long tail chunk's header after a row with timestamp `to` followed a row with the higher or equal
+/// timestamp `from`. The chunk's minimum and maximum can only occur at such a decrease or in its first or
+/// last row, so [`tail_span`](Cache::tail_span) does not need to decode the whole chunk.
 fn extend_tail_span(chunk: &mut [u8], from: i64, to: i64) {
     let (min, max) = read_span(chunk);
     write_span(chunk, (min.min(to), max.max(from)));

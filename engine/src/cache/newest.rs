@@ -2,7 +2,8 @@
 //!
 //! A *generation* holds the rows that a shard cached between two snapshots. It stores a series' rows in a
 //! linked list of *chunks*, which are searched backward from the tail until no earlier chunk can contain a
-//! newer row.
+//! newer row. The first chunks of a list are *short*. Later, *long* chunks have a header with a pointer to
+//! the previous chunk and their *span* (minimum and maximum timestamp).
 
 use std::cmp::Reverse;
 
@@ -48,16 +49,19 @@ pub(crate) struct OlderRows {
 /// The state of the backward search in one generation.
 struct GenerationSearch<'a> {
     cache: &'a Cache,
+    /// Index of this generation among those searched, oldest first.
     generation: usize,
     list: RowList,
-    /// A cursor and end address for each run of chunks decoded so far, last chunk first.
+    /// One entry per decoded chunk, last chunk first: a cursor at its start and the address of the chunk to
+    /// stop after. All short chunks share one entry.
     cursors: Vec<(RowCursor, u32)>,
     /// The next chunk to visit, if any, and the maximum timestamp in that chunk and all earlier ones.
     next_chunk: Option<(u32, i64)>,
 }
 
 /// Returns the newest rows within `time` across `caches` (oldest generation first), with only the
-/// `requested_fields`. `rows` is the number of rows that the query needs, if known.
+/// `requested_fields`. `rows` is the number of rows that the query needs. If it is 1, a faster search is
+/// tried first; other values make no difference.
 ///
 /// Returns `None` if the caller should read the whole series instead.
 pub(crate) fn newest(
@@ -193,7 +197,8 @@ fn newest_in_list<'a>(cache: &'a Cache, list: &RowList, rows_scanned: &mut usize
 #[derive(Default, Clone, Copy)]
 struct Row<'a> {
     time: i64,
-    /// Sort key that gives the arrival order.
+    /// Sort key that gives the arrival order: generation, chunk, then row within the chunk. The chunk number
+    /// is reversed because chunks are visited last to first.
     arrival: (usize, Reverse<usize>, usize),
     shape: ShapePosition,
     values: &'a [u8],
@@ -202,8 +207,9 @@ struct Row<'a> {
 /// Accumulates the newest rows found so far.
 #[derive(Default)]
 struct Candidates<'a> {
+    /// Number of rows passed to `add`, including those that were not retained.
     count: usize,
-    /// Number of chunks skipped.
+    /// Number of chunks that were not decoded because all their rows are older than the candidates.
     skipped_chunks: usize,
     /// The newest rows, in ascending timestamp order.
     newest: [Row<'a>; NEWEST_ROWS],
@@ -236,7 +242,7 @@ impl<'a> Candidates<'a> {
         self.span = Some((min.min(span.0), max.max(span.1)));
     }
 
-    /// Returns the timestamp of the oldest candidate, once all slots are filled.
+    /// Returns the timestamp of the oldest candidate, or `None` until there are `NEWEST_ROWS` candidates.
     fn oldest_candidate_time(&self) -> Option<i64> {
         (self.count >= NEWEST_ROWS).then_some(self.newest[0].time)
     }

@@ -1,16 +1,16 @@
-//! Sorts the out-of-order rows of a series by reference, before their values are decoded. A *shape* is a
-//! measurement plus the ordered list of fields that a row has. The cache stores a series' rows in a linked
-//! list of *chunks*.
+//! Sorts the out-of-order rows of a series before their values are decoded. Only timestamps and row locations
+//! are sorted; the values stay in the cache's chunks (the blocks of memory that hold a series' rows).
 
 use std::ops::Range;
 
 use crate::index::active::ShapePosition;
 use crate::model::IncrementalSort;
 
-/// The shape of a cached row and the location of its values.
+/// The shape of a cached row (the ID of its measurement and field list) and the location of its values.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RowLocation {
     pub shape: ShapePosition,
+    /// Address of the chunk that holds the row.
     pub chunk: u32,
     /// Offset from the start of the chunk.
     pub start: u32,
@@ -58,8 +58,8 @@ impl OutOfOrderRows {
         self.locations.push(location);
     }
 
-    /// Performs one step of the sort and returns its estimated cost in nanoseconds. All rows must have been
-    /// pushed.
+    /// Performs a bounded amount of sorting and returns its estimated cost in nanoseconds. Call this after
+    /// all rows have been pushed, until `is_sorted` returns true.
     pub(crate) fn sort_step(&mut self) -> u64 {
         self.order.step(&self.times)
     }

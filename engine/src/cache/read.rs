@@ -1,5 +1,12 @@
-//! Reads the cached rows of a series, either in one call or incrementally. A *shape* is a measurement plus
-//! the ordered list of fields that a row has. The cache stores a series' rows in a linked list of *chunks*.
+//! Reads the cached rows of a series, either in one call or incrementally. An incremental read runs in
+//! *steps*, each short enough that the caller can yield to other tasks in between.
+//!
+//! The cache stores a series' rows in a linked list of *chunks*. The first chunks are *short*. Later, *long*
+//! chunks have a header with their *span* (minimum and maximum timestamp), so reads can skip them.
+//!
+//! A row's *shape* is its measurement plus the ordered list of its fields. Its *version* is the (HLC
+//! timestamp, node ID) of the write. If the cache tracks versions, the highest version wins a duplicate
+//! timestamp.
 
 use super::late::ReorderBuffer;
 use super::out_of_order::{OutOfOrderRows, RowLocation};
@@ -18,13 +25,14 @@ const PARTIAL_READ_CAPACITY: usize = 256;
 
 /// Minimum number of rows covered by `first_rows_cutoff`, because queries often need more than one.
 const FIRST_ROWS_MIN: usize = 16;
-/// A cutoff is worthwhile only if the series has this many times more rows than the cutoff covers.
+/// `first_rows_cutoff` returns a cutoff only if the series has this many times more rows than are requested.
 const CUTOFF_THRESHOLD_FACTOR: usize = 4;
 
 /// Rows decoded between chances to yield. Takes about 50 µs with ten fields.
 const READ_ROWS_PER_STEP: usize = 1_000;
 
-/// Out-of-order rows located per step. Takes about 50 µs.
+/// Number of out-of-order rows whose timestamps and locations are collected per step, in preparation for
+/// sorting. Takes about 50 µs.
 const LOCATE_ROWS_PER_STEP: usize = 5_000;
 
 /// Estimated nanoseconds to decode one value into its column.
@@ -67,6 +75,7 @@ impl<'a> ReadSelection<'a> {
 /// The state of an incremental read of a row list. Rows deleted after the read began are still returned.
 #[derive(Debug, Clone, Copy)]
 pub struct RowCursor {
+    /// A copy of the series' list entry from when the read began.
     list: RowList,
     /// The next chunk, if there is one.
     address: Option<u32>,
@@ -78,8 +87,11 @@ pub struct RowCursor {
     /// When `sorts_first` is set, the number of rows located and how many of those are not yet decoded.
     located_rows: u32,
     unread_rows: u32,
+    /// Estimated CPU time spent so far on sorting and deduplication.
     sorting_ns: u64,
+    /// Estimated CPU time spent so far on decoding values.
     reading_ns: u64,
+    /// The total time that `take_spent_ns` has already returned.
     reported_ns: u64,
 }
 
@@ -111,7 +123,9 @@ struct DeltaState {
 
 /// The decoded header of a long chunk.
 pub(super) struct LongHeader {
+    /// Address of the previous chunk, or 0 if there is none.
     pub previous_chunk: u32,
+    /// Maximum timestamp in all earlier chunks.
     pub time_max_before: i64,
     /// Minimum and maximum timestamp, if the chunk is full.
     pub span: Option<(i64, i64)>,
@@ -166,13 +180,15 @@ impl Cache {
         (!rows.is_empty()).then_some(rows)
     }
 
-    /// Returns the batch versions, indexed by batch number, if this read needs versions.
+    /// Returns the table that maps each row's batch number to its version, or `None` if this read does not
+    /// need versions.
     fn versions_for_read(&self, selection: ReadSelection<'_>, has_overwrites: bool) -> Option<&[Version]> {
         let is_needed = self.tracks_versions && (selection.with_versions || has_overwrites);
         is_needed.then_some(self.batch_versions.as_slice())
     }
 
-    /// Returns a cursor at the first row, with `has_overwrites` set. Preserves the cost counters.
+    /// Returns a cursor at the first row, with `has_overwrites` set so that the repeated read includes
+    /// versions. Preserves the cost counters.
     fn restart_cursor(&self, cursor: &RowCursor) -> RowCursor {
         let RowCursor { sorting_ns, reading_ns, reported_ns, .. } = *cursor;
         RowCursor { has_overwrites: true, sorting_ns, reading_ns, reported_ns, ..self.cursor(cursor.list) }
@@ -185,8 +201,9 @@ impl Cache {
         if covers_all_rows { count } else { count.min(PARTIAL_READ_CAPACITY) }
     }
 
-    /// Returns a timestamp such that at least `rows` rows within `time` are at or before it, so that the
-    /// caller can read only those. Returns `None` if the series is too short for that to pay off.
+    /// Returns a timestamp such that at least `rows` rows within `time` are at or before it. A query with a
+    /// `LIMIT` can stop reading there. Returns `None` if too few rows match, or if the series is short enough
+    /// to read in full.
     pub(crate) fn first_rows_cutoff(
         &self,
         position: SeriesPosition,

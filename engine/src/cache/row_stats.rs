@@ -1,7 +1,8 @@
 //! Collects the timestamps and shapes of a series' rows without decoding their values. A *shape* is a
 //! measurement plus the ordered list of fields that a row has.
 //!
-//! Callers use these statistics to split the time range into parts that each fit in memory as columns.
+//! Callers use these statistics to split a read into smaller time ranges (*parts*), each of which fits in
+//! memory when decoded into columns.
 
 use super::Cache;
 use super::read::RowCursor;
@@ -31,10 +32,11 @@ impl RowStats {
     }
 }
 
-/// Returns the maximum rows per columnar batch that stays within `CELLS_MAX`, given the number of distinct
-/// fields in all rows and the maximum number of fields in one row.
+/// Returns the maximum number of rows per part such that rows × columns stays within `CELLS_MAX`, given the
+/// number of distinct fields in all rows and the maximum number of fields in one row.
 pub(crate) fn max_rows_per_part(distinct_fields: usize, max_fields_per_row: usize) -> usize {
-    // In the worst case, no two rows share a field.
+    // In the worst case no two rows share a field, so n rows need n × (n × `max_fields_per_row`) cells.
+    // Solving for n gives the square root.
     rows_max(distinct_fields).max((CELLS_MAX / max_fields_per_row.max(1)).isqrt())
 }
 

@@ -8,6 +8,7 @@ use super::*;
 use crate::model::batch::put_value;
 use crate::model::{BatchBuilder, Column, ColumnData, FieldType, SeriesKey, Value};
 
+/// Series number, timestamp, and the arguments to [`value`] for each field.
 type Point = (u8, i64, Vec<(u8, i64)>);
 
 /// Returns a value of type `kind`: 0 float, 1 integer, 2 string, 3 boolean, 4 unsigned. Each type has its own
@@ -93,7 +94,8 @@ fn check_partial_reads(
 }
 
 proptest! {
-    /// Reads match a map that received the same writes and deletes.
+    /// Reads match a map that received the same operations. `Ok` is a write of points, and `Err` is a delete
+    /// of (series, start, end).
     #[test]
     fn rows_read_back_merged_and_in_order(
         steps in prop::collection::vec(

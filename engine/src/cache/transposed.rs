@@ -1,5 +1,8 @@
-//! Transposes cached rows into columns. A *shape* is a measurement plus the ordered list of fields that a row
-//! has.
+//! Transposes cached rows into columns.
+//!
+//! A *shape* is a measurement plus the ordered list of fields that a row has. A *cell* is one row of one
+//! column. A *version* is the (HLC timestamp, node ID) of a write; if versions are read, the highest one wins
+//! a duplicate timestamp.
 
 use std::collections::{HashSet, VecDeque};
 use std::ops::Range;
@@ -23,8 +26,9 @@ const UNSORTED_BYTES_MAX: usize = 2 * CHUNK_BYTES_MAX;
 /// The output buffer of incremental reads. Its columns are reused from one series to the next as long as the
 /// shape stays the same.
 ///
-/// Every column has a slot for every row, so a long series is split into parts to bound memory use. The
-/// caller can take completed parts while the read continues.
+/// Every column has a cell for every row, even if the value is missing. To bound memory use, a long series is
+/// therefore split into *parts* of consecutive rows. The caller can take completed parts while the read
+/// continues.
 #[derive(Debug, Default)]
 pub struct RowBuffer {
     /// Completed parts that precede `rows`, sorted and deduplicated.
@@ -33,6 +37,7 @@ pub struct RowBuffer {
     /// Used only when the series' rows are out of order.
     pub(super) out_of_order: OutOfOrderRows,
     layout: Layout,
+    /// Expected number of rows, used to preallocate the columns.
     capacity: usize,
 }
 
@@ -70,8 +75,8 @@ impl RowBuffer {
         self.out_of_order.begin(rows);
     }
 
-    /// Moves the buffer's contents into a transposer that appends more rows. Return them with
-    /// [`take_back`](Self::take_back).
+    /// Moves the buffer's contents into a transposer that appends more rows. Pass the transposer to
+    /// [`take_back`](Self::take_back) afterwards.
     pub(super) fn resume<'a>(
         &mut self,
         shapes: &'a [Rc<Shape>],
@@ -161,16 +166,19 @@ struct Layout {
     /// overwrite.
     other_types: Option<Vec<usize>>,
     lookup: ColumnLookup,
-    /// Limits on rows and encoded value bytes at the current number of columns.
+    /// Limits on the rows and encoded value bytes in the current part, given its number of columns.
     rows_max: usize,
     bytes_max: usize,
+    /// Encoded value bytes added to the current part so far.
     bytes: usize,
     /// Whether the fast path applies: all fields are integers and the shape fills every column except the
     /// version column.
     is_all_integers: bool,
-    /// Whether the columns come from more than one shape.
+    /// Whether the columns must be discarded before the next series, because they come from more than one
+    /// shape, include a version column, or follow a completed part.
     is_mixed: bool,
-    /// Whether a duplicate row has overwritten a value or filled in a missing one.
+    /// Whether a duplicate row has overwritten or filled in a value since the last `pad_columns`. If so, a
+    /// column's presence bitmap may have become unnecessary.
     has_merged_rows: bool,
     /// Position of the version column.
     version_column: Option<usize>,
@@ -245,13 +253,14 @@ pub(super) struct Transposer<'a> {
     parts: VecDeque<Rows>,
     /// Columns that the current shape does not use may be shorter than the others.
     rows: Rows,
-    /// When reading versions, the first row from which timestamps may still repeat.
+    /// When reading versions, the index of the first row that has not been checked for duplicate timestamps.
     first_unmerged_row: usize,
     capacity: usize,
     layout: Layout,
     order: InputOrder,
     /// Whether rows were dropped at the memory limit.
     overflowed: bool,
+    /// Whether any adjacent rows with the same timestamp were merged.
     has_merged: bool,
 }
 
@@ -318,7 +327,7 @@ impl<'a> Transposer<'a> {
             self.rows.fields.push(field);
             self.rows.columns.len() - 1
         });
-        // The next series may have no versions, so set `is_mixed` to prevent these columns from being reused.
+        // The next series may have no versions, so these columns must not be reused.
         (self.layout.version_column, self.layout.is_mixed) = (Some(at), true);
         let column = &mut self.rows.columns[at];
         column.append_absent(self.rows.times.len() - 1 - column.len());
@@ -438,8 +447,8 @@ impl<'a> Transposer<'a> {
         }
     }
 
-    /// Completes the current part. If `without_last` is set, the last row moves to the next part because more
-    /// values for it follow.
+    /// Completes the current part. If `without_last` is set, the last row moves to the next part, because the
+    /// incoming row has the same timestamp and must be merged with it.
     fn finish_part(&mut self, without_last: bool) {
         self.pad_columns();
         self.merge_by_version();

@@ -1,5 +1,6 @@
-//! In-memory index of one shard's active series. It maps series keys to positions, and stores the sorted
-//! order of the keys and the shapes of their rows.
+//! In-memory index of one shard's active series: those that have, or recently had, rows in the cache. It maps
+//! each series key to a small integer, its *position*. It also stores the sorted order of the keys and the
+//! shapes of their rows.
 //!
 //! A *shape* is a measurement and the ordered list of fields that a row has.
 //!
@@ -31,7 +32,8 @@ pub(crate) const NO_POSITION: SeriesPosition = u32::MAX;
 /// core can have outstanding.
 const LOOKUP_GROUP_SIZE: usize = 24;
 
-/// A lookup in progress: the key's range in the key buffer, and the first position with a matching hash.
+/// A lookup in progress. `start..end` is the key's range in the key buffer, and `candidate` is the first
+/// position that the hash table returned. The candidate's key has not been compared yet.
 #[derive(Debug, Clone, Copy, Default)]
 struct PendingLookup {
     hash: u64,
@@ -53,15 +55,21 @@ pub(crate) struct Shape {
 /// The active series of a shard that is receiving writes. Dropped when the shard goes cold.
 #[derive(Debug, Default)]
 pub struct ActiveIndex {
+    /// Hash table from key hash to position.
     slots: Slots,
+    /// Each series' hash and key location, indexed by position.
     entries: Vec<Entry>,
+    /// The concatenated series keys.
     pages: Vec<Vec<u8>>,
+    /// Total capacity of `pages`.
     key_bytes: u64,
     /// All positions below `sorted.len()`, ordered by key.
     sorted: Rc<Vec<SeriesPosition>>,
     shapes: Vec<Rc<Shape>>,
+    /// Maps the result of `shape_key` to the shape's index in `shapes`.
     shape_positions: HashMap<Vec<u8>, ShapePosition>,
     shapes_by_measurement: HashMap<Vec<u8>, Vec<ShapePosition>>,
+    /// Estimated memory used by the shapes and their maps.
     shape_bytes: u64,
     /// Bitmaps, indexed by position, of the series and shapes that have received rows since the last delete.
     series_seen: Vec<u64>,
@@ -332,18 +340,18 @@ impl ActiveIndex {
     }
 
     /// Records that a series has rows. Returns true if this is its first row since the index was created or
-    /// the marks were cleared.
+    /// `clear_seen` was called.
     pub(crate) fn mark_series_seen(&mut self, position: SeriesPosition) -> bool {
         set_bit(&mut self.series_seen, position)
     }
 
     /// Records that a shape has rows. Returns true if this is its first row since the index was created or
-    /// the marks were cleared.
+    /// `clear_seen` was called.
     pub(crate) fn mark_shape_seen(&mut self, position: ShapePosition) -> bool {
         set_bit(&mut self.shapes_seen, position)
     }
 
-    /// Clears all marks, because a delete may have left any series or shape without rows.
+    /// Forgets which series and shapes have rows, because a delete may have left any of them empty.
     pub(crate) fn clear_seen(&mut self) {
         self.series_seen.fill(0);
         self.shapes_seen.fill(0);
@@ -392,7 +400,8 @@ impl ActiveIndex {
 
     /// Sorts positions by key. All keys must share their first `depth` bytes.
     ///
-    /// The next eight bytes of each key are compared as one integer, and only ties are examined further.
+    /// The next eight bytes of each key are compared as one integer. Only keys for which these bytes are
+    /// equal are examined further.
     fn sort_by_key(&self, positions: &mut [SeriesPosition], depth: usize) {
         let Some(&first) = positions.first() else { return };
         if positions.len() == 1 {
@@ -419,7 +428,8 @@ impl ActiveIndex {
                 end += 1;
             }
             if end - start > 1 {
-                // Zero padding can make different keys tie, so compare whole keys if any of them ends here.
+                // Zero padding can make different keys compare equal, so compare whole keys if any key ends
+                // within these eight bytes.
                 let any_key_ends = positions[start..end].iter().any(|&at| self.key(at).len() <= depth + 8);
                 if any_key_ends || end - start <= 8 {
                     positions[start..end].sort_unstable_by(|&a, &b| self.key(a).cmp(self.key(b)));

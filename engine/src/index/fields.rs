@@ -1,8 +1,9 @@
 //! Field types, tracked per shard group and measurement and shared by all shards of the group.
 //!
 //! [`FieldTypes`] is a per-core cache. It stores only types confirmed by the group's
-//! [`FieldTypeAuthority`](super::type_authority::FieldTypeAuthority), where the first type to arrive wins. A
-//! cached type is therefore final until the group is dropped or the measurement loses its last series.
+//! [`FieldTypeAuthority`](super::type_authority::FieldTypeAuthority), the one core that assigns types to the
+//! group's new fields. The first type to arrive there wins. A cached type is therefore final until the group
+//! is dropped or the measurement loses its last series.
 //!
 //! These types only determine which writes are accepted. Stored values retain their own types (see
 //! `model/mixed_types.rs`).
@@ -28,8 +29,8 @@ crate::binary_struct!(FieldDefinition { measurement, field, field_type });
 
 /// The fields of a batch whose types are unknown, split into bounded requests to the field type authority.
 ///
-/// Every definition holds a copy of its measurement's name, so all of them together can be thousands of times
-/// larger than the batch. Only one request is materialized at a time.
+/// Every `FieldDefinition` holds a copy of its measurement's name, so the definitions for one batch can be
+/// thousands of times larger than the batch. The iterator therefore builds only one request at a time.
 pub struct UnknownFields<'a>(std::vec::IntoIter<(&'a [u8], &'a [u8], FieldType)>);
 
 impl UnknownFields<'_> {
@@ -72,7 +73,9 @@ pub(crate) type MeasurementFields = HashMap<Vec<u8>, FieldType>;
 /// A core's cache of field types for the shard groups that it has seen.
 #[derive(Debug, Default)]
 pub struct FieldTypes {
+    /// Field types by shard group, then by measurement name.
     groups: HashMap<ShardGroupId, HashMap<Vec<u8>, MeasurementFields>>,
+    /// Estimated memory usage.
     bytes: u64,
     /// Number of times that a measurement was removed. See [`fetch_types`].
     removal_count: u64,
@@ -248,8 +251,8 @@ impl FieldTypes {
 
 /// Calls `fetch` to get types from the field type authority, for insertion into `types`.
 ///
-/// Retries once if a measurement was removed during the call. The first response may then contain a type that
-/// no longer applies, which this core would keep enforcing.
+/// Retries once if a measurement was removed during the call, because the first response may contain one of
+/// that measurement's old types. If cached, that type would cause valid writes to be rejected.
 pub async fn fetch_types<T, E, F: Future<Output = Result<T, E>>>(
     types: &RefCell<FieldTypes>,
     fetch: impl Fn() -> F,

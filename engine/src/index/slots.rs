@@ -1,13 +1,14 @@
-//! An open-addressing hash table from hash to position, with linear probing and eight bytes per slot.
+//! An open-addressing hash table from a series key's hash to the series' position (its index in the active
+//! index's entry list). Uses linear probing and eight bytes per slot.
 //!
-//! The table supports prefetching. A group of lookups first prefetches its slots and then reads the candidate
-//! positions, so it waits for memory once per step instead of once per lookup.
+//! The table supports prefetching. A caller can prefetch the slots for a group of lookups before reading any
+//! of them, so that their cache misses overlap.
 
 use crate::prefetch::prefetch;
 
 /// Minimum number of slots.
 const SLOTS_MIN: usize = 16;
-/// The table grows when its load factor would exceed this fraction.
+/// The table grows when its load factor would exceed this fraction, given as (numerator, denominator).
 const LOAD_FACTOR_MAX: (usize, usize) = (4, 5);
 /// Once the table holds `1 / EXPECTED_DIVISOR` of the expected entries, it grows straight to the expected
 /// size.
@@ -17,9 +18,9 @@ const EXPECTED_DIVISOR: usize = 16;
 /// page, so each page would fault twice: on the first read and again on the first write.
 const FREE: u64 = u64::MAX;
 
-/// Returns the part of a hash that a slot stores. It determines the probe start in a table of any size, so
-/// the table can grow without the full hashes. The lowest bits are skipped because they select the shard and
-/// are therefore similar for all entries.
+/// Returns the 32 bits of a hash that a slot stores. They determine where probing starts in a table of any
+/// size, so the table can grow without the full hashes. The lowest bits of the hash are skipped because they
+/// select the shard and are therefore similar for all entries.
 #[inline]
 fn fingerprint(hash: u64) -> u32 {
     (hash >> 20) as u32
@@ -31,7 +32,9 @@ pub(crate) struct Slots {
     /// Each slot is [`FREE`], or holds a [`fingerprint`] in its low half and a position in its high half. The
     /// length is a power of two.
     slots: Vec<u64>,
+    /// Number of occupied slots.
     used: usize,
+    /// The caller's estimate of the final number of entries, or 0 if unknown.
     expected_len: usize,
 }
 

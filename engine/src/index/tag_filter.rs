@@ -61,12 +61,14 @@ pub(crate) enum TagMatcher {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct MatchCost {
     ns: u64,
-    /// True if a regular expression is involved, which can take milliseconds on some values.
+    /// True if `ns` may be far too low because a regular expression is involved. Matching one can take
+    /// milliseconds on some values.
     is_lower_bound: bool,
 }
 
 impl MatchCost {
-    /// Charges one match, plus `ns` for other work, to the yield budget.
+    /// Deducts the cost of one match, plus `ns` for other work, from the yield budget. Yields to other tasks
+    /// if the budget is used up.
     #[inline]
     pub(crate) async fn charge(self, yield_budget: &YieldBudget, ns: u64) {
         match self.is_lower_bound {

@@ -1,7 +1,7 @@
 //! The field type authority. One core per shard group assigns field types and persists them in the journal
 //! `data/<group>/fields`.
 //!
-//! The first type to arrive wins, and a type that has been returned never changes while its measurement
+//! The first type to arrive for a field wins. Once assigned, the type never changes while the measurement
 //! exists. Each journal record either adds definitions or removes a measurement:
 //!
 //!     u8 0 definitions: per field: varint length, measurement, u8 type, varint length, field
@@ -27,6 +27,7 @@ const JOURNALS_OPEN_MAX: usize = 32;
 /// Assigns field types for the shard groups that this core is responsible for. One per core.
 pub(crate) struct FieldTypeAuthority<D: Disk> {
     disk: D,
+    /// This core's field type cache, which is shared with the write path.
     types: Rc<RefCell<FieldTypes>>,
     corruptions: CorruptionLog,
     journals: RefCell<BTreeMap<ShardGroupId, Rc<Journal<D>>>>,

@@ -1,7 +1,7 @@
-//! Typed columns: one slot per row, with a bitmap of the rows that have a value.
+//! Typed columns: one array element per row, with a bitmap of the rows that have a value.
 //!
-//! Aggregation functions operate directly on the slices, so a row without a value still has a slot. It holds
-//! zero, false or an empty string.
+//! Aggregation functions operate directly on the arrays, so a row without a value (an *absent* value) still
+//! has an element. That element holds zero, false or an empty string.
 
 use super::field::{FieldType, Value};
 
@@ -50,6 +50,7 @@ impl Bitmap {
         }
     }
 
+    /// Returns the number of set bits.
     pub fn count(&self) -> usize {
         self.words.iter().map(|word| word.count_ones() as usize).sum()
     }
@@ -108,7 +109,7 @@ impl StringColumn {
     }
 }
 
-/// The values of a column, one slot per row.
+/// The values of a column, one element per row.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ColumnData {
     Float(Vec<f64>),

@@ -8,8 +8,8 @@
 //! values   numeric: 8 bytes each; boolean: 1 byte each; string: u32 end offsets, then the contents
 //! ```
 //!
-//! Decoding validates that there is one slot per row, that string offsets are in bounds, and that no bit is
-//! set past the last row.
+//! Decoding validates that the data has one element per row, that string offsets are in bounds, and that no
+//! bit is set past the last row.
 
 use super::binary::{BinaryCodec, Malformed, take_byte};
 use super::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};

@@ -11,8 +11,8 @@
 //! * Integer sums wrap.
 //! * Minimum and maximum select the first of several equal values, and prefer any number to NaN.
 //!
-//! `present` is the presence bitmap, or `None` if every row has a value. The contents of absent slots are
-//! ignored.
+//! `present` is the bitmap of rows that have a value, or `None` if every row has one (the input is *dense*).
+//! The slice elements of rows without a value are ignored.
 
 use std::ops::Range;
 
@@ -169,7 +169,8 @@ fn sum_interleaved(values: &[f64], rows: &[Range<usize>; INTERLEAVED_RANGES]) ->
     }
 }
 
-/// Advances the ranges listed in `lanes` in lockstep until the shortest is exhausted.
+/// Adds values from the ranges listed in `range_indices` to their `sums`, one value per range at a time,
+/// until the shortest range is exhausted.
 #[inline]
 #[expect(clippy::needless_range_loop, reason = "the index is shared by all slices")]
 fn add_in_lockstep<const N: usize>(

@@ -31,6 +31,8 @@ impl Rows {
         Some(rotations.iter().map(|rotation| rotation.start).min().map_or(start, |first| first.min(start)))
     }
 
+    /// Sorts the timestamps from row `from` onward into place, and returns the rotations that the columns
+    /// need to match. Returns `None` if too many rows would have to move.
     fn rotate_times(&mut self, from: usize) -> Option<Vec<Rotation>> {
         let times = &mut self.times;
         let mut rotations = Vec::new();

@@ -5,8 +5,8 @@
 //! its name and type, and a field has one column per type.
 //!
 //! Invariant: a row has at most one value per field name. A later write of the same field and timestamp
-//! replaces the earlier value, regardless of type. One version column (see versions.rs) per name is therefore
-//! enough for all of its types.
+//! replaces the earlier value, regardless of type. All types of a field can therefore share the column that
+//! records which write each value came from (see versions.rs).
 
 use hashbrown::{HashMap, HashSet};
 use smallvec::{SmallVec, smallvec};

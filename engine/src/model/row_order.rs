@@ -3,7 +3,8 @@
 
 use std::ops::Range;
 
-/// Budget of moves per row for merging runs. Beyond this, a general sort is cheaper.
+/// The average number of times that each row may be moved while merging runs. Beyond this, a general sort is
+/// cheaper.
 const MOVES_PER_ROW: usize = 8;
 
 /// Number of rows that can be bulk-copied for the cost of one move.
@@ -50,7 +51,7 @@ fn merge_runs(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, scratch: &
         while let [other, rest @ ..] = displaced
             && at < end
         {
-            // Earlier arrivals win ties, which keeps the sort stable.
+            // If the timestamps are equal, the earlier arrival goes first, which keeps the sort stable.
             if time(*other) <= time(at) {
                 order.push(*other);
                 displaced = rest;
@@ -70,7 +71,9 @@ fn merge_runs(times: &[i64], range: Range<u32>, order: &mut Vec<u32>, scratch: &
     true
 }
 
-/// Returns the partition point of `is_not_after`, using an exponential search from the end of `ordered`.
+/// Returns the number of leading elements of `ordered` that satisfy `is_not_after`, like
+/// `slice::partition_point`. Searches exponentially from the end, so it is fastest when the result is near
+/// the end.
 pub(super) fn partition_point_from_end<T: Copy>(ordered: &[T], is_not_after: impl Fn(T) -> bool) -> usize {
     let (mut high, mut step) = (ordered.len(), 1);
     while let Some(at) = high.checked_sub(step)

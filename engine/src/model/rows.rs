@@ -20,7 +20,7 @@ pub struct Field {
     pub field_type: FieldType,
 }
 
-/// Rows of a single series. `columns[i]` holds the values of `fields[i]`, with one slot per timestamp.
+/// Rows of a single series. `columns[i]` holds the values of `fields[i]`, with one element per timestamp.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Rows {
     pub times: Vec<i64>,
@@ -137,8 +137,9 @@ impl Rows {
         self.times = ends.iter().map(|&end| self.times[order[end as usize - 1] as usize]).collect();
     }
 
-    /// Returns, for each group of rows `order[ends[i-1]..ends[i]]`, the last one that has a value in any of
-    /// `columns`, or the last one if none has.
+    /// Picks the winning row for each timestamp. `order` lists the rows by timestamp, and the rows of the
+    /// i-th timestamp are `order[ends[i-1]..ends[i]]`. The winner is the last of these rows that has a value
+    /// in any of `columns`, or simply the last row if none has a value.
     pub(super) fn last_with_value(&self, columns: &[usize], order: &[u32], ends: &[u32]) -> Vec<u32> {
         let mut start = 0;
         let last_of = |&end: &u32| {
@@ -150,8 +151,8 @@ impl Rows {
         ends.iter().map(last_of).collect()
     }
 
-    /// Appends the rows of `from` at the given positions. `self` must have the same fields in the same order,
-    /// optionally followed by extra version columns.
+    /// Appends the rows of `from` at the given positions. `self` must have the same fields in the same order.
+    /// It may have additional version columns at the end, which are padded with absent values.
     pub(crate) fn append_gathered(&mut self, from: &Rows, positions: &[u32]) {
         for (column, from) in self.columns.iter_mut().zip(&from.columns) {
             column.append(&from.gather(positions));
@@ -385,6 +386,7 @@ impl Column {
         Self { data, present }
     }
 
+    /// Moves row `order[i]` to position `i`. `permutations` must describe the same reordering as `order`.
     fn permute(&mut self, order: &[u32], permutations: &[RangePermutation]) {
         match &mut self.data {
             ColumnData::Float(values) => apply_permutations(values, permutations),

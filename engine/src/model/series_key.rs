@@ -9,7 +9,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
-/// Returns the placement hash of a canonical key. It must never change, because existing shards depend on it.
+/// Returns the hash that assigns a series to a shard. It must never change, because existing shards depend on
+/// it.
 #[inline]
 pub fn hash(key: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(key)

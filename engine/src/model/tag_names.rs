@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use super::series_key::tags;
 
-/// A set of tag names to look up, each with an output position.
+/// A set of tag names to look up. Each name has an *output position*: the index at which its value is
+/// returned.
 #[derive(Debug, Clone, Default)]
 pub struct TagNames {
     /// Each name and its output position, sorted by name.

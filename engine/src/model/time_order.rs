@@ -78,6 +78,7 @@ impl IncrementalSort {
         cost_ns as u64
     }
 
+    /// Sorts the next initial run and returns the estimated cost in nanoseconds.
     fn sort_next_run(&mut self, times: &[i64]) -> usize {
         let start = self.positions.len();
         // Reserve everything now, because a later reallocation would copy all positions in one step.
@@ -88,6 +89,8 @@ impl IncrementalSort {
         SORT_NS * (end - start)
     }
 
+    /// Prepares to merge the next pair of runs, or skips the pair if it is already in order. At the end of a
+    /// pass, doubles the run length instead.
     fn begin_merging(&mut self, times: &[i64]) {
         let (start, middle) = (self.next_pair_start, self.next_pair_start + self.run_len);
         if middle >= self.positions.len() {
@@ -107,8 +110,8 @@ impl IncrementalSort {
         }
     }
 
-    /// Performs one step of a merge. The earlier run is first copied to `earlier_run`, and then both runs are
-    /// merged into `positions[start..end]`.
+    /// Performs one step of a merge and returns its estimated cost in nanoseconds. The earlier run is first
+    /// copied to `earlier_run`, and then both runs are merged into `positions[start..end]`.
     fn merge(&mut self, times: &[i64], mut merging: MergeState) -> usize {
         let MergeState { start, middle, end, .. } = merging;
         let copied = start + self.earlier_run.len();

@@ -1,7 +1,7 @@
 //! Splits the inputs of a merge into time ranges of bounded size.
 //!
-//! If one source has many rows and another has many fields, merging them all at once would produce mostly
-//! empty cells.
+//! Merged rows have one *cell* per row and field, whether or not it holds a value. If one source has many
+//! rows and another has many fields, merging them all at once would produce mostly empty cells.
 
 use std::collections::HashSet;
 
@@ -9,9 +9,9 @@ use super::rows::Rows;
 use super::time::TimeRange;
 use crate::limits::rows_max;
 
-/// Splits sorted `sources` by time. When concatenated, the rows of each part take at most
-/// [`CELLS_MAX`](crate::limits::CELLS_MAX) cells, unless they all have the same timestamp. Rows without any
-/// value may be omitted.
+/// Splits sorted `sources` into consecutive time ranges. Returns, for each range, the sources' rows within
+/// it. When concatenated, the rows of a range take at most [`CELLS_MAX`](crate::limits::CELLS_MAX) cells,
+/// unless they all have the same timestamp. Rows without any value may be omitted.
 pub(crate) fn split_for_merge(sources: Vec<Rows>) -> Vec<Vec<Rows>> {
     let (mut parts, mut pending) = (Vec::new(), vec![sources]);
     while let Some(sources) = pending.pop() {
@@ -41,7 +41,8 @@ fn split_time(sources: &[Rows]) -> Option<i64> {
     (first < last).then(|| if middle > *first { middle } else { first + 1 })
 }
 
-/// Returns the number of distinct fields in all sources. May overestimate if the rows fit regardless.
+/// Returns the number of distinct fields in all sources. If `rows` rows fit within the cell limit even when
+/// shared fields are counted repeatedly, returns that cheaper overestimate instead.
 fn merged_width(sources: &[Rows], rows: usize) -> usize {
     let width: usize = sources.iter().map(|rows| rows.fields.len()).sum();
     if rows <= rows_max(width) {

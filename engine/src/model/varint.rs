@@ -44,7 +44,7 @@ fn are_small<const N: usize>(values: &[u64; N]) -> bool {
     combined_bits < 0x80
 }
 
-/// Writes a varint at offset `length` and advances `length`. `out` must be large enough.
+/// Writes a varint at `offset` and advances `offset`. `out` must be large enough.
 #[inline]
 fn write_varint(out: &mut [u8], length: &mut usize, mut value: u64) {
     while value >= 0x80 {

@@ -11,8 +11,9 @@
 //! ```
 //!
 //! A version is 16 big-endian bytes (HLC timestamp, then node ID), so byte order equals version order.
-//! Unversioned values are older than versioned ones, unless their file sets a floor (see
-//! [`Rows::set_version_floor`]). Between unversioned values or equal versions, the last to arrive wins.
+//! Unversioned values are older than versioned ones, unless the file that they came from has a *floor*: a
+//! version that all its unversioned values count as newer than (see [`Rows::set_version_floor`]). Between
+//! unversioned values or equal versions, the last to arrive wins.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -53,7 +54,7 @@ fn column_name_for(field: &[u8]) -> Vec<u8> {
     [VERSION_COLUMN_NAME, field].concat()
 }
 
-/// Returns the field of the row version column.
+/// Returns the name and type of the row version column.
 pub(crate) fn row_version_field() -> Field {
     Field { name: VERSION_COLUMN_NAME.to_vec(), field_type: FieldType::String }
 }
@@ -205,8 +206,9 @@ impl Rows {
 
     /// Keeps only the values whose versions are within `span`, along with their versions.
     ///
-    /// An unversioned value counts as having the last version before `replicated`. It is kept, with that
-    /// version, if the version is at or after the start of `span`.
+    /// `replicated` is the version below which versions may have been stripped. An unversioned value is given
+    /// the highest version below `replicated`. It is kept if that version is at or after the start of `span`;
+    /// the end of `span` does not apply to it.
     pub(crate) fn retain_versions(&mut self, span: &Range<Version>, replicated: Version) {
         let (versions, since, end) = (VersionColumns::new(self), to_bytes(span.start), to_bytes(span.end));
         let last_replicated = to_bytes(predecessor(replicated));

@@ -65,7 +65,8 @@ pub fn value(kind: u8, seed: u8) -> Value {
 /// The first field number that [`field_with_type`] returns.
 const TYPED_FIELD_BASE: u8 = 100;
 
-/// Returns the number of a field with the name of `field` and the type of `type_of`. Both are less than 5.
+/// Returns a field number that combines the name of field `field` with the type of field `type_of`, for
+/// testing type conflicts. Both arguments must be less than 5.
 pub fn field_with_type(field: u8, type_of: u8) -> u8 {
     TYPED_FIELD_BASE + 5 * field + type_of
 }
@@ -128,7 +129,8 @@ pub fn apply_to_model(model: &mut Model, points: &[Point]) {
     }
 }
 
-/// Returns options with small limits, so that little data triggers snapshots and compactions.
+/// Returns options with small limits, so that little data triggers snapshots and compactions. The store
+/// writes to the WAL `wal_id` and replays the WALs in `wal_ids` at startup.
 pub fn options(wal_id: u64, wal_ids: &[u64]) -> StoreOptions {
     StoreOptions {
         wal_ids_replayed: wal_ids.to_vec(),

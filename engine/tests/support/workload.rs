@@ -25,9 +25,13 @@ fn points(batch: i64) -> Vec<Point> {
 /// The operations that the client has started, and those that the store has acknowledged.
 #[derive(Default)]
 pub struct History {
+    /// Numbers of the acknowledged batches.
     pub acknowledged: Vec<i64>,
+    /// The batch that was sent but not acknowledged, if any.
     pub in_flight: Option<i64>,
+    /// Whether the workload's only delete was acknowledged.
     pub is_deleted: bool,
+    /// Whether the delete was started. Stays true after it is acknowledged.
     pub is_deleting: bool,
 }
 

@@ -94,8 +94,12 @@ pub struct Contents {
     pub meta: FileMeta,
     /// The series key, field name, timestamps and values of each column of each block.
     pub columns: Vec<(Vec<u8>, Vec<u8>, Vec<i64>, Column)>,
+    /// The statistics of each block, formatted with `Debug`.
     pub summaries: Vec<String>,
+    /// Each measurement and its fields, formatted with `Debug`.
     pub schema: Vec<String>,
+    /// Measurement, tag key, tag value and the positions of the matching series. An entry with an empty key
+    /// and value lists all series of the measurement.
     pub postings: Vec<(Vec<u8>, Vec<u8>, Vec<u8>, Vec<u32>)>,
 }
 

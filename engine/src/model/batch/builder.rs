@@ -11,8 +11,9 @@ const ROW_HEADER_MAX: usize = 5 + 5 + 10 + 5;
 
 /// Collects points of one shard and writes them as a batch.
 ///
-/// The caller keeps its own map from keys to the positions that [`add_series`](Self::add_series) and
-/// [`add_shape`](Self::add_shape) return.
+/// The builder does not deduplicate series or shapes. The caller must remember the table positions that
+/// [`add_series`](Self::add_series) and [`add_shape`](Self::add_shape) return, and pass them to
+/// [`add_row`](Self::add_row).
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
     /// Space for the header, followed by the series table. Empty until the first series is added.
@@ -118,7 +119,8 @@ impl BatchBuilder {
         self.head.resize(HEADER_BYTES, 0);
     }
 
-    /// Returns the finished batch and resets the builder.
+    /// Returns the finished batch and resets the builder. `hlc_timestamp` and `node` form the batch's
+    /// version, which decides conflicts between writes.
     pub fn finish(&mut self, hlc_timestamp: u64, node: u64) -> Batch {
         if self.head.is_empty() {
             self.begin();
@@ -167,6 +169,8 @@ impl BatchBuilder {
     }
 }
 
+/// Returns the offsets of `count` consecutive entries from `start`. `length_at` returns the length of the
+/// entry at an offset.
 fn entry_offsets(count: u32, start: usize, length_at: impl Fn(usize) -> usize) -> Vec<u32> {
     let mut at = start;
     (0..count)

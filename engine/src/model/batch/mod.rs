@@ -23,7 +23,7 @@ pub use values::{put_value, take_value, value_length};
 pub(crate) const HEADER_BYTES: usize = 48;
 const MAGIC: u16 = 0x4254;
 const FORMAT: u8 = 2;
-/// Header flag: all field types have been checked against the registered types.
+/// Header flag: rows whose field types conflict with the shard group's existing types have been removed.
 const TYPES_CHECKED: u8 = 1;
 /// Minimum size of a series entry: the hash, the shared prefix length and the suffix length.
 const SERIES_BYTES_MIN: usize = 8 + 2;
@@ -46,7 +46,9 @@ pub struct Batch {
     bytes: Vec<u8>,
     /// Offset of each shape entry.
     shape_offsets: Vec<u32>,
+    /// Offset of the first row.
     rows_at: u32,
+    /// Minimum and maximum timestamp, or `EMPTY_TIME_SPAN` if there are no rows.
     times: (i64, i64),
 }
 
@@ -296,7 +298,7 @@ fn extend_time_span((min, max): (i64, i64), timestamp: i64) -> (i64, i64) {
 /// The state from the previous row that the next row is delta-encoded against.
 #[derive(Debug, Clone, Copy, Default)]
 struct RowBase {
-    /// The previous row's series position plus one.
+    /// The previous row's series position plus one, so that consecutive series have a delta of 0.
     series: u32,
     timestamp: i64,
 }
@@ -374,12 +376,15 @@ fn integer_count(shape: ShapeRef<'_>) -> Option<usize> {
 /// varints.
 fn are_integers(values: &[u8], count: usize) -> bool {
     let is_end = |byte: &u8| *byte < 0x80;
-    // Within this length no varint exceeds nine bytes, so none can overflow.
+    // Each varint takes at least one byte, so with at most 8 extra bytes none is longer than nine bytes and
+    // none can overflow a `u64`.
     values.len() <= count + 8
         && values.last().is_some_and(is_end)
         && values.iter().filter(|byte| is_end(byte)).count() == count
 }
 
+/// The sizes stored in a batch header. `length` is the size of the whole batch in bytes. `series`, `shapes`
+/// and `rows` are entry counts, and the `_bytes` fields are the sizes of the corresponding tables.
 struct Header {
     length: u32,
     series: u32,
