@@ -11,12 +11,13 @@ pub(crate) const KEY_BYTES_MAX: usize = (1 << 17) - 1;
 /// MiB a larger group only delays the first waiter.
 pub(crate) const COMMIT_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum row bytes in one shard's cache generation, because row addresses are 32 bits.
+/// Maximum row bytes in one cache generation (the rows that one snapshot writes to a file), because row
+/// addresses are 32 bits.
 pub(crate) const CACHE_GENERATION_BYTES_MAX: u64 = 3 << 30;
 
-/// Maximum bytes of batches waiting to be applied to a core's caches. In the cache, a batch takes up to 12
-/// times its size if every row has a different series. The limit ensures that the result fits in half of a
-/// generation.
+/// Maximum bytes of batches waiting to be applied to a core's caches after startup. In the cache, a batch
+/// takes up to 12 times its size if every row has a different series. Dividing by 24 therefore limits the
+/// result to half of [`CACHE_GENERATION_BYTES_MAX`].
 pub(crate) const BACKLOG_BYTES_MAX: u64 = CACHE_GENERATION_BYTES_MAX / 24;
 
 /// Maximum cells (rows × columns) in a chunk of more than one row: 2 MB. Columns reserve a slot for every
@@ -40,7 +41,8 @@ pub(crate) const CHUNK_BYTES_MAX: usize = 4 << 20;
 /// probably putting values in field names.
 pub(crate) const FIELDS_PER_MEASUREMENT_MAX: usize = 1 << 20;
 
-/// Maximum fields in one request to the field type authority: about half a millisecond of work.
+/// Maximum fields in one request to the core that assigns a shard group's field types. This takes about half
+/// a millisecond to process.
 pub const FIELD_REQUEST_FIELDS_MAX: usize = 1_024;
 
 /// The total size of measurement and field names at which a field type request is split. A request must fit
@@ -48,7 +50,7 @@ pub const FIELD_REQUEST_FIELDS_MAX: usize = 1_024;
 pub(crate) const FIELD_REQUEST_BYTES_MAX: usize = 512 << 10;
 
 /// The units of background work between yields. A unit is one byte processed, about a nanosecond or less, so
-/// a step takes well under a millisecond.
+/// a task yields well within a millisecond.
 pub(crate) const YIELD_BUDGET_UNITS: u64 = 200_000;
 
 /// The units of work between checks of whether the time slice has expired.

@@ -2,8 +2,8 @@
 //!
 //! A pool is a byte counter with a limit. Pools do not borrow from each other, and a full pool is a normal
 //! outcome (`Error::Full`, or `Error::Budget` for queries). Memory whose size is not known in advance, such
-//! as the cache's arenas, is charged after allocation and checked before the next step. A pool therefore
-//! exceeds its limit by at most one step's allocations.
+//! as the cache's arenas, is charged after allocation, and the limit is checked before the next operation. A
+//! pool can therefore exceed its limit by the allocations of one operation, such as inserting a batch.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -160,7 +160,7 @@ impl Drop for Reservation {
 pub struct PoolLimits {
     /// Batches waiting for the WAL, and the cache's rows.
     pub write_bytes: u64,
-    /// Active series: keys, hash table, shapes, field types.
+    /// The in-memory series index: series keys, their hash table, field lists and field types.
     pub index_bytes: u64,
     /// Cached TSM blocks and key pages.
     pub block_cache_bytes: u64,

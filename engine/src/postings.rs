@@ -1,4 +1,5 @@
-//! Postings lists: sorted series positions, with set operations and an encoding.
+//! Postings lists, with set operations and an encoding. A list holds sorted *positions*, which are the
+//! ordinal numbers of series in a TSM file or in the in-memory index.
 //!
 //! ```text
 //! varint count · u8 format

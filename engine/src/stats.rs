@@ -31,7 +31,7 @@ pub struct ShardStats {
     pub series_now: u64,
 }
 
-/// See [`Store::shard_stats`](crate::store::Store::shard_stats).
+/// Statistics of several shards, returned by [`Store::shard_stats`](crate::store::Store::shard_stats).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShardsStats {
     pub shards: Vec<ShardStats>,
@@ -49,7 +49,7 @@ pub struct Stats {
     pub values_written: u64,
     /// Rows rejected because of a field type conflict.
     pub points_dropped: u64,
-    /// Writes rejected because the write pool was full.
+    /// Writes rejected because the write pool or the index pool could not hold them.
     pub writes_rejected: u64,
     /// Rows rejected because a cache was full. Their writes returned an error.
     pub points_cache_full: u64,

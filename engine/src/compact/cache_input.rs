@@ -1,4 +1,5 @@
-//! Reads a sealed cache generation as the newest input of a compaction.
+//! Reads a sealed cache generation (cached rows set aside for writing to a file) as the newest input of a
+//! compaction.
 
 use std::cell::RefCell;
 use std::rc::Rc;

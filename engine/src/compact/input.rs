@@ -20,20 +20,23 @@ const SERIES_OVERHEAD_BYTES: u64 = 256;
 /// A read-ahead cursor over one input file of a compaction.
 pub(super) struct CompactionInput<D: Disk> {
     pub id: u64,
-    /// See [`FileEntry::floor`](crate::compact::manifest::FileEntry).
+    /// The file's rows that have no version count as newer than this version and older than any greater one.
     pub floor: Version,
     pub reader: TsmReader<D>,
     pub schema: Rc<Schema>,
     cursor: SeriesCursor<D>,
+    /// Series that have been read ahead but not yet merged, in key order.
     pub buffered: VecDeque<Series>,
     spare_series: Vec<Series>,
+    /// Scratch buffer for the index entry that `cursor` reads next.
     entry: SeriesEntry,
     /// Size of the most recent read-ahead, including the series that have already been consumed.
     pub buffered_bytes: u64,
     is_at_end: bool,
 }
 
-/// A block entry, with its data if that has been read ahead. Inline blocks are never read ahead.
+/// A block entry, with its data if that has been read ahead. Blocks stored inside an index page (inline
+/// blocks) are never read ahead.
 pub(super) type Block = (BlockEntry, Option<Vec<u8>>);
 
 /// A series of an input file and its remaining blocks.

@@ -68,15 +68,17 @@ impl FileEntry {
 /// The contents of a shard's manifest file.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Manifest {
+    /// The ID to assign to the next new file.
     pub next_file: u64,
     /// Oldest first. For equal timestamps, the later file wins.
     pub files: Vec<FileEntry>,
     /// Each delete predicate with the IDs of the files that it masks, in ascending order.
     pub tombstones: Vec<(Predicate, Vec<u64>)>,
-    /// Pairs of WAL ID and sequence number. This shard's entries up to that number need no replay.
+    /// Pairs of WAL ID and sequence number. This shard's entries in that WAL, up to and including that
+    /// number, are in the files and need no replay.
     pub replayed: Vec<(u64, u64)>,
-    /// All writes below this version have already been applied, so any that arrives again is a duplicate. Its
-    /// rows may since have been deleted or stripped of their versions.
+    /// All writes below this version have already been applied, so such a write that arrives again is a
+    /// duplicate. The rows of the original write may since have been deleted or stripped of their versions.
     pub watermark: Version,
 }
 
@@ -120,7 +122,8 @@ impl Manifest {
             put_varint(&mut body, *wal_id);
             put_varint(&mut body, *sequence);
         }
-        // Floors only matter when some file has versions.
+        // `FileEntry::floor` orders unversioned rows against versioned rows, so it can be omitted if no file
+        // has versions.
         let has_versions = self.watermark > (0, 0) || self.files.iter().any(|file| file.versions.is_some());
         let format = if has_versions { FORMAT_VERSIONS } else { FORMAT };
         for file in self.files.iter().filter(|_| has_versions) {

@@ -49,12 +49,13 @@ const READ_AHEAD_BYTES_MIN: u64 = 32 << 10;
 /// The read-ahead of all files and the buffered rows may each use 1/N of the pool.
 const READ_AHEAD_POOL_DIVISOR: u64 = 4;
 const BUFFERED_POOL_DIVISOR: u64 = 4;
-/// Blocks with fewer rows are merged with their neighbors. A snapshot may start when the series average half
-/// a block of rows, so the value is below half a block to let most of that snapshot's blocks be copied.
+/// Blocks with fewer rows are merged with their neighbors. A cache snapshot can start as soon as its series
+/// average half a block of rows. This value is 3/8 of a block, so that most blocks of such a snapshot are
+/// copied without decoding.
 const COPY_ROWS_MIN: u32 = BLOCK_ROWS_MAX as u32 / 8 * 3;
 /// The cost of merging a small series, excluding its values, in yield budget units.
 const SMALL_SERIES_WORK: u64 = 800;
-/// The number of buffered rows at which final rows are flushed.
+/// When this many rows are buffered, those that no remaining block can overlap are written.
 const BUFFERED_ROWS_MAX: usize = 4 * BLOCK_ROWS_MAX;
 
 /// Progress counters of a compaction.
@@ -71,7 +72,7 @@ pub(crate) enum VersionFilter {
     /// Writes all values, but strips the versions that are in this range.
     All(Range<Version>),
     /// Writes only the values whose version is in `span`, each with its version. A value without a version is
-    /// treated as having the last version before `watermark`.
+    /// given the highest version below `watermark`.
     Within { span: Range<Version>, watermark: Version },
 }
 
@@ -108,6 +109,7 @@ pub(crate) struct Merge<D: Disk> {
     is_cold: bool,
     read_ahead_bytes: u64,
     buffered_bytes_max: u64,
+    /// This compaction's share of the memory pool.
     charge: Charge,
     /// The key of the current series, and the indexes of the inputs that contain it.
     key: Vec<u8>,
@@ -166,7 +168,8 @@ impl<D: Disk> Merge<D> {
         })
     }
 
-    /// Adds a sealed cache generation as the newest input. Must be called before the first step.
+    /// Adds a sealed cache generation (cached rows set aside for writing to a file) as the newest input. Must
+    /// be called before the first call to `step`.
     pub(crate) async fn add_cache(
         &mut self,
         index: Rc<RefCell<ActiveIndex>>,
@@ -296,6 +299,8 @@ impl<D: Disk> Merge<D> {
         }
     }
 
+    /// Merges the current series block by block (steps 2 and 3 in the module documentation). `is_cached` is
+    /// true if the cache also has rows of this series.
     async fn merge_series(&mut self, is_cached: bool, yield_budget: &YieldBudget) -> Result<()> {
         let mut parts: Vec<InputSeries> = Vec::new();
         for &at in &self.current_inputs {
@@ -386,8 +391,8 @@ impl<D: Disk> Merge<D> {
         Ok(())
     }
 
-    /// Writes the buffered rows before `cutoff`, or all of them if it is `i64::MAX`. Unless `flush_partial`
-    /// is set, rows that do not fill a last block stay buffered.
+    /// Writes the buffered rows before `cutoff`, or all of them if `cutoff` is `i64::MAX`. Unless
+    /// `flush_partial` is set, only full blocks are written at the end and the remainder stays buffered.
     async fn flush_buffered(
         &mut self,
         buffered: &mut RowBuffer,
@@ -432,7 +437,8 @@ impl InputSeries {
     }
 }
 
-/// Returns the index of the part whose next block starts first. Ties go to the oldest input.
+/// Returns the index in `parts` of the input whose next block starts first. If several start at the same
+/// time, returns the oldest input.
 fn earliest_part(parts: &[InputSeries]) -> Option<usize> {
     let has_blocks = |at: &usize| !parts[*at].series.blocks.is_empty();
     (0..parts.len()).filter(has_blocks).min_by_key(|at| parts[*at].next_time())

@@ -6,7 +6,7 @@
 //!   rows take a fast path.
 //! * `ordering` sorts and deduplicates rows, yielding periodically on large inputs.
 //! * [`tombstone`] represents deletes as predicates.
-//! * [`manifest`] lists a shard's files. Replacing it atomically activates new files and retires old ones.
+//! * [`manifest`] lists a shard's files. Replacing it atomically switches from the old files to the new.
 
 mod cache_input;
 pub mod file;

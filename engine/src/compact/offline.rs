@@ -13,7 +13,7 @@ use crate::shard::FileSet;
 use crate::task::YieldBudget;
 use crate::tsm::BlockCache;
 
-/// Input bytes per compaction step. Steps can be large because no other task is waiting.
+/// Input bytes per call to `Merge::step`. This can be large because no other task is waiting.
 const STEP_BYTES: u64 = 64 << 20;
 
 /// The memory limit of the compaction.

@@ -7,7 +7,8 @@ use crate::task::YieldBudget;
 /// Inputs with up to this many values, including timestamps, are sorted without yielding. That takes at most
 /// 0.5 ms.
 const SYNC_SORT_VALUES_MAX: usize = 50_000;
-/// The number of values that are moved between yield points when sorting a larger input.
+/// The number of values that are moved between yield points when sorting more than `SYNC_SORT_VALUES_MAX`
+/// values.
 const VALUES_PER_STEP: usize = 10_000;
 
 /// Merges the rows of several sources, given oldest first, into one sorted run.

@@ -35,8 +35,8 @@ pub(crate) struct FileSummary {
     pub tombstones: usize,
 }
 
-/// A compaction may always use this many files, regardless of memory. With fewer, a plan might not reduce
-/// `remaining_work`.
+/// Lower bound on `ShardSummary::files_max`, even when memory is short. With fewer files, a plan might not
+/// reduce `remaining_work`.
 pub(crate) const FILES_MIN: usize = 3;
 
 /// The planner's input for the shard as a whole.
@@ -96,8 +96,8 @@ fn plan_full(files: &[FileSummary], is_overdue: bool, files_max: usize) -> Optio
     Some(Plan { start: 0, count: files.len(), level: LEVEL_FULL })
 }
 
-/// Plans a compaction of the first long enough run of adjacent files, trying the lowest level first. A run
-/// may include files of lower levels.
+/// Plans a compaction of the first run of at least [`FAN_IN`] adjacent files, trying the lowest level first.
+/// A run may include files of lower levels.
 fn plan_level(files: &[FileSummary], files_max: usize) -> Option<Plan> {
     for level in LEVEL_SNAPSHOT..LEVEL_MAX {
         let mut start = 0;

@@ -1,4 +1,5 @@
-//! Writes a sealed cache generation to a level-1 TSM file, converting each series to columns in key order.
+//! Writes a sealed cache generation (cached rows set aside for writing to a file) to a level-1 TSM file.
+//! Series are visited in key order and converted to columns in *chunks* of bounded size.
 
 use std::cell::RefCell;
 use std::ops::Range;

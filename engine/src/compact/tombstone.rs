@@ -1,12 +1,13 @@
 //! Tombstones, which record the series, time range and files that a delete applies to.
 //!
 //! A tombstone selects rows by predicate, so deleting a million series takes one small record. Scans and
-//! compactions evaluate it for each series key. It masks the files that existed when it was created. A file
-//! is removed from its list once a compaction has applied the delete, and a tombstone without files is
-//! dropped.
+//! compactions evaluate it for each series key. It *masks* (hides matching rows in) the files that existed
+//! when it was created. A file is removed from the tombstone's list once a compaction has applied the delete,
+//! and a tombstone without files is dropped.
 //!
-//! In a replicated shard, a delete has a version and applies only to older rows, including those that arrive
-//! late. Its tombstone is therefore retained, even without files, until no such rows can arrive.
+//! In a replicated shard, a delete has a version (a hybrid logical clock timestamp and a node ID) and applies
+//! only to rows with lower versions, including those that arrive late. Its tombstone is therefore retained,
+//! even without files, until no such rows can arrive.
 //!
 //! ```text
 //! predicate   u8 flags (1: has measurement, 2: has version); [varint length, name]; [u64 HLC, u64 node ID];
@@ -74,6 +75,7 @@ pub struct Tombstone {
 }
 
 impl Predicate {
+    /// Appends the encoded predicate to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         out.push(u8::from(self.measurement.is_some()) | u8::from(self.before.is_some()) << 1);
         if let Some(name) = &self.measurement {
@@ -167,7 +169,8 @@ pub fn masks<'a>(
         .map(|tombstone| Mask { time: tombstone.predicate.time, before: tombstone.predicate.before })
 }
 
-/// Decodes the predicate in a WAL entry's body. The error has no location, because only the WAL knows it.
+/// Decodes the predicate in a WAL entry's body. The error names no file or offset, because the caller has
+/// that information.
 pub(crate) fn predicate_from_bytes(mut bytes: &[u8]) -> Result<Predicate> {
     let predicate = Predicate::take(&mut bytes).filter(|_| bytes.is_empty());
     predicate.ok_or_else(|| Error::Invalid("malformed delete predicate".to_owned()))

@@ -1,5 +1,6 @@
-//! An append-only log of checksummed records, stored in segments. It backs the WAL, the cluster metadata and
-//! the field types. The format is specified in docs/internals/formats/journal.md.
+//! An append-only log of checksummed records, stored in segment files. It backs the WAL, the cluster metadata
+//! and the field types. The format is specified in docs/internals/formats/journal.md. Each record has a
+//! *sequence* number, and a segment is *live* until its owner *releases* it for deletion or reuse.
 //!
 //! - [`Replay`] reads the records in order and distinguishes a torn tail from corruption. [`Replay::finish`]
 //!   returns a [`Journal`] that appends after the last record.
@@ -52,10 +53,11 @@ pub struct JournalOptions {
     /// size.
     pub segment_bytes: u64,
     pub is_preallocated: bool,
+    /// Maximum number of released segments to keep for reuse instead of deleting them.
     pub spare_segments_max: usize,
     pub compression: Compression,
-    /// The free space that a new segment must leave, so that the snapshots that release segments can still be
-    /// written.
+    /// Bytes of disk space that must remain free after a new segment is created. Segments are released only
+    /// after their data has been written elsewhere, which needs this space.
     pub free_bytes_min: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The record format: a header, a body, and zero padding to the next block boundary.
+//! The record format: a header, a body, and zero padding to the next block boundary. A segment's *epoch* is a
+//! unique number that distinguishes its records from stale ones in a reused file.
 //!
 //!      0  u32  magic 0x524a_4d54 ("TMJR")
 //!      4  u32  crc32c of bytes 8..48
@@ -74,9 +75,10 @@ impl Record {
     }
 }
 
-/// An encoded record. Its size on disk is known, but it has no position yet.
+/// An encoded record. Its size on disk is known, but it has no sequence number or segment yet.
 pub(super) struct EncodedRecord {
     buffer: AlignedBuffer,
+    /// Length of the body before compression.
     raw_len: u32,
     flags: u32,
 }
@@ -92,6 +94,7 @@ pub(super) struct RecordPosition {
 /// Encodes records, compressing their bodies while the ratio is good enough.
 pub(super) struct RecordEncoder {
     compression: Compression,
+    /// Number of further bodies to store uncompressed before trying compression again.
     backoff_remaining: u32,
     scratch: AlignedBuffer,
 }
@@ -170,7 +173,7 @@ impl EncodedRecord {
     }
 }
 
-/// A record header with a valid checksum and its segment's epoch.
+/// A record header whose checksum is valid and whose epoch matches the segment that contains it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Header {
     pub sequence: u64,

@@ -1,6 +1,7 @@
 //! Replays a journal in order, and distinguishes a torn tail from corruption.
 //!
-//! An invalid or out-of-sequence record is a hole, which is classified as follows:
+//! Each record carries its segment's unique *epoch*, so stale records in a reused file are invalid. An
+//! invalid or out-of-sequence record is a *hole*, which is classified as follows:
 //! 1. If a later valid record shows that the missing sequence was durable, the hole is corruption. Replay
 //!    reports the file and offset, and continues after the hole. The segment is quarantined when it is
 //!    released.
@@ -80,9 +81,11 @@ pub struct Replay<D: Disk> {
     segments: Vec<Segment>,
     /// Files that [`Replay::finish`] removes.
     leftovers: Vec<String>,
-    /// Segments that a snapshot has replaced.
+    /// Segments that precede the newest snapshot segment, which replaces all of their records.
     superseded: Vec<Segment>,
+    /// The epochs that name the preallocated files awaiting reuse.
     spares: Vec<u64>,
+    /// The highest epoch in any file name.
     epoch_max: u64,
     /// The index of the segment being read.
     position: usize,
@@ -90,8 +93,9 @@ pub struct Replay<D: Disk> {
     /// The following segments, which load while records are applied so that I/O overlaps with CPU work.
     prefetches: VecDeque<Prefetch>,
     expected_sequence: u64,
-    /// The offset at which appends can resume in the last segment, if they can.
+    /// The offset in the last segment at which appends can resume, or `None` if they need a new segment.
     resume_offset: Option<u64>,
+    /// The decompressed body of the current record, if it was compressed.
     body: Vec<u8>,
     bytes_read: u64,
     report: ReplayReport,
@@ -100,7 +104,9 @@ pub struct Replay<D: Disk> {
 /// A segment that has been read into memory.
 struct LoadedSegment {
     bytes: Vec<u8>,
+    /// Byte ranges that could not be read. They are zeros in `bytes`.
     unreadable: Vec<Range<usize>>,
+    /// The offset of the next record.
     at: usize,
     records: u64,
 }
@@ -339,6 +345,7 @@ impl<D: Disk> Replay<D> {
         self.segments.get(self.position + 1).map_or(u64::MAX, |next| next.id.first_sequence)
     }
 
+    /// Reads the next valid record of the loaded segment. Reports and skips any corruption before it.
     fn step(&mut self, segment: &Segment) -> Step {
         let sequence_end = self.sequence_end();
         let epoch = segment.id.epoch;
@@ -379,6 +386,7 @@ impl<D: Disk> Replay<D> {
         }
     }
 
+    /// Classifies the bytes after the segment's last valid record, and moves on to the next segment.
     fn end_segment(&mut self, segment: &Segment) {
         let sequence_end = self.sequence_end();
         let Some(loaded) = self.loaded.take() else { return };

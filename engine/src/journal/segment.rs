@@ -25,7 +25,8 @@ pub struct SegmentId {
 pub(super) struct Segment {
     pub id: SegmentId,
     pub is_snapshot: bool,
-    /// The size of its records, which counts toward the limit on live bytes.
+    /// Total size of the segment's records. Counts toward `Journal::live_bytes` until the segment is
+    /// released.
     pub used_bytes: u64,
     /// Length of the file.
     pub file_bytes: u64,
@@ -99,7 +100,8 @@ fn parse_hex(text: &str) -> Option<u64> {
 /// The write size for zeroing: large enough for full disk throughput, small enough not to starve other I/O.
 const ZERO_BYTES: usize = 1024 * 1024;
 
-/// Writes and syncs a file of zeros. Later overwrites then change no metadata and take one round trip.
+/// Writes and syncs a file of zeros. Overwriting it later changes no file system metadata, so a durable write
+/// needs only one disk request.
 pub(super) async fn write_zeros<D: Disk>(disk: &D, path: &str, length: u64) -> Result<()> {
     let file = disk.open(path, OpenMode::Write).await?;
     let written = write_zeros_to(&file, length).await;

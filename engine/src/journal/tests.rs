@@ -72,6 +72,7 @@ async fn append(journal: &Journal<SimDisk>, numbers: std::ops::Range<u64>) -> Re
     Ok(())
 }
 
+/// Asserts that each body is intact, and returns the sequence numbers.
 fn verified_sequences(records: &Records) -> Vec<u64> {
     for (sequence, bytes) in records {
         let mut number = [0; 8];
@@ -169,7 +170,8 @@ struct Acknowledged {
     released_below: u64,
 }
 
-/// Simulates a power failure at every change of two sessions, and checks several crash images of each.
+/// Runs two sessions and simulates a power failure at each operation that modifies the disk. For each
+/// failure, checks several of the states in which it could leave the disk.
 fn crash_at_every_change(options: JournalOptions, stop_mode: StopMode) {
     let changes = {
         let disk = SimDisk::new(4);

@@ -45,8 +45,9 @@ struct State<F> {
     spares: Vec<u64>,
     next_sequence: u64,
     next_epoch: u64,
+    /// Total size of the records in unreleased segments.
     live_bytes: u64,
-    /// See [`Journal::set_preallocating`].
+    /// Whether new segments are filled with zeros before use; see [`Journal::set_preallocating`].
     is_preallocating: bool,
     /// Whether the last record is followed by proof of its durability, such as a marker or a new segment.
     is_tail_confirmed: bool,
@@ -241,8 +242,9 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Sets whether a preallocated journal zeroes new segments. If not, it uses up its spares and then lets
-    /// segments grow, which makes appends slower but writes each block only once.
+    /// Sets whether a preallocated journal fills new segments with zeros. If disabled, the journal uses its
+    /// remaining spares and then creates segments that grow with each record. Appends are then slower, but
+    /// each block is written only once.
     pub(crate) fn set_preallocating(&self, is_enabled: bool) {
         self.state.borrow_mut().is_preallocating = is_enabled && self.options.is_preallocated;
     }
@@ -482,6 +484,7 @@ impl<D: Disk> Journal<D> {
         self.disk.rename(&temporary, path).await
     }
 
+    /// Makes `active` the active segment, and seals and closes the previous one.
     async fn activate(&self, active: ActiveSegment<D::File>) -> Result<()> {
         let previous = {
             let mut state = self.state.borrow_mut();
@@ -579,10 +582,11 @@ impl<D: Disk> Journal<D> {
 
     // The following methods require `maintenance_lock`.
 
+    /// Returns the oldest segment if all of its records have sequence numbers less than `below`.
     fn releasable(&self, below: u64) -> Option<Segment> {
         let state = self.state.borrow();
         let oldest = state.sealed.front()?;
-        // Never release the newest segment, because its name preserves the sequence.
+        // Never release the newest segment, because replay derives the next sequence number from its name.
         let next = state.sealed.get(1).or(state.active.as_ref().map(|active| &active.segment))?;
         (next.id.first_sequence <= below).then_some(*oldest)
     }

@@ -72,7 +72,8 @@ impl CacheView {
         sorted_positions(&self.index, yield_budget).await
     }
 
-    /// Returns the series of one measurement in key order, given the result of [`sorted`](Self::sorted).
+    /// Returns the series of one measurement in key order, given the result of
+    /// [`sorted_series`](Self::sorted_series).
     pub(crate) fn measurement_series(
         &self,
         sorted: &[SeriesPosition],
@@ -156,6 +157,7 @@ impl CacheView {
         (!merged.is_empty()).then_some(merged)
     }
 
+    /// Returns the generations, oldest first.
     pub(super) fn caches(&self) -> impl Iterator<Item = &Rc<RefCell<Cache>>> {
         self.sealed.iter().chain([&self.hot])
     }
@@ -197,13 +199,15 @@ impl CacheView {
         chunks.map(|times| (times[0], times[times.len() - 1], times.len())).collect()
     }
 
-    /// Returns whether the sealed generation may have higher versions than the hot one.
+    /// Returns whether the sealed generation may have higher versions than the hot one. This happens when
+    /// replicated writes arrive out of order, and a hot row then does not necessarily replace a sealed row.
     pub(super) fn has_version_overlap(&self) -> bool {
         let versions = |cache: &Rc<RefCell<Cache>>| cache.borrow().tracked_versions();
         let sealed = self.sealed.as_ref().and_then(versions);
         sealed.zip(versions(&self.hot)).is_some_and(|(sealed, hot)| sealed.1 > hot.0)
     }
 
+    /// Returns the selected rows of a series, sorted and deduplicated, without yielding.
     pub(super) fn read_sync(&self, position: SeriesPosition, selection: ReadSelection<'_>) -> Option<Rows> {
         let index = self.index.borrow();
         let hot = self.hot.borrow().read(&index, position, selection);
@@ -317,7 +321,7 @@ fn append_rows(merged: &mut Rows, later: Rows) {
 /// Appends rows of the hot generation to those of the sealed one.
 ///
 /// If versions were not requested, all hot rows are newer than the sealed ones. Versions are then stripped
-/// from both sides, because a generation with out-of-order rows returns them even when they were not
+/// from both inputs, because a generation with out-of-order rows returns versions even if they were not
 /// requested.
 fn append_newer(rows: &mut Rows, mut newer: Rows, selection: ReadSelection<'_>) {
     if !selection.with_versions {

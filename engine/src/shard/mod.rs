@@ -10,8 +10,10 @@
 //! A delete removes rows from the cache before it returns. Rows in files are masked by tombstones, and
 //! [`ShardView::masks`] returns the deleted ranges of a series in a file.
 //!
-//! A *shape* is a measurement and the ordered list of fields that a row has. The replication *watermark* is
-//! the lowest version that may still arrive from another node.
+//! New rows go to the *hot* generation of the cache. A snapshot *seals* that generation and writes it to a
+//! file. A batch is *late* if an earlier batch had newer timestamps. A *shape* is a measurement and the
+//! ordered list of fields that a row has. A *version* is a write's hybrid logical clock timestamp and node
+//! ID.
 
 mod cache_view;
 mod directory;
@@ -50,26 +52,30 @@ pub(crate) struct Shard<D: Disk> {
     /// Excludes the batches in `reorder_buffer`.
     cache: RefCell<CacheView>,
     reorder_buffer: RefCell<ReorderBuffer>,
-    /// Pairs of WAL ID and the last sequence number applied to the hot and to the sealed generation.
+    /// For each WAL ID, the last sequence number applied to the hot generation.
     hot_sequences: RefCell<Vec<(u64, u64)>>,
+    /// For each WAL ID, the last sequence number applied to the sealed generation.
     sealed_sequences: RefCell<Vec<(u64, u64)>>,
     /// Loaded on first use.
     files: RefCell<Option<FileSet<D>>>,
-    /// Paths of orphaned files that were renamed when `files` was loaded and have not been reported yet.
+    /// Paths of TSM files that were found without a manifest and renamed, and that have not been logged yet.
     pub(crate) orphans: RefCell<Vec<String>>,
     /// True if `files` has tombstones that are not in the on-disk manifest yet.
     is_manifest_dirty: Cell<bool>,
     /// True if a view has been requested since startup.
     has_been_read: Cell<bool>,
+    /// Held while `files` is loaded, so that only one task reads and cleans the directory.
     load_lock: LocalMutex,
     /// One bit per recent batch, set if it arrived after a batch with newer timestamps. The lowest bit is the
     /// most recent batch.
     late_history: Cell<u16>,
     /// Set while the sealed generation still accepts late rows.
     late_window: Cell<Option<LateWindow>>,
-    /// The time of the last write, according to the store's clock.
+    /// The time of the last write. Zero until the first write or until the background task starts the idle
+    /// timer.
     pub(crate) written_at_ns: Cell<u64>,
-    /// Bytes of rows that were snapshotted to free memory or WAL space since the shard last went cold.
+    /// Bytes of rows that were snapshotted to free memory or WAL space since the last snapshot due to
+    /// idleness.
     pub(crate) spilled_bytes: Cell<u64>,
     /// True if anti-entropy is waiting for the shard to be compacted into one file.
     pub(crate) is_digest_requested: Cell<bool>,
@@ -192,7 +198,8 @@ impl<D: Disk> FileSet<D> {
     }
 
     /// Returns the compaction planner's input. Row versions below `watermark` are no longer needed. A file
-    /// that still stores some counts as having one more tombstone, so that the planner rewrites it.
+    /// that stores versions, all of them below `watermark`, counts as having one more tombstone, so that the
+    /// planner rewrites it.
     pub(crate) fn summaries(&self, watermark: Version) -> Vec<FileSummary> {
         let masks = |id| self.tombstones.iter().filter(move |tombstone| tombstone.masks_file(id)).count();
         let files = self.manifest.files.iter();
@@ -330,7 +337,7 @@ impl<D: Disk> Shard<D> {
     }
 
     /// Inserts a batch like [`insert`](Self::insert), but may hold it in the reorder buffer if recent batches
-    /// arrived late. It then enters the cache after more batches arrive or before the next read.
+    /// arrived late. A buffered batch enters the cache after more batches arrive or before the next read.
     pub(crate) fn insert_in_order(&self, batch: Batch, wal_id: u64, sequence: u64) -> (InsertCounts, bool) {
         let positions = self.register_batch(&batch, wal_id, sequence);
         let resolved = ResolvedBatch { batch, positions };
@@ -370,6 +377,8 @@ impl<D: Disk> Shard<D> {
         }
     }
 
+    /// Inserts a batch into the hot generation, and its late rows into the sealed one while that accepts
+    /// them. Also returns whether the batch may have added new series, fields or tag keys.
     fn apply_batch(&self, batch: &Batch, positions: &BatchPositions) -> (InsertCounts, bool) {
         let cache = self.cache.borrow();
         let mut index = cache.index.borrow_mut();
@@ -481,8 +490,8 @@ impl<D: Disk> Shard<D> {
     }
 
     /// Seals the hot generation and starts a new one, unless a sealed generation already exists. The sealed
-    /// generation accepts no more rows. `partial_record` is attributed to the new generation, so that the
-    /// snapshot does not mark that WAL record as flushed.
+    /// generation accepts no more rows. The sequence number of `partial_record` is assigned to the new
+    /// generation, so that the snapshot does not mark that WAL record as flushed.
     pub(crate) fn seal(&self, partial_record: Option<PartialRecord>) {
         self.begin_generation(partial_record);
         self.late_window.set(None);
@@ -573,8 +582,8 @@ pub(crate) fn advance_sequence(sequences: &mut Vec<(u64, u64)>, wal_id: u64, seq
     }
 }
 
-/// Drops idle series from the index if they make up at least half of it. Existing views keep the old index
-/// and generation.
+/// Drops the series without rows in the hot generation from the index, if they make up at least half of it.
+/// Existing views keep the old index and generation.
 fn shrink_index(cache: &mut CacheView) {
     let (live_series, indexed_series) = (cache.hot.borrow().series(), cache.index.borrow().len() as u64);
     if live_series == 0 {

@@ -53,7 +53,8 @@ impl ReorderBuffer {
         self.batches.iter().map(|buffered| buffered.batch.times().1).max().unwrap_or(i64::MIN)
     }
 
-    /// Returns whether the batch may be acknowledged now and inserted into the cache later.
+    /// Returns whether the batch may be acknowledged now and inserted into the cache later. Counts down
+    /// `bypass_remaining` if that is nonzero.
     pub(crate) fn accepts(&mut self, resolved: &ResolvedBatch, caches: &CacheView) -> bool {
         if self.bypass_remaining > 0 {
             self.bypass_remaining -= 1;

@@ -1,7 +1,11 @@
-//! Runs snapshots, compactions and file removal in bounded steps.
+//! Runs snapshots, compactions and file removal. A *step* is one call to [`Store::background_step`], which
+//! does a bounded amount of this work.
 //!
-//! In order of priority, a step takes a snapshot if memory or the WAL requires one, continues the running
-//! compaction, plans a new compaction, or scrubs files.
+//! In order of priority, a step takes a snapshot if memory or the WAL requires one, snapshots an idle shard,
+//! continues the running compaction, plans a new compaction, frees an idle WAL's space, or scrubs files.
+//!
+//! A snapshot first *seals* the shard's cache: the cached rows become the *sealed generation*, which is
+//! written to a file, while new writes go to a new generation.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -25,8 +29,8 @@ use crate::tsm::FileMeta;
 const IDLE_NS: u64 = 60 * 1_000_000_000;
 /// A WAL with no live entries releases its disk space after this long without writes.
 const WAL_IDLE_NS: u64 = 10 * 1_000_000_000;
-/// When the live WAL exceeds this fraction of its limit, the shard that pins its oldest segment is
-/// snapshotted.
+/// When the unreleased WAL records exceed this fraction (numerator, denominator) of the WAL's size limit, the
+/// shard with unflushed entries in the oldest segment is snapshotted.
 const WAL_SNAPSHOT_FRACTION: (u64, u64) = (3, 4);
 
 /// Below this many rows per series, the caches count as sparse and snapshots are delayed. The fixed cost of a
@@ -158,9 +162,9 @@ impl<D: Disk> Store<D> {
             })
     }
 
-    /// Returns whether to delay the snapshot of a sealed generation by a few batches, so that it can include
-    /// late rows, or so that the replication watermark passes its rows and the file need not store their
-    /// versions.
+    /// Returns whether to delay the snapshot of a sealed generation by a few batches. A delay lets the file
+    /// include rows that arrive out of order. On a replicated shard it also lets older writes from other
+    /// nodes arrive, after which the file need not store row versions.
     fn should_delay_snapshot(&self, shard: &Shard<D>) -> bool {
         let (bytes, bytes_max) = (self.0.cache_size.get().row_bytes, self.cached_bytes_max());
         let waits_for_late = shard.accepts_late_rows() && bytes < bytes_max.saturating_add(bytes_max / 8);
@@ -309,6 +313,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
+    /// Completes the output file and replaces the input files with it in the shard's manifest.
     async fn finish_compaction(&self, running: RunningCompaction<D>) -> Result<()> {
         let inner = &*self.0;
         let RunningCompaction { shard, merge, inputs, id, level, omitted_versions, .. } = running;
@@ -389,6 +394,7 @@ impl<D: Disk> Store<D> {
         Ok(false)
     }
 
+    /// Starts the compaction that `plan` describes, or only updates the manifest if no rewrite is needed.
     async fn start_plan(&self, shard: &Rc<Shard<D>>, file_set: &FileSet<D>, plan: Plan) -> Result<()> {
         let inner = &*self.0;
         let files = &file_set.files[plan.start..plan.start + plan.count];

@@ -1,5 +1,5 @@
-//! Holds writes that are durable but not yet applied to the caches: WAL entries found at startup, and new
-//! writes that arrive before those are applied.
+//! The *backlog* holds writes that are durable but not yet applied to the caches: WAL entries found at
+//! startup, and new writes that arrive before those entries are applied.
 //!
 //! Reading a WAL is much faster than inserting its rows into the caches. Startup therefore only scans the WAL
 //! before the core accepts writes. The commit loop then reads the WAL again and applies its rows. New writes
@@ -54,6 +54,7 @@ impl<D: Disk> Store<D> {
         backlog.is_pending && backlog.error.is_none() && backlog.deferred_bytes <= bytes_max
     }
 
+    /// Adds a durable write to the backlog. `sequence` is the sequence number of its WAL record.
     pub(super) fn defer_write(&self, write: ShardWrite, sequence: u64) {
         let bytes = write.batch.as_bytes().len() as u64;
         self.0.pools.write.charge(bytes);

@@ -13,7 +13,8 @@ use crate::disk::Disk;
 use crate::model::ShardId;
 use crate::shard::{FileSet, Shard};
 
-/// Idle times after which an early snapshot and an early full compaction start.
+/// How long a shard must be idle before an *early* snapshot or full compaction, meaning one that does not
+/// wait for the configured duration.
 const EARLY_SNAPSHOT_NS: u64 = 5 * 1_000_000_000;
 const EARLY_COMPACTION_NS: u64 = 10 * 1_000_000_000;
 /// After this long without writes, a shard is fully compacted even if little of its data needs it.
@@ -24,9 +25,9 @@ const EARLY_SNAPSHOT_BYTES: u64 = 1 << 20;
 /// Bytes of files that justify an early full compaction. This is the compressed size of
 /// [`EARLY_SNAPSHOT_BYTES`] of rows.
 const EARLY_COMPACTION_BYTES: u64 = 64 << 10;
-/// When the WAL has more live segments than this, the shard that pins the oldest one gets an early snapshot.
-/// Each record occupies at least one disk block, so a client that sends small writes fills the WAL long
-/// before it fills the cache.
+/// When the WAL has more unreleased segments than this, the shard with unflushed entries in the oldest
+/// segment gets an early snapshot. Each record occupies at least one disk block, so a client that sends small
+/// writes fills the WAL long before it fills the cache.
 const EARLY_SNAPSHOT_WAL_SEGMENTS: u64 = 2;
 
 impl<D: Disk> Store<D> {
@@ -50,7 +51,8 @@ impl<D: Disk> Store<D> {
     pub(super) fn shard_summary(&self, shard: &Shard<D>, file_set: &FileSet<D>, now_ns: u64) -> ShardSummary {
         let uncompacted = file_set.manifest.files.iter().filter(|file| file.level < LEVEL_FULL);
         let uncompacted_bytes: u64 = uncompacted.map(|file| file.bytes).sum();
-        // A shard with nothing to compact counts as cold early too, so that the planner stops looking at it.
+        // A shard with nothing to compact also uses the short wait, so that the planner stops checking it
+        // sooner.
         let is_early = uncompacted_bytes == 0
             || uncompacted_bytes >= EARLY_COMPACTION_BYTES
             || !file_set.tombstones.is_empty()
@@ -98,6 +100,8 @@ impl<D: Disk> Store<D> {
         self.0.options.full_cold_ns.min(EARLY_COMPACTION_NS)
     }
 
+    /// Returns the shard with the oldest unflushed WAL entry, if the WAL is larger than
+    /// [`EARLY_SNAPSHOT_WAL_SEGMENTS`] segments.
     fn shard_pinning_wal(&self) -> Option<ShardId> {
         let threshold = EARLY_SNAPSHOT_WAL_SEGMENTS * self.0.options.wal_segment_bytes;
         let wal = self.0.wal.get().filter(|wal| wal.live_bytes() > threshold)?;

@@ -1,4 +1,4 @@
-//! Compacts a cold shard's cache and files directly into one file.
+//! Compacts the cache and files of a cold shard (one that is no longer being written) directly into one file.
 //!
 //! When a shard has many series with few rows each, the cost of a snapshot is dominated by per-series work,
 //! and the compaction that follows seconds later repeats that work. For a cold shard the two are combined by

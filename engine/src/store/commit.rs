@@ -43,7 +43,7 @@ impl Drop for CapacityWaiter<'_> {
     }
 }
 
-/// Returns the lowest version in a commit group.
+/// Returns the lowest version among the writes and deletes that are committed together.
 fn version_min(group: &[PendingCommit]) -> Option<Version> {
     let operation_version = |work: &CommitOperation| match work {
         CommitOperation::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
@@ -103,7 +103,8 @@ impl<D: Disk> Store<D> {
         type_check.into()
     }
 
-    /// Writes only the batches that are not duplicates. Each duplicate gets an empty outcome.
+    /// Writes only the batches that this replica has not already received. Each duplicate gets an empty
+    /// outcome.
     async fn write_without_duplicates(
         &self,
         writes: Vec<ShardWrite>,
@@ -120,6 +121,8 @@ impl<D: Disk> Store<D> {
             .collect())
     }
 
+    /// Reserves `bytes` in the write pool. Fails with `Error::Limit` if they can never fit, and with
+    /// `Error::Full` if the write pool or the index pool is currently full.
     fn reserve_capacity(&self, bytes: u64) -> Result<Reservation> {
         let max = self.0.pools.write.max();
         if bytes > max {
@@ -163,6 +166,7 @@ impl<D: Disk> Store<D> {
         self.enqueue(CommitOperation::Delete { shards, body, tombstone }, bytes, None).await
     }
 
+    /// Queues an operation for the commit loop and waits until it has been logged and applied or deferred.
     async fn enqueue(
         &self,
         work: CommitOperation,
@@ -211,6 +215,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
+    /// Dequeues the operations for the next WAL record: up to `COMMIT_BYTES_MAX`, or one larger operation.
     fn take_group(&self) -> Vec<PendingCommit> {
         let mut queue = self.0.queue.borrow_mut();
         let mut group: Vec<PendingCommit> = Vec::new();
@@ -259,7 +264,8 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Applies a durable write or delete to the caches and wakes its caller.
+    /// Applies a durable write or delete to the caches and wakes its caller. `is_last` is true for the last
+    /// operation of the WAL record `sequence`.
     async fn apply(&self, pending: PendingCommit, sequence: u64, is_last: bool) {
         let inner = &*self.0;
         let wal_id = inner.options.wal_id;
@@ -315,6 +321,7 @@ impl<D: Disk> Store<D> {
         yield_now().await;
     }
 
+    /// Marks all WAL entries of the shard as obsolete, so that their segments can be released.
     pub(super) fn forget_in_wal(&self, shard: ShardId) {
         if let Some(wal) = self.0.wal.get() {
             wal.forget_shard(shard);

@@ -68,9 +68,9 @@ impl<D: Disk> Store<D> {
             false => inner.shards.borrow().get(&shard.shard).cloned(),
         };
         let shards: Vec<_> = shards.iter().filter_map(find).collect();
-        // Include shards with an empty cache if they still need a snapshot. If a snapshot was taken in the
-        // middle of a WAL record, replay applies that whole record again, so the delete must be logged after
-        // it.
+        // Include shards with an empty cache if they still need a snapshot. Such a shard may have been
+        // snapshotted while a WAL record was partly applied. Replay applies that whole record again, so the
+        // WAL must contain the delete after that record.
         let shards_to_log: Vec<_> =
             shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
@@ -111,7 +111,8 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Removes matching rows from a shard's cache generations, yielding periodically.
+    /// Removes matching rows from a shard's cache, including rows that are being snapshotted. Yields
+    /// periodically.
     pub(super) async fn delete_from_cache(&self, shard: &Shard<D>, tombstone: &Tombstone) {
         let cache = shard.cache();
         let Predicate { time, before, .. } = tombstone.predicate;
@@ -183,7 +184,7 @@ impl<D: Disk> Store<D> {
         let schema = reader.schema().await?;
         let measurements = schema.measurements.iter().map(|measurement| measurement.name.as_slice());
         let is_selected =
-            |name: &&[u8]| predicate.measurement.as_ref().is_none_or(|is_selected| is_selected == name);
+            |name: &&[u8]| predicate.measurement.as_ref().is_none_or(|selected| selected == name);
         for measurement in measurements.filter(is_selected) {
             let matches = matching_positions(&reader, measurement, filter, &self.0.yield_budget).await?;
             if matches.is_none_or(|matches| !matches.is_empty()) {
@@ -236,7 +237,8 @@ impl<D: Disk> Store<D> {
     }
 }
 
-/// Rolls back tombstones that have taken effect only in memory.
+/// Rolls back tombstones that have taken effect only in memory. Each tuple holds a shard, its previous file
+/// set, and whether its manifest already had unsaved changes.
 fn unmask<D: Disk>(masked: Vec<(&Rc<Shard<D>>, FileSet<D>, bool)>) {
     for (shard, before, was_dirty) in masked {
         shard.set_files(before, was_dirty);

@@ -29,8 +29,9 @@ pub struct DigestReader<D: Disk> {
 }
 
 impl<D: Disk> Store<D> {
-    /// Starts computing a shard's digest. Returns `None` if the shard still has cached rows, tombstones or
-    /// more than one file.
+    /// Starts computing a shard's digest. If the shard still has cached rows, tombstones or more than one
+    /// file, requests an early snapshot and full compaction and returns `None`. The caller should retry
+    /// later.
     pub async fn digest(&self, shard: ShardRef) -> Result<Option<DigestReader<D>>> {
         self.wait_for_backlog().await?;
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);

@@ -31,14 +31,14 @@ const TEMPORARY_ID_BIT: u64 = 1 << 62;
 /// its previous one.
 const TEMPORARY_EXPORTS_MAX: usize = 4;
 
-/// Bytes to process in one step when writing a temporary file.
+/// Input bytes per call to `Merge::step` when writing a temporary file.
 const STEP_BYTES: u64 = 1 << 20;
 
 impl<D: Disk> Store<D> {
     /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them.
     ///
-    /// The files stay readable until [`read_export`](Self::read_export) has not been called for a few
-    /// minutes, or until another export of the shard's files begins.
+    /// The files stay readable through [`read_export`](Self::read_export) until five minutes pass without a
+    /// read, or until another export of the shard's files begins.
     pub async fn export_files(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
         self.wait_for_backlog().await?;
         let shard = self.writable_shard(shard)?;
@@ -117,10 +117,12 @@ impl<D: Disk> Store<D> {
         Ok(manifest.to_bytes())
     }
 
+    /// Writes all of the shard's cached rows to files and returns the resulting file set.
     pub(super) async fn flush_shard(&self, shard: &Rc<Shard<D>>) -> Result<FileSet<D>> {
         let inner = &*self.0;
         let _guard = inner.shard_files_lock.lock().await;
-        // There may be two generations to flush: one already sealed, and one written since.
+        // Two snapshots may be needed: one for rows already set aside for a snapshot, and one for rows
+        // written since.
         for _ in 0..2 {
             if shard.needs_snapshot() {
                 self.stop_on_write_error(self.snapshot(shard).await)?;
@@ -129,6 +131,8 @@ impl<D: Disk> Store<D> {
         shard.file_set(&inner.disk, &inner.block_cache).await
     }
 
+    /// Keeps `files` on disk until the export expires. If the shard has too many exports of this kind,
+    /// cancels the oldest.
     fn pin_export(
         &self,
         shard: &Shard<D>,

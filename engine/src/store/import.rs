@@ -1,4 +1,5 @@
-//! Imports TSM files. A file is uploaded in parts, fully verified, and then added as the shard's oldest file,
+//! Imports TSM files from a restore or from another replica. A file is uploaded in parts (byte ranges), fully
+//! verified, and then added to the manifest. Except in `import_versions`, it becomes the shard's oldest file,
 //! so that it does not overwrite existing points.
 //!
 //! Uploading a part or a whole file is idempotent, so a sender can retry without knowing the outcome of its
@@ -129,8 +130,8 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Returns the ID of this core's WAL and the sequence number up to which `shard` needs none of its
-    /// entries.
+    /// Returns the ID of this core's WAL and a sequence number. None of the entries for `shard` up to and
+    /// including that number need replay.
     pub fn replay_position(&self, shard: ShardRef) -> (u64, u64) {
         let needed_from = |wal: &Wal<D>| wal.low_watermark(shard.shard).unwrap_or(wal.last_sequence() + 1);
         (self.0.options.wal_id, self.0.wal.get().map_or(0, needed_from).saturating_sub(1))
@@ -146,7 +147,8 @@ impl<D: Disk> Store<D> {
     ///
     /// `replayed` holds the [`replay_position`](Self::replay_position) of every core, and is stored in the
     /// manifest so that replay skips earlier entries. If the shard was on this node before, the WALs may
-    /// still contain its old writes and deletes, and the manifest that excluded them from replay is gone.
+    /// still contain its old writes and deletes, and the manifest that marked them as flushed was removed
+    /// with the shard.
     pub async fn import_replica(
         &self,
         shard: ShardRef,
@@ -289,6 +291,8 @@ impl<D: Disk> Store<D> {
         footer
     }
 
+    /// Returns the shard, creating it on first use. Fails if the store is read-only or closing, or if the
+    /// shard was dropped.
     pub(super) fn writable_shard(&self, shard: ShardRef) -> Result<Rc<Shard<D>>> {
         let inner = &*self.0;
         if let Some(error) = self.read_only_error() {

@@ -1,8 +1,4 @@
 //! Opens and closes the store.
-//!
-//! The *field type authority* is the core that decides a shard group's field types. The *backlog* holds the
-//! durable writes that have not yet been applied to the caches after startup. The replication *watermark* is
-//! the lowest version that may still arrive from another node.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -97,7 +93,7 @@ impl<D: Disk> Store<D> {
         self.0.replays.borrow().clone()
     }
 
-    /// Returns the highest HLC timestamp in the WALs replayed at startup.
+    /// Returns the highest hybrid logical clock (HLC) timestamp in the WALs replayed at startup.
     pub fn max_replayed_hlc(&self) -> u64 {
         self.0.max_replayed_hlc.get()
     }
@@ -122,6 +118,8 @@ impl<D: Disk> Store<D> {
         result.and(closed)
     }
 
+    /// Cancels the running compaction, snapshots all caches if `snapshot` is set, and closes the field type
+    /// journals.
     async fn close_files(&self, snapshot: bool) -> Result<()> {
         let inner = &*self.0;
         if snapshot && self.read_only_error().is_none() {

@@ -8,7 +8,7 @@
 //!   WAL record, applies them to the caches in arrival order, and wakes the callers. After startup it also
 //!   applies the WAL entries whose replay was deferred.
 //! * **The background task** calls [`Store::background_step`] until it returns `IdleUntil`, then sleeps until
-//!   that time or until [`Store::wait_for_background_work`] returns. Each step yields frequently.
+//!   that time or until [`Store::wait_for_background_work`] returns. Each call yields frequently.
 //!
 //! To write a batch, call `unknown_fields`, then `register_fields` on the core that is the group's field type
 //! authority, then `cache_field_types`, and finally `write`.

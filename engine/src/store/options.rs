@@ -1,7 +1,7 @@
 //! The settings and callbacks with which a store is opened.
 //!
 //! The *field type authority* is the core that decides a shard group's field types. The replication
-//! *watermark* is the lowest version that may still arrive from another node.
+//! *watermark* is the lowest hybrid logical clock timestamp that a write from another node may still have.
 
 use std::rc::Rc;
 
@@ -48,7 +48,8 @@ pub struct StoreOptions {
     /// A shard is fully compacted after this long without writes if at least an eighth of its data is not
     /// fully compacted yet. A shard with a lot of such data is compacted sooner.
     pub full_cold_ns: u64,
-    /// Size limit of the live WAL. Near the limit, the shard that pins the oldest segment is snapshotted.
+    /// Size limit of the unreleased WAL records. Near the limit, the shard with unflushed entries in the
+    /// oldest segment is snapshotted.
     pub wal_bytes_max: u64,
     /// Size of a WAL segment.
     pub wal_segment_bytes: u64,
@@ -58,11 +59,12 @@ pub struct StoreOptions {
     pub cold_codec: bool,
     /// Maximum number of files open for reading. Other files are closed and reopened on demand.
     pub files_open_max: usize,
-    /// Time between the end of one scrub and the start of the next. Zero disables scrubbing.
+    /// Time between the end of one scrub (a pass that rereads all files to detect corruption) and the start
+    /// of the next. Zero disables scrubbing.
     pub scrub_interval_ns: u64,
     /// The initial replication watermark; see [`Store::set_watermark`](super::Store::set_watermark). Must be
-    /// 0 if the WALs may contain writes from other nodes, because the versions of those writes may be below
-    /// any higher watermark.
+    /// 0 if the WALs may contain writes from other nodes, because the versions of those writes could be below
+    /// any nonzero watermark.
     pub watermark: u64,
 }
 

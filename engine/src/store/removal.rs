@@ -45,7 +45,7 @@ impl<D: Disk> Store<D> {
         self.stop_on_write_error(self.remove_unused(inner.now_ns.get()).await)
     }
 
-    /// Returns the notices since the last call.
+    /// Removes and returns the pending notices about files that remain on disk, for the caller to log.
     pub fn take_removal_notices(&self) -> Vec<RemovalNotice> {
         self.0.removals.notices.take()
     }

@@ -57,6 +57,8 @@ pub(super) fn kind_and_body<'a>(entry: &Entry<'a>) -> (EntryKind, &'a [u8]) {
 }
 
 impl<D: Disk> Store<D> {
+    /// Replays all WALs assigned to this core and opens its own WAL for writing. Returns the entries that
+    /// belong to other cores.
     pub(super) async fn replay(&self) -> Result<Vec<ForeignEntry>> {
         let inner = &*self.0;
         self.read_manifests().await?;
@@ -228,8 +230,8 @@ impl<D: Disk> Store<D> {
                 // Batches are type-checked before they are logged, so this normally removes nothing. Only
                 // WALs from earlier releases still contain rejected rows.
                 inner.fields.borrow().remove_conflicts(shard.group, &mut batch);
-                // `snapshot_while_over_limit` keeps the caches far below a generation's capacity. Any row
-                // that the cache rejects now was also rejected originally, and was never acknowledged.
+                // `snapshot_while_over_limit` keeps the caches far below their capacity. Any row that the
+                // cache rejects now was also rejected originally, and was never acknowledged.
                 let batch = shard.without_deleted(batch);
                 shard.insert(&batch, wal_id, sequence);
                 self.charge(&shard);
@@ -280,6 +282,8 @@ impl<D: Disk> Store<D> {
         Ok(highest)
     }
 
+    /// Snapshots the shards that have cached rows from other WALs, because this core's WAL does not protect
+    /// those rows.
     async fn snapshot_adopted(&self) -> Result<()> {
         let inner = &*self.0;
         let local_wal_id = inner.options.wal_id;
@@ -324,8 +328,8 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Releases the foreign entries and retires the orphaned WALs. Call this after all owning cores have
-    /// adopted their entries.
+    /// Releases the entries of other cores from this core's WAL and empties the orphaned WALs. Call this
+    /// after all owning cores have adopted their entries.
     pub async fn release_foreign(&self) -> Result<()> {
         let inner = &*self.0;
         let shards: Vec<ShardId> = inner.foreign_shards.take();

@@ -35,8 +35,8 @@ impl<D: Disk> Store<D> {
         if interval_ns == 0 {
             return false;
         }
-        // Only background steps call this, one at a time. If a step is canceled, the state is lost and the
-        // next scrub starts from the beginning.
+        // Only the background task calls this, so calls never overlap. If a call is canceled, the state is
+        // lost and the next scrub starts from the beginning.
         let mut scrubbing = inner.scrubbing.take();
         let due_ns =
             *scrubbing.due_ns.get_or_insert(now_ns.saturating_add(INITIAL_DELAY_NS.min(interval_ns)));

@@ -36,7 +36,8 @@ impl<D: Disk> Store<D> {
         self.wait_for_backlog().await?;
         let mut views = Vec::with_capacity(shards.len());
         for shard in shards {
-            // A shard may have files even if it has not been written since startup; see `Placement::Unknown`.
+            // A shard missing from `self.0.shards` may still have files, if replay flushed it as
+            // `Placement::Unknown`. Load it instead of skipping it.
             if !self.0.dropped_shards.borrow().contains(&shard.shard) {
                 views.push(self.shard(*shard).view(&self.0.disk, &self.0.block_cache).await?);
             }

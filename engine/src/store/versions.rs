@@ -1,11 +1,12 @@
 //! Resolves conflicting writes to replicated shards, where batches and deletes can arrive out of order.
 //!
-//! The higher version wins regardless of arrival order, and a delete affects only rows with lower versions.
-//! The *watermark* ([`Store::set_watermark`]) is the lowest version that may still arrive. Rows at or above
-//! it must record their version: as a batch number in a cache, or in version columns in a file
-//! (`model/versions.rs`). A snapshot briefly waits for the watermark to advance, so most files need no
-//! version columns. On a node without peers the watermark is infinite, every write is newer than all stored
-//! data, and no row has a version.
+//! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID. The higher version wins
+//! regardless of arrival order, and a delete affects only rows with lower versions. The *watermark*
+//! ([`Store::set_watermark`]) is the lowest version that may still arrive. Rows at or above it must record
+//! their version: as a batch number in a cache, or in version columns in a file (`model/versions.rs`). A
+//! snapshot briefly waits for the watermark to advance, so most files need no version columns. On a node
+//! without peers the watermark is infinite, every write is newer than all stored data, and no row has a
+//! version.
 //!
 //! A file's *floor* is the highest version stored in any older file. Rows without a version count as newer
 //! than their file's floor. If neither of two rows has a version, the one in the cache or the newer file
@@ -19,7 +20,7 @@
 //! As a result, any versioned row that is older than an unversioned row is at or below the floor, and no
 //! other older row can still arrive.
 //!
-//! A *shape* is a measurement and the ordered list of fields that a row has.
+//! The *sealed generation* is the part of a shard's cache that has been set aside for the next snapshot.
 
 use std::ops::Range;
 
@@ -93,8 +94,8 @@ impl<D: Disk> Store<D> {
         self.0.watermark.get() != STANDALONE_WATERMARK
     }
 
-    /// Returns the lowest version that may still arrive. Entries in the startup backlog count as not yet
-    /// arrived.
+    /// Returns the lowest version that may still arrive. WAL entries that have not been applied since startup
+    /// count as not yet arrived.
     pub(super) fn watermark(&self) -> Version {
         let inner = &*self.0;
         let is_complete = !self.has_peers() || !inner.backlog.borrow().is_pending();
@@ -124,7 +125,8 @@ impl<D: Disk> Store<D> {
     }
 
     /// Returns whether to delay a snapshot until the watermark passes the sealed generation, so that the file
-    /// can omit row versions.
+    /// can omit row versions. `bytes` is the size of all cached rows, and `bytes_max` is the snapshot
+    /// threshold.
     pub(super) fn should_wait_for_watermark(&self, shard: &Shard<D>, bytes: u64, bytes_max: u64) -> bool {
         shard.sealed_version_max().is_some_and(|version| version >= self.watermark())
             && bytes < bytes_max.saturating_add(bytes_max / OVERSHOOT_DIVISOR)
@@ -219,7 +221,8 @@ impl<D: Disk> Shard<D> {
         if batch.rows().all(|row| survives(row.series, row.timestamp)) {
             return batch;
         }
-        // Keep series and shapes at their original indexes, so that data keyed by index stays valid.
+        // Keep series and shapes (a measurement with its list of fields) at their original indexes, so that
+        // data keyed by index stays valid.
         let mut builder = BatchBuilder::new();
         for series in 0..batch.series_count() as u32 {
             let (hash, key) = keys.get(series);

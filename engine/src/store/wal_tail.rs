@@ -48,6 +48,7 @@ impl<D: Disk> Store<D> {
 pub struct WalTail<D: Disk> {
     orphan_writes: Vec<Write>,
     replay: WalReplay<D>,
+    /// The first and last WAL sequence numbers to read.
     first: u64,
     last: u64,
 }

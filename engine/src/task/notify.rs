@@ -13,6 +13,7 @@ pub struct Signal(Rc<SignalState>);
 
 #[derive(Debug, Default)]
 struct SignalState {
+    /// Number of times that the signal has been raised.
     raised: Cell<u64>,
     /// Registered wakers, sorted by waiter number.
     waiting: RefCell<Vec<(u64, Waker)>>,
@@ -64,7 +65,7 @@ impl Signal {
     }
 
     /// Returns how often the signal has been raised. To avoid missing a wakeup, read this before checking the
-    /// condition and pass it to [`Signal::after`].
+    /// condition and pass it to [`Signal::wait_after`].
     pub fn count(&self) -> u64 {
         self.0.raised.get()
     }

@@ -11,7 +11,8 @@
 //!
 //! The WAL does not interpret batches, assign shards to cores or schedule snapshots.
 //!
-//! A shard's *low watermark* is the lowest WAL sequence number that it has not yet snapshotted.
+//! A shard's *low watermark* is the lowest WAL sequence number that it has not yet snapshotted. A *spare* is
+//! a preallocated segment file that is ready to become the next segment.
 
 mod entry;
 mod rate;
@@ -67,7 +68,7 @@ pub struct Wal<D: Disk> {
     options: WalOptions,
     watermarks: RefCell<Watermarks>,
     rate: Cell<WriteRate>,
-    /// See [`Wal::retain_from`].
+    /// The first sequence number to keep even if it is snapshotted; see [`Wal::retain_from`].
     retained_from: Cell<u64>,
     /// Signaled when maintenance is needed, and on close.
     maintenance_needed: Signal,
@@ -247,8 +248,9 @@ impl<D: Disk> Wal<D> {
         !is_needed && self.journal.write_error().is_none() && !self.journal.uses_no_space()
     }
 
-    /// Frees the disk space of an idle WAL. One empty file remains, whose name preserves the sequence, and
-    /// the next append creates a new segment. Concurrent appends are safe and their records are retained.
+    /// Frees the disk space of an idle WAL. One empty file remains, whose name records the next sequence
+    /// number, and the next append creates a new segment. Concurrent appends are safe and their records are
+    /// retained.
     pub(crate) async fn reclaim_space(&self) -> Result<()> {
         self.rate.take();
         self.journal.roll_to_empty().await?;

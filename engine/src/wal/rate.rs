@@ -7,6 +7,7 @@ const WINDOW_NS: u64 = 60 * 1_000_000_000;
 /// Bytes written in the current and in the previous window of [`WINDOW_NS`].
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct WriteRate {
+    /// The number of the current window: the time divided by [`WINDOW_NS`].
     window: u64,
     current_bytes: u64,
     previous_bytes: u64,

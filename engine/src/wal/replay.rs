@@ -3,7 +3,7 @@
 //! The store pulls one group at a time and may snapshot in between, because a whole WAL may not fit in the
 //! cache.
 //!
-//! A shard's *low watermark* is the lowest WAL sequence number that it has not yet snapshotted.
+//! A *group* is the set of entries that one group commit wrote as one record.
 
 use std::ops::RangeInclusive;
 
@@ -19,6 +19,7 @@ pub struct WalReplay<D: Disk> {
     journal: Replay<D>,
     dir: String,
     options: WalOptions,
+    /// For each shard, the sequence numbers read so far. The reopened WAL uses them to release segments.
     watermarks: Watermarks,
 }
 
@@ -84,8 +85,9 @@ impl<D: Disk> WalReplay<D> {
         Ok((Wal::new(journal, self.options, self.watermarks), report))
     }
 
-    /// Empties the WAL of a core that no longer exists, once all its entries are stored elsewhere. The
-    /// sequence is preserved in case the core returns.
+    /// Empties the WAL of a core that no longer exists, once all its entries are stored elsewhere. The next
+    /// sequence number is preserved in case the node later restarts with more cores. See
+    /// [`WalReplay::finish`] for `highest_used`.
     pub(crate) async fn retire(self, highest_used: u64) -> Result<()> {
         let (journal, _) = self.journal.with_options(JournalOptions::growing()).finish(highest_used).await?;
         journal.roll().await?;

@@ -41,7 +41,8 @@ impl Watermarks {
             spans.pop_front();
         }
         match spans.front_mut() {
-            // The shard's next entry comes after `through`.
+            // `first` becomes a lower bound, because the shard's next entry is only known to come after
+            // `through`.
             Some(span) => span.first = span.first.max(through + 1),
             None => {
                 self.shards.remove(&shard);
@@ -53,7 +54,8 @@ impl Watermarks {
         Some(self.shards.get(&shard)?.front()?.first)
     }
 
-    /// Returns the shard with the lowest sequence. Ties go to the lowest id, so the result is deterministic.
+    /// Returns the shard with the lowest unsnapshotted sequence number, and that number. If several shards
+    /// share it, returns the lowest shard ID, so that the result is deterministic.
     pub(super) fn lowest(&self) -> Option<(ShardId, u64)> {
         let lows = self.shards.iter().filter_map(|(shard, spans)| Some((spans.front()?.first, *shard)));
         lows.min().map(|(first, shard)| (shard, first))

@@ -9,12 +9,13 @@ use crate::store::ShardWrite;
 /// Summarizes the entries in this core's WAL that are not yet in TSM files.
 #[derive(Debug, Default)]
 pub(in crate::store) struct UnflushedEntries {
-    /// The first and last sequence numbers that have such an entry.
+    /// The sequence numbers of the first and last WAL records that contain an unflushed entry.
     pub sequences: Option<RangeInclusive<u64>>,
-    /// Number of records read since the start of `sequences`, including those after its end. In contrast,
-    /// `records` counts only the records within `sequences`.
+    /// Number of records read since the start of `sequences`, including records after its end.
     records_since_first: u64,
+    /// Number of records within `sequences`.
     pub records: u64,
+    /// Total size of the entries that have not been applied yet.
     pub bytes: u64,
     /// True if any of the entries is not a write.
     pub has_non_writes: bool,
@@ -31,6 +32,7 @@ pub(in crate::store) struct Backlog {
     pub unflushed: UnflushedEntries,
     /// True until the backlog has been drained.
     pub is_pending: bool,
+    /// Writes that arrived after startup. They are applied after `unflushed`.
     pub deferred_writes: VecDeque<DeferredWrite>,
     pub deferred_bytes: u64,
     /// The error that prevented the WAL entries from being applied.

@@ -14,6 +14,7 @@ use crate::wal::Entry;
 /// A write or delete queued for the commit loop.
 pub(in crate::store) struct PendingCommit {
     pub work: CommitOperation,
+    /// Size of the operation's WAL entries, excluding their headers.
     pub bytes: usize,
     /// Write pool capacity, released once the rows are charged to a cache.
     pub reservation: Option<Reservation>,
@@ -31,6 +32,7 @@ impl PendingCommit {
     }
 }
 
+/// Passes the result of a commit from the commit loop to the waiting caller.
 #[derive(Default)]
 pub(in crate::store) struct Completion {
     pub result: RefCell<Option<Result<()>>>,

@@ -1,4 +1,4 @@
-//! The compaction that a store keeps between background steps.
+//! The state of the running compaction, kept between calls to `Store::background_step`.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -16,8 +16,11 @@ pub(in crate::store) struct RunningCompaction<D: Disk> {
     pub bytes_total: u64,
     /// IDs of the input files.
     pub inputs: Vec<u64>,
+    /// ID of the output file.
     pub id: u64,
+    /// Compaction level of the output file.
     pub level: u8,
-    /// The range of row versions that the output omits.
+    /// Row versions in this range are no longer needed to resolve conflicts, so the output does not store
+    /// them.
     pub omitted_versions: Range<Version>,
 }

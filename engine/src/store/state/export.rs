@@ -13,5 +13,6 @@ pub(in crate::store) struct Export<D: Disk> {
     /// True if the files were created for this export.
     pub is_temporary: bool,
     pub files: Rc<Vec<Rc<ShardFile<D>>>>,
+    /// When the export expires. Each read extends this time.
     pub until_ns: u64,
 }

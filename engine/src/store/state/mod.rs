@@ -1,7 +1,7 @@
 //! The [`Store`] handle and the state behind it.
 //!
-//! Each child module defines the state of one activity and knows nothing about the store. The module of the
-//! same name in `store` implements the activity, except that `background` runs compactions.
+//! Child modules hold state only. The logic is in the `store` module of the same name; for compaction it is
+//! in `store::background`.
 //!
 //! The *field type authority* is the core that decides a shard group's field types. The *backlog* holds the
 //! durable writes that have not yet been applied to the caches after startup. The replication *watermark* is
@@ -58,6 +58,7 @@ pub(super) struct Inner<D: Disk> {
     pub options: StoreOptions,
     pub pools: Pools,
     pub block_cache: Rc<BlockCache>,
+    /// Set during startup, after this core's WAL has been read.
     pub wal: OnceCell<Wal<D>>,
     /// An ordered map keeps per-shard work deterministic for a given simulation seed.
     pub shards: RefCell<BTreeMap<ShardId, Rc<Shard<D>>>>,
@@ -65,14 +66,17 @@ pub(super) struct Inner<D: Disk> {
     pub dropped_shards: RefCell<HashSet<ShardId>>,
     /// The dropped shards whose files have all been removed.
     pub removed_shards: RefCell<HashSet<ShardId>>,
+    /// This core's copy of the field types.
     pub fields: Rc<RefCell<FieldTypes>>,
     pub field_corruptions: CorruptionLog,
     pub type_authority: FieldTypeAuthority<D>,
     /// Writes and deletes waiting to be appended to the WAL, in arrival order.
     pub queue: RefCell<VecDeque<PendingCommit>>,
+    /// Raised when an operation is added to `queue`, and on close.
     pub queued: Signal,
     /// True while the commit loop holds requests that it has not completed.
     pub is_committing: Cell<bool>,
+    /// Raised after each group commit, whether or not it succeeded.
     pub committed: Signal,
     /// The sequence number and lowest version of the WAL record that is being applied to the caches. The
     /// record may be partly applied.
@@ -80,10 +84,11 @@ pub(super) struct Inner<D: Disk> {
     pub backlog: RefCell<Backlog>,
     /// Raised when the backlog has been drained.
     pub backlog_drained: Signal,
-    /// Held by background steps and deletes while they change a shard's files or cache generations.
+    /// Held by snapshots, compactions, imports and deletes while they change a shard's files or flush its
+    /// cache.
     pub shard_files_lock: LocalMutex,
     pub compaction: RefCell<Option<RunningCompaction<D>>>,
-    /// True while a step has temporarily taken the value out of `compaction`.
+    /// True while the background task has taken the value out of `compaction` to work on it.
     pub is_compacting: Cell<bool>,
     pub scrubbing: RefCell<ScrubState<D>>,
     /// Files that no manifest lists any more. They are removed once their last reader is gone.
@@ -94,15 +99,17 @@ pub(super) struct Inner<D: Disk> {
     /// The shard and sequence number of each entry in this core's WAL whose shard is gone. Used only during
     /// replay.
     pub obsolete_entries: RefCell<Vec<(ShardId, u64)>>,
-    /// WALs of cores that no longer exist, replayed but not yet retired.
+    /// WALs of cores that no longer exist, replayed but not yet emptied.
     pub orphan_wals: RefCell<Vec<OrphanWal<D>>>,
-    /// Shards whose entries in this core's WAL belong to other cores.
+    /// Shards that have entries in this core's WAL but are now owned by another core.
     pub foreign_shards: RefCell<Vec<ShardId>>,
     /// Total size of all shard caches.
     pub cache_size: Cell<CacheSize>,
+    /// Wakes the background task.
     pub background_signal: Signal,
-    /// The count of `background_signal` when the last step began.
+    /// The count of `background_signal` when the last call to [`Store::background_step`] began.
     pub last_background_signal_count: Cell<u64>,
+    /// Raised when memory may have been returned to the write pool or the index pool.
     pub capacity_freed: Signal,
     /// Number of writes waiting for `capacity_freed`.
     pub capacity_waiters: Cell<usize>,
@@ -115,12 +122,16 @@ pub(super) struct Inner<D: Disk> {
     pub is_closing: Cell<bool>,
     /// Set when closing has finished. All work stops.
     pub is_closed: Cell<bool>,
+    /// The latest time that a caller passed to a write, a delete or [`Store::background_step`]. The store
+    /// never reads a clock itself.
     pub now_ns: Cell<u64>,
     /// The replication watermark; see [`Store::set_watermark`].
     pub watermark: Cell<u64>,
-    /// See [`Store::set_joining`].
+    /// Shards that are still waiting for older rows from another replica; see [`Store::set_joining`].
     pub joining_shards: RefCell<HashSet<ShardId>>,
+    /// Maps hybrid logical clock (HLC) timestamps to WAL sequence numbers, to find recent writes.
     pub hlc_index: RefCell<HlcIndex>,
+    /// The last writes of `orphan_wals`, kept in case they must be replicated again.
     pub orphan_writes: RefCell<OrphanWalWrites>,
     /// The highest HLC timestamp in the WALs replayed at startup.
     pub max_replayed_hlc: Cell<u64>,
@@ -128,7 +139,7 @@ pub(super) struct Inner<D: Disk> {
     pub wal_written_at_ns: Cell<u64>,
     /// One result for each WAL replayed at startup.
     pub replays: RefCell<Vec<ReplayedWal>>,
-    /// See [`Store::schema_changes`].
+    /// Incremented whenever series, fields or tag keys may have changed; see [`Store::schema_changes`].
     pub schema_changes: Cell<u64>,
     pub stats: RefCell<Stats>,
 }

@@ -14,7 +14,7 @@ pub enum RemovalNotice {
     Failed(Error),
     /// The directory of a dropped shard holds files that the engine did not create.
     ForeignFiles { directory: String },
-    /// A file was renamed to this path because its shard has no manifest.
+    /// A TSM file was found in a shard directory without a manifest, and was renamed to this path.
     Orphan { path: String },
 }
 

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::model::{Batch, ShardRef};
 
 /// The last writes of an orphaned WAL (one whose core no longer exists) are retained in memory, because that
-/// WAL is removed at startup. This is the span of HLC time that they cover.
+/// WAL is emptied at startup. Writes more than this much older than its newest write are discarded.
 const ORPHAN_TAIL_NS: u64 = 15_000_000_000;
 
+/// A shard and an encoded batch.
 pub(in crate::store) type Write = (ShardRef, Vec<u8>);
 
 /// Pairs of an HLC timestamp and the WAL's next sequence number at that time. Holds about one pair per
@@ -35,9 +36,11 @@ impl OrphanWalWrites {
 }
 
 impl HlcIndex {
-    /// Records that `next_sequence` is the next sequence number at `hlc`, and drops the pairs that
-    /// `replicated_before` makes obsolete. Returns the first sequence number to retain, which is 0 until
-    /// `replicated_before` reaches the first recorded timestamp.
+    /// Records that `next_sequence` is the next sequence number at time `hlc`. All writes older than
+    /// `replicated_before` are fully replicated, so the pairs that locate only such writes are dropped.
+    ///
+    /// Returns the first sequence number that the WAL must retain, which is 0 until `replicated_before`
+    /// reaches the first recorded timestamp.
     pub(crate) fn record(&mut self, hlc: u64, next_sequence: u64, replicated_before: u64) -> u64 {
         if self.0.is_empty() {
             self.0.push_back((0, 0));
