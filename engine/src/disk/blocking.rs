@@ -15,7 +15,7 @@ use crate::error::Result;
 #[derive(Clone)]
 pub struct BlockingDisk {
     root: Rc<Path>,
-    /// If set, the root is never modified and all changes go to the overlay.
+    /// If set, files under `root` are never modified; changes go to this copy-on-write overlay instead.
     overlay: Option<Rc<OverlayDisk>>,
 }
 
@@ -41,7 +41,8 @@ impl BlockingDisk {
         Self { root: Rc::clone(&self.root), overlay: Some(Rc::new(OverlayDisk::new(&self.root, dir.into()))) }
     }
 
-    /// Returns the real location of `path`.
+    /// Returns the file system path for the root-relative `path`, which is in the overlay if the file was
+    /// changed.
     fn path(&self, path: &str) -> PathBuf {
         match &self.overlay {
             None => self.root.join(path),

@@ -96,15 +96,16 @@ impl AlignedBuffer {
         }
     }
 
-    /// Converts the buffer into memory that a write can share, trimmed to its length. Returns `None` if it is
-    /// empty.
+    /// Converts the buffer into reference-counted memory, which an in-flight write keeps alive. The memory is
+    /// trimmed to the buffer's length. Returns `None` if the buffer is empty.
     pub(super) fn into_shared(self) -> Option<Rc<DmaBuffer>> {
         let mut memory = self.memory.filter(|_| self.len > 0)?;
         memory.trim_to_size(self.len);
         Some(Rc::new(memory))
     }
 
-    /// Reclaims fully initialized shared memory. Returns an empty buffer if a canceled write still holds it.
+    /// Reverses [`Self::into_shared`] after a write. Returns an empty buffer if a canceled write still holds
+    /// a reference to the memory.
     pub(super) fn from_shared(shared: Rc<DmaBuffer>) -> Self {
         let memory = Rc::into_inner(shared);
         Self { len: memory.as_ref().map_or(0, DmaBuffer::len), memory }

@@ -9,10 +9,11 @@ use std::{fs, io};
 use super::DirEntry;
 use super::uring::{ignore_not_found, list_dir};
 
-/// All paths are relative to the root.
+/// The overlay's state. Paths passed to its methods are relative to `root`.
 pub(super) struct OverlayDisk {
     /// The base directory, which is never modified.
     root: PathBuf,
+    /// The directory that holds created and modified files.
     changes: PathBuf,
     /// Removed or renamed paths, which must be hidden in the base directory.
     hidden: RefCell<HashSet<PathBuf>>,
@@ -28,7 +29,8 @@ impl OverlayDisk {
         &self.changes
     }
 
-    /// Returns the real location of `path`.
+    /// Returns where `path` is read from: the changes directory if it was modified, removed or renamed, and
+    /// otherwise the base directory.
     pub(crate) fn resolve(&self, path: &Path) -> PathBuf {
         let changed = self.changes.join(path);
         if self.is_hidden(path) || changed.exists() { changed } else { self.root.join(path) }

@@ -40,7 +40,7 @@ pub async fn remove_engine_files<D: Disk>(
     }
 }
 
-/// Returns whether NFS or FUSE gives this name to a removed file until its last descriptor is closed.
+/// Returns whether `name` is a placeholder that NFS or FUSE creates for a file that was removed while open.
 fn is_removed_but_open(name: &str) -> bool {
     name.starts_with(".nfs") || name.starts_with(".fuse_hidden")
 }

@@ -2,12 +2,12 @@
 //!
 //! 1. Reads and writes use O_DIRECT. An unaligned read is widened to whole blocks and then trimmed. If the
 //!    file system rejects O_DIRECT, files are buffered, with the same guarantees.
-//! 2. [`OpenMode::WriteDurable`] uses O_DSYNC. It takes one round trip, and was never measured to be slower
-//!    than a write followed by fdatasync.
+//! 2. [`OpenMode::WriteDurable`] uses O_DSYNC. A durable write then takes one io_uring operation, and in
+//!    benchmarks it was no slower than a write followed by fdatasync.
 //! 3. glommio's rings have no namespace operations other than open. They also have no `fsync`, which
 //!    directories need because `fdatasync` may skip their changes. These calls run on the executor's blocking
 //!    thread so that they never block the core.
-//! 4. glommio's polled ring is disabled; see [`UringDisk::disable_polling`].
+//! 4. Polling for completions (`IORING_SETUP_IOPOLL`) is disabled; see [`UringDisk::disable_polling`].
 //! 5. Durable writes are completed by a kernel thread on the CPU that issued them. A busy core must yield the
 //!    CPU to that thread; see [`is_writing`].
 //! 6. glommio panics if a file is removed while it is being opened for direct I/O ([`open_file`]), or if a
@@ -46,6 +46,7 @@ const WRITE_LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 thread_local! {
     static WRITES_IN_FLIGHT: Cell<usize> = const { Cell::new(0) };
+    /// Set by [`finish_blocking_calls`].
     static IS_STOPPING: Cell<bool> = const { Cell::new(false) };
     /// The target of `/proc/self`, once this thread has resolved it.
     static PROC_DIRECTORY: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
@@ -53,7 +54,8 @@ thread_local! {
 
 /// Waits for the executor's blocking calls to end. Calls that start later never run or return.
 ///
-/// This must be the executor's last step, because its blocking thread panics if it cannot deliver a result.
+/// Call this last before the executor exits, because the blocking thread panics if it finishes a call after
+/// the executor is gone.
 pub async fn finish_blocking_calls() {
     IS_STOPPING.set(true);
     // There is a single blocking thread, which runs calls in order.
@@ -97,7 +99,7 @@ pub struct UringDisk {
     unpolled: Rc<RefCell<UnpolledCache>>,
 }
 
-/// The device numbers and directories for which the polled ring is known to be disabled.
+/// The device numbers and directories for which completion polling is already disabled.
 #[derive(Default)]
 struct UnpolledCache {
     devices: BTreeSet<u64>,
@@ -330,12 +332,12 @@ impl DiskFile for UringFile {
         while written < memory.len() {
             let rest = match written {
                 0 => WriteSource::Shared(memory.clone()),
-                // After a short write.
+                // After a short write, copy the remaining bytes to a new buffer.
                 _ => WriteSource::Borrowed(&memory.as_bytes()[written..]),
             };
             let count = self.write_part(offset + written as u64, rest).await?;
-            // Round a short write down to a block so that the rest stays aligned. Zero progress would loop
-            // forever.
+            // Round a short write down to whole blocks so that the next write stays aligned. If not even one
+            // block was written, fail instead of retrying forever.
             let aligned_count = count - count % BLOCK_BYTES;
             if aligned_count == 0 {
                 return Err(disk_error("write", &self.path, libc::EIO));
@@ -436,7 +438,8 @@ async fn acquire_write_lock(handle: &Handle, path: &Path) -> Result<()> {
 }
 
 fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>) -> Error {
-    // glommio looks up the path again after an open. If that fails, it preserves only the error kind.
+    // glommio looks up the path again after an open. If that lookup fails, its error has an `ErrorKind` but
+    // no errno.
     let is_missing = matches!(
         error,
         GlommioError::EnhancedIoError { source, .. } if source.kind() == io::ErrorKind::NotFound
@@ -445,6 +448,7 @@ fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>)
     disk_error(operation, path, error.raw_os_error().unwrap_or(fallback))
 }
 
+/// Converts an errno to an engine error. ENOSPC and EDQUOT become [`Error::DiskFull`].
 pub(super) fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Error {
     match errno {
         libc::ENOSPC | libc::EDQUOT => Error::DiskFull { free_bytes: free_bytes(path).unwrap_or(0) },
@@ -464,8 +468,8 @@ pub fn sync_dir(path: &Path) -> io::Result<()> {
     std::fs::File::open(path)?.sync_all()
 }
 
-/// Creates the missing directories below `root` from the top down, syncing each entry before creating the
-/// next.
+/// Creates the missing directories between `root` and `path`, from the top down. Syncs each directory's
+/// parent before creating the next level.
 fn create_and_sync_dirs(path: &Path, root: &Path) -> io::Result<()> {
     if path == root {
         return Ok(());
@@ -479,7 +483,8 @@ fn create_and_sync_dirs(path: &Path, root: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates a root directory and its parents during startup. Syncs its entry even if it already exists.
+/// Creates a root directory and its parents during startup. Syncs the parent directory even if `path` already
+/// exists.
 pub fn create_root(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     if !path.is_dir() {
@@ -498,6 +503,7 @@ pub fn create_root(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Returns a directory's entries sorted by name, and syncs the directory. See [`Disk::list`].
 pub(super) fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
     let mut entries = Vec::new();
     let dir = match std::fs::read_dir(path) {

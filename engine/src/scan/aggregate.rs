@@ -5,9 +5,10 @@
 //! Each series is read from its cursor in time order. A block that overlaps no other block and fits in one
 //! window is aggregated from its statistics where possible, and only the columns that are still needed are
 //! decoded. Two more optimizations avoid reads:
-//! * The block with a window's minimum or maximum is read only once no later block of the series can beat it.
-//! * Without windows, `first` and `last` scan from the corresponding end. They stop as soon as every call has
-//!   a value or cannot beat the value from another series of the tag set.
+//! * For `min` and `max`, statistics give the value but not its timestamp. Only the best block of each window
+//!   is read to find the timestamp, after the series' other blocks in that window have been compared.
+//! * Without `GROUP BY time`, `first` scans from the start of the series and `last` from the end. The scan
+//!   stops as soon as every call has a value or cannot beat the value from another series of the tag set.
 
 use std::collections::HashSet;
 
@@ -28,6 +29,7 @@ pub(crate) struct PartialAggregator<'a, D: Disk> {
     pub sources: &'a Sources<D>,
     pub projection: &'a Projection,
     pub calls: &'a [PartialCall],
+    /// The `GROUP BY time` interval. If `None`, the whole time range is one window.
     pub window: Option<Window>,
     pub time: TimeRange,
     pub budget: &'a Budget,
@@ -41,7 +43,9 @@ pub(crate) struct AggregationState {
 
 /// An unread block that may contain a window's minimum or maximum.
 struct Candidate {
+    /// The window's index in the [`PartialTable`], called `slot` throughout this file.
     slot: usize,
+    /// The block's minimum or maximum, from its statistics.
     value: Value,
     unread: std::rc::Rc<UnreadBlock>,
 }
@@ -52,7 +56,8 @@ enum StatsOutcome {
     Skip,
     /// The statistics were sufficient, and the call now has a value from this series.
     Applied,
-    /// The block may contain the minimum or maximum.
+    /// The block's minimum or maximum may be the best in its window. The block must be read to find its
+    /// timestamp, unless a later block has a better value.
     Extreme(Value),
     /// The column must be read.
     Read,
@@ -135,8 +140,9 @@ impl<D: Disk> PartialAggregator<'_, D> {
         Ok(())
     }
 
-    /// Evaluates the `first` or `last` calls of a query without windows. Scans from the corresponding end of
-    /// the series until every call is resolved.
+    /// Evaluates the calls of one `kind`, `first` or `last`, for a query without `GROUP BY time`. Scans from
+    /// the start or end of the series until each call has a value or can no longer beat another series'
+    /// value.
     async fn add_first_or_last(
         &self,
         state: &mut AggregationState,
@@ -236,8 +242,11 @@ impl<D: Disk> PartialAggregator<'_, D> {
             .collect()
     }
 
-    /// Aggregates an unread block for `calls`, and sets `is_resolved[call]` for each call that got a value. A
-    /// caller that does not need these flags passes an empty slice.
+    /// Aggregates an unread block for the call indexes in `calls`. `candidates` holds, for each `min` or
+    /// `max` call, the best block so far whose read was deferred.
+    ///
+    /// Sets `is_resolved[call]` for each call that got a value. A caller that does not need these flags
+    /// passes an empty slice.
     async fn add_block(
         &self,
         state: &mut AggregationState,
@@ -317,6 +326,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         Ok(())
     }
 
+    /// Reads a deferred `min` or `max` block, unless the window already has a better value.
     async fn read_candidate(
         &self,
         state: &mut AggregationState,
@@ -365,8 +375,8 @@ impl<D: Disk> PartialAggregator<'_, D> {
         Ok(has_value)
     }
 
-    /// Aggregates rows of one window in which every field has a single column. Returns which calls had a
-    /// value.
+    /// Aggregates rows that lie in one window and have a single type per field. Returns, for each of `calls`,
+    /// whether the rows had a value.
     async fn aggregate_calls(
         &self,
         state: &mut AggregationState,

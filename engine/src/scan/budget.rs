@@ -8,9 +8,12 @@ use crate::pool::Reservation;
 /// Tracks a scan's memory against its own limit and, if it has a reservation, against the core's query pool.
 /// Dropping the budget releases everything.
 pub(crate) struct Budget {
+    /// Bytes currently reserved.
     used: Cell<u64>,
     peak: Cell<u64>,
+    /// The scan's limit in bytes.
     max: u64,
+    /// The scan's share of the memory pool that all queries on this core use.
     reservation: Option<RefCell<Reservation>>,
 }
 
@@ -65,6 +68,7 @@ impl Budget {
         self.peak.get()
     }
 
+    /// Returns the bytes left under the scan's own limit. The core's pool may have less available.
     pub(crate) fn free(&self) -> u64 {
         self.max - self.used.get()
     }

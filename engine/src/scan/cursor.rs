@@ -1,16 +1,18 @@
 //! Reads selected columns of one series in time order. Newer files and the cache override older files, and
 //! deleted rows are removed.
 //!
-//! Each occurrence of the series in a source (a file or a shard's cache) is a cursor input: a sequence of
+//! Each source (a TSM file or a shard's cache) that contains the series provides one *input*: a sequence of
 //! non-overlapping blocks in time order. [`Cursor::next`] picks the input with the earliest next row:
 //! 1. If its block ends before every other input begins and no tombstone overlaps it, the block is returned
 //!    unread. The caller can use its statistics, read only some columns, or skip it.
 //! 2. Otherwise the overlapping inputs are read and merged, up to the time at which the first of their blocks
 //!    ends.
 //!
-//! An input's blocks are listed from the file's index only when the cursor reaches the file's time range.
-//! Inputs are ordered from oldest to newest. For equal timestamps the newer input's field wins or, if rows
-//! have versions (the write's hybrid logical clock timestamp and node ID), the higher version wins.
+//! To *list* an input's blocks is to fetch their time ranges from the file's index without reading their
+//! data. This happens only when the cursor reaches the file's time range.
+//!
+//! Inputs are ordered from oldest to newest. For equal timestamps, the newer input's field wins. If rows have
+//! versions (the write's hybrid logical clock timestamp and node ID), the higher version wins instead.
 //!
 //! A descending cursor returns items in reverse order, but the rows within an item are always ascending.
 
@@ -33,6 +35,7 @@ pub(crate) enum CursorItem {
 
 /// A block that has not been read yet. See [`CursorItem::Unread`].
 pub(crate) struct UnreadBlock {
+    /// Identifies the input that the block came from, for [`Cursor::put_back`].
     pub occurrence: Occurrence,
     pub block: Block,
     /// True if all of the block's rows are within the cursor's time range.
@@ -42,6 +45,7 @@ pub(crate) struct UnreadBlock {
 /// Iterates over one series of a scan. Holds at most one decoded block per input.
 pub(crate) struct Cursor {
     inputs: Vec<CursorInput>,
+    /// The time range left to read. [`Cursor::advance_past`] narrows it.
     time: TimeRange,
     descending: bool,
     /// A hint for how many rows the caller will need.
@@ -53,12 +57,15 @@ pub(crate) struct Cursor {
 
 struct CursorInput {
     location: SeriesLocation,
-    /// Contains all remaining rows. Narrows as blocks are listed.
+    /// A time range that contains all remaining rows of this input. It is used instead of the blocks' ranges
+    /// until they are listed.
     span: TimeRange,
+    /// The listed blocks that have not been read, in scan order. `None` if `span` has not been listed yet.
     blocks: Option<VecDeque<Block>>,
     /// The time range of the blocks that the last listing omitted. They are listed once `blocks` is
     /// exhausted.
     unlisted: Option<TimeRange>,
+    /// Whether blocks have been listed at least once. Only the first listing is limited by `rows_hint`.
     was_listed: bool,
     /// The unconsumed rows of the most recently read block.
     head: Option<Rows>,
@@ -89,8 +96,8 @@ impl CursorInput {
 }
 
 impl Cursor {
-    /// Creates a cursor, skipping occurrences outside `time`. `rows_hint` is the number of rows after which
-    /// the caller may stop.
+    /// Creates a cursor over the series' locations, skipping sources that do not overlap `time`. `rows_hint`
+    /// is the number of rows after which the caller may stop.
     pub(crate) fn new<D: Disk>(
         sources: &Sources<D>,
         occurrences: impl IntoIterator<Item = SeriesLocation>,
@@ -207,8 +214,8 @@ impl Cursor {
         Ok(rows)
     }
 
-    /// Returns a partly consumed block from [`next`](Self::next) to the cursor. Iteration continues with the
-    /// rows after `resume` in the cursor's direction.
+    /// Puts a partly consumed block from [`next`](Self::next) back into the cursor. Iteration continues with
+    /// the rows after the timestamp `resume` in the cursor's direction.
     pub(crate) fn put_back(&mut self, unread: UnreadBlock, resume: i64) {
         self.advance_past(resume);
         let input = self.inputs.iter_mut().find(|input| input.location.occurrence == unread.occurrence);
@@ -217,8 +224,8 @@ impl Cursor {
         }
     }
 
-    /// Returns the index of the input whose next row may come first, and that input's
-    /// [`CursorInput::extent`].
+    /// Returns the index of the input whose next row may come first, and the start and end of that input's
+    /// [`CursorInput::extent`]. Also discards blocks that are no longer in the time range.
     fn next_input(&mut self) -> Option<(usize, i64, i64)> {
         let (time, descending) = (self.time, self.descending);
         for input in &mut self.inputs {
@@ -272,6 +279,8 @@ impl Cursor {
         Ok(())
     }
 
+    /// Takes the next block of input `at`, which no other input overlaps. The block stays unread unless a
+    /// tombstone overlaps it or it is already decoded. Returns `None` if none of its rows remain.
     async fn take_non_overlapping<D: Disk>(
         &mut self,
         at: usize,
@@ -363,8 +372,9 @@ impl Cursor {
         Ok(())
     }
 
-    /// Takes rows from the heads of these inputs, up to the time at which the first head ends, and splits
-    /// them into batches that are small enough to merge. All inputs must overlap the one that starts first.
+    /// Takes the decoded rows (`head`) of these inputs, up to the *horizon*: the earliest time at which one
+    /// of the heads ends. Splits the rows into batches that are small enough to merge, and returns the
+    /// batches in reverse scan order. All inputs must overlap the input that starts first.
     fn take_up_to_horizon(&mut self, inputs: &[usize]) -> Vec<Vec<Rows>> {
         let descending = self.descending;
         let horizon = inputs

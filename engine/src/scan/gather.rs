@@ -27,6 +27,7 @@ pub fn gather(chunks: &[&[Column]], order: &[RowRef]) -> Vec<Column> {
         .collect()
 }
 
+/// Gathers one column. `chunks` holds that column of each chunk, and `template` gives the result's type.
 fn gather_column(chunks: &[&Column], template: &Column, order: &[RowRef]) -> Column {
     macro_rules! gather {
         ($kind:ident) => {{

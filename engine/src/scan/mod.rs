@@ -1,12 +1,13 @@
 //! The read path within one core.
 //!
 //! [`Scan::start`] takes a [`ScanRequest`] and the [`ShardView`]s to read, which stay consistent for the life
-//! of the scan. [`Scan::next`] returns one chunk at a time. Dropping the scan cancels it and releases its
-//! memory.
+//! of the scan. [`Scan::next`] returns one chunk (a batch of rows or aggregates) at a time. Dropping the scan
+//! cancels it and releases its memory.
 //!
 //! 1. [`source`] numbers the shards' files and caches, and finds the series that match the tag filter, in key
 //!    order.
-//! 2. [`tag_sets`] groups the series by the `GROUP BY` tags, and sorts the tag sets in scan order.
+//! 2. [`tag_sets`] groups the series into *tag sets*, one per combination of `GROUP BY` tag values, and sorts
+//!    the tag sets in scan order.
 //! 3. [`cursor`] merges all sources of one series in time order, reading blocks as late as possible.
 //! 4. [`projection`] and [`filter`] apply the row filter and produce the requested columns and types.
 //! 5. For row output, [`rows`] merges the series of a tag set by time, or keeps only the first rows. For
@@ -54,7 +55,8 @@ use tag_sets::{BlockIndexRetention, TagSetSeries, TagSets};
 pub use partial::merge_partials;
 pub use schema_query::query_schema;
 
-/// Approximate setup cost in nanoseconds per column or call. A request can have thousands of them.
+/// Approximate setup cost in nanoseconds per column or aggregate function. A request can have thousands of
+/// them.
 const COLUMN_NS: u64 = 200;
 
 /// A running scan on one core. See the module documentation.
@@ -68,7 +70,10 @@ pub struct Scan<D: Disk> {
     tag_set_bytes: u64,
     /// The reader for the tag set whose rows are being returned.
     reader: Option<OrderedReader>,
+    /// Finished chunks that [`Scan::next`] has not returned yet.
     ready_chunks: VecDeque<ScanChunk>,
+    /// The number of series streamed so far, checked against `series_max`. Counted only without `GROUP BY`
+    /// tags; otherwise [`TagSets`] enforces the limit.
     series_count: u64,
 }
 
@@ -205,7 +210,7 @@ impl<D: Disk> Scan<D> {
         }
     }
 
-    /// Starts a merge of all series of a tag set.
+    /// Starts a merge of all series of a tag set. See [`ScanOutput::Rows`] for `limit` and `lookahead`.
     async fn merge(
         &mut self,
         mut tag_set_series: TagSetSeries<D>,
@@ -230,6 +235,8 @@ impl<D: Disk> Scan<D> {
         SeriesMerger::new(&self.read_context(), matched_series, limit, lookahead).await
     }
 
+    /// Adds the first `limit` rows of a tag set to `ready_chunks`. If they do not fit in the budget, sets
+    /// `reader` to a multi-pass reader instead.
     async fn read_top_rows(
         &mut self,
         group: ScanGroup,
@@ -259,6 +266,7 @@ impl<D: Disk> Scan<D> {
         OrderedReader::new(group, merge, filter, self.request.series_max, limit)
     }
 
+    /// Computes the partial aggregates of a tag set and adds them to `ready_chunks`.
     async fn aggregate(&mut self, group: ScanGroup, mut tag_set_series: TagSetSeries<D>) -> Result<()> {
         let ScanOutput::Partials { window, calls } = self.request.output.clone() else { return Ok(()) };
         let descending = self.request.descending;

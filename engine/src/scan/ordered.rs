@@ -11,11 +11,15 @@ use crate::model::TagFilter;
 
 /// Reads the rows of one tag set in time order.
 pub(crate) struct OrderedReader {
+    /// The tag set's `GROUP BY` tag values.
     group: ScanGroup,
-    /// The filter that selects the tag set's series, and the maximum number of series (0 means no limit).
+    /// Selects the tag set's series in each pass of a multi-pass read.
     filter: Option<TagFilter>,
+    /// The maximum number of series, or 0 for no limit.
     series_max: u64,
+    /// The number of rows that the limit still allows.
     rows_left: u64,
+    /// The position of the last row returned, from which a multi-pass read resumes.
     last_position: Option<Position>,
     strategy: Strategy,
 }
@@ -40,8 +44,9 @@ impl OrderedReader {
         Self { group, filter, series_max, rows_left, last_position: None, strategy }
     }
 
-    /// Returns whether the reader can switch to multiple passes when memory runs out. Multi-pass reading does
-    /// not support lookahead order.
+    /// Returns whether the reader can switch to multiple passes when memory runs out. It cannot if the
+    /// request set `lookahead` (see [`super::request::ScanOutput::Rows`]), because multi-pass reading returns
+    /// rows only in time order.
     pub(crate) fn can_fall_back(&self) -> bool {
         matches!(&self.strategy, Strategy::Merge(merge) if !merge.is_lookahead())
     }

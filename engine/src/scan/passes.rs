@@ -1,10 +1,10 @@
 //! Returns the rows of a tag set in time order when its series do not all fit in memory. A *tag set* is the
 //! group of series that have the same values for the `GROUP BY` tags.
 //!
-//! The reader makes repeated passes over the series. Each pass retains the rows that follow those already
-//! returned, up to half of the scan's free memory budget. Later rows are skipped, usually without being read,
-//! and are found again by a later pass. Memory use therefore depends only on the budget, and the number of
-//! passes on the ratio of data size to budget.
+//! The reader makes repeated passes over the series. Each pass keeps the earliest rows that have not been
+//! returned yet, using up to half of the scan's free memory budget. Later rows are skipped, usually without
+//! being read, and are found again by a later pass. Memory use therefore depends only on the budget. The
+//! number of passes grows with the ratio of data size to budget.
 
 use std::collections::BinaryHeap;
 use std::rc::Rc;
@@ -24,8 +24,8 @@ const STEP_ROWS: usize = 1024;
 const SORT_ROW_NS: u64 = 100;
 /// Approximate cost in nanoseconds of visiting a series without reading it.
 const VISIT_SERIES_NS: u64 = 1_000;
-/// Memory overhead per retained row. Its entry counts twice, because entries are copied while a pass is
-/// sorted.
+/// Memory overhead per retained row. Its [`RowEntry`] counts twice, because sorting copies the entries from a
+/// heap to a vector.
 const ROW_ENTRY_BYTES: u64 = 2 * size_of::<RowEntry>() as u64;
 /// Memory overhead per series key and per chunk.
 const KEY_BYTES: u64 = 64;
@@ -45,9 +45,11 @@ pub(crate) struct Position {
 /// series.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RowEntry {
+    /// The directed time; see [`Position`].
     time: i64,
     /// The index of the series within the pass.
     series: u32,
+    /// The row's location: an index into [`Pass::chunks`], and the row index within that chunk.
     chunk: u32,
     row: u32,
 }
@@ -66,7 +68,9 @@ pub(crate) struct MultiPassReader {
 /// The rows collected so far by one pass.
 #[derive(Default)]
 struct Pass {
+    /// A max-heap of the retained rows, so that the last row in output order is dropped first.
     entries: BinaryHeap<RowEntry>,
+    /// The batches of column data that `entries` refer to.
     chunks: Vec<Rc<OutputRows>>,
     /// The size of the chunks and keys, including rows that are no longer retained.
     bytes: u64,
@@ -205,8 +209,8 @@ impl MultiPassReader {
 }
 
 impl Pass {
-    /// Returns whether a row must be left for a later pass because it follows the last row of a truncated
-    /// pass.
+    /// Returns whether a row must be left for a later pass. This is the case if the pass has already dropped
+    /// rows for lack of memory, and this row sorts after the last retained row. `time` is a directed time.
     fn is_past_cutoff(&self, time: i64, series: u32) -> bool {
         self.is_truncated && self.entries.peek().is_none_or(|last| (time, series) > (last.time, last.series))
     }
@@ -283,6 +287,7 @@ impl Pass {
         }
     }
 
+    /// Drops the later half of the retained rows and frees their memory.
     async fn halve<D: Disk>(&mut self, sources: &Sources<D>) {
         let retained_count = self.entries.len().div_ceil(2).min(self.entries.len() - 1).max(1);
         while self.entries.len() > retained_count {

@@ -12,18 +12,20 @@ use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, Ta
 pub(crate) struct Projection {
     /// The distinct names of the stored fields to decode.
     pub fields: Vec<Vec<u8>>,
+    /// Maps a field name to its index in `fields`.
     positions: HashMap<Vec<u8>, usize>,
     pub outputs: Vec<Output>,
-    /// The tags among the outputs.
+    /// The names of the tag outputs, each with its index in `outputs`.
     tags: TagNames,
-    /// For each output, true if no later output uses the same field.
+    /// For each output, true if no later output uses the same field, so that the decoded column can be moved
+    /// instead of cloned.
     is_last_use: Vec<bool>,
     filter: Option<Program>,
     /// For each field of the filter, its index in `fields`.
     filter_fields: Vec<usize>,
 }
 
-/// One output column.
+/// One output column. `field_index` indexes [`Projection::fields`]; see [`convert_column`] for `cast`.
 pub(crate) enum Output {
     Field { field_index: usize, as_type: FieldType, cast: bool },
     Tag { name: Vec<u8> },
@@ -170,9 +172,9 @@ impl Projection {
 
     /// Builds the single row of a series at `time`, without applying the row filter.
     ///
-    /// `value` returns a stored field's value at that time: `None` if it is unknown, and `Some(None)` if the
-    /// field has no value. Returns `None` if any value is unknown or the row has none of the requested
-    /// fields.
+    /// `value` looks up a stored field by name. It returns `None` if the value at `time` is unknown, and
+    /// `Some(None)` if the field has no value there. This method returns `None` if any value is unknown or
+    /// the row has none of the requested fields.
     pub(crate) fn project_single_row(
         &self,
         series: &SeriesProjection,
@@ -292,7 +294,8 @@ fn tag_column(value: Option<&[u8]>, rows: usize) -> Column {
     Column { data, present: None }
 }
 
-/// Converts a column to `as_type`. Returns `None` if the conversion is not allowed.
+/// Converts a column to `as_type`. Integers always convert to floats; other numeric conversions require
+/// `cast`. Returns `None` if the conversion is not allowed.
 pub(crate) fn convert_column(column: Column, as_type: FieldType, cast: bool) -> Option<Column> {
     if column.field_type() == as_type {
         return Some(column);

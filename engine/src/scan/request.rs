@@ -51,16 +51,18 @@ pub enum ScanOutput {
     /// in both scan directions. At most `limit` rows are needed per tag set (0 means all). Tags appear as row
     /// values only through `Tag` columns.
     ///
-    /// With `lookahead`, rows are sent ahead of time order: the first row of every series comes first, and
-    /// each later row is sorted by the timestamp of the previous row of its series. The coordinator therefore
-    /// always knows the next row of each series. With a limit, the output also includes the row that follows
-    /// each of the first `limit` rows in its series.
+    /// `lookahead` changes the order so that the coordinator always knows the next row of each series. The
+    /// first row of every series comes first, and each later row is sorted by the timestamp of the previous
+    /// row of its series. For example, if series a has rows at times 1 and 9, and series b at 2 and 3, the
+    /// order is a1, b2, a9, b3. With a limit, the output also includes, for each of the first `limit` rows in
+    /// time order, the next row of the same series.
     Rows { limit: u64, lookahead: bool },
-    /// Partial aggregates per window. If `window` is `None`, the whole time range is one window.
+    /// Partial aggregates per `GROUP BY time` window. If `window` is `None`, the whole time range is one
+    /// window.
     Partials { window: Option<Window>, calls: Vec<PartialCall> },
 }
 
-/// A partial aggregate of one field column.
+/// One aggregate function applied to one field column, such as `sum(value)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PartialCall {
     /// An index into [`ScanRequest::columns`].
@@ -68,7 +70,8 @@ pub struct PartialCall {
     pub kind: PartialKind,
 }
 
-/// Aggregates that can be computed in parts and merged. The coordinator computes all others from rows.
+/// Aggregates that each core can compute over its own data for the coordinator to merge. The coordinator
+/// computes all other aggregates from raw rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PartialKind {
     Count,
@@ -77,7 +80,7 @@ pub enum PartialKind {
     /// The minimum value, with the earliest timestamp at which it occurs.
     Min,
     Max,
-    /// The earliest value, with its timestamp. The larger value wins a tie.
+    /// The earliest value, with its timestamp. Among values with equal timestamps, the largest wins.
     First,
     Last,
 }
@@ -85,7 +88,8 @@ pub enum PartialKind {
 /// Identifies one tag set in a scan's result.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ScanGroup {
-    /// The value of each dimension, in request order. Empty if the series does not have the tag.
+    /// The value of each `GROUP BY` tag, in request order. A value is empty if the series do not have that
+    /// tag.
     pub values: Vec<Vec<u8>>,
 }
 
@@ -111,7 +115,7 @@ pub enum ScanChunk {
         /// The start times of the non-empty windows, in scan order. Without windows, this is the start of the
         /// time range.
         windows: Vec<i64>,
-        /// One per call.
+        /// One column per requested [`PartialCall`].
         partials: Vec<PartialColumn>,
     },
 }
@@ -146,8 +150,9 @@ pub struct PartialColumn {
     pub values: Column,
     /// The timestamps of the selected values for `Min`, `Max`, `First` and `Last`. Empty otherwise.
     pub times: Vec<i64>,
-    /// For `First` and `Last`, whether several series had a value at the selected timestamp. Exact for a
-    /// single window; with several windows, it means that some of them may have a tie.
+    /// For `First` and `Last`, whether several series had a value at the selected timestamp. The flag is
+    /// exact for a single window. With several windows, true means only that this may have happened in at
+    /// least one of them.
     pub tied: bool,
 }
 
@@ -240,6 +245,7 @@ pub struct SchemaQuery {
     pub kind: SchemaQueryKind,
     /// The maximum number of items, applied before merging with other cores. 0 means no limit.
     pub limit: u64,
+    /// The query's memory limit on this core.
     pub budget_bytes: u64,
 }
 
@@ -251,8 +257,9 @@ pub enum SchemaQueryKind {
     Schema,
     /// Series keys.
     Series,
-    /// The keys of the first `limit` series in `order`, with one key for each distinct sort key. If `rows` is
-    /// set, series whose tags make that row filter false are skipped.
+    /// The keys of the first `limit` series in `order`. Series that are equal in that order, such as those of
+    /// one tag set, count once and return one key. If `rows` is set, a series is skipped if its tags alone
+    /// make that row filter false.
     TopSeries { order: SeriesOrder, rows: Option<Expr> },
     /// The distinct values of these tag keys. The limit applies to each measurement separately.
     TagValues { keys: Vec<Vec<u8>> },
@@ -291,6 +298,7 @@ pub struct MeasurementSchema {
     pub tag_keys: Vec<Vec<u8>>,
 }
 
+/// The amount of data that a scan would read, as reported by `EXPLAIN`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ScanCost {
     pub shards: u64,

@@ -12,7 +12,8 @@
 //!
 //! Rows with equal timestamps are returned in ascending series key order, in both scan directions. A
 //! *directed time* is a timestamp, bitwise inverted in a descending scan, so that it always ascends in scan
-//! order.
+//! order. In *lookahead mode*, each row is sorted by the timestamp of the previous row of its series instead
+//! of its own; see [`super::request::ScanOutput::Rows`].
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -35,12 +36,13 @@ use crate::model::{Column, Rows, TimeRange};
 pub(crate) const CHUNK_ROWS: usize = 1024;
 /// The largest limit that [`TopRows`] handles.
 pub(crate) const TOP_ROWS_MAX: u64 = 4096;
-/// Minimum number of rows that a merge buffers per series when memory is short, so that a block is read at
-/// most 64 times.
+/// Minimum number of rows that a merge buffers per series when memory is short. Each refill reads the block
+/// again, so a block of 1,024 rows is read at most 64 times.
 const BUFFERED_ROWS_MIN: u64 = 16;
 /// Approximate cost in nanoseconds of each output value.
 const VALUE_NS: u64 = 8;
-/// Approximate fixed cost in nanoseconds of each cursor item, and of each of its columns.
+/// Approximate fixed cost in nanoseconds of each block or batch that a cursor returns, and of each of its
+/// columns.
 const ITEM_NS: u64 = 500;
 const COLUMN_NS: u64 = 40;
 
@@ -101,6 +103,7 @@ impl SeriesReader {
         Some(Self { key: Rc::new(series.key), cursor, projection, buffered_rows: None })
     }
 
+    /// Returns a lower bound on the directed time of the next row, or `None` at the end of the series.
     pub(super) async fn bound<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> Result<Option<i64>> {
         let next_buffered_time =
             self.buffered_rows.as_ref().and_then(|next_buffered_time| match context.descending {
@@ -165,7 +168,8 @@ impl SeriesReader {
                 let (first, rest) = context.split_first_rows(stored, batch_rows_max);
                 stored = first;
                 if unread.is_some() && rows_max < batch_rows_max {
-                    // Too many series are open to buffer the rest, so read the block again later.
+                    // A small `rows_max` means that memory is short, so discard the remaining rows and read
+                    // the block again later.
                     is_truncated = true;
                 } else {
                     if let (Some(unread), true) = (unread.take(), is_truncated) {
@@ -266,6 +270,7 @@ pub(super) struct ChunkKeys {
 }
 
 impl ChunkKeys {
+    /// Returns the series' index in `keys`, adding `key` if the series is new to this chunk.
     pub(super) fn position(&mut self, series: u32, key: &[u8]) -> u32 {
         *self.positions.entry(series).or_insert_with(|| {
             self.keys.push(key.to_vec());
@@ -282,6 +287,7 @@ pub(crate) struct TopRows {
     chunks: Vec<Rc<OutputRows>>,
     /// The keys of the series that have retained rows, sorted by series index.
     keys: Vec<(u32, Rc<Vec<u8>>)>,
+    /// The index that the next added series gets.
     next_series: u32,
     reserved_bytes: u64,
 }
@@ -302,12 +308,14 @@ impl TopRows {
         }
     }
 
-    /// Returns the directed time at or after which rows of later series cannot be in the result.
+    /// Returns the directed time of the last retained row, once `limit` rows are retained. A series added
+    /// later cannot contribute rows at or after this time.
     fn cutoff(&self) -> Option<i64> {
         if self.entries.len() < self.limit { None } else { self.entries.last().map(|row| row.0) }
     }
 
-    /// Adds the qualifying rows of a series. Series must be added in key order.
+    /// Adds the rows of a series that are among the first `limit` rows so far. Series must be added in key
+    /// order.
     pub(crate) async fn add_series<D: Disk>(
         &mut self,
         context: &ReadContext<'_, D>,
@@ -354,7 +362,8 @@ impl TopRows {
         self.entries.extend(
             times.map(|(row, time)| (directed_time(*time, context.descending), series, chunk, row as u32)),
         );
-        // Both runs are already sorted, so the stable sort only has to merge them.
+        // The old entries and the new entries are each sorted already, so the stable sort only has to merge
+        // them.
         self.entries.sort();
         self.entries.truncate(self.limit);
         self.chunks.push(Rc::new(rows));
@@ -365,6 +374,7 @@ impl TopRows {
         context.budget.resize(&mut self.reserved_bytes, rows + 32 * self.entries.len() as u64)
     }
 
+    /// Copies the retained rows into a single chunk, and frees the rows and keys that are no longer needed.
     fn compact(&mut self) {
         let order: Vec<(u32, u32)> = self.entries.iter().map(|row| (row.2, row.3)).collect();
         self.chunks = vec![Rc::new(gather_rows(&self.chunks, &order))];
@@ -434,8 +444,10 @@ pub(crate) struct SeriesMerger {
     lookahead: bool,
     /// The number of rows still needed. In lookahead mode, the first row of each series does not count.
     rows_left: u64,
-    /// In lookahead mode, the last heap time to output. Set when the limit is reached.
+    /// In lookahead mode, set when the limit is reached. The merge ends at the first `heap` entry with a
+    /// later time.
     cutoff: Option<i64>,
+    /// The number of rows to buffer per series, or `None` until [`Self::rows_max`] has computed it.
     rows_max: Option<usize>,
 }
 
@@ -470,7 +482,7 @@ impl SeriesMerger {
         };
         // In lookahead mode, the first row of a series does not count toward the limit.
         let rows_hint = match (merge.rows_max, limit) {
-            (Some(reader), _) => reader,
+            (Some(rows_max), _) => rows_max,
             (None, 0) => usize::MAX,
             (None, limit) => usize::try_from(limit).map_or(usize::MAX, |limit| limit.saturating_add(1)),
         };
@@ -616,7 +628,8 @@ impl SeriesMerger {
         Ok(Some(time))
     }
 
-    /// Returns how many rows to buffer per series so that all buffers fit in half of the free budget.
+    /// Returns how many rows to buffer per series so that all buffers fit in half of the free budget. The
+    /// value is computed on the first call and then reused.
     fn rows_max<D: Disk>(&mut self, context: &ReadContext<'_, D>) -> usize {
         let series = self.series.len().max(1) as u64;
         let row_bytes = 8 + 9 * context.projection.outputs.len() as u64;
@@ -641,8 +654,9 @@ impl SeriesMerger {
     }
 }
 
-/// Returns the end of the run of rows from `start` that precede `next`, the next row of any other series. The
-/// run has at least one row. For `lookahead`, see [`super::request::ScanOutput::Rows`].
+/// Returns the end index of the consecutive rows from `start` that can be output before switching to another
+/// series. `next` is the (directed time, series index) of the earliest row of any other series. The range has
+/// at least one row and at most `rows_max`.
 fn end_of_run(
     times: &[i64],
     start: usize,
@@ -663,7 +677,7 @@ fn end_of_run(
     if comes_first(limit - 1) {
         return limit;
     }
-    // Series usually alternate row by row, so gallop from the start.
+    // Series usually alternate row by row, so use an exponential search from the start.
     let mut step = 1;
     while start + step < limit && comes_first(start + step) {
         step *= 2;

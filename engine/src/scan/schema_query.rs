@@ -109,7 +109,8 @@ struct SchemaQueryExecutor<'a, D: Disk> {
     shards: Vec<ShardSources<D>>,
     request: &'a SchemaQuery,
     budget: Budget,
-    /// The yield budget across measurements. Each measurement's sources have their own.
+    /// Decides when to yield the core during work that spans measurements. Each measurement's [`Sources`] has
+    /// a separate yield budget.
     yield_budget: YieldBudget,
 }
 
@@ -180,7 +181,8 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
                 continue;
             }
             let mut fields: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
-            // Fields of files with tombstones, which may have no values left.
+            // Fields listed by files that have tombstones. All values of such a field may be deleted, so it
+            // is reported only if a remaining value is found.
             let mut fields_with_tombstones: BTreeSet<(Vec<u8>, FieldType)> = BTreeSet::new();
             let mut tag_keys: BTreeSet<Vec<u8>> = BTreeSet::new();
             for shard in &self.shards {
@@ -256,7 +258,7 @@ impl<D: Disk> SchemaQueryExecutor<'_, D> {
             })
             .await?;
         }
-        // Keys of two measurements may interleave: `m`, `m!,a=1`, `m,a=1`.
+        // Sort again, because the keys of two measurements may interleave: `m` < `m!,a=1` < `m,a=1`.
         let mut keys = sorted(keys, &self.yield_budget).await;
         if keys.len() > self.limit() {
             drop_gradually(keys.split_off(self.limit()), &self.yield_budget).await;

@@ -1,4 +1,5 @@
-//! Uses a file's tag postings to find the series that match a tag filter.
+//! Uses a TSM file's tag postings (its inverted index) to find the series that match a tag filter. A series
+//! is identified by its *position*: its index in the file's sorted list of series keys.
 //!
 //! A missing tag is treated as the empty string, so a condition that matches the empty string also matches
 //! series without the tag.
@@ -15,8 +16,8 @@ use crate::postings::{Positions, intersect, subtract, union};
 use crate::task::YieldBudget;
 use crate::tsm::TsmReader;
 
-/// If more than `1 / DENSE_DIVISOR` of the series match, the filter is applied to each key instead, because
-/// scanning all keys is cheaper than looking up most of them.
+/// If more than `1 / DENSE_DIVISOR` of the series match, the postings result is discarded and the caller
+/// tests every key, because one sequential scan of the keys is cheaper than that many lookups.
 const DENSE_DIVISOR: usize = 8;
 
 /// Returns the positions of the matching series in ascending order. Returns `None` if there is no filter or
@@ -139,7 +140,8 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
 
     async fn positions_matching(&self, name: &[u8], filter: &TagFilter) -> Result<Positions> {
         let matcher = TagMatcher::new(filter)?;
-        // Charge for compiling the pattern here, because the tag may have no values to charge for.
+        // Charge the yield budget for compiling the pattern. The per-value charges do not cover it if the tag
+        // has no values.
         matcher.cost().charge(self.yield_budget, COMPILE_NS).await;
         let is_match = |value: &[u8]| matcher.matches_value(name, value).unwrap_or(false);
         let matching = self.positions_where(name, matcher.cost(), is_match).await?;
@@ -149,7 +151,8 @@ impl<D: Disk> PostingsEvaluator<'_, D> {
         Ok(union(&matching, &self.without_tag(name).await?))
     }
 
-    /// Returns the series whose value of the tag satisfies `predicate`. `cost` is the cost of one call to it.
+    /// Returns the series whose value of the tag satisfies `predicate`. `cost` is the CPU cost of one
+    /// `predicate` call, which is charged to the yield budget.
     async fn positions_where(
         &self,
         name: &[u8],

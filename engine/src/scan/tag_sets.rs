@@ -19,18 +19,22 @@ use crate::model::{TagFilter, TagNames};
 /// Series lists may use `1 / BUDGET_DIVISOR` of the free budget.
 const BUDGET_DIVISOR: u64 = 2;
 
-/// The block indexes of the listed series may use `1 / BLOCKS_DIVISOR` of the free budget. Index pages are 16
-/// KiB each.
+/// The block indexes of the collected series may use `1 / BLOCKS_DIVISOR` of the free budget. Index pages are
+/// 16 KiB each.
 const BLOCKS_DIVISOR: u64 = 8;
 
 /// Iterates over the tag sets of one scan. See the module documentation.
 pub(crate) enum TagSets<D: Disk> {
+    /// The series have not been looked up yet.
     Unresolved,
-    /// A single tag set, whose series are streamed.
+    /// A query without `GROUP BY` tags has a single tag set, whose series are streamed. `None` once it has
+    /// been returned, or if the time range is empty.
     One(Option<SeriesStream<D>>),
     Many {
+        /// The tag sets collected by the current pass, keyed by their `GROUP BY` tag values.
         tag_sets: BTreeMap<Vec<Vec<u8>>, SeriesList>,
-        /// The last tag set in `tag_sets`, if more tag sets follow it.
+        /// The last tag set of the current pass, after which the next pass starts. `None` if no further pass
+        /// is needed.
         resume_after: Option<Vec<Vec<u8>>>,
     },
 }
@@ -100,7 +104,8 @@ impl<D: Disk> TagSets<D> {
         }
     }
 
-    /// Collects as many of the tag sets after `after` as fit in memory.
+    /// Scans all series and collects as many tag sets as fit in memory, starting with the first one that
+    /// follows `after` in scan order.
     async fn resolve(
         sources: &Sources<D>,
         request: &ScanRequest,
@@ -134,8 +139,8 @@ impl<D: Disk> TagSets<D> {
     }
 }
 
-/// Limits the memory used for the block indexes of listed series. Indexes that do not fit are looked up again
-/// later.
+/// Limits the memory that collected series use for their block indexes (the list of a series' blocks in each
+/// file). Indexes that do not fit are dropped, and are looked up again when the series is read.
 pub(crate) struct BlockIndexRetention {
     bytes_left: u64,
 }
@@ -198,7 +203,8 @@ struct TagSetCollector {
     sets: BTreeMap<Vec<Vec<u8>>, SeriesList>,
     descending: bool,
     bytes: u64,
-    /// True if tag sets after the last one were evicted.
+    /// True if tag sets were evicted for lack of memory. They all follow the last entry of `sets` in scan
+    /// order.
     is_truncated: bool,
 }
 

@@ -17,12 +17,14 @@ const PART_BYTES: u64 = 24;
 /// key.
 type SortKey = Vec<Vec<u8>>;
 
+/// Collects the first `count_max` series in `order`.
 pub(crate) struct TopSeries<'a> {
     order: &'a SeriesOrder,
     group_by_tags: TagNames,
     /// The row filter. A series is skipped if none of its rows can pass.
     row_filter: Option<Program>,
     count_max: usize,
+    /// Maps each selected sort key to its series key.
     selected: BTreeMap<SortKey, Vec<u8>>,
     budget: &'a Budget,
 }
@@ -54,7 +56,8 @@ impl<'a> TopSeries<'a> {
         self.selected.len() >= self.count_max
     }
 
-    /// Considers a series. Series must be offered in key order.
+    /// Adds a series if it is among the first `count_max` so far, evicting the last one if necessary. Series
+    /// must be offered in key order.
     pub(crate) fn offer(&mut self, key: Vec<u8>) -> Result<()> {
         if let Some(rows) = &self.row_filter
             && matches!(rows.match_series(&|name| series_key::tag_value(&key, name)), SeriesMatch::None)
@@ -102,6 +105,7 @@ fn entry_bytes(sort_key: &SortKey, key: &[u8]) -> u64 {
 }
 
 /// Returns the sort key of a tag set: the names of its non-empty tags and then their values, joined with `|`.
+/// For example, `dc=x,host=a` gives `dc|host|x|a`.
 pub fn tag_set_sort_key<N: AsRef<[u8]>>(names: &[N], values: &[Vec<u8>]) -> Vec<u8> {
     let present = || names.iter().zip(values).filter(|(_, value)| !value.is_empty());
     let names: Vec<&[u8]> = present().map(|(name, _)| name.as_ref()).collect();

@@ -1,14 +1,14 @@
 //! Splits sorted timestamps into `GROUP BY time` windows.
 //!
-//! Timestamps ascend, so the rows of a window form one run, whose end is found by galloping search. No
-//! division is needed when a window directly follows the previous one. Window starts below `i64::MIN` are
-//! clamped to it, and the arithmetic never overflows.
+//! Timestamps ascend, so the rows of a window are consecutive (a *run*), and an exponential search finds the
+//! run's end. No division is needed when a window directly follows the previous one. Window starts below
+//! `i64::MIN` are clamped to it, and the arithmetic never overflows.
 
 use std::ops::Range;
 
 use crate::model::Window;
 
-/// The rows of one window within a chunk.
+/// The consecutive rows that fall in one window.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Run {
     /// The window's start time. Without windows, this is the `range_start` passed to [`runs`].
@@ -27,6 +27,7 @@ pub(crate) struct Runs<'a> {
     window: Option<Window>,
     range_start: i64,
     times: &'a [i64],
+    /// The index of the first row of the next run.
     at: usize,
     /// The end of the previous window, which is the start of the following one. The next run starts there
     /// unless the following window has no rows.

@@ -4,12 +4,14 @@
 //! 1. Unsynced data is held in a volatile cache. A power failure ([`SimDisk::crash`]) preserves any subset of
 //!    its 4 KiB blocks, may tear a block at 512-byte boundaries, and leaves any file length between the
 //!    durable and the current one.
-//! 2. Each directory retains a random prefix of its changes since the last `sync_dir`. Renames are atomic.
+//! 2. After a power failure, each directory keeps the first n of its changes since the last `sync_dir`, for a
+//!    random n. Renames are atomic.
 //! 3. As on Linux, unsynced data is still readable after a failed sync but never becomes durable.
 //! 4. A write that has not returned may be applied completely, partially or not at all.
 //!
 //! Tests can inject bit flips, truncation, a full disk, EIO on the n-th write, sync or read, delays and
-//! pauses. They can also stop the disk at the n-th change, to simulate a power failure at every step.
+//! pauses. They can also stop the disk at its n-th *change* (a write, sync, creation, rename, removal or
+//! truncation), to simulate a power failure at every possible point.
 
 mod state;
 #[cfg(test)]
@@ -31,7 +33,7 @@ pub struct SimOptions {
     pub seed: u64,
     /// An operation completes after a random number of polls up to this limit. 0 means immediately.
     pub delay_polls_max: u32,
-    /// `None` means unlimited.
+    /// The disk size. `None` means unlimited.
     pub capacity_bytes: Option<u64>,
 }
 
@@ -133,7 +135,8 @@ impl SimDisk {
         self.state.borrow_mut().stop_at_change = Some((change, mode));
     }
 
-    /// Waits until the disk has stopped. Race this against work on a disk that hangs.
+    /// Waits until the disk has stopped. With [`StopMode::Hangs`] the code under test never returns, so race
+    /// it against this future.
     pub async fn stopped(&self) {
         self.wait_while(|state| state.stopped.is_none()).await;
     }
@@ -212,13 +215,13 @@ impl SimDisk {
         next
     }
 
-    /// Returns whether an injected fault has occurred.
+    /// Returns whether a read, write or sync has returned an injected EIO.
     pub fn has_failed(&self) -> bool {
         self.state.borrow().has_failed
     }
 
-    /// Like [`SimDisk::crash`], but `seed` selects the unsynced changes that survive. Call it repeatedly to
-    /// get several crash images of one state.
+    /// Like [`SimDisk::crash`], but `seed` selects the unsynced changes that survive. Call it with different
+    /// seeds to get several possible results of the same power failure.
     pub(crate) fn crash_with_seed(&self, seed: u64) -> SimDisk {
         let mut state = self.state.borrow_mut();
         if state.stopped.is_none() {
@@ -331,8 +334,8 @@ impl SimDisk {
         }
     }
 
-    /// Completes an operation that has taken effect: waits, then returns its result unless the disk has
-    /// stopped.
+    /// Completes an operation after its simulated latency. Returns EIO if `outcome` is `Fails`. If the disk
+    /// has stopped, or `outcome` stops it, fails or hangs according to the stop mode.
     async fn complete(&self, outcome: Outcome, operation: &'static str, path: &str) -> Result<()> {
         if outcome == Outcome::StopsDisk {
             self.state.borrow_mut().stop();

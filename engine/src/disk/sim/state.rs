@@ -19,7 +19,7 @@ pub(super) struct Inode {
     pub(super) bytes: Vec<u8>,
     /// The contents guaranteed to survive a power failure.
     pub(super) durable: Vec<u8>,
-    /// Unsynced blocks that may still become durable.
+    /// Indexes of the unsynced blocks, which may or may not survive a power failure.
     pub(super) dirty: BTreeSet<usize>,
     /// Whether the length is unsynced and may still become durable.
     pub(super) length_is_dirty: bool,
@@ -40,11 +40,13 @@ pub(super) type DirChange = Vec<(String, Option<Entry>)>;
 pub(super) struct State {
     pub(super) options: SimOptions,
     pub(super) random: Random,
+    /// The files and directories visible to readers, by path.
     pub(super) entries: BTreeMap<String, Entry>,
+    /// The files and directories as of the last `sync_dir` of their parent.
     pub(super) durable_entries: BTreeMap<String, Entry>,
     /// Namespace changes that `sync_dir` has not yet made durable, oldest first.
     pub(super) pending_dir_changes: Vec<DirChange>,
-    /// The number of writes, syncs and namespace changes so far.
+    /// The number of writes, syncs, truncations and namespace changes so far.
     pub(super) changes: u64,
     pub(super) writes: u64,
     pub(super) written_bytes: u64,
@@ -52,18 +54,24 @@ pub(super) struct State {
     pub(super) fails_removals: bool,
     pub(super) syncs: u64,
     pub(super) reads: u64,
+    /// The value of `changes` at which the disk stops, and how operations behave afterward.
     pub(super) stop_at_change: Option<(u64, StopMode)>,
+    /// Set once the disk has stopped.
     pub(super) stopped: Option<StopMode>,
+    /// The value of `writes` at which a write fails.
     pub(super) fail_write_at: Option<u64>,
+    /// The value of `syncs` at which a sync fails.
     pub(super) fail_sync_at: Option<u64>,
     /// The indexes of the reads that fail.
     pub(super) fail_reads_at: Range<u64>,
+    /// Whether an operation has returned an injected EIO.
     pub(super) has_failed: bool,
     pub(super) is_paused: bool,
+    /// Tasks that are waiting for the disk to resume or stop.
     pub(super) wakers: Vec<Waker>,
 }
 
-/// The outcome that the fault plan assigns to an operation.
+/// The result of an operation, as determined by the injected faults.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Proceeds,
@@ -73,6 +81,7 @@ pub(super) enum Outcome {
 }
 
 impl Inode {
+    /// Makes the bytes in `start..end` durable.
     pub(super) fn sync_range(&mut self, start: usize, end: usize) {
         let end = end.min(self.bytes.len());
         if end > self.durable.len() {
@@ -104,6 +113,7 @@ impl Inode {
         self.length_is_dirty = false;
     }
 
+    /// Returns one possible state of the file after a power failure. Each dirty block is lost, kept or torn.
     pub(super) fn after_crash(&self, random: &mut Random) -> Inode {
         let mut bytes = self.durable.clone();
         if self.length_is_dirty {
@@ -167,6 +177,7 @@ impl State {
         }
     }
 
+    /// Counts one change, and returns whether it proceeds or stops the disk.
     pub(super) fn count_change(&mut self) -> Outcome {
         let change = self.changes;
         self.changes += 1;
@@ -202,7 +213,8 @@ impl State {
         if self.fail_reads_at.contains(&read) { Outcome::Fails } else { Outcome::Proceeds }
     }
 
-    /// Makes durable those of the first `pending` changes that affect `dir`.
+    /// Makes the pending changes to `dir` durable. Only the first `pending` entries of `pending_dir_changes`
+    /// are considered, because later ones were made after the sync started.
     pub(super) fn sync_dir_changes(&mut self, dir: &str, pending: usize) {
         let mut still_pending = Vec::new();
         for (position, change) in std::mem::take(&mut self.pending_dir_changes).into_iter().enumerate() {
@@ -216,7 +228,7 @@ impl State {
     }
 
     pub(super) fn entries_after_crash(&self, random: &mut Random) -> BTreeMap<String, Entry> {
-        // The number of unsynced changes that survive in each directory.
+        // Count the unsynced changes in each directory, then pick at random how many of them survive.
         let mut changes_by_dir: BTreeMap<&str, u64> = BTreeMap::new();
         for change in &self.pending_dir_changes {
             let dirs: BTreeSet<&str> = change.iter().map(|(path, _)| parent_of(path)).collect();

@@ -330,7 +330,8 @@ impl BinaryCodec for ScanChunk {
     }
 }
 
-/// Encoding: values, number of timestamps (0 if there are none), timestamps, `tied` flag.
+/// Encoding: values, number of timestamps (0 if there are none), timestamps, and the [`PartialColumn::tied`]
+/// flag.
 impl BinaryCodec for PartialColumn {
     fn put(&self, out: &mut Vec<u8>) {
         self.values.put(out);
@@ -358,8 +359,8 @@ fn take_times(bytes: &mut &[u8]) -> Result<Vec<i64>, Malformed> {
 }
 
 impl ScanChunk {
-    /// Returns whether this chunk has the columns and dimensions that `request` specifies. Merging relies on
-    /// all chunks having the same column types.
+    /// Returns whether this chunk has the column types and the number of `GROUP BY` tags that `request`
+    /// specifies. Merging relies on all chunks having the same column types.
     pub fn matches_request(&self, request: &ScanRequest) -> bool {
         let group = match self {
             Self::Rows { group, .. } | Self::Partials { group, .. } => group,

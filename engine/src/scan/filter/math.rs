@@ -1,7 +1,7 @@
 //! Vectorized InfluxQL math functions.
 //!
 //! `abs`, `floor`, `ceil` and `round` preserve their argument's type; all other functions return floats. A
-//! non-numeric argument makes the result absent.
+//! non-numeric argument makes the result null ([`Operand::Absent`]).
 
 use std::borrow::Cow;
 

@@ -1,4 +1,5 @@
-//! Vectorized evaluation of row expressions, one chunk of rows at a time.
+//! Vectorized evaluation of row expressions, one batch of rows (a *chunk*) at a time. An *absent* value is a
+//! null.
 //!
 //! Evaluation has three steps:
 //! 1. [`Program::compile`] runs once per query. It compiles regular expressions and numbers the fields.
@@ -68,6 +69,7 @@ pub enum SeriesMatch {
 
 #[derive(Debug, Clone)]
 enum Node {
+    /// An index into [`Program::fields`].
     Field(usize),
     Tag(Vec<u8>),
     Time,
@@ -156,8 +158,8 @@ impl SeriesProgram {
         self.root.evaluate(times, columns, self.division).into_column(times.len())
     }
 
-    /// Returns false only if no row of a block can pass. `bounds` returns the minimum and maximum of a
-    /// column, or `None` if they are unknown or not numeric.
+    /// Returns false only if no row of a block can pass. `bounds` takes an index into [`Program::fields`] and
+    /// returns that field's minimum and maximum in the block, or `None` if they are unknown or not numeric.
     pub(crate) fn may_pass(&self, bounds: &impl Fn(usize) -> Option<(f64, f64)>) -> bool {
         self.root.may_pass(bounds)
     }
@@ -378,6 +380,7 @@ fn is_comparison(op: BinaryOp) -> bool {
     matches!(op, Equal | NotEqual | Less | LessEqual | Greater | GreaterEqual)
 }
 
+/// Returns the operator to use when the operands are swapped: `a < b` is `b > a`.
 fn mirrored(op: BinaryOp) -> BinaryOp {
     match op {
         BinaryOp::Less => BinaryOp::Greater,

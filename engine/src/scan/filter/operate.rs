@@ -1,7 +1,7 @@
 //! Vectorized binary operators, and the operands that a [`super::Node`] evaluates to.
 //!
-//! An operand is a constant, a column, or absent in every row. Each pair of types uses one simple loop over
-//! slices.
+//! An operand is a constant, a column, or absent (null) in every row. Each pair of types uses one simple loop
+//! over slices.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use super::super::request::BinaryOp;
 use super::{Division, is_comparison, is_logical};
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
 
-/// The value of an expression for the rows of a chunk.
+/// The value of an expression for a batch of rows.
 pub(super) enum Operand<'a> {
     /// No row has a value.
     Absent,
@@ -217,6 +217,7 @@ pub(super) fn present_in_both<'a>(left: &Operand<'_>, right: &Operand<'_>) -> Pr
     }
 }
 
+/// Sets `values[row]` to false for each row that has no value.
 fn clear_absent(values: &mut [bool], present: Option<&Bitmap>) {
     if let Some(present) = present {
         for (row, value) in values.iter_mut().enumerate() {
@@ -267,7 +268,8 @@ fn logical<'a>(op: BinaryOp, left: Truth, right: Truth) -> Operand<'a> {
     Operand::Boolean(Cow::Owned(values), None)
 }
 
-/// Compares the operands row by row, ignoring presence. Returns `None` if the types are not comparable.
+/// Compares the operands row by row. The result is meaningless for absent rows, which the caller must clear.
+/// Returns `None` if the types are not comparable.
 fn compare(op: BinaryOp, left: &Operand<'_>, right: &Operand<'_>, rows: usize) -> Option<Vec<bool>> {
     use FieldType::*;
     Some(match (left.field_type()?, right.field_type()?) {

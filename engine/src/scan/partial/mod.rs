@@ -2,14 +2,15 @@
 //! series that have the same values for the `GROUP BY` tags. A *call* is one aggregate function in the query,
 //! such as `sum(value)`.
 //!
-//! A [`PartialTable`] covers one tag set. It has one slot per window, and one mergeable state per call and
-//! slot. Rows, block statistics and the results of other tables can be added in any series order, but the
-//! rows of one series must arrive in time order. These rules keep the result independent of how the work was
-//! divided:
+//! A [`PartialTable`] covers one tag set. Each `GROUP BY time` window gets an index, its *slot*, and each
+//! call keeps one mergeable state per slot. Rows, block statistics and the results of other tables can be
+//! added in any series order, but the rows of one series must arrive in time order. These rules keep the
+//! result independent of how the work was divided:
 //! * Counts and integer sums use wrapping addition.
 //! * A float sum adds up subtotals in the order in which they arrive. A subtotal covers the rows of one block
 //!   within one window and is computed by [`kernel::sum_floats`], as the sums in block statistics are.
-//! * `min` and `max` break ties by the earlier time. `first` and `last` break ties by the larger value.
+//! * Among equal values, `min` and `max` choose the earliest. Among values with equal timestamps, `first` and
+//!   `last` choose the largest.
 
 use std::ops::Range;
 
@@ -20,13 +21,13 @@ use super::window::runs;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value, Window, kernel};
 use crate::task::YieldBudget;
 
-/// Minimum number of rows for summing the floats of several windows in one interleaved loop. The CPU overlaps
-/// shorter sums by itself.
+/// Minimum total number of rows for summing the floats of several windows in one interleaved loop. For fewer
+/// rows, out-of-order execution already overlaps the separate sums.
 const INTERLEAVE_ROWS_MIN: usize = 128;
 
-/// The number of windows merged between yield checks, and the approximate cost in nanoseconds of each window
-/// and each value in it.
+/// The number of windows merged between yield checks.
 const MERGE_STEP_WINDOWS: usize = 512;
+/// Approximate cost in nanoseconds of merging one window start or one value.
 const MERGE_NS: u64 = 30;
 
 /// The partial aggregates of one tag set.
@@ -35,9 +36,11 @@ pub struct PartialTable {
     /// The start time reported for the single window of a query without windows.
     range_start: i64,
     calls: Vec<PartialCall>,
+    /// One state per entry of `calls`.
     states: Vec<State>,
     /// The start time of each slot's window, in order of arrival.
     window_starts: Vec<i64>,
+    /// Maps a window's start time to its slot.
     slots: HashMap<i64, usize>,
     /// The most recently used slot. The next lookup is usually for the slot after it.
     last_slot: usize,
@@ -58,12 +61,14 @@ enum State {
     NonNumericSum(FieldType),
 }
 
+/// The running sum of each slot. `present` marks the slots that have received a value.
 struct Totals<T> {
     values: Vec<T>,
     present: Bitmap,
 }
 
-/// The values chosen by a selector, and their timestamps.
+/// The value that a selector (`min`, `max`, `first` or `last`) has chosen so far in each slot, and its
+/// timestamp.
 struct SelectorState<T> {
     kind: PartialKind,
     values: Vec<T>,
@@ -160,7 +165,7 @@ impl PartialTable {
         }
     }
 
-    /// Offers one value to a selector call.
+    /// Updates a `min`, `max`, `first` or `last` call with one value, if it beats the value selected so far.
     pub(crate) fn offer(&mut self, slot: usize, call: usize, time: i64, value: &Value) {
         match (&mut self.states[call], value) {
             (State::Float(current), Value::Float(value)) => current.offer(slot, time, *value),
@@ -172,8 +177,8 @@ impl PartialTable {
         }
     }
 
-    /// Returns whether `value`, at some time in `earliest..=latest`, could change the state. If not, a block
-    /// with these statistics need not be read.
+    /// Returns whether `value`, at some time in `earliest..=latest`, could replace the value that the call
+    /// has selected so far. If not, a block with these statistics need not be read.
     pub(crate) fn could_win(
         &self,
         slot: usize,
@@ -424,6 +429,7 @@ impl State {
         }
     }
 
+    /// Returns whether `first` or `last` saw several values with the selected timestamp.
     fn is_tied(&self, slot: usize) -> bool {
         match self {
             Self::Float(selected) => selected.tied.get(slot),
@@ -459,6 +465,7 @@ impl State {
         present.get(slot).then(|| times[slot])
     }
 
+    /// Builds the result column, with one row for each slot in `order`.
     fn take(&mut self, order: &[usize]) -> PartialColumn {
         let mut bits = Bitmap::default();
         order.iter().for_each(|slot| bits.push(self.is_present(*slot)));
@@ -515,7 +522,8 @@ impl<T: Copy + Default> Totals<T> {
         self.present.set(slot, true);
     }
 
-    /// Returns the totals in the given slot order. Slots without a value hold zero, as in every column.
+    /// Returns the totals in the given slot order. Slots without a value hold zero, which is how a [`Column`]
+    /// stores absent rows.
     fn take(&self, order: &[usize]) -> Vec<T> {
         order
             .iter()
@@ -607,8 +615,8 @@ impl<T: kernel::Scalar> SelectorState<T> {
     ) {
         let is_min_or_max = matches!(self.kind, PartialKind::Min | PartialKind::Max);
         if is_min_or_max && present.is_none() && self.present.get(slot) {
-            // Few series contain a window's minimum or maximum, so check the value before searching for its
-            // row.
+            // Most series do not improve on the window's current minimum or maximum, so compute the best
+            // value first, and search for its row only if it can win.
             let Some((earliest, latest)) = rows.clone().next().zip(rows.clone().next_back()) else { return };
             let best = kernel::extreme_value(&values[rows.clone()], self.kind == PartialKind::Max);
             if best.is_some_and(|best| !self.could_win(slot, &best, times[earliest], times[latest])) {

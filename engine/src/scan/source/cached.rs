@@ -10,13 +10,16 @@ use crate::model::TimeRange;
 use crate::shard::CacheView;
 
 impl<D: Disk> Sources<D> {
-    /// Describes which part of a cached series to read.
+    /// Returns the options for reading `fields` within `time` from the cache. Row versions are included if
+    /// any file of the scan has them.
     pub(super) fn cache_selection<'a>(&self, time: TimeRange, fields: &'a [Vec<u8>]) -> ReadSelection<'a> {
         ReadSelection { with_versions: self.has_versions, ..ReadSelection::new(time, Some(fields)) }
     }
 
-    /// Lists the cached rows of a series as one block, or as several if one would use too much memory. With a
-    /// `hint`, copies only the rows that are needed first and returns the time range of the rest.
+    /// Lists the cached rows of a series as one block, or as several if one would use too much memory.
+    ///
+    /// With a `hint`, copies only the rows that the caller needs first. The other rows become a block that is
+    /// copied when it is read or, if there are too many, are reported in [`BlockListing::unlisted`].
     pub(super) async fn list_cached(
         &self,
         cache: &CacheView,
@@ -31,7 +34,8 @@ impl<D: Disk> Sources<D> {
             Block { time_min, time_max, rows, source, data }
         };
         let (newest, oldest_rows_cutoff) = match hint {
-            // `CacheView::newest` ignores versions, so it cannot be used when versions decide overwrites.
+            // `CacheView::newest` ignores row versions, so it cannot be used when versions determine which of
+            // two writes to the same timestamp wins.
             Some(LimitHint { descending: true, .. }) if self.has_versions => (None, None),
             Some(LimitHint { rows, descending: true }) => (cache.newest(position, time, fields, rows), None),
             Some(LimitHint { rows, .. }) if !is_too_large(rows) => {
@@ -66,7 +70,8 @@ impl<D: Disk> Sources<D> {
         let cells = rows.as_ref().map_or(0, |rows| rows.len() * (rows.fields.len() + 1));
         self.yield_budget.consume(500 + 20 * cells as u64).await;
         let (blocks, unlisted) = match rest {
-            // The rest is too large for one block. It is split when the cursor reaches it.
+            // The remaining rows are too many for one block. Leave them unlisted; they are split into blocks
+            // when the cursor reaches them.
             Some((time_min, time_max, rows)) if is_too_large(rows) => {
                 (Vec::new(), Some(TimeRange::new(time_min, time_max.saturating_add(1))))
             }

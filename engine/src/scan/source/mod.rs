@@ -1,8 +1,9 @@
 //! The sources that a scan reads, and their series and blocks.
 //!
-//! This is the only module of the read path that accesses files and caches directly. A *source* is a file or
-//! a shard's cache. Sources are numbered shard by shard, oldest first within a shard, so the source with the
-//! higher number wins for equal timestamps.
+//! This is the only module of the read path that accesses files and caches directly. A *source* is a TSM file
+//! or a shard's cache. Sources are numbered shard by shard, oldest first within a shard, so the source with
+//! the higher number wins for equal timestamps. To *list* blocks is to fetch their time ranges and row counts
+//! without reading their data.
 
 mod cached;
 mod remaining;
@@ -107,11 +108,12 @@ impl<D: Disk> FileSource<D> {
     }
 }
 
-/// A series in one source.
+/// Identifies a series within one source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Occurrence {
+    /// The source's number.
     pub source: u32,
-    /// The series' position in the source.
+    /// The series' index among the series of that source.
     pub position: u32,
 }
 
@@ -165,12 +167,12 @@ enum BlockData {
     /// Cache rows within the block's time range, which are copied only when the block is read.
     CachedLazy { position: SeriesPosition },
     File {
-        /// The listed blocks of the series in this file. This block is at index `at`. The blocks after it, up
-        /// to `end`, will also be needed and may be prefetched.
+        /// `entries` holds the listed blocks of the series in this file, and this block is `entries[at]`. The
+        /// scan also needs `entries[at + 1..end]`, so those blocks may be prefetched.
         entries: Rc<[BlockEntry]>,
         at: u32,
         end: u32,
-        /// Sorted by field.
+        /// The block's column statistics, sorted by field and decoded on first use.
         summaries: OnceCell<Rc<[ColumnSummary]>>,
     },
 }
@@ -213,6 +215,7 @@ pub(crate) enum AccessPattern {
     All,
     /// Usually only the oldest blocks, or none at all.
     Oldest,
+    /// Usually only the newest blocks.
     Newest,
 }
 
@@ -232,7 +235,8 @@ const LIST_NEWEST_NS: u64 = 2_000;
 pub(crate) struct Sources<D: Disk> {
     measurement: Vec<u8>,
     sources: Vec<Source<D>>,
-    /// True if any file stores row versions, which resolve conflicts between rows with equal timestamps.
+    /// True if any file stores row versions. A version identifies the write that produced a row; for equal
+    /// timestamps, the higher version wins.
     has_versions: bool,
     pub yield_budget: YieldBudget,
 }
@@ -240,8 +244,9 @@ pub(crate) struct Sources<D: Disk> {
 enum Source<D: Disk> {
     File {
         file: FileSource<D>,
-        /// Maps each field name of the measurement to its IDs. Most fields have only one.
+        /// Maps each field name of the measurement to its IDs in this file. Most fields have only one.
         fields: HashMap<Vec<u8>, Vec<FieldId>>,
+        /// Maps each field ID back to its name.
         names: HashMap<FieldId, Vec<u8>>,
     },
     Cache(CacheView),
@@ -293,8 +298,9 @@ impl<D: Disk> Sources<D> {
         let matcher = TagMatcher::optional(filter)?;
         let mut inputs: Vec<SeriesInput<D>> = self.sources.iter().map(|_| SeriesInput::End).collect();
         let mut mirrors: Vec<Vec<MirrorFile>> = vec![Vec::new(); self.sources.len()];
-        // The source index and series fingerprint of each file whose keys are scanned. A later file with the
-        // same fingerprint becomes a *mirror* of that file and is not scanned.
+        // The source index and series fingerprint (a hash of the measurement's series keys) of each file
+        // whose keys are scanned. A later file with the same fingerprint has the same series, so it is not
+        // scanned; it becomes a *mirror* of the scanned file.
         let mut scanned: Vec<(usize, SeriesFingerprint)> = Vec::new();
         for at in self.access_order(access) {
             let file = match &self.sources[at] {
@@ -348,7 +354,8 @@ impl<D: Disk> Sources<D> {
         order
     }
 
-    /// Returns a range that contains all rows of the occurrence.
+    /// Returns a time range that contains all rows of the occurrence's source, and therefore of the series in
+    /// it.
     pub(crate) fn span(&self, occurrence: Occurrence) -> TimeRange {
         match &self.sources[occurrence.source as usize] {
             Source::Cache(cache) => cache.time_range(),
@@ -356,8 +363,8 @@ impl<D: Disk> Sources<D> {
         }
     }
 
-    /// Lists the blocks of an occurrence that overlap `time`. Blocks beyond the rows in `hint` may be
-    /// omitted.
+    /// Lists the blocks of a series in one source that overlap `time`. With a `hint`, the listing may stop
+    /// once it covers `hint.rows` rows; see [`BlockListing::unlisted`].
     pub(crate) async fn list_blocks(
         &self,
         location: &SeriesLocation,

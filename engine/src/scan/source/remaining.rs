@@ -1,9 +1,10 @@
 //! Determines which series and fields still have values in files with tombstones.
 //!
-//! The result must be exact. When a measurement loses its last series, its fields can be written again with
-//! other types. If a field is listed with several types, queries read it as the one with the highest
-//! precedence, so listing a fully deleted type could hide the remaining values. A block is therefore read
-//! whenever its time bounds do not show whether any row remains.
+//! The result must be exact. Once a measurement's last series is deleted, its fields can be written again
+//! with other types. If a field is listed with several types, queries read it as the type with the highest
+//! precedence. For example, still listing a deleted float field would hide the values of a new string field
+//! with the same name. A block is therefore read whenever its time bounds do not show whether any row
+//! remains.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +19,7 @@ enum Remaining {
     Nothing,
     /// At least the first or last row remains. The block was not read.
     Edge,
+    /// The block was read, and these rows remain.
     Rows(Rows),
 }
 
@@ -85,6 +87,7 @@ impl<D: Disk> Sources<D> {
         Ok(())
     }
 
+    /// Applies the tombstones in `masks` to a block. Reads the block only if its time bounds are not enough.
     async fn remaining(&self, block: &Block, masks: &[Mask]) -> Result<Remaining> {
         let edges = [block.time_min, block.time_max];
         if edges.iter().any(|edge| masks.iter().all(|mask| !mask.time.contains(*edge))) {

@@ -1,9 +1,10 @@
 //! Merges the series of all sources into one stream in key order, with each series' locations. A *source* is
 //! a TSM file or a shard's cache.
 //!
-//! If several files are known to have the same series of the measurement (the same [`SeriesFingerprint`]),
-//! only one of them is scanned. The others are its *mirrors*. A series' position in a mirror is computed from
-//! its position in the scanned file.
+//! A series' *position* is its index among the series of one source. If several files are known to have
+//! exactly the same series for the measurement (the same [`SeriesFingerprint`]), only one of them is scanned.
+//! The others are its *mirrors*. A series' position in a mirror is computed from its position in the scanned
+//! file.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::iter;
@@ -19,14 +20,14 @@ use crate::tsm::{FingerprintBuilder, SeriesCursor, SeriesEntry, SeriesFingerprin
 /// A stream of series in key order, returned by [`Sources::series`].
 pub(crate) struct SeriesStream<D: Disk> {
     inputs: Vec<SeriesInput<D>>,
-    /// For each source, the files that have the same series.
+    /// For each source, its mirrors.
     mirrors: Vec<Vec<MirrorFile>>,
     matcher: TagMatcher,
     /// The cost of matching one key.
     match_cost: MatchCost,
     /// The next series of each source, grouped by key because sources usually have the same series.
     heads: BTreeMap<Vec<u8>, Vec<SeriesLocation>>,
-    /// A reusable buffer.
+    /// A buffer that is reused for each index entry read from a file.
     entry: SeriesEntry,
 }
 
@@ -34,8 +35,9 @@ pub(crate) struct SeriesStream<D: Disk> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MirrorFile {
     pub source: u32,
-    /// The position of the measurement's first series in this file, and in the scanned file.
+    /// The position of the measurement's first series in this file.
     pub first: u32,
+    /// The position of the same series in the scanned file.
     pub scanned_first: u32,
 }
 
@@ -57,7 +59,8 @@ pub(super) enum SeriesInput<D: Disk> {
     /// All series of the measurement, streamed from the index pages.
     All {
         cursor: Box<SeriesCursor<D>>,
-        /// The key of the series without tags, until the cursor has checked for it.
+        /// The key that a series without tags would have: the bare measurement name. `None` once the cursor
+        /// has checked whether that series exists.
         untagged_key: Option<Vec<u8>>,
         /// The measurement followed by a comma, which is the prefix of all other keys.
         prefix: Vec<u8>,
@@ -170,7 +173,8 @@ impl<D: Disk> SeriesStream<D> {
                     break;
                 };
                 if let Some(bare_key) = untagged_key.take() {
-                    // Other measurements (`m!`) may sort between `m` and `m,…`.
+                    // Keys of other measurements can sort between the untagged key and the tagged keys (`m` <
+                    // `m!` < `m,a=1`), so seek to the prefix.
                     if series.key != bare_key && !series.key.starts_with(prefix) {
                         **cursor = file.reader.cursor(prefix);
                         continue;
@@ -209,6 +213,7 @@ impl<D: Disk> SeriesStream<D> {
     }
 }
 
+/// Records a source's next series in `heads`, along with its location in each mirror of that source.
 fn add_head(
     heads: &mut BTreeMap<Vec<u8>, Vec<SeriesLocation>>,
     key: &[u8],

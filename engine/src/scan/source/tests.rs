@@ -126,7 +126,7 @@ fn regex_filter_yields_after_every_value_and_key() {
         let shard = ShardSources::from_files(vec![write_file(&disk, 1, &keys).await]);
         Sources::open(vec![shard], b"m", TimeRange::ALL).await.expect("failed to open the sources")
     });
-    // All series match, so the keys are scanned after the tag values.
+    // All series match, so the scan first tests every tag value and then every series key.
     let filter = TagFilter::NotMatches { name: b"t".to_vec(), pattern: "^none$".to_owned() };
     let count_yields = |should_yield: fn() -> bool| {
         set_preemption_check(should_yield);

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Reorders rows into lookahead order, and pairs each with the directed time of the previous row of its
-/// series.
+/// Reorders rows into lookahead order. Pairs each row with the timestamp of the previous row of its series
+/// (bitwise inverted if `descending`), or with `None` if it is the first.
 fn lookahead_order(rows: Vec<Row>, descending: bool) -> Vec<(Option<i64>, Row)> {
     // The rows are sorted, so a row's index is the sort position of the next row of the same series.
     let mut last: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
@@ -27,8 +27,8 @@ fn check_lookahead_rows(case: &Case, sources: Vec<ShardSources<SimDisk>>) {
         assert_eq!(values, expected_values);
         let expected_rows = lookahead_order(rows, case.descending);
         let previous_times = || expected_rows.iter().filter_map(|(before, _)| *before);
-        // With a limit, the output must include the successors of the first `limit` rows, and of any rows
-        // with the same timestamp as the last of those.
+        // With a limit, the output must include the next row of the same series for each of the first `limit`
+        // rows, and for any other row that has the same timestamp as the last of them.
         let required_count = match case.limit {
             0 => expected_rows.len(),
             limit => {

@@ -25,7 +25,8 @@ use crate::shard::Shard;
 use crate::task::YieldBudget;
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
-/// One written row: a series index, a timestamp, and a seed for each field that is present.
+/// One written row: a series index, a timestamp, and for each field that is present, a number from which
+/// [`field_values`] derives its value.
 #[derive(Debug, Clone)]
 struct Write {
     series: usize,
@@ -311,15 +312,21 @@ fn passes(number: u8, key: &[u8], row: &BTreeMap<&'static str, Value>) -> bool {
     }
 }
 
+/// Random data and scan parameters for one property test.
 #[derive(Debug, Clone)]
 struct Case {
     steps: Vec<Step>,
+    /// The start and end of the scanned time range.
     time: (i64, i64),
+    /// Selects the row filter; see [`condition`].
     condition: u8,
+    /// Whether to scan only series with `rack != 'r1'`.
     tag_filter: bool,
+    /// The number of `GROUP BY` tags.
     dimensions: u8,
     descending: bool,
     limit: u64,
+    /// The scan's memory limit in bytes.
     budget: u64,
 }
 
@@ -448,6 +455,7 @@ fn dense_strategy() -> impl Strategy<Value = Vec<Step>> {
     })
 }
 
+/// Returns one write per timestamp in `0..count`, assigned to the series in rotation.
 fn plain_writes(count: i64) -> Vec<Step> {
     (0..count)
         .map(|time| Write {

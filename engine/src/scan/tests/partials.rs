@@ -11,8 +11,8 @@ const KINDS: [PartialKind; 6] = [
     PartialKind::Last,
 ];
 
-/// Computes a partial aggregate of one window with simple loops. Row order is irrelevant because all floats
-/// here are exact.
+/// Computes a partial aggregate of one window with simple loops. Row order is irrelevant because the test
+/// floats are multiples of 0.25, whose sums have no rounding error.
 fn reference_partial(kind: PartialKind, rows: &[(i64, Value)]) -> Option<(i64, Value)> {
     let number = |value: &Value| match value {
         Value::Float(value) => *value,
@@ -110,7 +110,7 @@ fn check_partials(
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
-    /// Blocks of this size have statistics, which are used when a block fits in one window.
+    /// Blocks of 40 rows are large enough to have statistics, which are used when a block fits in one window.
     #[test]
     fn partials_from_block_statistics_match_reference(
         dense in dense_strategy(),
