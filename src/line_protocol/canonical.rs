@@ -1,7 +1,8 @@
-//! Converts an unescaped series key to canonical form, with tags sorted by name and no duplicates.
+//! Converts a series key that contains no escape sequences to canonical form, with tags sorted by name and no
+//! duplicates.
 //!
-//! A client usually sends the same tag names in the same order on every line. The sort order computed for one
-//! key is therefore cached and reused for all keys with the same tag layout.
+//! A client usually sends the same tag names in the same order (the same *tag layout*) on every line. The
+//! sort order computed for one key is therefore cached and reused for all keys with the same layout.
 
 use super::Options;
 use super::limits::FAST_KEY_BYTES_MAX;
@@ -83,7 +84,7 @@ impl Canonicalizer {
     }
 
     /// Canonicalizes the key at `at` if it has the cached tag layout, and returns its end and form. The
-    /// measurement must be unescaped and end at `name_end`. Only the tag values are scanned.
+    /// measurement must contain no escape sequences and end at `name_end`. Only the tag values are scanned.
     #[inline(always)]
     pub(crate) fn read_same_layout(
         &mut self,

@@ -15,7 +15,8 @@
 //! Possible errors, escapes and anything else unusual return [`FastResult::Fallback`], and the line is parsed
 //! again.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A *shape* is a measurement plus the names and types of a line's fields, in order. A *raw key* is a series
+//! key exactly as the client sent it.
 
 use tidemark_engine::model::{FieldType, series_key};
 
@@ -37,7 +38,8 @@ pub(super) enum FastResult {
     Fallback,
 }
 
-/// Tries to parse the line at `at` and pass it to the sink.
+/// Tries to parse the line at `at` and pass it to the sink. `line` is its line number, and `now` is the
+/// timestamp to use if it has none.
 #[inline]
 pub(super) fn read_line<S: Sink>(
     body: &[u8],
@@ -57,12 +59,14 @@ pub(super) fn read_line<S: Sink>(
     };
     let series = cache.series_id(raw_key_id);
     let series_entry = cache.series(series);
+    // Predicted IDs are stored plus 1, so that 0 means that there is no prediction.
     let mut predicted_shape = cache.predictions[raw_key_id as usize].shape;
     if predicted_shape == 0 {
         // A new series has no previous shape, so try the previous line's shape. Its measurement is verified
         // below.
         predicted_shape = predictor.last_shape;
     }
+    // Try the predicted shape, then the shape that a series last switched to from it.
     for _ in 0..2 {
         let Some(id) = predicted_shape.checked_sub(1) else { return FastResult::Fallback };
         let shape = cache.shape(id);

@@ -25,11 +25,11 @@ pub(super) struct Predictor {
     /// The previous line's raw key ID and shape ID, each plus 1. Both are 0 at the start of a body.
     pub last_raw_key_id: u32,
     pub last_shape: u32,
-    /// Indexed by shape ID: the ID, plus 1, of the shape that a series last switched to from that shape, or 0
-    /// if unknown. Predicts series that alternate between field sets.
+    /// Indexed by shape ID. When a series switches from shape A to shape B, entry A is set to B + 1; 0 means
+    /// unknown. This predicts series that alternate between field sets.
     pub next_series_shape: Vec<u32>,
-    /// Indexed by shape ID: the ID, plus 1, of the shape of the line that followed it, or 0 if unknown.
-    /// Maintained only while the series cache is disabled.
+    /// Indexed by shape ID. When a line with shape A is followed by one with a different shape B, entry A is
+    /// set to B + 1; 0 means unknown. Maintained only while the series cache is disabled.
     pub next_line_shape: Vec<u32>,
 }
 

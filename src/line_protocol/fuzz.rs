@@ -33,6 +33,7 @@ pub fn fuzz(body: &[u8]) {
 /// A parser's complete output: points, rejections and the error text.
 #[derive(Debug, PartialEq)]
 struct ParseOutput {
+    /// Per point: line number, key, hash, measurement, field types and names, timestamp, values and text.
     points: Vec<(u32, Vec<u8>, u64, Vec<u8>, Vec<(u8, Vec<u8>)>, i64, Vec<u8>, Vec<u8>)>,
     rejections: Vec<(u32, String)>,
     errors: Option<String>,

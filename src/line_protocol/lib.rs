@@ -2,9 +2,9 @@
 //!
 //! [`Parser`] processes a request body line by line, using these modules:
 //!
-//! - `fast` is the fast path, for lines with a known shape and no escapes. It compares names against
-//!   predictions, converts eight digits at a time, and finds the end of an unpredicted key with SIMD
-//!   (`structure`). Any other line falls back to the slow path.
+//! - `fast` is the fast path, for lines with no escapes whose measurement and fields were seen before. It
+//!   predicts names from earlier lines, converts eight digits at a time, and finds the end of an unpredicted
+//!   key with SIMD (`structure`). Any other line falls back to the slow path.
 //! - `line` is the slow path, a scalar reference parser. It defines the accepted syntax and produces all
 //!   parse errors.
 //! - `uncached` is the fast path for clients that rarely repeat a series. It bypasses the series cache until

@@ -4,7 +4,8 @@
 pub(crate) const KEY_BYTES_MAX: usize = 65_535;
 
 /// The maximum number of fields in a row. A wider line is split into rows with the same timestamp, which are
-/// merged on read. Batches store the field count as a `u16`, and the field list should fit in a page.
+/// merged on read. The limit exists because write batches store the field count as a `u16`, and to keep a
+/// row's field list small.
 pub(crate) const ROW_FIELDS_MAX: usize = 4_096;
 
 /// The longest series key and field name on the fast path. Together they stay below the key size limit.

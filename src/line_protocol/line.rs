@@ -60,8 +60,11 @@ pub(super) struct Field {
 /// A resumable search for the end of a line. It tracks enough state to interpret later quotes and newlines.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LineEndScanner {
+    /// True after the first unescaped space, which ends the series key.
     in_fields: bool,
     is_quoted: bool,
+    /// The number of unquoted `=` and `,` in the fields so far. A quote counts only within a field value,
+    /// which is where `equals > commas`.
     equals: usize,
     commas: usize,
 }
@@ -222,6 +225,7 @@ fn read_tag(line: &[u8], start: usize) -> Result<(Tag, usize), ParseError> {
     }
 }
 
+/// Sorts the tags by key, and fails if two have the same key.
 fn check_tags(line: &[u8], out: &mut Line) -> Result<(), ParseError> {
     let key = |tag: &Tag| &line[tag.key.clone()];
     for pair in out.tags.windows(2) {
@@ -311,6 +315,7 @@ fn split_fields(line: &[u8], fields: Range<usize>, out: &mut Line) -> Result<(),
         }
         let value_end = end_of_value(line, name_end + 1, fields.end);
         let name = at..name_end;
+        // As in InfluxDB, the size includes the 4-byte separator `#!~#` between series key and field key.
         let size = out.key.len() + 4 + name.len();
         if size > KEY_BYTES_MAX {
             return Err(key_too_long(size));

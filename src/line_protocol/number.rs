@@ -235,8 +235,8 @@ pub(super) fn read_fast_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
 fn read_longer_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     let is_negative = *body.get(at)? == b'-';
     let start = at + usize::from(is_negative);
-    // Up to 19 digits fit in the mantissa. The dividend (up to 2^53) and divisor (up to 10^22) are exact, so
-    // the result is rounded only once.
+    // Up to 19 digits fit in the `u64` `mantissa`. The dividend (up to 2^53) and divisor (up to 10^22) are
+    // exact as floats, so the result is rounded only once.
     let (mut mantissa, mut point_at, mut end) = (0u64, None, start);
     loop {
         let byte = *body.get(end)?;
@@ -286,6 +286,7 @@ pub(super) fn read_short_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
 /// Longer floats fall back to the slow path.
 const FLOAT_BYTES_MAX: usize = 64;
 
+/// Parses a float that the exact shortcuts cannot handle, such as one with an exponent or too many digits.
 #[cold]
 fn read_any_f64(body: &[u8], at: usize) -> Option<(f64, usize)> {
     let rest = &body[at..];

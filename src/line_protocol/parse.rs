@@ -15,10 +15,11 @@ use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Scra
 /// The size at which a body's error text stops growing. Further invalid lines are only counted.
 const ERROR_BYTES_MAX: usize = 1 << 20;
 
-/// The reason that a parsing step ended.
+/// The reason that a call to [`Parser::step`] returned. Each call (a *step*) parses a bounded amount of
+/// input, so that the caller can yield in between.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// The step's budget is exhausted and more lines remain.
+    /// The step reached its size limit and more lines remain.
     More,
     /// The sink paused. The next step offers the same line again.
     Paused,
@@ -35,14 +36,17 @@ pub struct Parser {
     at: usize,
     /// True if more chunks follow the current one.
     has_more_chunks: bool,
+    /// True once the start of the body has been checked for a byte-order mark and UTF-16.
     is_started: bool,
     /// True if the body is UTF-16. The error has been recorded, and the body is skipped.
     is_utf16: bool,
+    /// The zero-based number of the current line.
     line: u32,
     errors: String,
     lines_failed: u64,
     lines_fast: u64,
     scratch: Scratch,
+    /// Whether the fast path is enabled. The fuzzer disables it to compare the two paths.
     pub(super) fast_path: bool,
 }
 
@@ -247,7 +251,8 @@ impl Parser {
         LineOutcome::Consumed
     }
 
-    /// Returns the raw key ID for the line's key, adding the key if it is new.
+    /// Returns the cache ID of the line's raw key (the series key exactly as sent), adding the key if it is
+    /// new.
     fn intern_key(&mut self, text: &[u8], parsed: &Line) -> Result<u32, ParseError> {
         let raw = &text[parsed.key.clone()];
         let hash = series_key::hash(raw);

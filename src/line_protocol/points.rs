@@ -21,7 +21,8 @@ use super::{Flow, KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Rejection, Sink, Step};
 const ROW_BYTES: usize = size_of::<Row>();
 const SERIES_BYTES: usize = 64;
 
-/// The maximum total size of the lines retained for rejected points. Beyond it, only the reason is retained.
+/// The maximum total size of the lines retained for rejected points. Later rejected points retain only their
+/// rejection reason.
 const REJECTED_BYTES_MAX: usize = 1 << 20;
 
 /// The points of one batch or request, for a single database and retention policy.
@@ -38,8 +39,11 @@ pub struct Points {
     validate_keys: bool,
     /// The first name that had trailing backslashes trimmed.
     trimmed_name: Option<String>,
+    /// The approximate memory usage.
     bytes: usize,
+    /// Scratch buffer for the series key being built.
     key: Vec<u8>,
+    /// Scratch buffer for the bytes that identify the current row's shape.
     signature: Vec<u8>,
 }
 
@@ -93,7 +97,8 @@ impl Points {
         self.trimmed_name.as_deref()
     }
 
-    /// Returns a series handle for [`add`](Self::add). Tags with empty values are skipped.
+    /// Registers a series and returns its handle for [`add`](Self::add). Tags with empty values are skipped.
+    /// If the series is invalid, every point added with the handle is rejected.
     pub fn series<'n>(
         &mut self,
         measurement: &'n [u8],

@@ -58,6 +58,7 @@ fn words(bytes: &[u8; EXPECTED_BYTES]) -> [u64; WORDS] {
 /// The previous line's timestamp, cached because clients send many lines with the same one.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CachedTimestamp {
+    /// The first, middle and last 8 bytes of the timestamp's text.
     parts: [u64; 3],
     /// The length of the text in bytes, including the leading space and the newline.
     pub length: usize,

@@ -1,4 +1,4 @@
-//! Canonicalizes standalone series keys in their original form, as found in InfluxDB's data files.
+//! Canonicalizes a series key that is not part of a line, such as one read from InfluxDB's data files.
 
 use super::line::{Line, read_key};
 

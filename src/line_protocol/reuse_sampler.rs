@@ -1,4 +1,5 @@
-//! Estimates whether uncached series repeat soon enough to be worth caching.
+//! Estimates whether series repeat soon enough to be worth caching. It runs while the parser's series cache
+//! is disabled, and decides when to enable the cache again.
 //!
 //! Series are sampled by hash, so a given series is either always or never sampled. The window of recent
 //! samples spans about as many series as the cache in `tables` holds, so a repeat within it predicts a cache
@@ -22,6 +23,8 @@ pub(super) struct ReuseSampler {
     /// A ring buffer of sampled hashes. The oldest is at `at`.
     recent: [u64; WINDOW_LEN],
     at: usize,
+    /// Counts since the last decision: all lines, sampled lines, and sampled lines whose hash was in
+    /// `recent`.
     lines: u32,
     sampled: u32,
     repeats: u32,

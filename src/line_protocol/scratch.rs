@@ -11,6 +11,8 @@ use super::tables::ParseCache;
 pub struct Scratch {
     pub(super) cache: ParseCache,
     pub(super) line: Line,
+    /// The slow path's buffers: the encoded field values, the bytes that identify the line's shape, and the
+    /// canonical series key.
     pub(super) values: Vec<u8>,
     pub(super) signature: Vec<u8>,
     pub(super) key: Vec<u8>,

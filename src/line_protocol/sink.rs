@@ -7,8 +7,8 @@ use std::fmt;
 use super::format;
 use super::tables::Shape;
 
-/// The series ID shared by all uncached series. Two points with this ID may or may not belong to the same
-/// series.
+/// The series ID of every point that is parsed without the series cache, which is bypassed for clients that
+/// rarely repeat a series. Two points with this ID may or may not belong to the same series.
 pub const UNCACHED_SERIES: u32 = u32::MAX;
 
 /// A point passed to a [`Sink`]. Its slices are valid only during the call.
@@ -44,7 +44,7 @@ impl Point<'_> {
 pub enum Flow {
     /// The sink consumed the point, by either accepting it or recording it as dropped.
     Continue,
-    /// The sink did not consume the point. The parser stops and offers the line again in the next step.
+    /// The sink did not consume the point. The parser returns, and offers the line again when it is resumed.
     Pause,
 }
 

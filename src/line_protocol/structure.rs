@@ -43,8 +43,8 @@ pub(super) struct Delimiters<'a> {
 impl DelimiterScanner {
     /// Finds the structural bytes from `at` up to and including the first space.
     ///
-    /// Returns `None` if a backslash or newline comes first, the body ends within the last block, or there
-    /// are too many positions. The caller then uses the slow path.
+    /// Returns `None` if a backslash or newline comes first, if a 64-byte block would extend past the end of
+    /// the body, or if there are too many positions. The caller then uses the slow path.
     #[inline]
     pub(crate) fn find(&mut self, body: &[u8], at: usize) -> Option<Delimiters<'_>> {
         let mut count = 0;

@@ -21,7 +21,7 @@ pub struct Shape {
     /// The unescaped measurement name.
     pub measurement: Vec<u8>,
     pub(super) measurement_id: u32,
-    /// The bytes that uniquely identify this shape. See [`ParseCache::intern_shape`].
+    /// The bytes that uniquely identify this shape. See [`start_signature`].
     pub(super) signature: Vec<u8>,
     /// Type and unescaped name of each field.
     pub fields: Vec<(FieldType, Vec<u8>)>,
@@ -82,9 +82,11 @@ pub(super) struct Prediction {
 #[derive(Debug, Default)]
 pub(super) struct ParseCache {
     raw_keys: Vec<RawKey>,
+    /// Indexed by raw key ID.
     pub predictions: Vec<Prediction>,
     by_raw: HashTable<u32>,
     series: Vec<Series>,
+    /// The bytes of all raw and canonical keys, concatenated.
     arena: Vec<u8>,
     measurements: Vec<Vec<u8>>,
     by_measurement: HashTable<u32>,
@@ -272,6 +274,7 @@ impl ParseCache {
         &self.measurements[id as usize]
     }
 
+    /// Returns the ID of a measurement, adding it if it is new.
     pub(crate) fn measurement_id(&mut self, name: &[u8]) -> u32 {
         let hash = series_key::hash(name);
         if let Some(&at) = self.by_measurement.find(hash, |&at| self.measurements[at as usize] == name) {

@@ -3,7 +3,7 @@
 //! With a million clients, each body contains different series. When the series cache fills up with few hits,
 //! the parser bypasses it and only canonicalizes and hashes each key, until `reuse_sampler` detects repeats.
 //! Shapes are still cached. As in `fast`, a line is either parsed exactly as the slow path would parse it, or
-//! declined.
+//! left to the slow path.
 //!
 //! A shape is a measurement plus the names and types of a line's fields, in order.
 
@@ -33,6 +33,7 @@ pub(super) fn read_line<S: Sink>(
         return None;
     }
     let mut predicted = predictor.last_shape.checked_sub(1)?;
+    // Try the previous line's shape, then the shape that last followed it.
     for _ in 0..2 {
         let shape = cache.shape(predicted);
         if let Some(pattern) = &shape.pattern
@@ -69,8 +70,8 @@ pub(super) fn read_line<S: Sink>(
     None
 }
 
-/// Scans a key whose tag layout differs from the cached one, and returns its end and form. Returns `None`
-/// unless its measurement ends at `name_end`.
+/// Scans a key whose tag names differ from those that `canonicalizer` has cached. Returns the key's end and
+/// whether it was canonical as sent, or `None` unless its measurement ends at `name_end`.
 #[inline(never)]
 fn scan_key(
     body: &[u8],

@@ -115,7 +115,7 @@ fn lanes_from_digits(digits: Lanes, power: f64) -> Lanes {
 }
 
 /// Returns whether `digits` decodes to exactly `value`. The range check rejects infinities and NaN, which
-/// would round-trip but widen the frame of reference for all other values.
+/// would round-trip but increase the bit width at which all other values are packed.
 #[inline]
 fn is_exact(digits: i64, value: f64, power: f64) -> bool {
     const HALF: i64 = 1 << 51;
@@ -149,8 +149,8 @@ pub(crate) fn search(values: &[f64]) -> Option<DecimalPlaces> {
     best
 }
 
-/// Converts `values` into `digits` and returns the positions of the exceptions. Each exception's slot repeats
-/// a neighboring value's digits.
+/// Converts `values` into `digits` and returns the positions of the exceptions. At those positions `digits`
+/// repeats a neighboring value, so that exceptions do not increase the packed bit width.
 pub(crate) fn convert_to_digits(
     values: &[f64],
     places: DecimalPlaces,
@@ -300,8 +300,8 @@ pub(crate) fn decode_rd(mut bytes: &[u8], count: usize, out: &mut Vec<f64>) -> R
     let positions = take_bytes(bytes, exceptions * 2)?;
     let exception_lefts = take_bytes(bytes, exceptions * 2)?;
     let id_width = width_of(patterns as u64 - 1);
-    // Lookups always use three bits, which may include bits of the next id. Repeat the table so that those
-    // bits have no effect.
+    // An id may be narrower than the three bits that a table lookup reads, so the lookup also sees bits of
+    // the next id. Repeat the table so that the extra bits have no effect.
     for at in 1 << id_width..PATTERNS_MAX {
         lefts[at] = lefts[at - (1 << id_width)];
     }

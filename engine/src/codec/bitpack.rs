@@ -1,8 +1,9 @@
 //! Linear bit-packing. Value `i` of width `w` occupies bits `[i·w, (i+1)·w)`, least significant bit first.
 //!
 //! There is no padding to a fixed block size, and any value can be read individually. Unpacking works on
-//! groups of eight values, which always start on a byte boundary. With a constant width, four values take one
-//! or two loads, a shift and a mask. They are passed in registers to the next decoding step.
+//! groups of eight values, which always start on a byte boundary. The width is a compile-time constant, so
+//! four values take one or two loads, a shift and a mask. The unpacked values go to the caller's `map`
+//! function in SIMD registers ([`Lanes`]).
 
 use std::mem::MaybeUninit;
 
@@ -74,7 +75,7 @@ pub(crate) fn unpack_with(
     Ok(())
 }
 
-/// Writes every slot of `out`.
+/// Unpacks `out.len()` values and applies `map` to them. Initializes every element of `out`.
 fn unpack_slice(
     bytes: &[u8],
     width: u32,

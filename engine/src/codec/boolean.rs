@@ -1,4 +1,4 @@
-//! Encoding of boolean columns and presence bitmaps.
+//! Encoding of boolean columns, and of presence bitmaps, which mark the non-null rows of a column.
 //!
 //! ```text
 //! 0 bitmap  one bit per value, least significant first

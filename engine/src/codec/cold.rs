@@ -1,5 +1,5 @@
-//! pco compression for numeric columns that are rarely read. It is about a third smaller than the default
-//! (*hot*) encodings and several times slower to decode.
+//! The *cold* encoding: compression with the `pco` (Pcodec) crate, for numeric columns that are rarely read.
+//! It is about a third smaller than the default (*hot*) encodings and several times slower to decode.
 //!
 //! ```text
 //! u8 128 · pco wrapped header · metadata of one chunk · one page

@@ -16,12 +16,15 @@ pub(crate) fn min_max(values: &[i64]) -> (i64, i64) {
     values.iter().fold((first, first), |(min, max), &value| (min.min(value), max.max(value)))
 }
 
-/// Decodes deltas with a prefix sum: each value is the previous value plus `base` plus its residual.
+/// Decodes deltas with a prefix sum. Each delta is stored as a residual, `delta - base`, so a value is the
+/// previous value plus `base` plus the residual.
 ///
 /// A scalar loop would make every addition depend on the previous one. Here the sums within a group of four
 /// are independent of earlier groups, and only one addition per group is on the critical path.
 pub(crate) struct PrefixSum {
+    /// `base` times 1, 2, 3 and 4: its contribution to each value of a group.
     bases: Lanes,
+    /// The last value of the previous group, in every lane.
     carry: Lanes,
 }
 

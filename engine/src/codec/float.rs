@@ -3,8 +3,8 @@
 //! ```text
 //! 0 raw       the bits, 8 bytes each
 //! 1 constant  the bits, once
-//! 2 ALP       decimals as integers
-//! 3 ALP-RD    left bits by dictionary, right bits packed
+//! 2 ALP       decimals scaled to integers (see alp.rs)
+//! 3 ALP-RD    other values: high bits dictionary-encoded, low bits packed
 //! ```
 
 use super::alp::{self, DecimalPlaces, RdParams};
@@ -52,8 +52,8 @@ pub fn encode(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) {
         if encode_decimal(values, hint, out) {
             return;
         }
-        // Reuse the previous parameters while they save at least 1/16, because a search costs more than the
-        // encoding.
+        // Reuse the previous ALP-RD parameters while they save at least 1/16 of the raw size, because a
+        // search costs more than the encoding. Search again if ALP was just tried and failed.
         if let Some(params) = hint.rd_params.take().filter(|_| hint.alp_backoff != ALP_BACKOFF_BLOCKS) {
             out.push(ALP_RD);
             alp::encode_rd(values, &params, out);

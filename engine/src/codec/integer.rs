@@ -1,5 +1,6 @@
-//! Encoding of `i64` columns, and of `u64` columns cast to `i64`. All arithmetic wraps. FOR stands for frame
-//! of reference.
+//! Encoding of `i64` columns, and of `u64` columns cast to `i64`. All arithmetic wraps. FOR (frame of
+//! reference) stores each value as its offset from the minimum, `base`. *Patched* bit-packing stores the high
+//! bits of outliers separately.
 //!
 //! ```text
 //! 0 constant       zigzag value
@@ -8,7 +9,8 @@
 //! 3 patched delta  zigzag first · patched zigzag deltas, count - 1 of them
 //! 4 patched FOR    zigzag base · patched (value - base)
 //! ```
-//! Each block uses the smallest encoding. Ties go to the earlier one, which decodes faster.
+//! Each block uses the smallest encoding. If sizes are equal, it uses the one listed first, which decodes
+//! faster.
 
 use super::bitpack::{pack, packed_len, unpack_with, width_of};
 use super::delta::{PrefixSum, differences, min_max};
@@ -101,7 +103,7 @@ pub fn decode(bytes: &[u8], count: usize, out: &mut Vec<i64>) -> Result<(), Deco
     decode_with(bytes, count, out, |values| values)
 }
 
-/// Like [`decode`], but applies `finish` to the values before appending them.
+/// Like [`decode`], but applies `map` to the values before appending them.
 #[inline]
 pub(crate) fn decode_with(
     mut bytes: &[u8],

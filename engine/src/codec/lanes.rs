@@ -12,8 +12,8 @@ pub(crate) use avx2::Lanes;
 #[cfg(not(all(target_arch = "x86_64", target_feature = "avx2", target_feature = "fma")))]
 pub(crate) use plain::Lanes;
 
-/// Maps each entry of the `shifts` argument of [`Lanes::with_upper`] to the index of the value that the entry
-/// applies to. The order matches that of the AVX2 unpack instructions.
+/// The order of the `shifts` argument of [`Lanes::with_upper`]: `shifts[i]` applies to value
+/// `SHIFT_ORDER[i]`. It matches the order of the AVX2 unpack instructions.
 pub(crate) const SHIFT_ORDER: [usize; 8] = [0, 1, 4, 5, 2, 3, 6, 7];
 
 /// Applies `map` to `values` in place, four at a time. The last group is padded with zeros.
@@ -138,8 +138,8 @@ mod avx2 {
             Self(registers!(_mm256_permute4x64_epi64::<0xff>(self.0)))
         }
 
-        /// ORs a `table` entry into the upper 32 bits of each of eight values. Each entry's index is the
-        /// three bits of `ids` at the corresponding offset in `shifts`, which is in [`SHIFT_ORDER`].
+        /// ORs a `table` entry into the upper 32 bits of each of eight values. The entry for value
+        /// `SHIFT_ORDER[i]` is `table[(ids >> shifts[i]) & 7]`.
         #[inline(always)]
         pub(crate) fn with_upper(
             [first, second]: [Self; 2],

@@ -9,6 +9,9 @@
 //! | string | dictionary with packed ids, list with lz4 ([`string`]) |
 //! | integer, unsigned, float, cold | pco ([`cold`]) |
 //!
+//! FOR is frame of reference, ALP is adaptive lossless floating-point compression, and pco is the Pcodec
+//! crate, which is used for rarely read (*cold*) data. A presence bitmap marks the non-null rows of a column.
+//!
 //! Encoders choose the smallest encoding for each block. The first byte identifies the encoding, and the
 //! caller supplies the value count. All integers are little-endian.
 //!

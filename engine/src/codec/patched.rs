@@ -1,5 +1,5 @@
-//! Patched bit-packing for mostly small numbers. The low bits of all values are packed at one width, and the
-//! high bits of the outliers are stored separately.
+//! Patched bit-packing for mostly small numbers. The low bits of all values are packed at one width. The high
+//! bits of each outlier are stored separately, with its position, as a *patch*.
 //!
 //! ```text
 //! u8 width · packed low bits · varint patches · u8 high width · patch positions, packed · high bits, packed

@@ -7,7 +7,8 @@
 //! 2 differences scaled unit · integer-encoded (delta / unit), count - 1 of them
 //! 3 linear      scaled unit · varint slope · zigzag base · u8 width · packed (residual - base)
 //! ```
-//! The unit is the largest of 1 ns, 1 µs, 1 ms and 1 s that divides all deltas.
+//! The unit is the largest of 1 ns, 1 µs, 1 ms and 1 s that divides all deltas. `varint.rs` defines the
+//! *scaled* and *zigzag* number formats.
 //!
 //! The linear encoding uses `timestamp = first + unit × (slope × row + residual)`. For jitter around a fixed
 //! interval it needs one bit less per row than deltas, and it allows random access.
@@ -22,8 +23,8 @@ const RUNS: u8 = 1;
 const DIFFERENCES: u8 = 2;
 const LINEAR: u8 = 3;
 
-/// If there are at most this many deltas and their runs average three or more, run-length encoding is chosen
-/// without trying the other encodings.
+/// Maximum number of deltas for the fast path, which chooses run-length encoding without trying the others if
+/// the average run has at least three deltas.
 const FAST_PATH_DELTAS_MAX: usize = 32;
 /// Maximum number of runs. Beyond this, run-length encoding has no meaningful advantage.
 const RUNS_MAX: usize = 64;

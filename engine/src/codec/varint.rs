@@ -1,6 +1,6 @@
 //! Variable-length integers and the primitive readers that all encodings share.
 //!
-//! * *varint*: LEB128, as in batches.
+//! * *varint*: LEB128, as in encoded write batches.
 //! * *zigzag*: a varint of `(n << 1) ^ (n >> 63)`.
 //! * *scaled*: an unsigned number as mantissa × 10^(3s), with s in 0..=3. The first byte holds s in its two
 //!   low bits, then five bits of the mantissa and a continuation bit. The rest of the mantissa follows as a

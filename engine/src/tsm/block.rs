@@ -1,10 +1,11 @@
-//! Block encoding. A block holds up to `BLOCK_ROWS_MAX` rows of a single series, in column groups that each
-//! share a timestamp column.
+//! Block encoding. A block holds up to `BLOCK_ROWS_MAX` rows of a single series. Its columns are divided into
+//! *groups*, and the columns of a group share one timestamp column. An *inline* block is small enough to be
+//! stored in its index page.
 //!
-//! A block's data is a sequence of chunks: for each group, the timestamps and then the columns. The block's
-//! entry in the index page holds the metadata needed to read any column on its own. The *shape* lists the
-//! groups and their columns, and is stored once per page. The *chunk table* holds lengths, checksums, null
-//! counts and statistics.
+//! A block's data is a sequence of *chunks*, each of which is one encoded column: for each group, the
+//! timestamps and then the field columns. The block's entry in the index page holds the metadata needed to
+//! read any column on its own. The *shape* lists the groups and their columns, and is stored once per page.
+//! The *chunk table* holds lengths, checksums, null counts and statistics.
 //!
 //! ```text
 //! chunk table, per group in shape order
@@ -85,6 +86,7 @@ pub struct GroupChunks {
     pub rows: usize,
     pub min_time: i64,
     pub max_time: i64,
+    /// The timestamp column that the group's columns share.
     pub times: Chunk,
     pub columns: Vec<ColumnChunk>,
 }
@@ -219,14 +221,14 @@ pub(crate) fn put_chunks(
 /// Encodes rows of one series into a block. The writer reuses one encoder, and its buffers, for all blocks.
 #[derive(Debug, Default)]
 pub(crate) struct BlockEncoder {
-    /// Indexed by field ID.
+    /// Float encoding parameters from each field's previous block, indexed by field ID.
     pub hints: Vec<FloatHint>,
     pub temperature: Temperature,
     /// The chunks of the encoded block.
     pub data: Vec<u8>,
     pub shape: BlockShape,
     pub groups: Vec<GroupChunks>,
-    /// Column lists of an earlier group, retained to reuse their allocations.
+    /// The column lists of a group of the previous block, retained to reuse their allocations.
     spare: (Vec<ColumnShape>, Vec<ColumnChunk>),
 }
 
@@ -266,6 +268,8 @@ impl BlockEncoder {
         })
     }
 
+    /// Divides the columns into groups, by the rule in the file header, and encodes each group. Returns
+    /// `None` if no column has a value in rows `from..to`.
     fn encode_groups(
         &mut self,
         times: &[i64],
@@ -296,7 +300,8 @@ impl BlockEncoder {
                 rows.words.iter_mut().zip(&bits.words).for_each(|(all, word)| *all |= word);
             }
             let row_count = rows.count();
-            // The first group always includes every row, because its extent is the block's extent.
+            // Select the columns that have a value in at least half of the rows. The first group always
+            // includes every row, because its row count and time range are stored as the block's.
             let mut group_columns: Vec<usize> =
                 (0..ungrouped.len()).filter(|&at| ungrouped[at].3 * 2 >= row_count).collect();
             if group_columns.is_empty() && !is_first && ungrouped.len() > BULK_GROUPING_COLUMNS_MIN {
@@ -355,9 +360,11 @@ impl BlockEncoder {
         }
     }
 
-    /// Encodes one group. `presence` takes a column index and returns which rows have a value, in two forms:
-    /// one flag per row of the group, and a bitmap over the rows `from..to`. It returns `None` if the column
-    /// has a value in every row.
+    /// Encodes one group. Each item of `columns` includes the column's number of non-null values.
+    ///
+    /// `presence` takes a column index and returns which rows have a value, in two forms: one flag per row of
+    /// the group, and a bitmap over the rows `from..to`. It returns `None` if the column has a value in every
+    /// row.
     fn encode_group<'p, 'c>(
         &mut self,
         times: &[i64],

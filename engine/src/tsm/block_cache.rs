@@ -13,12 +13,13 @@ use super::index::IndexPage;
 use super::open_file::OpenFiles;
 use super::tag_page::TagPage;
 
-/// A cache entry that was read from or written to a file. Pages and chunks have been verified, whereas blocks
-/// are verified lazily.
+/// Cached data of a file. Pages and chunks have passed their checksums before they are cached. The chunks of
+/// a whole block are verified one by one, when they are first read.
 #[derive(Debug, Clone)]
 pub enum CacheEntry {
     Page(Rc<IndexPage>),
     TagPage(Rc<TagPage>),
+    /// One chunk of a block that is too large to cache whole.
     Bytes(Rc<[u8]>),
     Block(Rc<BlockBytes>),
 }
@@ -27,7 +28,8 @@ pub enum CacheEntry {
 #[derive(Debug)]
 pub struct BlockBytes {
     pub bytes: Box<[u8]>,
-    /// Bitmap of the verified chunks among the first 64.
+    /// Bit `i` is set once chunk `i` has passed its checksum. Chunks after the first 64 are verified on every
+    /// read.
     verified_chunks: Cell<u64>,
 }
 
@@ -85,6 +87,7 @@ pub struct BlockCache {
 struct Inner {
     bytes_max: usize,
     bytes: usize,
+    /// Maps each key to its index in `slots`.
     entries: HashMap<Key, usize>,
     slots: Vec<Option<Slot>>,
     free_slots: Vec<usize>,
@@ -96,6 +99,7 @@ struct Slot {
     key: Key,
     value: CacheEntry,
     bytes: usize,
+    /// The CLOCK reference bit: set by a cache hit, cleared when the clock hand passes.
     is_used: bool,
 }
 

@@ -1,6 +1,7 @@
 //! The footer occupies the last [`FOOTER_BYTES`] of a file. It locates the sections and summarizes the
 //! contents. The *top level* is the sparse index that locates the index pages. A *cold* file uses the slower,
-//! more compact encoding for rarely read data.
+//! more compact encoding for rarely read data. A row's *version* (hybrid logical clock timestamp and node)
+//! decides which write wins when two have the same series and time.
 //!
 //! ```text
 //!   0  8 bytes  "TideTSM1"

@@ -1,7 +1,8 @@
 //! The block index. Pages of about [`PAGE_BYTES`] hold sorted, prefix-compressed series keys and their block
 //! entries. A sparse top level locates the pages and is the only part that a reader keeps in memory. A
 //! block's *shape* lists its column groups and their columns, and its *chunk table* describes each encoded
-//! column. An *inline* block is small enough to be stored in the page itself.
+//! column. An *inline* block is small enough to be stored in the page itself. A series' *position* is its
+//! zero-based index in the file, in key order.
 //!
 //! Each page directly follows the blocks that it describes, so a writer holds only one page and the top
 //! level, regardless of the number of series. A series whose entries do not fit in a page continues as the
@@ -60,15 +61,20 @@ pub(crate) struct PageBuilder {
     shapes: Vec<BlockShape>,
     /// The key of the last finished series.
     key: Vec<u8>,
-    /// Block entries of the current series. `head` is a scratch buffer for its block count and data offset.
+    /// Block entries of the current series.
     blocks: Vec<u8>,
+    /// Scratch buffer for the current series' encoded block count and data offset.
     head: Vec<u8>,
     block_count: u64,
+    /// Offset from `data_base` of the current series' first block that is not inline.
     data_offset: Option<u64>,
     last_max_time: i64,
+    /// The min time of the page's first block. Each series' start time is stored relative to it.
     base_time: Option<i64>,
+    /// File offset at which the page's block data begins.
     data_base: u64,
     first_position: u32,
+    /// True if the first series continues from the previous page.
     continues: bool,
     first_key: Vec<u8>,
     min_time: i64,
@@ -439,7 +445,7 @@ impl IndexPage {
         self.for_each_block(entries, |block| out.push(BlockEntry { page: self.clone(), block }))
     }
 
-    /// Returns the fewest trailing blocks of a series that overlap `time` and total at least `rows` rows.
+    /// Returns the newest blocks of a series that overlap `time`, as few as are needed to reach `rows` rows.
     pub(crate) fn newest_blocks(
         self: &Rc<Self>,
         entries: Range<usize>,
@@ -536,8 +542,11 @@ pub struct BlockEntry {
 /// The decoded fields of a block entry.
 #[derive(Debug, Clone, Copy)]
 pub struct BlockInfo {
+    /// Offset of the chunk table within the page.
     table_at: u32,
+    /// Length of the chunk table, plus that of the data if the block is inline.
     table_length: u32,
+    /// Index into the page's `shapes`.
     shape: u32,
     /// The row count, which is at least 1.
     pub rows: u32,

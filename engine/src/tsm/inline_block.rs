@@ -1,9 +1,9 @@
 //! Decodes *inline* blocks, which are small enough to be stored in their index page. In a shard with millions
 //! of short series nearly every block is inline, and a compaction processes each of them.
 //!
-//! A *plain* block is an inline block with one group, no nulls and no statistics. Its chunk table is just one
-//! length per chunk (see `block.rs`), so its rows can be appended to existing columns without intermediate
-//! allocations.
+//! A *plain* block is an inline block whose columns all share the same timestamps (one column group) and have
+//! no nulls and no statistics. Its chunk table is just the encoded length of each column (see `block.rs`), so
+//! its rows can be appended to existing columns without intermediate allocations.
 
 use super::block::{ColumnShape, STATISTICS_ROWS_MIN};
 use super::index::BlockEntry;

@@ -17,7 +17,7 @@ const CACHED_FINGERPRINTS_MAX: usize = 16;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SeriesFingerprint {
     digest: [u64; 2],
-    /// Position of the first series.
+    /// Index of the first series in the file, in key order.
     pub first_position: u32,
     count: u32,
 }

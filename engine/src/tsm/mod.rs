@@ -6,14 +6,15 @@
 //! ```
 //! A chain of checksums covers every byte that is read. The footer holds its own checksum and those of the
 //! top level and the schema. The top level holds the checksums of the index pages, each index page those of
-//! its chunks, and the schema those of the tag pages.
+//! its chunks (the encoded columns of its blocks), and the schema those of the tag pages. The top level is
+//! the sparse index that locates the index pages.
 //!
 //! # Writing
 //!
 //! ```ignore
 //! let mut writer = TsmWriter::create(&disk, "data/7/12/000000001.tsm", Temperature::Hot).await?;
 //! writer.begin_series(b"cpu,host=a")?;                   // canonical keys, strictly ascending
-//! let usage = writer.field(b"usage", FieldType::Float);  // one ID for all series of the measurement
+//! let usage = writer.intern_field(b"usage", FieldType::Float); // one ID for all series of the measurement
 //! writer.write_rows(&times, &[(usage, &column)]).await?; // any number of rows, strictly ascending times
 //! writer.copy_block_bytes(&reader, &block, data).await?; // or copy a block from another file
 //! let meta = writer.finish(version_min, version_max).await?; // syncs and renames; None if empty

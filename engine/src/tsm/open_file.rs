@@ -13,7 +13,8 @@ use crate::error::Result;
 pub(crate) struct OpenFiles {
     /// `None` means unlimited.
     max: Cell<Option<usize>>,
-    /// The eviction queue, oldest first. A file that was read since the last sweep moves to the back.
+    /// The eviction queue, oldest first. Eviction moves a recently read file to the back instead of closing
+    /// it.
     open: RefCell<VecDeque<Weak<dyn Closable>>>,
 }
 
@@ -33,6 +34,7 @@ pub(super) struct OpenFile<D: Disk> {
 
 struct Handle<D: Disk> {
     file: RefCell<Option<Rc<D::File>>>,
+    /// Set by every read and cleared by `close_if_idle`.
     is_used: Cell<bool>,
 }
 

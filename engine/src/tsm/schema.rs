@@ -1,5 +1,5 @@
-//! The schema section lists a file's measurements, tag keys and fields, and the directory of its tag pages.
-//! It is read on first use.
+//! The schema section lists a file's measurements, tag keys and fields, and locates its tag pages (the pages
+//! of the inverted tag index). It is read on first use.
 //!
 //! ```text
 //! varint measurement count · each: varint length, name · varint tag key count · each: varint length, name
@@ -56,6 +56,7 @@ pub struct Schema {
     pub measurements: Vec<MeasurementEntry>,
     pub fields: Vec<FieldEntry>,
     pub tag_pages: Vec<TagPageEntry>,
+    /// Maps each measurement name to its index in `measurements`.
     by_name: HashMap<Vec<u8>, u32>,
     by_measurement: ByMeasurement,
 }
@@ -113,7 +114,8 @@ impl Schema {
         columns
     }
 
-    /// Returns a measurement's fields like [`Self::fields_of`], but includes the version columns.
+    /// Returns a measurement's fields like [`Self::fields_of`], but includes the hidden columns that store
+    /// each row's write version.
     pub(crate) fn columns_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
         let Some(id) = self.measurement(measurement) else { return Vec::new() };
         let measurement_of = |at: &u32| self.fields[*at as usize].measurement;
@@ -134,7 +136,7 @@ impl Schema {
         fields
     }
 
-    /// Returns whether the file has any version column.
+    /// Returns whether the file has any hidden column that stores write versions.
     pub(crate) fn has_versions(&self) -> bool {
         self.fields.iter().any(|field| is_version(&field.name))
     }

@@ -112,6 +112,7 @@ pub fn put(
     }
 }
 
+/// Appends max, first and last as offsets from `min`, and the sum as an offset from `count * min`.
 fn put_offsets<T: Copy>(
     aggregates: &Aggregates<T>,
     min: u64,

@@ -5,8 +5,8 @@ use crate::codec::DecodeError;
 /// Length of the key prefix that precedes the tag value.
 pub(crate) const KEY_PREFIX_BYTES: usize = 6;
 
-/// Returns the key prefix for a tag key. If `tag_key` is `None`, returns the key that lists all series of the
-/// measurement.
+/// Returns the prefix of the index keys for one tag key. `measurement` and `tag_key` are indexes into the
+/// file's schema. If `tag_key` is `None`, returns the index key that lists all series of the measurement.
 pub(crate) fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PREFIX_BYTES] {
     let mut key = [0; KEY_PREFIX_BYTES];
     key[..4].copy_from_slice(&measurement.to_be_bytes());
@@ -14,7 +14,8 @@ pub(crate) fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PRE
     key
 }
 
-/// A parsed tag page key. `tag_key` has the same meaning as in [`key_prefix`].
+/// A parsed key of the tag index. `tag_key` is the tag key's index in the schema, or `None` for the entry
+/// that lists all series of the measurement.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TagKey<'a> {
     pub measurement: u32,

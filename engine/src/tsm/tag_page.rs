@@ -12,8 +12,8 @@ use crate::model::batch::shared_prefix;
 /// Keys per restart point. A lookup scans half this many on average, at about 3 ns each.
 const RESTART_INTERVAL: usize = 32;
 
-/// Restart points may use at most 1/N of the page's size. The limit is needed because they store full keys,
-/// which can be much longer than the prefix-compressed keys in the page.
+/// Restart points may use at most the page's size divided by this. The limit is needed because they store
+/// full keys, which can be much longer than the prefix-compressed keys in the page.
 const RESTARTS_SIZE_DIVISOR: usize = 4;
 
 /// A verified tag page.

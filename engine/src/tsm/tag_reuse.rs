@@ -1,7 +1,9 @@
 //! Reuses the tag pages (the inverted tag index) of a compaction input.
 //!
-//! If the output has the same series at the same positions as the input, the input's tag pages are copied
-//! unchanged. If the two diverge, the postings of the series up to that point are loaded from those pages.
+//! A series' *position* is its index in the file, in key order. If the output has the same series at the same
+//! positions as the input, the input's tag pages are copied unchanged. At the first series that differs, the
+//! posting lists of the earlier series are loaded from those pages, and the rest of the index is built
+//! normally.
 //!
 //! Most compactions merge files with the same series. With many small series, building the postings would be
 //! a quarter of the work.

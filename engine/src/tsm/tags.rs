@@ -1,5 +1,6 @@
 //! A file's inverted index, which maps each tag value to the series that have it. It is stored in sorted
-//! pages that are located through the schema.
+//! pages that are located through the schema. A series is identified by its *position*, its index in the file
+//! in key order. Measurements and tag keys are identified by their indexes in the schema.
 //!
 //! ```text
 //! key:   u32 measurement, big endian · u16 tag key + 1, big endian · unescaped value
@@ -31,7 +32,7 @@ pub(crate) struct TagBuilder {
     /// series of the measurement.
     columns: Vec<Vec<ValuePostings>>,
     hasher: hashbrown::DefaultHashBuilder,
-    /// Total memory usage of `columns`.
+    /// Total memory usage of `postings_by_tag_key`.
     bytes: usize,
 }
 
@@ -63,7 +64,9 @@ struct SortedPostings {
     /// The last value in `entries`.
     previous_value: Vec<u8>,
     current_value: Vec<u8>,
+    /// The series that have `current_value`.
     posting: Option<Posting>,
+    /// Scratch buffers for encoding a posting list.
     positions: Vec<u32>,
     encoded: Vec<u8>,
 }
@@ -73,8 +76,9 @@ struct HashedPostings {
     /// Holds indexes into `postings`.
     table: HashTable<u32>,
     postings: Vec<(ValueSpan, Posting)>,
+    /// All distinct tag values, concatenated. Each `ValueSpan` points into this buffer.
     values: Vec<u8>,
-    /// Total capacity of the postings' `gaps` buffers.
+    /// Total capacity of the postings' `deltas` buffers.
     gap_bytes: usize,
     /// Index of the most recently used posting list. Adjacent series often share a value.
     last: u32,

@@ -105,6 +105,7 @@ async fn read_all(reader: &TsmReader<SimDisk>) -> crate::Result<Model> {
     Ok(model)
 }
 
+/// Generates TSBS-style data: one `cpu` series per host, with two random-walk integer fields.
 fn devops(hosts: usize, rows: usize) -> Model {
     let mut model = Model::new();
     let mut state = 9u64;

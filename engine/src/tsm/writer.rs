@@ -3,8 +3,8 @@
 //! it is durable.
 //!
 //! Series must be written in ascending key order, and the rows of a series in ascending time order, including
-//! across calls. The writer holds a write buffer, one index page, the top level and the tag postings in
-//! memory (see [`TsmWriter::memory_bytes`]).
+//! across calls. A series' *position* is its index in the file. The writer holds a write buffer, one index
+//! page, the top level and the tag postings in memory (see [`TsmWriter::memory_bytes`]).
 
 use std::rc::Rc;
 
@@ -49,13 +49,16 @@ pub struct TsmWriter<D: Disk> {
     flushed_bytes: u64,
     page: PageBuilder,
     top: TopLevel,
+    /// Memory usage of `top`.
     top_bytes: usize,
     schema: Schema,
     /// Maps an encoded (measurement, type, name) to its field ID.
     fields: HashMap<Vec<u8>, FieldId>,
+    /// Scratch buffer for building a key of `fields`.
     field_key: Vec<u8>,
-    /// The first field of the previous series, and the field expected next. If `predicted_field` is `None`,
-    /// `first_field` is expected.
+    /// Predictions that let `intern_field` skip the hash lookup. A series is expected to start with the same
+    /// field as the previous series (`first_field`), and to continue with consecutive IDs. `predicted_field`
+    /// is the next such ID, or `None` at the start of a series.
     first_field: FieldId,
     predicted_field: Option<FieldId>,
     tags: TagBuilder,
@@ -66,7 +69,9 @@ pub struct TsmWriter<D: Disk> {
     measurement: u32,
     /// Length of the escaped measurement name at the start of `key`.
     measurement_length: usize,
+    /// True once the current series has a block.
     has_blocks: bool,
+    /// The current series' last timestamp. Valid only if `has_blocks` is set.
     last_time: i64,
     meta: FileMeta,
     write_through: Option<WriteThrough>,
@@ -184,8 +189,8 @@ impl<D: Disk> TsmWriter<D> {
         Ok(self)
     }
 
-    /// Starts a series like [`Self::begin_series`]. `position` is its position in the tag source, if it
-    /// occurs there.
+    /// Starts a series like [`Self::begin_series`]. `position` is its position in the file passed to
+    /// [`Self::reuse_tags_from`], if it occurs there.
     pub(crate) fn begin_series_at(&mut self, key: &[u8], position: Option<u32>) -> Result<()> {
         self.begin_series(key)?;
         self.source_position = position;
@@ -317,7 +322,9 @@ impl<D: Disk> TsmWriter<D> {
 
     fn check_times(&self, first: i64, last: i64) -> Result<()> {
         if self.key.is_empty() || last < first || (self.has_blocks && first <= self.last_time) {
-            return Err(Error::Invalid("BUG: rows written out of order".to_owned()));
+            return Err(Error::Invalid(format!(
+                "BUG: rows written out of order or before begin_series (timestamps {first} to {last})"
+            )));
         }
         Ok(())
     }

@@ -16,9 +16,10 @@ use crate::tsm::block_cache::{BlockBytes, CacheEntry};
 use crate::tsm::index::BlockEntry;
 use crate::tsm::statistics::compute_statistics;
 
-/// Maximum size of a single read of adjacent blocks.
+/// Maximum size of a single read of adjacent blocks (a *run*).
 const RUN_BYTES_MAX: u64 = 1 << 20;
-/// Blocks up to this size are read and cached whole, because their columns span only a few disk blocks.
+/// TSM blocks up to this size are read and cached whole, because reading single columns would save only a few
+/// disk sectors.
 const WHOLE_BLOCK_BYTES_MAX: u64 = 32 << 10;
 /// Maximum size of a read that prefetches the following blocks. Transferring this much costs about the same
 /// as a second read.
@@ -237,8 +238,8 @@ impl<D: Disk> TsmReader<D> {
         Ok(bytes)
     }
 
-    /// Returns the verified data of as many leading `blocks` as fit in one read, and at least one. The blocks
-    /// must be in file order.
+    /// Returns the verified data of a prefix of `blocks`: as many as fit in one read, and at least one. The
+    /// blocks must be in file order.
     pub(crate) async fn read_run_bytes(&self, blocks: &[BlockEntry]) -> Result<Vec<Vec<u8>>> {
         let Some(first) = blocks.iter().find(|block| !block.is_inline) else {
             return blocks.iter().map(|block| Ok(self.chunks(block)?.1)).collect();

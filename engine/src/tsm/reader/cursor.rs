@@ -1,4 +1,8 @@
 //! Iterates over the series of a file in key order, one index page at a time.
+//!
+//! A series' *entries* are the index entries of its blocks. If they do not fit in one page, the rest (the
+//! *continuation*) is stored at the start of the following pages. A series' *position* is its zero-based
+//! index in the file.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,8 +25,11 @@ pub struct SeriesCursor<D: Disk> {
     /// The byte offset and index of the next series within the page.
     offset: usize,
     index_in_page: u32,
+    /// The last decoded key, which is needed to decode the next prefix-compressed key.
     key: Vec<u8>,
+    /// Series with smaller keys are skipped.
     start_key: Vec<u8>,
+    /// Continuation pages that lie outside this range are skipped.
     time: TimeRange,
 }
 
@@ -195,6 +202,7 @@ impl<D: Disk> SeriesCursor<D> {
         Ok(())
     }
 
+    /// Returns the current page, reading it if necessary, or `None` after the last page.
     async fn load(&mut self) -> Result<Option<Rc<IndexPage>>> {
         if self.page.is_none() {
             if self.page_index >= self.reader.inner.top.pages.len() {
@@ -222,7 +230,7 @@ impl<D: Disk> SeriesCursor<D> {
     }
 
     fn next_page(&mut self) {
-        // The page was skipped without being loaded, so discard its prefetched copy.
+        // If the page is skipped without having been loaded, discard its prefetched copy.
         if self.page.take().is_none() {
             self.prefetched.pop_front();
         }

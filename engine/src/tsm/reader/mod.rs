@@ -88,7 +88,7 @@ pub struct LazyBlockList {
     continuation: Option<Rc<Continuation>>,
 }
 
-/// The block entries of a series that follow the page in which it starts.
+/// The remaining block entries of a series that does not end in the page in which it starts.
 #[derive(Debug)]
 struct Continuation {
     /// Indexes of the intermediate pages, which contain only this series.
@@ -140,9 +140,10 @@ impl ColumnSelection<'_> {
     }
 }
 
-/// An encoded posting list from a tag page.
+/// An encoded posting list from a tag page: the positions of the series that have one tag value.
 struct EncodedPositions<'a> {
     bytes: &'a [u8],
+    /// The number of series in the file. Every position must be below it.
     series_count: u32,
 }
 
@@ -218,7 +219,7 @@ impl<D: Disk> TsmReader<D> {
         size_of::<Inner<D>>() + self.inner.path.len() + self.inner.top.memory_bytes()
     }
 
-    /// Returns the number of index pages. A scrub verifies one page per step.
+    /// Returns the number of index pages.
     pub fn page_count(&self) -> usize {
         self.inner.top.pages.len()
     }
@@ -361,7 +362,7 @@ impl<D: Disk> TsmReader<D> {
         Ok(NewestBlocks { blocks: newest.blocks, older: older.overlaps(&time).then_some(older) })
     }
 
-    /// Returns the fingerprint of a measurement's series, if an earlier scan cached it.
+    /// Returns the fingerprint (a hash of the keys) of a measurement's series, if an earlier scan cached it.
     pub(crate) fn series_fingerprint(&self, measurement: &[u8]) -> Option<SeriesFingerprint> {
         self.inner.fingerprints.get(measurement)
     }
@@ -574,6 +575,8 @@ impl<D: Disk> TsmReader<D> {
     }
 }
 
+/// Returns the prefix that all values of a tag key have in the tag pages, or `None` if the file does not
+/// have the tag key.
 fn tag_prefix(schema: &Schema, measurement: &[u8], key: &[u8]) -> Option<[u8; KEY_PREFIX_BYTES]> {
     let measurement_id = schema.measurement(measurement)?;
     let keys = &schema.measurements[measurement_id as usize].tag_keys;

@@ -74,15 +74,16 @@ impl<D: Disk> TagValues<D> {
         Ok(Some(&self.key[KEY_PREFIX_BYTES..]))
     }
 
-    /// Appends the positions of the series that have the current value, in ascending order.
+    /// Appends the positions (indexes in the file) of the series that have the current value, in ascending
+    /// order.
     pub(crate) fn positions(&self, out: &mut Positions) -> Result<()> {
         let bytes = &self.page.bytes[self.positions.clone()];
         let series = self.reader.meta().series;
         self.or_corrupt(EncodedPositions { bytes, series_count: series }.decode(out))
     }
 
-    /// Advances to the page's next entry and returns whether it belongs to the tag key. After the key's last
-    /// entry, moves the cursor to the end of all pages.
+    /// Advances to the page's next entry and returns whether it belongs to the tag key. If the entry belongs
+    /// to a later tag key, ends the iteration.
     fn step(&mut self) -> Result<bool, DecodeError> {
         let mut rest = &self.page.bytes[self.at..];
         let positions = take_entry(&mut rest, &mut self.key)?;
