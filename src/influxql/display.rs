@@ -455,7 +455,8 @@ impl Display for ShowCardinality {
     }
 }
 
-/// Formats a CREATE DATABASE duration in Go's style if the result can be parsed back.
+/// Formats a CREATE DATABASE duration. Whole seconds use Go's style (`1h0m0s`), as in InfluxDB. Other
+/// durations use InfluxQL's (`1500ms`), because the parser rejects Go's fractions (`1.5s`).
 fn database_duration(nanoseconds: i64) -> String {
     if nanoseconds % SECOND == 0 { format_duration_go(nanoseconds) } else { format_duration(nanoseconds) }
 }

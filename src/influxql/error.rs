@@ -21,7 +21,7 @@ pub fn truncate_for_error(mut text: String) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParseError {
     message: String,
-    /// The position of the token that the message quotes, and the length of the quotation.
+    /// The position of the token quoted in `found X, expected …`, and the length of `X` in bytes.
     quoted_token: Option<(Position, usize)>,
 }
 

@@ -1,5 +1,5 @@
-//! Strips literals from statements, so that those differing only in values such as a host or time can be
-//! grouped.
+//! Strips literals from statements, so that statements that differ only in values, such as a host or a time,
+//! can be grouped.
 
 use super::scanner::Scanner;
 use super::token::Token;

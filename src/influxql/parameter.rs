@@ -25,7 +25,8 @@ pub enum Parameter {
 }
 
 impl Parameter {
-    /// Converts the object form `{kind: value}`. `value` is the JSON string, number or boolean.
+    /// Converts a parameter given as a JSON object, such as `{"duration": "10s"}`. `kind` is the object's
+    /// key. Returns `Invalid` if `kind` is unknown or `value` has the wrong type.
     pub fn typed(kind: &str, value: Self) -> Self {
         let type_name = value.go_type();
         let type_error = |message: &str| Self::Invalid(format!("{message}, got {type_name}"));

@@ -13,8 +13,8 @@ use super::token::Token;
 /// The placeholder for a secret.
 pub const REDACTED: &str = "[REDACTED]";
 
-/// The longest text that is tokenized, which takes about a millisecond. In longer text, everything after the
-/// first possible secret is redacted.
+/// The longest text that is tokenized to locate secrets; this much takes about a millisecond. In longer text,
+/// everything after the first `PASSWORD` or `DESTINATIONS` is redacted.
 const SCANNED_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
@@ -58,7 +58,7 @@ fn first_secret_clause(lower: &str) -> Option<usize> {
     ["password", "destinations"].into_iter().filter_map(|word| Some(lower.find(word)? + word.len())).min()
 }
 
-/// Replaces the ranges, which may overlap.
+/// Replaces the byte ranges in `secrets`, which may overlap, with [`REDACTED`].
 fn redact_ranges(text: &str, mut secrets: Vec<Range<usize>>) -> String {
     secrets.sort_unstable_by_key(|secret| secret.start);
     let mut out = String::with_capacity(text.len());
@@ -135,7 +135,8 @@ fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     secrets
 }
 
-/// Words of a statement that sets a password, including common mistakes, which are safe to show.
+/// Words that are not redacted in CREATE USER and SET PASSWORD: their keywords, and common mistakes for those
+/// keywords.
 const USER_STATEMENT_WORDS: [&str; 9] =
     ["with", "for", "=", "all", "privileges", "identified", "by", "passwd", "pasword"];
 
@@ -194,8 +195,8 @@ fn user_passwords(text: &str, lower: &str, spans: &[Span]) -> Vec<Range<usize>> 
     secrets
 }
 
-/// Returns the range of the password in `[FOR name] [=] 'password'`. Unless that is a well-formed string at
-/// the end of its clause, the range extends to the end of the text.
+/// Returns the range of the password in text that starts with `[FOR name] [=] 'password'`. If the password is
+/// not a well-formed string at the end of its clause, the range extends to the end of the text.
 fn password_at(text: &str) -> Range<usize> {
     let mut scanner = Scanner::new(text);
     let mut next = || loop {

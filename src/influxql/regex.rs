@@ -16,7 +16,8 @@ use super::ast::Regex;
 
 /// Compiled size limit for a short pattern. Go's repetition limit keeps realistic patterns far below it.
 const REGEX_BYTES_MAX: usize = 1 << 20;
-/// Long patterns may use this many compiled bytes per pattern byte, up to `LONG_REGEX_BYTES_MAX`.
+/// A long pattern's compiled size limit is this many bytes per byte of pattern text, up to
+/// `LONG_REGEX_BYTES_MAX`.
 const REGEX_BYTES_PER_BYTE: usize = 250;
 const LONG_REGEX_BYTES_MAX: usize = 10 << 20;
 
@@ -91,6 +92,7 @@ fn parse_literals(pattern: &str) -> Option<Vec<String>> {
     Some(literals)
 }
 
+/// Rewrites a pattern from Go's syntax to the `regex` crate's. The module comment lists the differences.
 fn translate(pattern: &str) -> String {
     let mut out = String::with_capacity(pattern.len() + 8);
     let mut rest = pattern;

@@ -1,16 +1,16 @@
 //! Applies a request's default database and retention policy to a statement.
 //!
-//! This is the only place where that happens. Authorization and execution both take the
-//! [`ResolvedStatement`], so they cannot disagree about which database a name means. Resolution reads no
-//! metadata: a resolved name need not exist.
+//! No other module applies these defaults. Authorization and execution both take the [`ResolvedStatement`],
+//! so they cannot disagree about which database a name means. Resolution reads no metadata, so a resolved
+//! name may not exist.
 
 use super::ast::{Measurement, NameOrAll, SelectStatement, ShowOn, Source, Statement};
 
 /// The longest name of a database or a retention policy, as in InfluxDB.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// Truncates an overlong name so that copies of it stay small. The result still exceeds the limit, so it
-/// cannot match an existing name.
+/// Truncates an overlong name to just over [`NAME_BYTES_MAX`], so that copies of it stay small. The result is
+/// still too long to match an existing name.
 pub fn bounded_name(name: &str) -> &str {
     &name[..name.ceil_char_boundary(name.len().min(NAME_BYTES_MAX + 1))]
 }
@@ -25,7 +25,7 @@ pub struct ResolvedStatement {
 }
 
 impl ResolvedStatement {
-    /// Resolves a statement of a request with this database and retention policy. Either may be empty.
+    /// Resolves `original` using the request's `database` and `retention_policy`. Either may be empty.
     pub fn new(original: Statement, database: &str, retention_policy: &str) -> Self {
         // Both names are copied into every statement and source before the request is authorized, so their
         // length must be bounded.
@@ -62,7 +62,8 @@ impl ResolvedStatement {
     }
 }
 
-/// Returns the database that the statement names in place of the request's.
+/// Returns the database that the statement itself names, such as in `ON db`. It overrides the request's
+/// database.
 fn named_database(statement: &Statement) -> Option<&str> {
     use Statement::*;
     // Where the clause is optional, `ON ""` is the same as no clause. Grafana sends it.
@@ -81,8 +82,8 @@ fn named_database(statement: &Statement) -> Option<&str> {
             _ => None,
         },
 
-        // Use a required name even if it is empty, so that a DDL statement never falls back to the request's
-        // database.
+        // These statements require a database name. Return it even if it is empty, so that DDL never falls
+        // back to the request's database.
         CreateDatabase(create) => Some(&create.name),
         CreateRetentionPolicy(create) => Some(&create.database),
         AlterRetentionPolicy(alter) => Some(&alter.database),
@@ -145,7 +146,8 @@ fn qualify_statement(statement: &mut Statement, database: &str, policy: &str) {
     }
 }
 
-/// The request's retention policy applies only to sources in the request's database.
+/// Fills in missing database and retention policy names in the sources, subqueries and `INTO` target.
+/// `policy` applies only to sources in `database`.
 fn qualify_select(select: &mut SelectStatement, database: &str, policy: &str) {
     for source in &mut select.sources {
         match source {

@@ -2,8 +2,9 @@
 //!
 //! Clients compare error messages, so positions match InfluxDB's exactly, including two quirks:
 //!
-//! - The position of EOF advances by one after EOF is first read. A trailing identifier or whitespace reads
-//!   ahead and advances it, but a quoted identifier or an operator does not.
+//! - The reported position of EOF advances by one column after EOF is first read. It is therefore one higher
+//!   if the text ends in an unquoted identifier or whitespace, whose scans read ahead, than if it ends in a
+//!   quoted identifier or an operator.
 //! - A string or regex has the position of the character before it.
 //!
 //! `\r` and `\r\n` count as `\n`.
@@ -171,8 +172,8 @@ impl<'a> Scanner<'a> {
         Lexeme { token: Token::Space, position, text }
     }
 
-    /// Scans an identifier, or a keyword if `match_keywords` is set. A quoted part ends the identifier and
-    /// replaces any text before it.
+    /// Scans an identifier, or a keyword if `match_keywords` is set. A double-quoted string ends the
+    /// identifier and replaces any text before it: `ab"cd"` scans as `cd`.
     fn scan_name(&mut self, match_keywords: bool) -> Lexeme {
         let position = self.position;
         let mut text = String::new();

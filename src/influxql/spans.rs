@@ -74,6 +74,8 @@ fn begins_regex(token: Token) -> bool {
     )
 }
 
+/// Returns whether `rest`, the text after a slash, is a nonempty regex that is closed on the same line.
+/// `/*` starts a comment instead.
 fn closes_regex(rest: &str) -> bool {
     !rest.starts_with(['*', '/']) && rest.chars().find(|char| matches!(char, '/' | '\n')) == Some('/')
 }

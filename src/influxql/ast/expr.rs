@@ -90,7 +90,7 @@ pub enum DataType {
     Unsigned,
     String,
     Boolean,
-    /// Any field.
+    /// `::field`: a field of any type, as opposed to a tag with the same name.
     AnyField,
     Tag,
 }

@@ -167,7 +167,7 @@ pub struct Dimension {
     pub expr: Expr,
 }
 
-/// `INTO`.
+/// The destination of `SELECT … INTO`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Target {
     /// The name is `Name` or `BackReference`, never a regex.
@@ -232,7 +232,7 @@ pub enum ExplainKind {
 
 // ---------------------------------------------------------------------------------------------------- SHOW
 
-/// `ON` of SHOW MEASUREMENTS: a database, optionally with its retention policy, or all of them.
+/// The `ON` clause of SHOW MEASUREMENTS: `db` or `db.rp`, where either name may be `*`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShowOn {
     pub database: NameOrAll,
@@ -331,7 +331,7 @@ pub enum CardinalitySubject {
     FieldKey,
 }
 
-// --------------------------------------------------------------------------------------------------- changes
+// ------------------------------------------------------------------------------------------- DELETE and DDL
 
 /// `DELETE [FROM m] [WHERE c]`. At least one clause is present, and sources are unqualified measurements.
 #[derive(Debug, Clone, PartialEq)]
@@ -393,7 +393,7 @@ pub struct CreateContinuousQuery {
     /// In nanoseconds; 0 if omitted.
     pub resample_every: i64,
     pub resample_for: i64,
-    /// Always has a target.
+    /// Always has an `INTO` clause.
     pub select: Box<SelectStatement>,
 }
 

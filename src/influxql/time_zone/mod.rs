@@ -64,6 +64,7 @@ impl Zone {
 }
 
 /// Loads the system's zones and returns their version, if they are newer than the built-in ones.
+/// `override_dir` is searched before the standard locations.
 pub fn load_system_zones(override_dir: Option<PathBuf>) -> Option<String> {
     let dirs = override_dir.into_iter().chain(ZONEINFO_DIRS.map(PathBuf::from));
     let (dir, version) = dirs.into_iter().find_map(|dir| read_version(&dir).map(|version| (dir, version)))?;
@@ -86,6 +87,8 @@ fn read_version(dir: &Path) -> Option<String> {
     first_line("tzdata.zi").or_else(|| first_line("+VERSION"))
 }
 
+/// Adds the zone files in `dir` to `zones`, descending at most `depth` levels. `prefix`, such as `America/`,
+/// is prepended to each file name to form the zone name. Unreadable and invalid files are skipped.
 fn load_zone_dir(dir: &Path, prefix: &str, depth: usize, zones: &mut HashMap<String, ZoneRules>) {
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let Ok(name) = entry.file_name().into_string() else { continue };

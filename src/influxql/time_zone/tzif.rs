@@ -55,7 +55,9 @@ impl ZoneRules {
 
 /// One of the two TZif data blocks.
 struct DataBlock<'a> {
+    /// The Unix time of each transition, big-endian.
     times: &'a [u8],
+    /// For each transition, the index of its record in `local_time_types`.
     transition_types: &'a [u8],
     /// Local time type records of six bytes each. Only the leading UTC offset is used.
     local_time_types: &'a [u8],
@@ -86,12 +88,14 @@ impl<'a> DataBlock<'a> {
 /// time.
 #[derive(Debug, Clone, PartialEq)]
 struct PosixTz {
+    /// The UTC offset of standard time, in seconds east of Greenwich.
     standard: i64,
     dst: Option<DstRule>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 struct DstRule {
+    /// The UTC offset during daylight saving time, in seconds east of Greenwich.
     offset: i64,
     begin: TransitionRule,
     end: TransitionRule,
@@ -101,6 +105,7 @@ struct DstRule {
 #[derive(Debug, Clone, PartialEq)]
 struct TransitionRule {
     day: Day,
+    /// Seconds after local midnight. May be negative or exceed one day.
     second: i64,
 }
 
@@ -188,8 +193,8 @@ impl TransitionRule {
         Some(Self { day, second })
     }
 
-    /// Returns the transition time in `year`, as seconds since the epoch in the local time in effect before
-    /// it.
+    /// Returns the time of the transition in `year`, as local seconds since the epoch. Subtract the UTC
+    /// offset that applies before the transition to get a Unix time.
     fn time(&self, year: i64) -> i64 {
         let day = match self.day {
             Day::Ordinal(day) => days_before(year, 1) + day,
@@ -215,6 +220,7 @@ fn is_leap(year: i64) -> bool {
 fn days_before(year: i64, month: i64) -> i64 {
     const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
     let last = year - 1;
+    // 477 is the number of leap years before 1970.
     let leap_days = last.div_euclid(4) - last.div_euclid(100) + last.div_euclid(400) - 477;
     (year - 1970) * 365
         + leap_days
