@@ -17,7 +17,8 @@ use crate::encode::{Encoder, Epoch, Options};
 
 const NOW: i64 = 1_700_000_000_000_000_000;
 
-/// Writes line protocol to `source`. Uses an independent parser, because the parser is not under test.
+/// Writes line protocol to `source`. Uses a third-party parser, because these tests do not cover Tidemark's
+/// own.
 pub(crate) fn write(
     source: &mut MemorySource,
     database: &str,
@@ -80,6 +81,8 @@ fn json_eq(a: &Json, b: &Json) -> bool {
     }
 }
 
+/// Runs `statements` with the request parameters of the suite's `entry` and returns the JSON response.
+/// Returns `None` if any statement is not a SELECT or has an INTO clause.
 pub(crate) fn run_statements(
     source: &MemorySource,
     statements: &[Statement],

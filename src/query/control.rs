@@ -20,8 +20,8 @@ pub struct Limits {
     pub budget_bytes: u64,
 }
 
-/// Memory per filled window: about 16 bytes for the timestamp, value and null flag, doubled because joining
-/// the results of several calls copies them.
+/// Memory per `GROUP BY time()` window that `fill()` produces: about 16 bytes for the timestamp, value and
+/// null flag, doubled because joining the results of several function calls copies them.
 pub(crate) const FILLED_WINDOW_BYTES: u64 = 32;
 
 impl Limits {
@@ -63,7 +63,8 @@ struct Inner {
     active_cleanups: Cell<usize>,
 }
 
-/// Indicates that the query's resources are being released incrementally; see [`Control::begin_cleanup`].
+/// While alive, marks the query as freeing its resources in small batches, which keeps [`Control::canceled`]
+/// pending.
 pub(crate) struct CleanupGuard(Control);
 
 impl Drop for CleanupGuard {
@@ -78,6 +79,7 @@ impl Drop for CleanupGuard {
 pub enum CancelReason {
     Killed,
     Timeout,
+    /// The client disconnected.
     Aborted,
     Shutdown,
 }
@@ -117,9 +119,10 @@ impl Control {
 
     /// Waits until the query is canceled and returns the corresponding error. Only the task that polled last
     /// is woken.
+    ///
     /// Stays pending while a [`CleanupGuard`] is alive. Otherwise a caller that races this future against the
-    /// query would drop the query, and free all of its resources at once. The query itself returns the error
-    /// after the cleanup.
+    /// query would drop the query and stall the core by freeing all of its resources at once. The query
+    /// itself returns the error after the cleanup.
     pub async fn canceled(&self) -> QueryError {
         poll_fn(|cx| match self.check() {
             Err(error) if self.inner.active_cleanups.get() == 0 => Poll::Ready(error),
@@ -200,15 +203,15 @@ impl Control {
         self.inner.peak_bytes.get() + self.inner.scans_peak_bytes.get()
     }
 
-    /// Yields if the time slice has expired, then checks for cancellation. Call it between steps whose cost
-    /// grows with the size of the statement.
+    /// Yields if the task's time slice has expired, then checks for cancellation. Call it between operations
+    /// whose cost grows with the size of the statement.
     pub(crate) async fn yield_if_due(&self) -> Result<()> {
         self.inner.yield_budget.consume_at_least(0).await;
         self.check()
     }
 
-    /// Charges about `nanoseconds` of work to the yield budget and yields if it is exhausted. Fails if the
-    /// query was canceled. Every loop over rows must call this.
+    /// Records about `nanoseconds` of CPU work and yields to other tasks if the time slice is used up. Fails
+    /// if the query was canceled. Every loop over rows must call this.
     pub(crate) async fn charge(&self, nanoseconds: u64) -> Result<()> {
         self.inner.yield_budget.consume(nanoseconds).await;
         self.check()

@@ -67,6 +67,7 @@ pub async fn explain<D: DataSource, S: ResultSink>(
     sink.series(Series::from_rows(b"", &[title], rows)).await
 }
 
+/// Executes the plan and discards its output. Returns the number of rows and of row batches produced.
 async fn run<D: DataSource>(source: &D, plan: &Plan, context: &Context) -> Result<(usize, usize)> {
     let mut stream =
         super::exec::SelectStream::new(plan, source, context.control.clone(), context.now as u64);
@@ -165,7 +166,8 @@ fn estimate_lines(shards: u64, cost: &ScanCost) -> Vec<String> {
     ]
 }
 
-/// Sums the costs of all measurements read, including those in subqueries.
+/// Adds the scan cost and shard count of each measurement that the plan reads, including in subqueries, to
+/// `cost` and `shards`.
 async fn add_cost<D: DataSource>(
     source: &D,
     plan: &Plan,

@@ -25,7 +25,7 @@ pub struct PointRows<'a> {
     pub columns: &'a [Column],
 }
 
-/// Writes points, which are durable when `write` returns.
+/// The destination of `SELECT … INTO`. Points must be durable when `write` returns.
 pub trait PointWriter {
     async fn write(&mut self, rows: PointRows<'_>) -> Result<()>;
 }

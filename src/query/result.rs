@@ -72,7 +72,7 @@ impl Cells {
     }
 }
 
-/// How a chunked response is split into documents.
+/// Where a chunked response (`chunked=true`) starts a new top-level object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ChunkSplit {
     /// Split at each series and after `chunk_size` rows.
@@ -80,6 +80,7 @@ pub enum ChunkSplit {
     Rows,
     /// Split at each series, without marking the result as partial.
     Series,
+    /// Never split, whatever the number of rows or series.
     Never,
 }
 

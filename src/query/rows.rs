@@ -9,7 +9,7 @@ use tidemark_engine::model::{Bitmap, Column, ColumnData, FieldType};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SeriesId {
     pub name: Vec<u8>,
-    /// Values of the dimensions, in the plan's order.
+    /// The values of the GROUP BY tags, in the order of `Plan::dimensions`.
     pub tags: Vec<Vec<u8>>,
 }
 

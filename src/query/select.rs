@@ -74,7 +74,8 @@ fn check_buckets(plan: &Plan, start: i64, end: i64, every: i64, limits: &Limits)
     Ok(())
 }
 
-/// Executes a SELECT without INTO. Starts with the cached schema, and retries once if that was stale.
+/// Executes a SELECT without INTO. Plans with the cached schema first, and runs again with the current schema
+/// if the cache was stale.
 pub async fn select<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,

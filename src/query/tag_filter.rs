@@ -92,8 +92,8 @@ fn reject_calls(expr: &Expr) -> Result<()> {
     }
 }
 
-/// Rejects comparisons between two tags or fields. Used for statements where InfluxDB compares the two
-/// values, which a tag filter cannot express.
+/// Rejects comparisons between two tags or fields, such as `host = region`. For some statements InfluxDB
+/// compares the two values, which a tag filter cannot express.
 pub(crate) fn reject_compared_names(condition: &Expr) -> Result<()> {
     let mut comparison = None;
     condition.walk(&mut |expr| {

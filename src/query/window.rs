@@ -21,9 +21,9 @@ pub struct Interval {
 pub struct Windows {
     pub interval: Option<Interval>,
     pub zone: Option<Zone>,
-    /// Inclusive.
+    /// The inclusive start of the query's time range, in nanoseconds.
     pub start: i64,
-    /// Inclusive.
+    /// The inclusive end of the query's time range, in nanoseconds.
     pub end: i64,
 }
 
@@ -62,8 +62,8 @@ impl Windows {
         self.zone.map_or(0, |zone| zone_offset(zone, time))
     }
 
-    /// Advances `start` to the next window, adjusting for time zone transitions. `offset` tracks the zone's
-    /// UTC offset at `start`.
+    /// Advances `start` to the next window in the query's direction, adjusting for time zone transitions.
+    /// `offset` holds the zone's UTC offset at `start` in nanoseconds, and is updated with it.
     pub(crate) fn step(&self, start: &mut i64, offset: &mut i64, ascending: bool) {
         let every = self.interval.map_or(0, |interval| interval.every);
         *start = if ascending { start.saturating_add(every) } else { start.saturating_sub(every) };
@@ -86,7 +86,8 @@ impl Windows {
         if shift != 0 && shift.abs() < every { shift } else { 0 }
     }
 
-    /// Returns the engine's fixed-width window, or `None` if there is a time zone or no interval.
+    /// Returns the interval as the storage engine's fixed-width [`Window`]. Returns `None` if there is no
+    /// interval, or if there is a time zone, which makes widths vary.
     pub(crate) fn fixed_window(&self) -> Option<Window> {
         match (self.interval, self.zone) {
             (Some(Interval { every, offset }), None) => Some(Window { every, offset }),

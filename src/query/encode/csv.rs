@@ -16,12 +16,12 @@ use super::json::put_go_float;
 use super::time::put_local_time;
 use crate::result::{Cell, Cells, Series};
 
-/// See [`super::Encoder`].
+/// The CSV implementation of [`super::Encoder`].
 #[derive(Debug)]
 pub(crate) struct CsvEncoder {
     options: Options,
     pub(super) out: Vec<u8>,
-    /// Columns of the header written last in this statement.
+    /// The columns of the current statement's most recent header row.
     columns: Option<Rc<[Vec<u8>]>>,
     has_output: bool,
 }

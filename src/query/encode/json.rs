@@ -1,4 +1,7 @@
-//! JSON as Go's `encoding/json` writes it.
+//! Encodes results as JSON, matching the output of Go's `encoding/json`.
+//!
+//! A *document* is one top-level `{"results":[…]}` object. An unchunked response is a single document, and a
+//! chunked response has one per chunk.
 
 use tidemark_engine::model::{Column, ColumnData};
 use tidemark_influxql::time_zone::Zone;
@@ -7,7 +10,7 @@ use super::Options;
 use super::time::put_rfc3339;
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
-/// See [`super::Encoder`].
+/// The JSON implementation of [`super::Encoder`].
 #[derive(Debug)]
 pub struct JsonEncoder {
     options: Options,
@@ -16,12 +19,14 @@ pub struct JsonEncoder {
     /// The ID of the statement in progress.
     statement: Option<u64>,
     results_written: usize,
-    /// The statement's offset in `out`, as long as none of its output has been sent.
+    /// The offset in `out` where the current statement starts, so that an error can replace its output.
+    /// `None` once any of that output has been sent.
     statement_offset: Option<usize>,
     /// The series being written, with its row count in the current document.
     current_series: Option<OpenSeries>,
     /// Series written in the current result object.
     series_written: usize,
+    /// The level and text of each message to write when the current result object is closed.
     messages: Vec<(String, String)>,
 }
 
@@ -144,7 +149,7 @@ impl JsonEncoder {
         }
     }
 
-    /// Marks the current series as truncated.
+    /// Marks the current series as cut short by the row limit. It is written with `"partial":true`.
     pub(crate) fn mark_truncated(&mut self) {
         if let Some(open) = &mut self.current_series {
             open.truncated = true;
@@ -195,7 +200,6 @@ impl JsonEncoder {
 
     fn rows(&mut self, series: &Series, from: usize, to: usize) {
         let mut has_rows = self.current_series.as_ref().is_some_and(|open| open.rows > 0);
-        // Columns are typed, so each cell needs only one match on its column.
         for row in from..to {
             self.out.extend_from_slice(if has_rows { b",[" } else { b",\"values\":[[" });
             has_rows = true;

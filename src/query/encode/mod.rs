@@ -1,7 +1,8 @@
 //! Streaming encoders for statement results: JSON (matching Go's encoder), CSV and MessagePack.
 //!
-//! In an unchunked response, consecutive parts of a series are joined. In a chunked response, each series, or
-//! each `chunk_size` rows of it, forms its own document, marked `partial` if more follow.
+//! A series may be passed to the encoder in several batches of rows. An unchunked response joins them. In a
+//! chunked response, each series, or each `chunk_size` rows of it, is a separate top-level object, marked
+//! `partial` if more follow.
 
 pub(crate) mod csv;
 pub(crate) mod json;
@@ -70,7 +71,8 @@ impl Encoder {
         }
     }
 
-    /// Encodes rows of a series. Rows beyond the limit are dropped, and the series is marked partial.
+    /// Encodes rows of a series. If they exceed [`Options::row_max`], the excess is dropped and the series is
+    /// marked partial.
     pub fn series(&mut self, series: &Series) {
         if self.is_full() || series.rows() == 0 && series.columns.is_empty() {
             return;
@@ -121,7 +123,8 @@ impl Encoder {
         }
     }
 
-    /// Returns the number of bytes that cannot be sent until the length of their enclosing array is known.
+    /// Returns the number of buffered bytes that cannot be sent yet. Only MessagePack has any, because it
+    /// writes an array's length before its elements.
     pub fn pending_bytes(&self) -> u64 {
         match &self.writer {
             Writer::Json(_) | Writer::Csv(_) => 0,

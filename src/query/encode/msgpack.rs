@@ -1,24 +1,26 @@
 //! MessagePack, with the same structure as the JSON response. Times use extension type 5 (seconds and
 //! nanoseconds).
 //!
-//! Arrays are prefixed with their length, so each document is buffered until it is complete. In a chunked
-//! response, each chunk is a document. A failed result contains only its error.
+//! Arrays are prefixed with their length, so each document (a top-level `results` map) is buffered until it
+//! is complete. An unchunked response is a single document, and a chunked response has one per chunk. A
+//! failed result contains only its error.
 
 use tidemark_engine::model::{Column, ColumnData};
 
 use super::Options;
 use crate::result::{Cell, Cells, ChunkSplit, Series};
 
-/// See [`super::Encoder`].
+/// The MessagePack implementation of [`super::Encoder`].
 #[derive(Debug)]
 pub struct MessagePackEncoder {
     options: Options,
     out: Vec<u8>,
+    /// The encoded results of the incomplete document.
     results: Vec<Vec<u8>>,
     statement: u64,
     series: Vec<PendingSeries>,
     messages: Vec<(String, String)>,
-    /// Size of the incomplete document.
+    /// Approximate size of the incomplete document.
     pending_bytes: u64,
 }
 
@@ -111,7 +113,7 @@ impl MessagePackEncoder {
         }
     }
 
-    /// Marks the last series as truncated.
+    /// Marks the last series as cut short by the row limit. It is written with `partial` set.
     pub(crate) fn mark_truncated(&mut self) {
         if let Some(pending) = self.series.last_mut() {
             pending.partial = true;

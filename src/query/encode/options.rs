@@ -31,7 +31,8 @@ impl Format {
     }
 }
 
-/// The unit of timestamps. Without an epoch, they are RFC 3339 strings.
+/// The `epoch` request parameter: the unit of integer timestamps. Without it, each format uses its default,
+/// which is RFC 3339 strings in JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Epoch {
     /// The unit in nanoseconds.
@@ -62,7 +63,7 @@ pub struct Options {
     pub chunk_size: Option<usize>,
     /// Maximum rows in an unchunked response, or 0 for no limit.
     pub row_max: usize,
-    /// Enables spreadsheet mode. See [`super::csv`].
+    /// Adapts CSV output for spreadsheet applications. See [`super::csv`].
     pub is_for_spreadsheet: bool,
 }
 

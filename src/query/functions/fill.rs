@@ -23,7 +23,7 @@ pub(crate) fn fill_value(fill: Fill, field_type: FieldType) -> Option<Value> {
     }
 }
 
-/// Returns the [`fill_value`] for an empty window, using `""` for strings and `false` for booleans.
+/// Returns [`fill_value`], or else `""` for a string column and `false` for a boolean column.
 pub(crate) fn fill_value_or_zero(fill: Fill, field_type: FieldType) -> Option<Value> {
     fill_value(fill, field_type).or(match field_type {
         FieldType::String => Some(Value::String(Vec::new())),
@@ -37,7 +37,8 @@ const STEP_ROWS: u64 = 1024;
 /// Estimated cost of one row, in nanoseconds.
 const ROW_NS: u64 = 30;
 
-/// Produces the filled windows of one series on demand, so that a consumer with a limit stops the work early.
+/// Produces the filled windows of one series on demand, so that a query with a LIMIT generates only the
+/// windows it reads.
 pub(crate) struct Filler {
     points: Points,
     fill: Fill,
@@ -50,11 +51,11 @@ pub(crate) struct Filler {
     /// The start of the next window, and the time zone's UTC offset at that time.
     next_start: i64,
     offset: i64,
-    /// The start of the last window.
+    /// The start of the last window in the query's sort order.
     end: i64,
     /// The next row of `points`.
     row: usize,
-    /// The number of windows added so far.
+    /// The number of empty windows filled so far.
     windows_added: u64,
 }
 
@@ -116,8 +117,8 @@ impl Filler {
         Ok(filler)
     }
 
-    /// Creates a filler for a consumer that ignores nulls. Omits the windows that the fill would leave null,
-    /// which may span years.
+    /// Creates a filler for a consumer that ignores nulls. Windows that the fill would leave null are not
+    /// generated, because a run of them may span years.
     pub(crate) fn without_nulls(
         points: Points,
         mut fill: Fill,
@@ -141,8 +142,8 @@ impl Filler {
         Self::new(points, fill, windows, ascending, buckets_max, rows_needed)
     }
 
-    /// Returns the next `count` rows, or all points at once if they need no filling. Returns no rows at the
-    /// end.
+    /// Returns up to `count` more rows, or all points at once if they need no filling. Returns no rows once
+    /// the series is exhausted.
     pub(crate) async fn next(&mut self, count: u64, control: &Control) -> Result<Points> {
         let Some(every) = self.every else { return Ok(self.points.drain()) };
         let points = &self.points;
@@ -192,7 +193,8 @@ impl Filler {
     }
 }
 
-/// Interpolates linearly between two points, truncating integers. Returns `None` for strings and booleans.
+/// Returns the value at position `at` on the line through two `(position, value)` points, truncating
+/// integers. Returns `None` for strings and booleans.
 pub(crate) fn interpolate(
     at: i64,
     (before, left): (i64, &Value),

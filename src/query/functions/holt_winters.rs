@@ -33,7 +33,8 @@ const INITIAL_WEIGHT: f64 = 0.5;
 /// The search stops when the standard deviation of the vertices' errors falls below this value.
 const EPSILON: f64 = 1.0e-4;
 const ITERATIONS_MAX: usize = 1000;
-/// Maximum number of windows in a fit, which iterates over them thousands of times.
+/// Maximum number of windows in the input, because fitting iterates over them thousands of times. A longer
+/// input produces no forecast.
 const WINDOWS_MAX: usize = 1 << 20;
 /// Maximum season length. The size of the simplex grows quadratically with it.
 const SEASON_MAX: usize = 1024;
@@ -117,7 +118,8 @@ fn resample(times: &[i64], values: &[f64], interval: i64) -> Vec<f64> {
     series
 }
 
-/// The parameter vector is `[alpha, beta, gamma, phi, initial level, initial trend, seasonal factors…]`.
+/// The series to fit. Methods take a parameter vector laid out as `[alpha, beta, gamma, phi, initial level,
+/// initial trend, seasonal factors…]`.
 struct Model {
     /// Points per season, or 0 without seasonality.
     season: usize,
@@ -149,7 +151,8 @@ impl Model {
         guess
     }
 
-    /// Returns `length` values: the fit, followed by the forecast.
+    /// Returns `length` values: the fit, followed by the forecast. As in InfluxDB, this also clamps the
+    /// weights and updates the seasonal factors in `parameters`.
     async fn run(&self, parameters: &mut [f64], length: usize, control: &Control) -> Result<Vec<f64>> {
         let (weights, rest) = parameters.split_at_mut(4);
         // NaN weights stay NaN.

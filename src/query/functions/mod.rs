@@ -21,7 +21,7 @@ use tidemark_engine::model::{Column, FieldType, Value};
 
 use super::rows;
 
-/// The results of one call for one series: timestamps, nullable values and auxiliary columns.
+/// The results of one function call for one series: timestamps, nullable values and auxiliary columns.
 #[derive(Debug, Clone)]
 pub(crate) struct Points {
     pub times: Vec<i64>,
@@ -38,6 +38,7 @@ impl Points {
         }
     }
 
+    /// Appends a point whose auxiliary columns are null.
     #[inline]
     pub(crate) fn push(&mut self, time: i64, value: Option<Value>) {
         self.times.push(time);
@@ -45,6 +46,7 @@ impl Points {
         self.aux.iter_mut().for_each(rows::push_absent);
     }
 
+    /// Appends row `row` of `values` and `aux` with the timestamp `time`.
     #[inline]
     pub(crate) fn push_row(&mut self, time: i64, values: &Column, aux: &[Column], row: usize) {
         self.times.push(time);
@@ -54,7 +56,7 @@ impl Points {
         }
     }
 
-    /// Retains only the points in the given range.
+    /// Retains only the points whose indexes are in `points`.
     pub(crate) fn retain_range(&mut self, points: std::ops::Range<usize>) {
         if points == (0..self.times.len()) {
             return;

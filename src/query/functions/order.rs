@@ -10,7 +10,8 @@
 
 /// Maximum length for insertion sort.
 const INSERTION_MAX: usize = 12;
-/// Minimum length for a median-of-medians pivot and for shifting rows in a partial insertion sort.
+/// Minimum range length for choosing the pivot as a median of medians, and for shifting rows in a partial
+/// insertion sort.
 const LONG_RANGE_MIN: usize = 50;
 /// The number of swaps during pivot selection if every comparison is out of order.
 const SWAPS_MAX: usize = 12;
@@ -291,7 +292,7 @@ mod tests {
         }
     }
 
-    /// Matches Go's `sort.Sort`.
+    /// Go's `sort.Sort` has the same property.
     #[test]
     fn sort_is_stable_only_for_short_inputs() {
         let few = [2, 1, 2, 1, 1];

@@ -59,7 +59,7 @@ impl Reduce {
     }
 }
 
-/// Rows buffered before a selector discards all but the best one.
+/// The number of rows that `min`, `max`, `first` and `last` buffer before discarding all but the best one.
 const SELECTOR_ROWS: usize = 4096;
 
 /// Evaluates one aggregate or selector over one series.
@@ -69,14 +69,16 @@ pub(crate) struct Reducer {
     windows: Windows,
     /// True if results use the window's start as their timestamp instead of the selected point's.
     uses_window_time: bool,
+    /// The bounds of the window being accumulated, if any.
     window: Option<(i64, i64)>,
     accumulator: Accumulator,
+    /// `times`, `values` and `aux` buffer the window's rows for functions that do not use `accumulator`.
     times: Vec<i64>,
     values: Column,
     aux: Vec<Column>,
     rng_state: u64,
-    /// One entry for each window that had points but no result (a hole). The entry is the number of results
-    /// before that window.
+    /// One entry for each window that had points but no result, which happens when a `percentile` rank is out
+    /// of range. The entry is the number of results in `out` before that window.
     pub holes: Vec<usize>,
     pub out: Points,
 }
@@ -84,6 +86,7 @@ pub(crate) struct Reducer {
 #[derive(Debug, Clone, Default)]
 struct Accumulator {
     count: i64,
+    /// `float`, `integer` and `unsigned` are running sums. Only the one for the input's type is used.
     float: f64,
     integer: i64,
     unsigned: u64,
@@ -119,8 +122,8 @@ impl Reducer {
     pub(crate) fn push(&mut self, times: &[i64], values: &Column, aux: &[&Column]) {
         let windows = self.windows;
         windows.runs(times, |start, end, rows| {
-            // A subquery's rows may return to an earlier window. Null rows in between must not close that
-            // window.
+            // A subquery's rows are not always in time order, so a window's rows may be interleaved with rows
+            // of other windows. If those rows are all null, they must not close the current window.
             if values.present.is_some() && !rows.clone().any(|row| values.is_present(row)) {
                 return;
             }
@@ -496,8 +499,8 @@ fn sample(length: usize, size: usize, rng_state: &mut u64) -> Vec<usize> {
     reservoir
 }
 
-/// Returns the `n` best rows by value, preferring earlier rows on ties. The result is in ascending time
-/// order, regardless of the query's order.
+/// Returns the `n` rows with the largest values if `top` is set, or else the smallest. Earlier rows win ties.
+/// The result is in ascending time order, regardless of the query's order.
 fn best_rows(times: &[i64], values: &Column, n: usize, top: bool) -> Vec<usize> {
     let mut order: Vec<usize> = (0..times.len()).collect();
     order.sort_by(|a, b| {

@@ -1,9 +1,10 @@
 //! Moving averages and oscillators for technical analysis.
 //!
-//! Each function consumes values in order and produces no result for the first few (the hold period). The
-//! behavior before a full period of values has been seen (warmup) matches InfluxDB, so dashboards show the
-//! same lines from the first point: an average of few values weights the newest more heavily, and an
-//! oscillator treats the first value as a change from zero.
+//! Each function consumes values in order and produces no result for the first few (the hold period).
+//!
+//! Warmup is the phase before a full period of values has been seen. It matches InfluxDB, so that dashboards
+//! show the same graph from the first point. During warmup, an average gives the newest value more weight
+//! than it does later, and an oscillator treats the first value as a change from zero.
 
 use std::collections::VecDeque;
 
@@ -34,8 +35,8 @@ impl Average {
         Self { period, count: 0, last: 0.0, weight: 2.0 / (period as f64 + 1.0), warmup }
     }
 
-    /// Creates an average with Wilder's smoothing. Its warmup takes `period + 1` values, because that many
-    /// values contain `period` changes.
+    /// Creates an average with Wilder's smoothing. It averages changes between values, so its warmup takes
+    /// `period + 1` values to see `period` changes.
     fn wilder(period: usize, warmup: Warmup) -> Self {
         Self { weight: 1.0 / period as f64, ..Self::new(period + 1, warmup) }
     }
@@ -64,7 +65,8 @@ impl Average {
 
 #[derive(Debug, Clone)]
 enum Kind {
-    /// One to three nested averages: EMA, DEMA or TEMA.
+    /// One to three averages, each fed by the previous one: a single, double or triple exponential moving
+    /// average.
     Nested(Vec<Average>),
     /// The rate of change of a triple average, in percent.
     Trix {
@@ -99,6 +101,7 @@ impl GainsAndLosses {
         Self { up: average.clone(), down: average, last: 0.0 }
     }
 
+    /// Consumes a value and returns the average gain and the average loss.
     fn add(&mut self, value: f64) -> (f64, f64) {
         let change = value - std::mem::replace(&mut self.last, value);
         (self.up.add(change.max(0.0)), self.down.add((-change).max(0.0)))
@@ -135,7 +138,8 @@ impl Momentum {
     }
 }
 
-/// Kaufman's efficiency ratio: the net change of a period over the sum of its changes.
+/// Kaufman's efficiency ratio: the net change over a period, divided by the sum of the absolute changes in
+/// that period.
 #[derive(Debug, Clone)]
 struct Efficiency {
     /// The most recent values, each with its absolute change.
@@ -245,7 +249,7 @@ impl Kind {
             Self::Momentum(momentum) => momentum.add(value),
             Self::Efficiency(efficiency) => efficiency.add(value),
             Self::Adaptive { efficiency, count, last } => {
-                // During the first period, restart from the previous value.
+                // During the first period, the previous input value takes the place of the previous average.
                 if *count <= efficiency.history.len() {
                     *last = efficiency.last();
                     *count += 1;
@@ -259,7 +263,8 @@ impl Kind {
     }
 }
 
-/// Feeds `value` through nested averages. An average that cannot start yet passes its input through.
+/// Feeds `value` through the averages, each consuming the previous one's output, and stores the outputs in
+/// `results`. An average is skipped until the previous one is ready, and its result is then its input.
 fn update_nested(averages: &mut [Average], value: f64, results: &mut [f64; 3]) {
     let (mut input, mut may_begin) = (value, true);
     for (average, result) in averages.iter_mut().zip(results) {

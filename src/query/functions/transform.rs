@@ -52,12 +52,17 @@ pub(crate) struct Transformer {
     transform: Transform,
     windows: Windows,
     ascending: bool,
+    /// The time and value of the previous point.
     previous: Option<(i64, Value)>,
+    /// Ring buffer of the values in a moving average.
     buffer: Vec<Value>,
+    /// The index of the oldest value in `buffer`, once it is full.
     position: usize,
+    /// Running sums, one per input type. `integral` always uses `sum`.
     sum: f64,
     integer_sum: i64,
     unsigned_sum: u64,
+    /// The bounds of `integral`'s current window, in the query's direction.
     window: Option<(i64, i64)>,
     pub out: Points,
 }
@@ -211,6 +216,7 @@ impl Transformer {
         }
     }
 
+    /// Returns, as a float, the running sum that has the type of `sample_value`.
     fn total(&self, sample_value: &Value) -> f64 {
         match sample_value {
             Value::Integer(_) => self.integer_sum as f64,
@@ -225,6 +231,8 @@ impl Transformer {
         if self.ascending { (start, end) } else { (end, start) }
     }
 
+    /// Adds the trapezoid between the previous point and this one, and emits a result at each window
+    /// boundary. `start` is the result's timestamp if the query has no GROUP BY time().
     fn integral(&mut self, time: i64, value: f64, unit: f64, start: i64) {
         let windowed = self.windows.interval.is_some();
         let Some((mut previous_time, Value::Float(mut previous))) = self.previous.clone() else {

@@ -16,7 +16,11 @@ use crate::functions::transform::Transform;
 use crate::window::{MAX_TIME, MIN_TIME, Windows};
 
 impl Planner<'_> {
-    /// Plans a call and its nested calls. Returns `None` if the call has no input.
+    /// Plans a call and its nested calls, adding the columns that they read to `inputs`. Returns `None` if
+    /// the argument is not a known field.
+    ///
+    /// `is_sole_selector` means that this is the query's only call and is a selector, such as `max`. Without
+    /// GROUP BY time(), its result then keeps the selected point's timestamp.
     pub(super) fn plan_call(
         &self,
         call: &Call,

@@ -67,8 +67,8 @@ pub(crate) fn output_fields(statement: &SelectStatement) -> Vec<Field> {
     fields
 }
 
-/// Returns the column names for `fields`. Aliases take precedence, and other duplicates get the suffixes
-/// `_1`, `_2` and so on.
+/// Returns the column names for `fields`, preceded by `time_name` if set. Aliases are never changed. Other
+/// names that are already taken get the suffixes `_1`, `_2` and so on.
 pub(crate) fn column_names(fields: &[Field], time_name: Option<&str>) -> Vec<String> {
     let mut used: HashMap<String, u64> = HashMap::new();
     for field in fields {

@@ -27,10 +27,11 @@ pub struct Compiled {
     pub statement: SelectStatement,
     /// The name of the time column.
     pub time_name: String,
+    /// The WHERE clause without its time comparisons.
     pub condition: Option<Arc<Expr>>,
-    /// Inclusive.
+    /// The inclusive start of the time range, in nanoseconds.
     pub start: i64,
-    /// Inclusive.
+    /// The inclusive end of the time range, in nanoseconds.
     pub end: i64,
     /// The GROUP BY time() interval, which a subquery may inherit from the outer query.
     pub interval: Option<Interval>,
@@ -63,6 +64,7 @@ struct Compiler {
     start: i64,
     end: i64,
     interval: Option<Interval>,
+    /// Whether `interval` comes from the outer query rather than this statement's GROUP BY.
     inherited_interval: bool,
     dimensions: Vec<tidemark_influxql::ast::Dimension>,
     fill: Fill,
@@ -75,6 +77,7 @@ struct Compiler {
     only_selectors: bool,
     has_distinct: bool,
     has_auxiliary: bool,
+    /// The function name, if the select list calls `top` or `bottom`.
     top_bottom: Option<String>,
 }
 
@@ -89,7 +92,8 @@ impl Compiler {
         };
         let time_context = TimeContext { now, zone };
         let (condition, bounds) = match &statement.condition {
-            // Avoids copying a long list of OR terms.
+            // There is no time range to extract. Share the clause, which may be a long list of OR terms,
+            // instead of copying it.
             Some(clause) if condition::is_simple(clause) => (Some(Arc::clone(clause)), Bounds::default()),
             clause => {
                 let (condition, bounds) = condition::split(clause.as_deref(), time_context)?;
@@ -301,7 +305,8 @@ impl Compiler {
         }
     }
 
-    /// Checks a nested call, where `distinct` is allowed.
+    /// Checks a call that is the argument of another call. A nested `distinct` may be combined with other
+    /// functions and fields.
     fn check_nested(&mut self, expr: &Expr, wildcard_allowed: bool) -> Result<()> {
         match expr {
             Expr::Call(call) if call.name == "distinct" => self.check_distinct(&call.args, true),

@@ -1,6 +1,6 @@
 //! Splits a WHERE clause into a time range and the remaining condition.
 //!
-//! Time comparisons are always intersected, even when they are joined by OR.
+//! As in InfluxDB, time comparisons are always intersected, even when they are joined by OR.
 
 use tidemark_influxql::ast::{BinaryOp, Call, Expr};
 use tidemark_influxql::time_zone::Zone;
@@ -106,6 +106,7 @@ fn split_expr(condition: &Expr, time_context: TimeContext) -> Result<(Option<Exp
     }
 }
 
+/// Returns the bounds of the comparison `time <op> value`.
 fn time_range(op: BinaryOp, value: &Expr, time_context: TimeContext) -> Result<Bounds> {
     let mut value = value.clone();
     if let Expr::String(text) = &value

@@ -16,8 +16,9 @@ pub(crate) struct ColumnExpr {
 }
 
 impl ColumnExpr {
-    /// Compiles an expression. `column_of` maps a reference or call to its column index. `column_of` returns
-    /// `Some(None)` for a column that is always null, and `None` for an expression that is not a column.
+    /// Compiles an expression. `column_of` maps a field reference, tag reference or function call to its
+    /// column index. It returns `Some(None)` for a column that is always null, and `None` for an expression
+    /// that is not a column.
     pub(crate) fn compile(
         expr: &Expr,
         division: Division,
@@ -54,7 +55,8 @@ impl ColumnExpr {
     }
 }
 
-/// Converts an expression to the engine's form. `leaf` translates references and non-math calls.
+/// Converts an expression to the storage engine's form. `leaf` is tried first on every node. It must
+/// translate field and tag references and non-math calls, and return `None` for other nodes.
 pub(crate) fn scan_expr(expr: &Expr, leaf: &dyn Fn(&Expr) -> Option<ScanExpr>) -> Result<ScanExpr> {
     if let Some(translated) = leaf(expr) {
         return Ok(translated);

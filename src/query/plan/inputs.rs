@@ -10,7 +10,8 @@ pub(crate) struct Input {
     pub kind: Type,
 }
 
-/// The inputs collected so far. They are indexed by a hash map because a wildcard can add thousands.
+/// The distinct columns that the plan reads. `positions` maps each to its index in `list`, because a wildcard
+/// can add thousands and a linear search would be slow.
 #[derive(Default)]
 pub(crate) struct Inputs {
     pub list: Vec<Input>,

@@ -1,4 +1,5 @@
-//! Aggregate pushdown: decides which calls the cores can compute and splits them into partial aggregates.
+//! Aggregate pushdown: decides which function calls the CPU cores that own the shards can compute during the
+//! scan, and splits those calls into partial aggregates.
 //!
 //! A partial aggregate is one core's result for a window, such as its sum and count for a mean.
 
@@ -78,6 +79,7 @@ fn partial_kinds(function: &Reduce, kind: Type) -> Option<&'static [PartialKind]
     })
 }
 
+/// Adds the partial aggregates that `node` needs to `partials`. Returns `None` if it cannot be pushed down.
 fn add_partials(
     node: &CallNode,
     inputs: &[Input],

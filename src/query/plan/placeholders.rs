@@ -1,4 +1,5 @@
-//! Substitutes literals (placeholders) for function calls that have no input but still produce a fill value.
+//! Substitutes literals (placeholders) for function calls on a nonexistent field that still get a fill value.
+//! For example, `mean(missing)` with `fill(0)` becomes `0`.
 
 use tidemark_influxql::ast::{Expr, Field};
 

@@ -42,8 +42,8 @@ pub(crate) async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan>
     Ok(plan)
 }
 
-/// The approximate cost of one planning step per field, in nanoseconds. A wildcard can expand to thousands of
-/// fields.
+/// The approximate CPU cost per field of one planning pass over the select list, in nanoseconds. The planner
+/// yields periodically, because a wildcard can expand to thousands of fields.
 const FIELD_NS: u64 = 300;
 
 pub(super) struct Planner<'a> {
@@ -53,13 +53,15 @@ pub(super) struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Charges one planning step over `fields` fields to the yield budget.
+    /// Records the CPU cost of one pass over `fields` fields, and yields if the time slice is used up. Fails
+    /// if the query was canceled.
     async fn charge(&self, fields: usize) -> Result<()> {
         self.control.charge(FIELD_NS * fields as u64).await
     }
 
-    /// Plans one SELECT. `outer_tags` lists the tags that the outer query reads; they are output after the
-    /// fields.
+    /// Plans one SELECT that groups by the tags in `dimensions`. If it is a subquery, the first
+    /// `outer_dimension_count` of them are the outer query's, and `outer_tags` lists the tags that the outer
+    /// query reads. Those tags are output after the fields.
     async fn plan(
         &self,
         dimensions: Vec<String>,
@@ -272,9 +274,9 @@ impl Planner<'_> {
         if kind == Type::Tag && var.data_type == Some(DataType::AnyField) { Type::Unknown } else { kind }
     }
 
-    /// Returns the calls that have no input, each with the literal that `fill(number)` substitutes for it.
-    /// This applies to calls whose result type is known even though the field does not exist, such as
-    /// `mean(missing)`.
+    /// Returns the calls whose field does not exist (their entry in `positions` is `None`), each with the
+    /// literal that `fill(number)` substitutes for it. Includes only calls whose result type is known without
+    /// the field, such as `mean(missing)`.
     fn placeholders<'e>(
         &self,
         calls: &[&'e Expr],
@@ -350,6 +352,8 @@ impl Planner<'_> {
         Ok(Some(MeasurementScan { measurement: measurement.clone(), series, rows, columns, positions }))
     }
 
+    /// Plans a subquery and maps the outer query's `inputs` to its output columns. Returns `None` if it
+    /// supplies none of them.
     async fn plan_subquery(
         &self,
         inner: &Resolved,
@@ -357,9 +361,9 @@ impl Planner<'_> {
         dimensions: &[String],
         read_range: (i64, i64),
     ) -> Result<Option<SubqueryRead>> {
-        // The subquery groups by the outer query's tags, then by its own. A raw subquery without LIMIT or
-        // OFFSET can ignore its own tags, because it returns all series of an outer tag set in time order
-        // either way.
+        // The subquery groups by the outer query's tags, then by its own. A subquery without function calls,
+        // LIMIT or OFFSET can ignore its own GROUP BY tags, because its rows are merged in time order for
+        // each outer tag set either way.
         let statement = &inner.compiled.statement;
         let is_ungrouped = inner.compiled.is_raw
             && (statement.limit, statement.offset) == (0, 0)

@@ -1,8 +1,8 @@
 //! Removes the measurements in which a SELECT's condition selects no series.
 //!
 //! InfluxDB checks the argument type of a function when it opens a series, so `mean(string_field)` is an
-//! error only if a series is selected. The lookups here cost a round trip each, so they run only after such
-//! an error.
+//! error only if a series is selected. Finding that out costs a round trip per measurement, so pruning runs
+//! only after planning has failed with a type error. The query is then planned again.
 
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 

@@ -21,7 +21,8 @@ use crate::source::merge_schema::{merge_schema_replies, merge_schemas};
 use crate::source::{DataSource, PolicyName};
 use crate::tag_filter::regex_filter;
 
-/// Approximate costs in nanoseconds of looking up a source, handling one schema name, and expanding one call.
+/// Approximate CPU costs in nanoseconds, used to decide when to yield: looking up a source, handling one
+/// field or tag name, and expanding a wildcard call such as `mean(*)` for one field.
 const SOURCE_NS: u64 = 1_000;
 const NAME_NS: u64 = 150;
 const EXPAND_CALL_NS: u64 = 400;
@@ -48,8 +49,8 @@ pub(crate) enum ResolvedSource {
 pub(crate) struct ResolvedMeasurement {
     pub policy: PolicyName,
     pub schema: MeasurementSchema,
-    /// Names in the condition that are unknown in `schema` but are fields of this measurement elsewhere in
-    /// the database.
+    /// Names in the WHERE clause that are missing from `schema`, but are fields of this measurement in
+    /// another retention policy or time range.
     pub database_wide_fields: Vec<String>,
 }
 
@@ -58,8 +59,9 @@ pub(crate) fn time_range(start: i64, end: i64) -> TimeRange {
     TimeRange::new(start, end.saturating_add(1))
 }
 
-/// Returns the retention policy of a measurement in a
-/// [`ResolvedStatement`](tidemark_influxql::ResolvedStatement).
+/// Resolves the retention policy of `measurement`, which must come from a
+/// [`ResolvedStatement`](tidemark_influxql::ResolvedStatement) so that the request's defaults are already
+/// applied.
 pub(crate) fn resolve_policy<D: DataSource>(source: &D, measurement: &Measurement) -> Result<PolicyName> {
     let database = measurement.database.as_deref().ok_or_else(QueryError::database_required)?;
     source.resolve_policy(database, measurement.retention_policy.as_deref().unwrap_or_default())
@@ -214,8 +216,8 @@ async fn database_schemas<D: DataSource>(
     Ok(all_schemas)
 }
 
-/// Returns the untyped names in a condition that at least one of the measurements has as neither a field nor
-/// a tag.
+/// Returns the names in `condition` that have no `::` cast and are neither a field nor a tag in at least one
+/// of `schemas`.
 fn unknown_names(condition: Option<&Expr>, schemas: &[MeasurementSchema]) -> Vec<String> {
     let mut unknown: Vec<String> = Vec::new();
     if let Some(condition) = condition {
@@ -410,7 +412,7 @@ async fn expand(
     if field_wildcard || dimension_wildcard {
         (field_types, tags) = fields_and_tags(&sources, yield_budget).await?;
     }
-    // GROUP BY tags do not become columns.
+    // The names that a wildcard or regex in the select list can expand to. GROUP BY tags are excluded.
     let mut candidates: Vec<(String, Type)> = Vec::new();
     if !field_types.is_empty() {
         candidates.extend(field_types);

@@ -20,7 +20,8 @@ pub(crate) fn is_time_literal(text: &str) -> bool {
         })
 }
 
-/// Returns the nanoseconds of a time literal. A literal without an offset is in `zone`, or else in UTC.
+/// Parses a time literal into nanoseconds since the Unix epoch. A literal without an offset is in `zone`, or
+/// in UTC if `zone` is `None`.
 pub(crate) fn time_literal(text: &str, zone: Option<Zone>) -> Result<i64> {
     let (local, offset) = parse(text).ok_or_else(|| QueryError::statement("invalid timestamp string"))?;
     nanos(match (offset, zone) {

@@ -24,7 +24,8 @@ pub(crate) struct Plan {
     pub inputs: Vec<Input>,
     /// The GROUP BY tags, starting with those of the outer query.
     pub dimensions: Vec<String>,
-    /// The number of leading `dimensions` that group the output rows.
+    /// The number of leading `dimensions` that group the output rows: the outer query's tags in a subquery,
+    /// and all of them otherwise.
     pub outer_dimension_count: usize,
     /// The number of leading `dimensions` that the outermost query groups by. SLIMIT counts those tag sets.
     pub outermost_dimension_count: usize,
@@ -36,6 +37,7 @@ pub(crate) struct Plan {
     /// The number of `aux` columns that the statement itself names. The rest are tags for the outer query.
     pub selected_aux_count: usize,
     pub outputs: Vec<Output>,
+    /// The output column names, excluding the time column.
     pub names: Vec<String>,
     /// For SELECT INTO, the tags of each written point. Their outputs follow the named columns.
     pub point_tags: Vec<String>,
@@ -47,10 +49,11 @@ pub(crate) struct Plan {
     pub offset: u64,
     pub slimit: u64,
     pub soffset: u64,
-    /// If this is a subquery with calls that groups by more tags than its outer query, the maximum number of
-    /// rows that the outer query reads per series.
+    /// The maximum number of rows per series that the outer query reads. Applies only to a subquery that has
+    /// function calls and groups by more tags than its outer query; see [`Plan::is_regrouped`].
     pub regrouped_rows_max: u64,
-    /// The inclusive time range to read. It can exceed the query's range because some calls look back.
+    /// The inclusive time range to read. It can exceed the query's range, because calls such as `derivative`
+    /// need the preceding window.
     pub read_range: (i64, i64),
     /// The partial aggregates that the cores compute. Set only if every call can be pushed down.
     pub partials: Option<Partials>,
@@ -68,10 +71,12 @@ pub(crate) enum PlannedSource {
 #[derive(Debug, Clone)]
 pub(crate) struct MeasurementScan {
     pub measurement: ResolvedMeasurement,
+    /// The part of the WHERE clause that selects series by their tags.
     pub series: Option<TagFilter>,
+    /// The rest of the WHERE clause, which is evaluated for each row.
     pub rows: Option<ScanExpr>,
     pub columns: Vec<ScanColumn>,
-    /// For each input, its index in `columns`.
+    /// For each of [`Plan::inputs`], its index in `columns`, or `None` if this measurement lacks it.
     pub positions: Vec<Option<usize>>,
 }
 
@@ -81,10 +86,10 @@ pub(crate) struct SubqueryRead {
     pub plan: Plan,
     /// The outer query's condition, evaluated on the subquery's output columns.
     pub filter: Option<ColumnExpr>,
-    /// For each input, the index of the subquery's output column.
+    /// For each of the outer query's [`Plan::inputs`], the index of the subquery's output column, if any.
     pub positions: Vec<Option<usize>>,
     /// Set if the subquery produces only the first rows of each series. The outer query fails if it needs
-    /// more.
+    /// more rows than that.
     pub prefix: Option<Prefix>,
 }
 
@@ -101,6 +106,7 @@ pub(crate) enum Output {
     Dimension(usize),
     /// A per-row tag that the outer query reads, by index into [`Plan::aux`].
     Tag(usize),
+    /// A column that is null in every row.
     Absent,
 }
 
@@ -176,11 +182,12 @@ pub(crate) enum CallInput {
     Call(Box<CallPlan>),
 }
 
-/// The first rows of each series, which a subquery returns if filling its whole time range would exceed the
-/// window limit.
+/// A per-series row limit for a subquery. It is used when `fill()` over the subquery's whole time range would
+/// produce more windows than `max-select-buckets` or the memory limit allows.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Prefix {
+    /// The number of leading rows to produce for each series.
     pub rows: u64,
-    /// The number of windows in the complete fill.
+    /// The number of windows that filling the whole time range would produce.
     pub windows: u64,
 }

@@ -152,7 +152,7 @@ fn compare_tags(
     };
     let tag = |var: &VarRef| ScanExpr::Tag(var.name.clone().into_bytes());
     let binary_expr = |op, left, right| ScanExpr::Binary { op, left: Box::new(left), right: Box::new(right) };
-    // `=` also requires the left tag to be present, and `!=` is also true if it is missing.
+    // For `=`, the left tag must also be present. `!=` is also true if the left tag is missing.
     let presence_op = if join == And { NotEqual } else { Equal };
     let presence_check = binary_expr(presence_op, tag(left), ScanExpr::Literal(Value::String(Vec::new())));
     Some(binary_expr(join, presence_check, binary_expr(op, tag(left), tag(right))))

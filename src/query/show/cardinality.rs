@@ -1,7 +1,8 @@
 //! SHOW … CARDINALITY.
 //!
-//! Without EXACT or any clause, series and measurements are counted over the whole database and returned as
-//! one number. All other forms count per measurement and GROUP BY tag set within one retention policy.
+//! Without EXACT, FROM, WHERE, GROUP BY, LIMIT or OFFSET, series and measurements are counted over the whole
+//! database and returned as one number. All other forms count per measurement and GROUP BY tag set within one
+//! retention policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,8 +65,9 @@ fn count_series(name: &[u8], tags: Vec<(Vec<u8>, Vec<u8>)>, column: &str, count:
     Series { tags, split: ChunkSplit::Rows, ..Series::from_rows(name, &[column], vec![vec![count]]) }
 }
 
-/// Counts exactly if the series keys fit in the query's memory limit. Otherwise sums the series counts of the
-/// shards.
+/// Returns the number of series or measurements in the database. The count is exact unless a retention
+/// policy's series keys exceed the query's memory limit. That policy then contributes the sum of its shards'
+/// series counts, which counts a series once per shard.
 async fn estimate(
     statement: &ShowCardinality,
     context: &ShowContext<'_>,
@@ -101,7 +103,8 @@ async fn estimate(
 /// A measurement name and a tag set. The name is empty when measurements are being counted.
 type Group = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>);
 
-/// Returns the distinct items in each group.
+/// Returns, for each group, the distinct items being counted: series keys, measurement names, tag keys, tag
+/// values or field keys.
 async fn distinct_by_group(
     statement: &ShowCardinality,
     context: &ShowContext<'_>,

@@ -16,6 +16,7 @@ use crate::source::{ChunkStream, DataSource, PolicyName};
 /// A data source with one database, `db0`. Each series has its fields and one timestamp.
 pub struct FakeSource {
     pub meta: RefCell<ClusterMeta>,
+    /// Each series' key, fields and timestamp.
     pub series: RefCell<Vec<(&'static str, Vec<(&'static str, FieldType)>, i64)>>,
 }
 
@@ -48,7 +49,7 @@ fn matches_filter(filter: &TagFilter, key: &[u8]) -> bool {
 }
 
 impl FakeSource {
-    /// Returns the data set from which the expected results were recorded.
+    /// Returns the data set that InfluxDB held when the tests' expected results were recorded.
     pub fn recorded() -> Self {
         use FieldType::*;
         let mut meta = ClusterMeta::default();

@@ -32,7 +32,7 @@ use schema::{Condition, MeasurementFilter};
 /// The context of one statement.
 #[derive(Debug, Clone, Copy)]
 pub struct ShowContext<'a> {
-    /// The statement's resolved database, which replaces its `ON` clause. Empty if there is none.
+    /// The database of the `ON` clause, or else the request's. Empty if there is none.
     pub database: &'a str,
     /// The retention policy of a statement without sources. Empty means the database's default.
     pub retention_policy: &'a str,
@@ -117,11 +117,12 @@ pub async fn series(
 ) -> Result<()> {
     let condition = Condition::new(statement.condition.as_ref(), context)?;
     let page = Page { limit: statement.limit, offset: statement.offset };
-    // Series are sorted by unescaped measurement and tags. With a time range, InfluxDB queries the shards
-    // instead, so they are sorted by escaped key.
+    // As in InfluxDB, series are sorted by unescaped measurement and tags, or by escaped series key if the
+    // condition has a time range. Each entry is a sort key and the series key.
     let mut keys: Vec<(ParsedKey, Vec<u8>)> = Vec::new();
     for (policy, names) in MeasurementFilter::by_policy(&statement.sources, context, source)? {
-        // InfluxDB's index is per database, so it lists all series if the retention policy has any shard.
+        // InfluxDB's index is per database. Without a time range, it lists the series of all retention
+        // policies, provided that the requested one has a shard.
         let policies = match condition.time {
             Some(_) => vec![policy],
             None if source.group_ranges(&policy, TimeRange::ALL).is_empty() => Vec::new(),
@@ -211,8 +212,8 @@ pub async fn measurements(
     send_page(sink, context.yield_budget, ChunkSplit::Never, b"measurements", columns, rows, page).await
 }
 
-/// Returns the databases and retention policies to list (`None` means all policies), and whether the rows
-/// include those names. A nonexistent database yields an empty list.
+/// Returns the databases and retention policies to list (`None` means all policies), and whether the result
+/// has columns for the database and policy names. A nonexistent database yields an empty list.
 fn scope(
     statement: &ShowMeasurements,
     context: &ShowContext<'_>,
@@ -281,7 +282,7 @@ fn matching_measurements(
     let binary = match condition {
         Expr::Paren(inner) => return matching_measurements(inner, names, values),
         Expr::Binary(binary) => binary,
-        // InfluxDB prints its syntax tree here.
+        // InfluxDB's error message is the Go syntax of the expression.
         Expr::Boolean(value) => {
             return Err(QueryError::statement(format!("&influxql.BooleanLiteral{{Val:{value}}}")));
         }

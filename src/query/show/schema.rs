@@ -217,8 +217,8 @@ pub async fn schema(
     }
 }
 
-/// Groups measurements by their series filter. The filter can differ because a name may be a field in only
-/// some measurements.
+/// Returns each distinct series filter for `condition`, with the measurements it applies to (`None` means
+/// all). Filters can differ because a name may be a field in one measurement and a tag in another.
 async fn series_filters(
     source: &impl DataSource,
     policy: &PolicyName,
@@ -256,8 +256,8 @@ fn concat<T>(lists: Vec<Vec<T>>) -> Vec<T> {
 
 /// Returns the sorted canonical keys of the series that match a condition.
 ///
-/// If `count_max` is not 0, the result may omit all but the first `count_max` series. Those are the first by
-/// tags, or by key if there is a time range.
+/// If `count_max` is not 0, the result may omit all but the first `count_max` series. For that purpose,
+/// series are ordered by their tags, or by series key if the condition has a time range.
 pub(crate) async fn series(
     source: &impl DataSource,
     policy: &PolicyName,

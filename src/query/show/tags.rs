@@ -128,8 +128,8 @@ pub(super) async fn keys_matching(
     Ok(keys.into_iter().filter(|key| matches(key)).collect())
 }
 
-/// Extracts the comparisons on `value` if `on_value` is set, and all other terms otherwise. An AND or OR that
-/// loses one operand is replaced by the other.
+/// Returns only the comparisons on the `value` column if `on_value` is set, and only the other terms
+/// otherwise. An AND or OR with one operand removed is replaced by its remaining operand.
 fn extract_terms(expr: &Expr, on_value: bool) -> Option<Expr> {
     match expr {
         Expr::Paren(inner) => extract_terms(inner, on_value).map(|inner| Expr::Paren(Box::new(inner))),

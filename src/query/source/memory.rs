@@ -360,7 +360,8 @@ impl MemorySource {
     }
 }
 
-/// Reorders rows for lookahead, so that each row takes the position of the previous row in its series.
+/// Reorders rows as a scan with `lookahead` set does: each row is ordered by the position of the previous row
+/// in its series.
 fn sort_for_lookahead(rows: &mut Vec<(i64, Vec<u8>, Vec<Option<Value>>)>) {
     let mut last_row_by_series: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     // Rows are ordered by time, then by key. A series' first row has no predecessor and sorts first.

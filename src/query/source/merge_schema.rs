@@ -31,8 +31,9 @@ pub async fn merge_schema_replies(
     Some(merged)
 }
 
-/// Merges schemas by measurement, keeping every field type and tag key. `from` may repeat a measurement. The
-/// merge takes a single pass because there can be 100,000 measurements.
+/// Merges `from` into `into` by measurement, keeping every field type and tag key. `into` must be sorted by
+/// measurement, whereas `from` may be unsorted and repeat a measurement. The merge takes a single pass
+/// because there can be 100,000 measurements.
 pub(crate) fn merge_schemas(into: &mut Vec<MeasurementSchema>, mut from: Vec<MeasurementSchema>) {
     from.sort_by(|a, b| a.measurement.cmp(&b.measurement));
     let mut existing = std::mem::take(into).into_iter().peekable();

@@ -29,8 +29,8 @@ pub trait DataSource {
     /// must call [`validate_cached_schema`](Self::validate_cached_schema) before it acts on them.
     fn allow_cached_schema(&self) {}
 
-    /// Returns whether all results since [`allow_cached_schema`](Self::allow_cached_schema) were current.
-    /// Later results are always current.
+    /// Returns whether all cached schema results since [`allow_cached_schema`](Self::allow_cached_schema)
+    /// were up to date. After this call, results no longer come from a stale cache.
     async fn validate_cached_schema(&self) -> bool {
         true
     }
