@@ -6,7 +6,8 @@ use tidemark_engine::model::NodeId;
 /// The point in time that a backup covers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BackupPoint {
-    /// All writes below this HLC timestamp are on all their replicas. 0 if that could not be established.
+    /// All writes below this hybrid logical clock timestamp are on all their replicas. 0 if that could not be
+    /// established.
     pub timestamp: u64,
     /// Unreachable nodes. The backup omits writes that only they have.
     pub unreachable: Vec<NodeId>,

@@ -41,9 +41,10 @@ pub enum Command {
         is_data: bool,
         cores: u32,
     },
-    /// Adds a node to the cluster, or updates its details. `token` identifies the node (see
-    /// [`super::MemberInfo`]). A node with a known token keeps its id. A node with an unknown token and id 0
-    /// gets a new id. A node that was created before tokens existed supplies its own id.
+    /// Adds a node to the cluster, or updates its details. `token` is a random value that identifies the
+    /// node, `member` is its Raft member id, and `version` is the release that it runs. A node with a known
+    /// token keeps its id. A node with an unknown token and id 0 gets a new id. A node that was created
+    /// before tokens existed supplies its own id.
     Join {
         node: NodeInfo,
         token: u64,
@@ -103,8 +104,8 @@ pub enum Command {
     RemoveNode {
         id: NodeId,
     },
-    /// Adds joining owners to under-replicated shards. They then copy the existing data. Nodes in
-    /// `unreachable` are not chosen.
+    /// Adds owners to under-replicated shards. The new owners start in the `Joining` state and copy the
+    /// existing data. Nodes in `unreachable` are not chosen.
     AddOwners {
         unreachable: Vec<NodeId>,
     },
@@ -114,7 +115,8 @@ pub enum Command {
         shard: ShardId,
         node: NodeId,
     },
-    /// Removes an owner with corrupt files from a shard, if another owner has a complete replica.
+    /// Removes an owner whose replica is corrupt or differs from the others, if another owner has a complete
+    /// replica.
     DropReplica {
         group: ShardGroupId,
         shard: ShardId,
@@ -188,8 +190,8 @@ pub enum Command {
         retention_policy: String,
         name: String,
     },
-    /// Records a pending delete and the nodes that it may affect. See [`super::PendingDelete`] for the
-    /// fields.
+    /// Records a pending delete and the nodes that it may affect. Only rows with a write version below
+    /// `version` are deleted. `coordinator` is the node that received the statement.
     StartDelete {
         version: Version,
         coordinator: NodeId,

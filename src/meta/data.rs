@@ -50,7 +50,9 @@ pub struct NodeInfo {
     pub http_address: String,
     /// RPC address for other nodes.
     pub tcp_address: String,
+    /// Whether the node may become a Raft voter.
     pub is_meta: bool,
+    /// Whether the node may own shards.
     pub is_data: bool,
     /// Number of engine cores. The highest count among data nodes is the default number of shards per node in
     /// new shard groups.
@@ -181,15 +183,16 @@ pub enum Privilege {
 #[derive(Debug, Clone, PartialEq)]
 pub struct PendingDelete {
     pub id: u64,
-    /// Only rows with lower versions are deleted, regardless of when the delete is applied.
+    /// The delete's hybrid logical clock timestamp and node id. Only rows written with lower versions are
+    /// deleted, regardless of when the delete is applied.
     pub version: Version,
     /// The node that received the statement.
     pub coordinator: NodeId,
     pub target: DeleteTarget,
     /// Nodes that have not applied the delete yet, sorted by id.
     pub remaining: Vec<NodeId>,
-    /// Whether the client received a success response. If so, the remaining nodes catch up later. Otherwise
-    /// the coordinator is responsible for the delete.
+    /// Whether the client received a success response. If so, the remaining nodes apply the delete later on
+    /// their own. Otherwise the coordinator must still complete or remove it.
     pub is_acknowledged: bool,
 }
 
@@ -212,8 +215,9 @@ impl DeleteTarget {
     /// the fields can be written with different types.
     pub const NO_SERIES: Option<TagFilter> = Some(TagFilter::Constant(false));
 
-    /// Returns whether the delete is certain to remove every series of its named measurements from `group`,
-    /// which it must overlap. Their fields can then be written with different types.
+    /// Returns whether the delete is certain to remove every series of its named measurements from `group`.
+    /// The fields of those measurements can then be written with different types. The delete must overlap
+    /// `group`.
     pub fn clears_field_types_in(&self, group: &ShardGroupInfo) -> bool {
         let range = group.range().intersect(&TimeRange::ALL);
         let covers_group = self.series.is_none() && self.time.intersect(&range) == range;
@@ -274,7 +278,7 @@ impl ClusterMeta {
         self.users.iter().any(|user| user.admin)
     }
 
-    /// Returns every live shard with its group.
+    /// Returns every live shard with its group. A shard is live if its group has not been deleted.
     pub fn live_shards(&self) -> impl Iterator<Item = (&ShardGroupInfo, &ShardInfo)> {
         let policies = self.databases.iter().flat_map(|database| &database.retention_policies);
         let groups = policies.flat_map(|policy| policy.live_groups());

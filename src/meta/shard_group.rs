@@ -50,7 +50,8 @@ pub(crate) fn candidate_nodes(nodes: &[NodeId], unreachable: &[NodeId], replica_
 }
 
 /// Returns the owners of each shard of a new group. The shard count is `shards_per_node` times the smallest
-/// count that gives every data node the same number of replicas.
+/// count that gives every data node the same number of replicas. For example, 4 nodes with a replication
+/// factor of 2 need a multiple of 2 shards.
 ///
 /// Every group starts with the same node, so that a series stays on the same nodes.
 pub(crate) fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u32) -> Vec<Vec<NodeId>> {
@@ -93,8 +94,8 @@ pub(crate) fn assign_slots(group: ShardGroupId, placement: Vec<Vec<NodeId>>) -> 
     placement.into_iter().map(|nodes| nodes.into_iter().map(&mut owner).collect()).collect()
 }
 
-/// Chooses a group's field type authority. It rotates among the owners by group id, preferring reachable
-/// ones.
+/// Chooses a group's field type authority, the node that assigns the types of new fields. The role rotates
+/// among the owners by group id, preferring reachable ones.
 pub(crate) fn choose_type_authority(
     group: ShardGroupId,
     shards: &[ShardInfo],

@@ -14,13 +14,14 @@ use crate::cluster::{Responder, RpcError};
 /// The interval between keepalives while a node computes a response.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The maximum size of one part of a schema response.
+/// The maximum size of one fragment ([`ReadMessage::Part`]) of a schema response.
 pub(crate) const PART_BYTES: usize = 256 << 10;
 
 /// The body of [`RpcMethod::Scan`](crate::cluster::RpcMethod::Scan).
 #[derive(Debug, PartialEq)]
 pub(crate) struct RemoteScanRequest {
-    /// Whether the query is already classified as long-running.
+    /// Whether the coordinator has classified the query as long-running, which lowers its scheduling
+    /// priority.
     pub is_long: bool,
     /// The highest staleness at which the node may serve the request: 0 if current, 1 if missing recent
     /// writes, 2 if recovering from downtime. The coordinator raises it after trying better replicas.
@@ -41,8 +42,8 @@ pub(crate) struct RemoteSchemaRequest {
 /// The response to a [`RemoteSchemaRequest`], reassembled from its parts.
 #[derive(Debug, PartialEq)]
 pub(crate) struct RemoteSchemaResponse {
-    /// The node's [`Cores::schema_changes`](crate::cores::Cores::schema_changes) counter, read before the
-    /// lookup.
+    /// A counter that the node increments whenever a series, field or tag key changes
+    /// ([`Cores::schema_changes`](crate::cores::Cores::schema_changes)), read before the lookup.
     pub schema_version: u64,
     /// One reply per core, or `None` if the cached version is still current.
     pub replies: Option<Vec<SchemaQueryReply>>,
@@ -57,14 +58,14 @@ binary_struct!(RemoteSchemaResponse { schema_version, replies });
 pub(crate) enum ReadMessage {
     /// The node is still working and has nothing to send yet.
     Keepalive,
-    /// The next chunks of a scan.
+    /// The next chunks of a scan. `peak_bytes` is the scan's highest memory use so far.
     Chunks {
         chunks: Vec<ScanChunk>,
         is_last: bool,
         peak_bytes: u64,
     },
-    /// Sent instead of chunks if the shards span several cores. The coordinator requests each group
-    /// separately, which avoids merging on both nodes.
+    /// Sent instead of chunks if the shards span several cores. Holds one list of shards per core. The
+    /// coordinator requests each list separately, so that only the coordinator has to merge results.
     SplitByCore(Vec<Vec<ShardRef>>),
     /// A fragment of an encoded [`RemoteSchemaResponse`].
     Part {

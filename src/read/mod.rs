@@ -8,12 +8,13 @@
 //! Replies are cached in a [`SchemaCache`], which also lets a query skip cores that have no matching series.
 //! Each node prunes only its own cores, because only that node learns of its new series immediately.
 //!
-//! A node that was down reads even its own shards from other replicas until it has caught up. If a node may
-//! not know of all shards and deletes, its results carry a warning.
+//! A node that was down reads even its own shards from other replicas until it has caught up. A node's
+//! *staleness* is 0 if it is current, 1 if it is missing recent writes, and 2 if it is recovering from
+//! downtime. If a node's metadata may be missing shards or deletes, its results carry a warning.
 //!
 //! [`FanOut`] is the query engine's [`DataSource`]. [`replica_selection`] chooses the replica of each shard,
-//! [`remote`] sends it the [`messages`], and `remote_service` responds on that node. [`tracker`] lists and
-//! limits the running queries.
+//! [`remote`] sends the requests defined in [`messages`] to that replica's node, and `remote_service` serves
+//! them there. [`tracker`] lists and limits the running queries.
 //!
 //! This module must not know how queries are planned or their results encoded, and does not use the write
 //! path.
@@ -58,8 +59,8 @@ use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
 /// The memory limit per core for building a [`TagCoreIndex`].
 const INDEX_BUILD_BYTES_MAX: u64 = 4 << 20;
 
-/// After building a [`TagCoreIndex`], a core waits this multiple of the build time before it builds another,
-/// because any new series invalidates the result.
+/// After building a [`TagCoreIndex`], a core waits this multiple of the build time before it builds another.
+/// Any new series invalidates the index, so rebuilding could otherwise take most of the core's time.
 const INDEX_BUILD_BACKOFF_FACTOR: u64 = 20;
 
 /// The longest that a query waits for this node to apply missed deletes, and the polling interval for all
@@ -70,7 +71,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest that a query waits for newer cluster metadata or for the status of other nodes.
 const META_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// For this long after startup, queries wait for hints to arrive instead of returning incomplete results.
+/// For this long after startup, queries wait for hinted handoff to deliver the writes that this node missed,
+/// instead of returning incomplete results.
 const HINT_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Local shards, grouped by owning core.
@@ -97,7 +99,8 @@ pub(crate) struct FanOut {
     placements: Rc<RefCell<(u64, Rc<HashMap<ShardId, usize>>)>>,
     /// Whether the current statement read from a node that has not caught up.
     may_be_incomplete: Rc<Cell<bool>>,
-    /// The cached schemas that the current statement has used but not yet validated.
+    /// The cached schemas of remote nodes that the current statement has used, but that those nodes have not
+    /// yet confirmed as current.
     assumptions: Rc<SchemaAssumptions>,
 }
 
@@ -203,7 +206,7 @@ impl FanOut {
             (self.cores.view().current(), self.local_node(), self.local_staleness());
         let is_better = |node| selector.is_candidate(node, Some(staleness)) && self.peers.is_reachable(node);
         let mut shards = ShardRouting::default();
-        // The policy was dropped after the statement was checked, so there is nothing to read.
+        // If the policy was dropped after the statement was validated, there is nothing to read.
         let Some(policy) = meta.retention_policy(&policy_name.database, &policy_name.retention_policy) else {
             return shards;
         };
@@ -301,7 +304,9 @@ impl FanOut {
         })
     }
 
-    /// Waits for missed metadata changes and deletes.
+    /// Waits for missed metadata changes and deletes. Marks the statement as possibly incomplete if the
+    /// metadata remains outdated or this node is in a minority partition. Fails if the deletes are not
+    /// applied in time.
     async fn catch_up(&self) -> EngineResult<()> {
         // A statement does not wait again once it is marked as possibly incomplete.
         let is_current =

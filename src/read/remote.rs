@@ -5,8 +5,10 @@
 //! fails after returning rows, or if no replica of a shard responds, so a partial result is never presented
 //! as complete.
 //!
-//! A replica that was down is tried last, and reports its own staleness if the coordinator is unaware of it.
-//! If there is no better replica, it returns the data that it has and the statement carries a warning.
+//! A replica that was down is tried last. Each request carries `staleness_max`, the staleness that the
+//! coordinator accepts from the node: 0 if current, 1 if missing recent writes, 2 if recovering from
+//! downtime. A node that is more stale rejects the request. If there is no better replica, it is tried again
+//! with a higher limit, returns the data that it has, and the statement carries a warning.
 //!
 //! A cached remote schema is usually still valid. A statement may use it optimistically
 //! ([`SchemaAssumptions`]) while the validation runs concurrently with the scan.
@@ -106,8 +108,8 @@ impl From<Error> for RemoteError {
     }
 }
 
-/// A core's client for reading from other nodes. It has no peers until [`join`](Self::join) is called. Clones
-/// are cheap.
+/// A core's client for reading from other nodes. It has no peers until [`attach`](Self::attach) is called.
+/// Clones are cheap.
 #[derive(Clone, Default)]
 pub(crate) struct Peers(Rc<OnceCell<Rc<dyn Nodes>>>);
 
@@ -182,8 +184,8 @@ impl Peers {
         read_parts(&mut *stream, 0).await.map(|_| ())
     }
 
-    /// Sends a request to each selected node, failing over until every shard is covered. Returns one response
-    /// per successful request.
+    /// Sends a request to each selected node, failing over until every shard is covered. `send` receives the
+    /// node, its shards and `staleness_max`. Returns one response per successful request.
     async fn send_with_failover<T, F>(
         &self,
         mut shards: Vec<RemoteShard>,
@@ -376,6 +378,8 @@ async fn next_message(stream: &mut dyn ResponseStream) -> Result<ReadMessage, Re
     }
 }
 
+/// Reads a response that is split into `Part` messages and concatenates them. Fails if it exceeds
+/// `bytes_max`.
 async fn read_parts(stream: &mut dyn ResponseStream, bytes_max: u64) -> Result<Vec<u8>, RemoteError> {
     let mut body = Vec::new();
     loop {
@@ -405,12 +409,15 @@ enum ScanStart {
 /// A scan on a core of another node.
 struct PeerScan {
     node: NodeId,
+    /// The time range of the scanned shards, for error messages.
     time: TimeRange,
     stream: Box<dyn ResponseStream>,
     /// The request with an empty shard list, used to validate the chunks.
     request: Rc<ScanRequest>,
     chunks: std::vec::IntoIter<ScanChunk>,
+    /// Whether the node has sent its last message.
     is_last: bool,
+    /// The scan's highest memory use on the remote node.
     peak_bytes: u64,
 }
 

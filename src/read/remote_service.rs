@@ -1,7 +1,7 @@
 //! Serves scans and schema queries from other nodes.
 //!
-//! Requests are distributed to the cores and pruned like local queries. The coordinator receives a keepalive
-//! every second. If it disconnects, the work is canceled.
+//! As for local queries, requests go only to the cores that may have matching series. The coordinator
+//! receives a keepalive every second. If it disconnects, the work is canceled.
 
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
@@ -101,6 +101,8 @@ impl FanOut {
         Ok(())
     }
 
+    /// Returns whether this node may serve a request that accepts `staleness_max` (0 if current, 1 if missing
+    /// recent writes, 2 if recovering from downtime). May first wait briefly for the node to catch up.
     async fn is_fresh_enough(&self, staleness_max: u64) -> bool {
         if staleness_max == ClusterProgress::MAX_STALENESS {
             // The coordinator has no better replica.

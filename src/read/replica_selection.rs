@@ -22,8 +22,8 @@ pub(crate) struct RemoteShard {
     pub time: TimeRange,
 }
 
-/// One query's view of the replicas. It starts from this node's view of the cluster and is corrected by the
-/// replicas' own responses.
+/// One query's view of the replicas. It starts from the replication progress that this node knows and is
+/// corrected by the replicas' own responses.
 pub(crate) struct ReplicaSelector {
     progress: Rc<ClusterProgress>,
     /// Each node's staleness, as raised by its `Stale` responses: 0 if current, 1 if missing recent writes, 2
@@ -69,8 +69,8 @@ impl ReplicaSelector {
         self.may_be_incomplete.get()
     }
 
-    /// Returns whether any node was marked as failed or more stale since the last call. That can happen only
-    /// a few times per node, which bounds retries.
+    /// Returns whether any node was marked as failed or more stale since the last call. A node can be marked
+    /// only a few times, so a caller that retries only after a change terminates.
     pub(crate) fn take_changed(&self) -> bool {
         self.has_changed.take()
     }

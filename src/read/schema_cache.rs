@@ -1,9 +1,10 @@
 //! A per-core cache of schema query replies, keyed by the node that produced them.
 //!
 //! An entry is valid until any core of that node changes a series, field or tag key. A query on cached
-//! measurements can therefore scan without a schema lookup, and a query on few series contacts only the cores
-//! that have them. Entries from a remote node are always revalidated, because only that node knows of its
-//! changes. If nothing has changed, its response is only a few bytes.
+//! measurements can therefore scan without a schema lookup. The cache also holds each [`TagCoreIndex`], which
+//! lets a query on few series contact only the cores that have them. Entries from a remote node are always
+//! revalidated, because only that node knows of its changes. If nothing has changed, its response is only a
+//! few bytes.
 
 use std::rc::Rc;
 

@@ -13,7 +13,7 @@ use tidemark_runtime::Gauges;
 
 use crate::cores::{KillOutcome, QueryInfo};
 
-/// The extra slots above the concurrency limit that are reserved for administrators.
+/// The number of queries that administrators may run beyond the concurrency limit.
 const ADMIN_RESERVED_SLOTS: u64 = 1;
 
 /// The running queries of one core; cheap to clone.
@@ -35,7 +35,7 @@ struct Inner {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AdmissionClass {
     Normal,
-    /// May use the slots reserved for administrators.
+    /// May exceed the limit by `ADMIN_RESERVED_SLOTS` queries.
     Administrator,
     /// Never rejected and not counted. Statements that inspect the server or kill a query are exempt so that
     /// an overloaded server can be diagnosed.
@@ -134,7 +134,7 @@ impl Tracker {
         running.iter().map(info).collect()
     }
 
-    /// Cancels a query at its next step.
+    /// Cancels a query. It stops at its next cancellation check.
     pub fn kill(&self, id: u64) -> KillOutcome {
         match self.0.running_queries.borrow().get(&id) {
             None => KillOutcome::Unknown,

@@ -28,8 +28,9 @@ pub(crate) struct ApplyBarrier {
 }
 
 impl ApplyBarrier {
-    /// Waits until `members` have applied `index`, or until the timeout. All reachable nodes are known to
-    /// have applied `applied_index`.
+    /// Waits until `members` have applied `index`, or until the timeout. `applied_index` is an earlier index
+    /// that all reachable nodes have applied. A slow node is waited for again once `applied_index` reaches
+    /// the index that it missed.
     pub(crate) async fn wait(
         &self,
         nodes: &dyn Nodes,

@@ -1,12 +1,14 @@
 //! Keeps the hybrid logical clock (HLC) from going backward across restarts, regardless of the wall clock.
 //!
-//! A replica treats a write as a duplicate if it is below the watermark, the timestamp below which all writes
-//! are fully replicated. If a node started with its clock behind, its writes would be acknowledged and then
-//! discarded. Before serving, a node therefore adopts the clock of any peer whose clock is initialized. If no
-//! peer responds, it starts from its *ceiling*: a persisted upper bound that is kept some seconds ahead of
-//! the clock, and that no [watermark](crate::cluster::replication::watermark) passes. The ceiling is the last
-//! resort because it puts the node's clock ahead. Until its peers have observed that clock, its writes win
-//! over their later ones.
+//! A replica treats a write as a duplicate if it is below the
+//! [watermark](crate::cluster::replication::watermark), the timestamp below which all writes are fully
+//! replicated. If a node started with its clock behind, its writes would be acknowledged and then discarded.
+//! Before serving, a node therefore adopts the clock of any peer whose clock is initialized.
+//!
+//! If no peer responds, the node starts from its *ceiling*: a persisted upper bound that is kept some seconds
+//! ahead of the clock. No watermark ever passes it. The ceiling is the last resort because it puts the node's
+//! clock ahead. Until the peers have observed that clock, this node's writes take precedence over writes that
+//! the peers accept later.
 //!
 //! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
 //! timestamp, or `None` if its clock is not initialized yet.
@@ -37,7 +39,8 @@ const JOURNAL_BYTES_MAX: u64 = 1 << 20;
 /// An unreachable peer delays startup by twice this timeout, because there are two exchanges.
 const RPC_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Initializes the clock. Must run on core 0 before any version is assigned.
+/// Initializes the clock. Must run on core 0 before any write gets its version (its HLC timestamp and node
+/// ID).
 pub(crate) async fn initialize<D: Disk>(
     cores: &Cores,
     nodes: &dyn Nodes,
@@ -125,6 +128,7 @@ async fn save<D: Disk>(disk: &D, cached_journal: &mut Option<Journal<D>>, ceilin
     Ok(())
 }
 
+/// Opens the journal. Also returns the last ceiling in it, or 0 if there is none.
 async fn open<D: Disk>(disk: &D) -> Result<(Journal<D>, u64)> {
     let mut ceiling = 0;
     let on_record = |_, body: &[u8]| {

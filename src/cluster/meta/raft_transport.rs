@@ -63,8 +63,11 @@ pub(crate) struct JoinRequest {
     pub cluster: u64,
     /// The node ID is 0 until the cluster assigns one.
     pub node: NodeInfo,
+    /// Identifies the node across retries and restarts, so that a repeated join gets the same node ID.
     pub token: u64,
+    /// The node's Raft member ID. It changes when the node's meta directory is recreated.
     pub member: u64,
+    /// The Tidemark release that the node runs.
     pub version: String,
 }
 

@@ -1,10 +1,11 @@
 //! Anti-entropy: detects and repairs divergence that remains after hinted handoff and gap repair (which
 //! fetches writes whose hints were dropped).
 //!
-//! Historical, fully compacted shards are checked one at a time. The shard's first owner collects a digest
-//! from every replica, including its own. If two consecutive rounds show the same mismatch, it merges each
-//! differing replica's data into its own without overwriting existing points, so no point is lost. The owners
-//! of the differing replicas then drop them and copy the merged one.
+//! Shards are checked one at a time, and only if they are historical (their time range is in the past) and
+//! fully compacted. The shard's first owner collects a digest from every replica, including its own. If two
+//! consecutive rounds show the same mismatch, it merges each differing replica's data into its own without
+//! overwriting existing points, so no point is lost. The owners of the differing replicas then drop them and
+//! copy the merged replica.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -30,6 +31,7 @@ const RETRY_INTERVAL_NS: u64 = 3_600 * 1_000_000_000;
 /// The state of the comparison in progress.
 struct Comparison {
     shard: ShardRef,
+    /// The metadata index of the shard's last ownership change. If it changes, the comparison is abandoned.
     epoch: u64,
     owners: Vec<NodeId>,
     digests: BTreeMap<NodeId, ShardDigest>,
@@ -104,6 +106,7 @@ enum ComparisonStatus {
 }
 
 impl Comparison {
+    /// Returns true if the shard still exists and its owners have not changed since the comparison began.
     fn is_valid(&self, meta: &ClusterMeta) -> bool {
         let shard = meta.live_group(self.shard.group).and_then(|group| group.shard(self.shard.shard));
         shard.is_some_and(|shard| shard.epoch == self.epoch)

@@ -2,9 +2,9 @@
 //! forwards requests for remote shards.
 //!
 //! A backup contains every write that was acknowledged before it began:
-//! 1. [`backup_point`] takes the highest HLC timestamp of all nodes and waits until all older writes are
-//!    replicated.
-//! 2. [`list`] makes an up-to-date replica flush the shard to files.
+//! 1. [`backup_point`] takes the highest hybrid logical clock (HLC) timestamp of all nodes and waits until
+//!    all older writes are replicated.
+//! 2. [`flush_and_list_files`] makes an up-to-date replica flush the shard to files.
 //! 3. [`read`] fetches those files from that replica.
 //!
 //! [`RpcMethod::ImportFiles`]: the request is the shard ID, the shard group ID and an [`ImportRequest`],
@@ -42,7 +42,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Long, because the owner verifies the entire file before it imports it.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// One step of an import into a replica. `name` is the ID that the sender assigned to the file.
+/// One request of an import into a replica: the field types, a chunk of a file, or the end of a file, which
+/// installs it. `name` is the ID that the sender assigned to the file.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum ImportRequest {
     Fields(Vec<FieldDefinition>),
@@ -84,7 +85,9 @@ impl BinaryCodec for ImportRequest {
     }
 }
 
-/// Waits until all writes acknowledged before this call are on all their reachable replicas.
+/// Waits until all writes acknowledged before this call are on all their reachable replicas, and returns the
+/// point in time that the backup covers. Its timestamp is 0 if a node is unreachable, the wait timed out, or
+/// there is only one node.
 pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> BackupPoint {
     let meta = cores.view().current();
     let Some(nodes) = nodes.filter(|_| meta.nodes.len() > 1) else { return BackupPoint::default() };
@@ -118,8 +121,8 @@ pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> Ba
     BackupPoint { timestamp: 0, unreachable }
 }
 
-/// Makes a replica that has all writes below the backup's HLC timestamp flush the shard to files. Returns
-/// that node and the manifest of the files.
+/// Makes a replica that has all writes below `backup_timestamp` flush the shard to files. If the timestamp is
+/// 0, any replica qualifies. Returns that replica's node and the encoded manifest, which lists the files.
 pub(crate) async fn list(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
@@ -183,7 +186,7 @@ fn manifest_watermark(manifest: &[u8]) -> u64 {
     Manifest::from_bytes(manifest).map_or(0, |manifest| manifest.watermark.0)
 }
 
-/// Reads a byte range of a file that `owner` returned from [`list`].
+/// Reads a byte range of a file that `owner` returned from [`flush_and_list_files`].
 pub(crate) async fn read(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,

@@ -4,14 +4,15 @@
 //!    serves no queries. When no shard is under-replicated, the leader rebalances shards ([`rebalance`]).
 //! 2. The new owner waits until all nodes know about it and all earlier writes have finished.
 //! 3. It makes another owner flush the shard to files, and fetches them in chunks.
-//! 4. It atomically installs the files as older than its own data for the shard ([`Store::import_replica`]).
+//! 4. It atomically installs the files ([`Store::import_replica`]). They rank as older than the writes that
+//!    it has already received for the shard.
 //! 5. Writes that the source may have been missing are recorded as a gap and fetched from all owners
 //!    ([`gaps`](crate::cluster::handoff::gaps)).
 //! 6. The metadata marks the new owner as serving. An owner that it replaces deletes its replica once no
 //!    writes or queries can reach it.
 //!
 //! After a network failure, a copy either resumes ([`fetch_chunk`]) or restarts. Gap repair uses the same
-//! mechanism to fetch a file with all writes in a timestamp range ([`fetch_newer`]).
+//! mechanism to fetch a file with all writes in a timestamp range ([`fetch_missing_writes`]).
 //!
 //! A [`RpcMethod::ShardFiles`] request is the shard ID, the shard group ID, a `u8` tag and its arguments.
 //! The response is `u8` 0 and a result, or `u8` 1 and an error. All other integers are varints.
@@ -27,7 +28,9 @@
 //! ```
 //!
 //! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
-//! exist for it. The replication watermark is the timestamp below which all writes are on all their replicas.
+//! exist for it. "Pushed" writes are those that peers send to a node, directly or as hints. Timestamps are
+//! those of the hybrid logical clock (HLC), not point times. A replica's watermark is the timestamp below
+//! which it has all writes.
 //!
 //! [`Store::import_replica`]: tidemark_engine::store::Store::import_replica
 
@@ -82,11 +85,13 @@ type ShardFilesRequest = (ShardId, ShardGroupId, ShardFilesOp);
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum ShardFilesOp {
+    /// Flushes the shard to files and returns the manifest that lists them.
     ListFiles,
     /// Reads a chunk, given the file ID, offset and length.
     ReadChunk(u64, u64, u64),
     /// Exports the writes in an inclusive range of HLC timestamps. The second value is unique per request.
     ExportRange((u64, u64), u64),
+    /// Returns the replica's value count and checksum, for comparison with other replicas.
     Digest,
 }
 
@@ -312,8 +317,8 @@ fn next_shard_to_copy(meta: &ClusterMeta, node: NodeId, index: u64) -> Option<Sh
 struct DrainTracker {
     /// The maximum duration of an operation.
     drain_ns: u64,
-    /// Each index with the time at which all nodes knew it, in ascending order. Of the indexes known for
-    /// longer than `drain_ns`, only the newest is retained.
+    /// Each metadata index with the monotonic time, in nanoseconds, at which all nodes knew it, in ascending
+    /// order. Of the indexes known for longer than `drain_ns`, only the newest is retained.
     indices: VecDeque<(u64, u64)>,
 }
 
@@ -352,8 +357,8 @@ async fn fetch(
         .ok_or_else(shard_not_found)?;
     let progress = cores.cluster_progress();
     let source = info.serving().filter(|node| nodes.state(*node) != NodeState::Unreachable);
-    // A delete that predates this node's ownership arrives only through the copy, so the source must have
-    // applied it.
+    // A delete that started before this node became an owner is not sent to it. Its effect arrives only
+    // through the copied files, so the source must have applied it.
     let earlier_deletes =
         || meta.pending_deletes.iter().filter(|delete| !delete.remaining.contains(&nodes.local_id()));
     let source = source.filter(|node| !earlier_deletes().any(|delete| delete.remaining.contains(node)));
@@ -376,7 +381,8 @@ async fn fetch(
 }
 
 /// Fetches the writes in an inclusive range of HLC timestamps from `node`. Returns the timestamp below which
-/// that node had received all writes pushed to it.
+/// that node had received all writes pushed to it, or `u64::MAX` if the local replica already has the whole
+/// range.
 pub(crate) async fn fetch_newer(
     cores: &Cores,
     nodes: &dyn Nodes,
@@ -481,7 +487,7 @@ impl SourceReplica<'_> {
 }
 
 /// Fetches a chunk, retrying while the source is unavailable. Retries last about as long as the copy has
-/// taken so far, because that is the cost of restarting it.
+/// taken since `started_ns`, because that is the cost of restarting the copy.
 async fn fetch_chunk(
     runtime: &Runtime,
     started_ns: u64,

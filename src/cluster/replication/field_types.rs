@@ -1,10 +1,10 @@
 //! Assigns the types of new fields. Each shard group has one node as its field type authority, and the first
 //! type to reach that node wins.
 //!
-//! The authority first queries its peers, because a previous authority may already have assigned a type. It
-//! assigns nothing while it knows of no Raft leader, because another node may have taken over its role. The
-//! role can also move during a short restart, so the authority catches up with the metadata and confirms its
-//! role before it assigns a type.
+//! The authority first asks its peers for the types that they know, because a previous authority may already
+//! have assigned one. It assigns nothing while it knows of no Raft leader, because another node may have
+//! taken over its role. The role can also move during a short restart, so the authority catches up with the
+//! metadata and confirms its role before it assigns a type.
 
 use std::time::Duration;
 

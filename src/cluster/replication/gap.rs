@@ -9,11 +9,11 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 use tidemark_runtime::LocalFuture;
 
-/// The progress value of a source from which everything has been fetched.
+/// The value in [`LocalGap::progress`] for an owner from which everything has been fetched.
 pub(crate) const EXHAUSTED: u64 = u64::MAX;
 
-/// The value of [`Gap::until`] for a new owner's gap while some node does not know about that owner and may
-/// still omit it from writes.
+/// The value of [`Gap::until`] when the end of the gap is not known yet. This happens for a new shard owner
+/// while some node does not know about it, because that node still sends it no writes.
 pub(crate) const OPEN_ENDED: u64 = u64::MAX;
 
 /// A range of writes to a shard that a node is missing and for which no hints exist.
@@ -21,7 +21,8 @@ pub(crate) const OPEN_ENDED: u64 = u64::MAX;
 pub struct Gap {
     pub shard: ShardId,
     pub group: ShardGroupId,
-    /// The inclusive range of HLC timestamps. `until` may be [`OPEN_ENDED`].
+    /// The inclusive range of the writes' hybrid logical clock (HLC) timestamps, not of point times. `until`
+    /// may be [`OPEN_ENDED`].
     pub since: u64,
     pub until: u64,
 }
@@ -54,7 +55,8 @@ impl LocalGap {
         self.progress.iter().find(|(existing, _)| *existing == node).map(|(_, timestamp)| *timestamp)
     }
 
-    /// Returns the HLC timestamp from which row versions must be retained to repair this gap.
+    /// Returns the HLC timestamp from which data files must keep each row's write version. The repair needs
+    /// the versions to decide whether a fetched row or a local row is newer.
     pub(crate) fn versions_from(&self) -> u64 {
         self.progress
             .iter()

@@ -15,8 +15,9 @@
 //! Batches are specified in `docs/internals/formats/batch.md`. The coordinator has already validated them, so
 //! a replica stores each one in full. Other values use the standard encoding ([`binary`]).
 //!
-//! The epoch is the shard's ownership epoch as the sender knows it. A replica that knows a newer epoch
-//! returns it. A replica whose metadata is older than the epoch waits briefly to catch up.
+//! A shard's epoch is the metadata index at which its owners last changed. The request carries the epoch that
+//! the sender knows. A replica that knows a newer epoch returns it. A replica whose metadata is older than
+//! the epoch waits briefly to catch up.
 //!
 //! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
 //! exist for it.
@@ -43,7 +44,8 @@ const META_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval during that wait.
 const META_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Marks a rejection as permanent. It is a message prefix because older releases cannot decode a new tag.
+/// Message prefix that marks a rejection as permanent. A new result tag is not used, because older releases
+/// could not decode it.
 const TOO_LARGE: &str = "too large: ";
 
 /// Appends a batch to the body of a write request.
@@ -187,6 +189,7 @@ pub struct ReplicaService {
 /// A cache of this node's shards, valid for one metadata index.
 #[derive(Default)]
 struct LocalShards {
+    /// The metadata index for which `shards` was computed.
     index: Option<u64>,
     /// The core and ownership epoch of each shard.
     shards: HashMap<ShardId, (usize, u64)>,
@@ -202,8 +205,8 @@ impl ReplicaService {
         Self { record_gaps: Some(record_gaps), ..self }
     }
 
-    /// Durably records the gaps that a peer reports. Returns `None` if the request cannot be decoded or there
-    /// is no gap recorder.
+    /// Durably records the gaps that a peer reports. The response is empty if recording fails. Returns `None`
+    /// if the request cannot be decoded or there is no gap recorder.
     pub(crate) async fn report_gaps(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (node, gaps) = binary::decode_exact(body).ok()?;
         let recorded = self.record_gaps.as_ref()?(node, gaps).await;
@@ -317,6 +320,7 @@ impl ReplicaService {
         self.wait_until(|| self.cores.view().current().index >= index).await;
     }
 
+    /// Polls until `condition` holds. Returns silently after `META_WAIT_TIMEOUT` even if it does not.
     async fn wait_until(&self, condition: impl Fn() -> bool) {
         let runtime = self.cores.runtime();
         let deadline_ns = runtime.monotonic_ns() + META_WAIT_TIMEOUT.as_nanos() as u64;

@@ -1,13 +1,13 @@
-//! Splitting of writes that are too large for a replica's request pool or write pool.
+//! Splits writes that exceed a replica's memory limits for inbound requests or for writes in progress.
 //!
-//! Nodes can have pools of different sizes, so the sender learns a limit only from a rejection. It then
+//! Nodes can have different limits, so the sender learns about a limit only from a rejection. It then
 //! halves the list of batches, and after that the rows of a batch, until each part fits or is a single row.
 //!
 //! All parts of a batch keep the batch's version. If two rows for the same series and time were in different
 //! parts and only the first part arrived, the replica would ignore the second row during repair, because its
 //! version is not higher. Such rows are therefore merged before the batch is split, so a replica stores each
-//! point in its final form or not at all. Parts are sent one at a time, and none is sent after a part that
-//! must be retried.
+//! point in its final form or not at all. Parts are sent one at a time. Once a part fails with a retryable
+//! error, the remaining parts of its batch are not sent.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use tidemark_engine::model::{Batch, BatchBuilder, FieldType};
 pub(crate) trait Response {
     fn is_stored(&self) -> bool;
 
-    /// Returns whether the request that held the batch can never fit.
+    /// Returns whether the request that held the batch exceeds a fixed limit, so that a retry cannot succeed.
     fn is_too_large(&self) -> bool;
 }
 
@@ -29,15 +29,16 @@ pub(crate) type Part<'a> = (usize, Cow<'a, Batch>);
 
 /// Sends `batches` in one request, or in as many as the replica needs. `send` returns one response per part.
 ///
-/// Returns one response per batch. "Too large" means that all points are stored except those that never fit.
-/// After any other failure, or an error from `send`, some may be stored and the whole batch must be resent.
+/// Returns one response per batch. "Too large" means that all rows are stored except those that exceed the
+/// limit on their own. After any other failure, or an error from `send`, some rows may be stored and the
+/// whole batch must be resent.
 pub(crate) async fn send_in_parts<'a, R: Response, E>(
     batches: impl Iterator<Item = &'a Batch>,
     send: impl AsyncFn(&[Part<'a>]) -> Result<Vec<R>, E>,
 ) -> Result<Vec<R>, E> {
     let all_parts: Vec<Part<'a>> = batches.map(Cow::Borrowed).enumerate().collect();
     let mut responses: Vec<Option<R>> = all_parts.iter().map(|_| None).collect();
-    // A stack: the next request is the last one.
+    // A stack of the requests still to send. The last element is sent next.
     let mut requests = vec![all_parts];
     while let Some(mut parts) = requests.pop() {
         parts.retain(|(index, _)| {
@@ -162,7 +163,7 @@ mod tests {
     use super::super::remote_write::ReplicaWriteResult;
     use super::*;
 
-    /// The replica is busy whenever a request that fits has a row of this size.
+    /// The mock replica rejects a request as busy if it is within the size limit and has a row of this size.
     const BUSY: i64 = 0;
 
     /// Returns a batch whose timestamps stand for the sizes of its rows.

@@ -14,18 +14,19 @@ use crate::cores::{Cores, GapTimestamps, PendingReplication};
 /// A write of this age has been replicated to, or hinted for, every owner. Longer than the write timeout.
 pub(crate) const REPLICATION_WINDOW_NS: u64 = 15_000_000_000;
 
-/// A node's replication progress, returned by the status RPC. All timestamps are HLC timestamps.
+/// A node's replication progress, returned by the status RPC. All timestamps are hybrid logical clock (HLC)
+/// timestamps.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct ReplicationStatus {
     /// The timestamp at which the node started. It changes with every restart.
     pub incarnation: u64,
-    /// The node's metadata index. An unfinished delete that is no longer in `pending` is recorded in the
-    /// metadata at this index.
+    /// The node's metadata index. If a delete has left `pending` before all nodes applied it, the metadata at
+    /// this index lists it as a pending delete.
     pub index: u64,
     /// The node's current HLC timestamp.
     pub clock: u64,
-    /// The persisted HLC upper bound. No watermark may pass it, because the node may assign versions from
-    /// here after a restart.
+    /// The persisted upper bound of the node's clock. No watermark may pass it, because after a restart the
+    /// node may resume its clock from this value.
     pub ceiling: u64,
     /// All writes below this timestamp that the node coordinated are replicated or hinted.
     pub replicated_until: u64,
@@ -37,7 +38,7 @@ pub(crate) struct ReplicationStatus {
     /// Nodes that this node knows to be lagging. Relayed because a lagging node may be unable to reach the
     /// peer that holds its hints.
     pub lagging: Vec<NodeId>,
-    /// Missing writes that nodes must fetch from other replicas.
+    /// The ranges of missing writes that this node has recorded, for itself or for other nodes.
     pub gaps: GapTimestamps,
     /// The node has received every write below this timestamp that peers push to it, directly or as hints.
     pub received_until: u64,
@@ -81,9 +82,9 @@ pub(crate) async fn local_status(cores: &Cores) -> Option<ReplicationStatus> {
     local_status_and_woken_nodes(cores).await.map(|(status, _)| status)
 }
 
-/// Returns this node's status and the dormant nodes from which new writes have arrived. A dormant node is an
-/// unreachable node whose writes have all been re-replicated. It may have restarted and stopped again between
-/// two polls.
+/// Returns this node's status, and the dormant nodes from which new writes have arrived ("woken" nodes). A
+/// node is dormant if it is unreachable and all writes received from it have been queued as hints for their
+/// other owners. New writes can still arrive if it restarts and stops again between two status polls.
 pub(super) async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(ReplicationStatus, Vec<NodeId>)> {
     let mut total: Option<PendingReplication> = None;
     for pending in join_all((0..cores.count()).map(|core| cores.pending_replication(core)).collect()).await {

@@ -20,7 +20,7 @@ pub struct RpcAuth {
 }
 
 /// The cluster ID and this node's ID, each 0 until assigned. All cores share them, because any core may have
-/// to perform a handshake.
+/// to perform a handshake. Each `Gauges` has one element and serves as an atomic integer.
 #[derive(Clone)]
 pub struct NodeIdentity {
     cluster: Gauges,

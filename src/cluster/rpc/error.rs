@@ -9,7 +9,8 @@ pub enum RpcError {
     Unknown(String),
     /// The node does not support the request, probably because it runs a different release.
     Unsupported,
-    /// The request exceeds the node's request pool. It had no effect, and a retry cannot succeed.
+    /// The request exceeds the node's memory limit for inbound requests. It had no effect, and a retry cannot
+    /// succeed.
     TooLarge,
 }
 

@@ -22,7 +22,8 @@ use super::method::RpcMethod;
 /// Time limit for connection setup, including TCP, TLS and the handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Limit on the bytes of in-flight requests per inbound connection. Matches the limit between two cores.
+/// Limit on the bytes of in-flight requests per inbound connection. It equals the limit for requests between
+/// two cores of the same node.
 pub(crate) const REQUEST_WINDOW: RequestLimits =
     RequestLimits { request_bytes: 32 << 20, urgent_bytes: 4 << 20 };
 
@@ -63,6 +64,7 @@ impl Handshaker {
         Rc::new(move || runtime.monotonic_ms())
     }
 
+    /// Builds this node's side of a handshake, with a new nonce.
     fn identity(&self) -> Result<Identity, Error> {
         let (cluster, NodeId(node)) = self.auth.identity.get();
         Ok(Identity {

@@ -9,7 +9,8 @@ const INTERVAL_MS: u64 = 60_000;
 /// exhaust memory or flood the log. Reasons that collide suppress each other for a minute.
 const SLOTS: usize = 64;
 
-/// A rate limiter shared by all cores of a node. Cheap to clone.
+/// A rate limiter shared by all cores of a node. Each slot holds the wall-clock time, in milliseconds, at
+/// which it last allowed a message. Cheap to clone.
 #[derive(Clone)]
 pub struct LogRateLimiter(Gauges);
 

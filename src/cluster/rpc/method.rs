@@ -38,7 +38,8 @@ pub enum RpcMethod {
     Scan,
     /// Runs a schema query on the node's shards.
     Schema,
-    /// Forwards a cross-core request that has no method of its own, such as listing queries or statistics.
+    /// Forwards to another node a request that is normally sent between cores and has no method of its own,
+    /// such as listing queries or statistics.
     Core,
 }
 

@@ -1,8 +1,9 @@
 //! One core's view of a peer: its connections and its response latency.
 //!
-//! The first RPC opens the connection. A failed connection is retried with a short backoff and then on every
-//! housekeeping tick, so that a recovered node is detected quickly. Until a retry succeeds, RPCs fail
-//! immediately.
+//! Each peer has two connections: a low-latency one for writes and control traffic, and a bulk one for large
+//! responses. The first RPC opens a connection. A failed connection is retried with a short backoff and then
+//! on every housekeeping tick (about once a second), so that a recovered node is detected quickly. Until a
+//! retry succeeds, RPCs fail immediately.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -141,6 +142,7 @@ impl LatencyTracker {
         self.mean_ns.set(((mean_ns * 7 + elapsed_ns) / 8).max(1));
     }
 
+    /// Returns the monotonic start time of the oldest in-flight RPC.
     fn oldest_ns(&self) -> Option<u64> {
         self.in_flight.borrow().first().map(|(started_ns, _)| *started_ns)
     }
@@ -153,6 +155,7 @@ impl LatencyTracker {
 /// Keeps an RPC registered as in flight until dropped.
 pub(crate) struct InFlightRpc<'a> {
     tracker: &'a LatencyTracker,
+    /// The RPC's start time and unique ID, as stored in `LatencyTracker::in_flight`.
     entry: (u64, u64),
 }
 
@@ -180,6 +183,7 @@ pub(crate) struct Link {
     is_refused: Cell<bool>,
     /// Consecutive failed connection attempts.
     failures: Cell<u32>,
+    /// Raised whenever `state` changes.
     changed: Signal,
     idle_since_ms: Cell<Option<u64>>,
 }

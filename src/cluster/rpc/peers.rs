@@ -108,6 +108,7 @@ impl Inner {
 
 struct OutboundRequest {
     body: Vec<u8>,
+    /// True if the response is read as a whole, false if it is streamed.
     is_unary: bool,
     timeout_ms: Option<u64>,
 }

@@ -66,7 +66,7 @@ impl Server {
         server
     }
 
-    /// Accepts connections until [`Self::finish`] is called.
+    /// Accepts connections until [`Self::begin_shutdown`] is called.
     pub(crate) async fn accept<L: Listener>(self: Rc<Self>, listener: L) {
         let shutdown = async {
             let _ = self.shutdown.recv_async().await;

@@ -181,6 +181,8 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
     }
 }
 
+/// Adds a node or updates an existing one, and returns its id. `token` identifies the node across retries and
+/// restarts, `member` is its Raft member id, and `version` is the release that it runs.
 fn join(
     meta: &mut ClusterMeta,
     node: &NodeInfo,
@@ -194,7 +196,8 @@ fn join(
         Some(id) => id,
         None if node.id == NodeId(0) && meta.nodes.len() >= NODES_MAX => return Err(MetaError::TooManyNodes),
         None if node.id == NodeId(0) => NodeId(next_id(meta)),
-        // The first node may keep its id, because its data can refer to that id from an earlier meta store.
+        // The first node may keep its id, because its shard data may refer to that id from before the
+        // metadata was recreated.
         None if meta.nodes.is_empty() => node.id,
         None if is_id_in_use || meta.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
         None => node.id,
@@ -463,7 +466,8 @@ fn drop_shard(meta: &mut ClusterMeta, id: ShardId, now: i64) -> Outcome {
         group.deleted_at = Some(now);
         return outcome;
     }
-    // Keep the position so that other series still hash to the same shards. New writes go to a new shard id.
+    // A series is assigned to a shard by its position in this list, so replace the shard instead of removing
+    // it. New writes go to a new shard id.
     for shard in group.shards.iter_mut().filter(|shard| shard.id == id) {
         (shard.id, shard.epoch) = (new_id, epoch);
     }

@@ -1,5 +1,9 @@
 //! Shard ownership across membership changes. Removing a node leaves shards under-replicated, and other nodes
 //! then join as their owners.
+//!
+//! A shard's `epoch` is the metadata index at which its owners last changed. An owner's `slot`, modulo the
+//! node's core count, selects the core that holds the replica. A group's `type_authority` is the node that
+//! assigns the types of new fields.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +15,7 @@ use crate::data::*;
 use crate::error::MetaError;
 use crate::shard_group;
 
+/// Removes a node from the cluster and from all its shards. Fails if it has the only replica of any shard.
 pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome, MetaError> {
     if meta.node(id).is_none() {
         return Err(MetaError::NodeNotFound);
@@ -102,7 +107,8 @@ pub fn needs_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> bool {
     })
 }
 
-/// Marks a joining owner as serving. The shard's epoch changes only if writes now go to different nodes.
+/// Marks a joining owner as serving. The shard's epoch changes only if the shard has a leaving owner, which
+/// stops receiving writes at this point.
 pub(crate) fn finish_copy(meta: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
     let epoch = meta.index;
     for_each_live_group(meta, |_, group| {

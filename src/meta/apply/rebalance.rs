@@ -4,6 +4,10 @@
 //! The new owner starts as `Joining` and copies the shard, while the old owner keeps serving it. After the
 //! copy, the old owner only receives writes from nodes with stale metadata. It is removed once every node has
 //! seen the change.
+//!
+//! Only historical shards, whose time range is in the past, are moved. A shard's `epoch` is the metadata
+//! index at which its owners last changed. An owner's `slot` selects the core that holds the replica. A
+//! group's `type_authority` is the node that assigns the types of new fields.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +18,8 @@ use crate::command::{Outcome, ShardMove};
 use crate::data::*;
 use crate::shard_group;
 
-/// Maximum number of concurrent moves. Each move must wait until all nodes have applied it, so moves are
-/// started in batches that share this wait.
+/// Maximum number of concurrent moves. A copy can begin only some time after all nodes have learned about the
+/// move, so moves are started in batches that share this wait.
 const CONCURRENT_MOVES_MAX: usize = 16;
 
 /// Plans moves that even out the number of historical shards per node. Returns none while earlier moves are
@@ -113,7 +117,8 @@ pub(crate) fn finish_moves(meta: &mut ClusterMeta, owners: &[(ShardGroupId, Shar
     Outcome::default()
 }
 
-/// Removes a corrupt replica. The leader later assigns a new owner to the shard.
+/// Removes a replica that is corrupt or differs from the others, unless it is the only serving one. The
+/// leader later assigns a new owner to the shard.
 pub(crate) fn drop_replica(
     meta: &mut ClusterMeta,
     group: ShardGroupId,

@@ -14,7 +14,8 @@ use super::data::*;
 
 pub use tidemark_engine::model::binary::Malformed;
 
-/// Current format version. Format 1 has no continuous query runs, and format 2 has no shard slots or members.
+/// Current format version. Format 1 has no continuous query runs. Formats 1 and 2 have no Raft members and no
+/// `ShardOwner::slot`, which selects the core that holds a replica.
 const FORMAT: u8 = 3;
 const FORMAT_WITHOUT_SLOTS: u8 = 2;
 const FORMAT_WITHOUT_RUNS: u8 = 1;

@@ -70,21 +70,25 @@ struct DeliveryReport {
     is_delivered: bool,
 }
 
-/// The Raft driver. Each process has one, on core 0.
+/// The Raft driver. Each process has one, on core 0. A "member" is a Raft member id, which differs from the
+/// node id.
 pub(crate) struct Driver<D: Disk> {
     pub(super) raw_node: RawNode<Log>,
     store: Store<D>,
     pub(super) state_machine: StateMachine,
     /// The configuration as of the last applied entry.
     pub(super) members: ConfState,
+    /// Log index of the last applied entry.
     applied: u64,
     pub(super) shared: Rc<Shared>,
     inbox: flume::Receiver<Input>,
     updates: flume::Sender<MetaUpdate>,
+    /// A channel on which the tasks that send messages report back to the driver.
     deliveries: (flume::Sender<DeliveryReport>, flume::Receiver<DeliveryReport>),
     proposals: Proposals,
     /// Node ids learned from incoming messages, for members that the state machine does not list yet.
     routes: HashMap<u64, NodeId>,
+    /// Monotonic time of the last message from each member.
     pub(super) last_contact_ns: HashMap<u64, u64>,
     last_tick_ns: u64,
     pub(super) last_membership_check_ns: u64,
@@ -297,6 +301,7 @@ impl<D: Disk> Driver<D> {
         }
     }
 
+    /// Decodes a message from another member and passes it to the Raft library.
     fn step(&mut self, from: NodeId, bytes: &[u8]) {
         let message = match decode_message(bytes, self.shared.member) {
             Ok(message) => message,
@@ -618,6 +623,8 @@ impl<D: Disk> Driver<D> {
         true
     }
 
+    /// Returns whether a requested stop can proceed. On the leader, this first starts a leadership transfer
+    /// and returns `false` until the transfer completes or times out.
     fn may_stop(&mut self) -> bool {
         let Some(since_ns) = self.stop_request.as_ref().map(|(_, since_ns)| *since_ns) else { return false };
         let has_timed_out = self.now_ns() >= since_ns + nanos(TRANSFER_TIMEOUT);

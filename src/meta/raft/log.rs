@@ -20,6 +20,7 @@ pub(crate) struct Log {
     /// A snapshot for members whose next entry was compacted. It is built on demand and dropped at the next
     /// compaction.
     pub snapshot: Option<Snapshot>,
+    /// Set when the library asks for a snapshot and no usable one exists. The driver then builds one.
     pub is_snapshot_requested: Cell<bool>,
 }
 

@@ -1,9 +1,9 @@
 //! Chooses the leader's next membership change.
 //!
-//! Every node is a voter or a learner. The meta nodes with the lowest ids become voters: one voter for up to
-//! two meta nodes, three for up to four, and five otherwise. An even number would tolerate no more failures
-//! than the odd number below it. A voter that has been unreachable for long, or is no longer a meta node, is
-//! replaced by a reachable learner.
+//! Every node is a voter or a learner. Only meta nodes (those with `is_meta` set) can vote, and the ones with
+//! the lowest ids are chosen: one voter for up to two meta nodes, three for up to four, and five otherwise.
+//! An even number would tolerate no more failures than the odd number below it. A voter that has been
+//! unreachable for `VOTER_TIMEOUT`, or is no longer a meta node, is replaced by a reachable learner.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +27,7 @@ const PROMOTION_LAG_MAX: u64 = 20;
 /// A node as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Peer {
+    /// The Raft member id. A node gets a new one if it loses its meta directory.
     pub member: u64,
     pub node: NodeId,
     pub is_meta: bool,
@@ -178,6 +179,7 @@ mod tests {
         (1..=count).map(peer).collect()
     }
 
+    /// Returns the changes that leader 11 plans. A leadership transfer is shown as `(0, Removed)`.
     fn planned_changes(members: &ConfState, peers: &[Peer]) -> Vec<(u64, MemberRole)> {
         match next_action(members, peers, 11, |member| NodeId(member - 10)) {
             MembershipAction::Change(changes) => {

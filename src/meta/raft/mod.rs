@@ -160,7 +160,7 @@ impl MetaStore {
         self.updates.clone()
     }
 
-    /// Returns this node's Raft member id. The id is never reused if the meta directory is lost.
+    /// Returns this node's Raft member id. If the meta directory is lost, the node gets a new id.
     pub fn member(&self) -> u64 {
         self.shared.member
     }

@@ -18,7 +18,7 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The pending proposals of a [`super::driver::Driver`].
 pub(crate) struct Proposals {
-    /// Random id of this incarnation of the node.
+    /// A random id, chosen at each startup, that distinguishes this process's proposals from all others.
     proposer: u64,
     last_sequence: u64,
     pending: BTreeMap<u64, PendingProposal>,
@@ -27,6 +27,7 @@ pub(crate) struct Proposals {
 struct PendingProposal {
     command: Command,
     reply: flume::Sender<ProposalResult>,
+    /// Monotonic time at which the command was first proposed.
     since_ns: u64,
     /// Term and time of the last send.
     last_sent: Option<(u64, u64)>,
@@ -50,7 +51,8 @@ impl Proposals {
         self.pending.insert(self.last_sequence, pending);
     }
 
-    /// Passes each proposal that is not in flight to `send`, until it returns `false`. On the leader, an
+    /// Passes each proposal that is not in flight to `send`, and stops early if `send` returns `false`. A
+    /// forwarded proposal is in flight for `RESEND_INTERVAL` or until the term changes. On the leader, an
     /// accepted proposal stays in flight for the rest of the term.
     pub(crate) fn send(
         &mut self,

@@ -38,7 +38,8 @@ pub(crate) struct Proposal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CommittedProposal {
     id: ProposalId,
-    /// The [`Outcome::id`], or `None` if the command was rejected.
+    /// The id of the object that the command created or found ([`Outcome::id`], 0 if there is none), or
+    /// `None` if the command was rejected.
     pub outcome: Option<u64>,
 }
 

@@ -23,12 +23,13 @@ const RPC_TIMEOUT: Duration = Duration::from_millis(800);
 /// Time allowed for recovery after all faults have ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Number of faults injected per seed.
 const FAULTS: u64 = 14;
 
 /// The simulated network.
 struct Net {
     runtime: Runtime,
-    /// The incarnation and store of each running node.
+    /// The store of each running node, with its incarnation: a number that is unique to each start.
     nodes: RefCell<BTreeMap<NodeId, (u64, MetaStore)>>,
     /// Blocked links, as (sender, receiver).
     blocked_links: RefCell<Vec<(NodeId, NodeId)>>,

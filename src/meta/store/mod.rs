@@ -47,6 +47,7 @@ pub(crate) struct Store<D: Disk> {
     journal: Journal<D>,
     /// Set while the journal has no snapshot. The next write must include one.
     pub needs_snapshot: bool,
+    /// Number of log entries appended since the last snapshot.
     entries: u64,
     snapshot_bytes: u64,
 }
@@ -85,9 +86,9 @@ pub enum StartMode {
 }
 
 impl<D: Disk> Store<D> {
-    /// Replays the journal in `dir`. Corruption is an error, because Raft cannot continue from a log with a
-    /// gap. A torn last record is skipped and listed in the report, because it is indistinguishable from an
-    /// interrupted write.
+    /// Replays the journal in `dir`. `member` becomes the Raft member id if the journal has none. Corruption
+    /// is an error, because Raft cannot continue from a log with missing entries. A torn last record is
+    /// skipped and listed in the report, because it is indistinguishable from an interrupted write.
     pub(crate) async fn open(
         disk: D,
         dir: &str,

@@ -3,14 +3,15 @@
 //! Each node reports a [`ReplicationStatus`] that lists, for every peer, the oldest write or delete that is
 //! still in flight or queued as a hint. Core 0 polls all nodes, including its own, about once a second, and
 //! more often under heavy ingest. From the responses it derives:
-//! - This node's watermark. All older writes are on all their replicas, so files need no row versions below
-//!   it.
+//! - This node's watermark, a hybrid logical clock (HLC) timestamp. All older writes are on all their
+//!   replicas, so data files need not keep the per-row write versions that resolve conflicts between them.
 //! - The nodes that are behind. Queries use other replicas of their shards where possible.
 //! - The nodes that have stopped, possibly while replicating a write. Each replica that received such a write
 //!   re-replicates it by queuing hints for the other owners.
 //!
-//! A starting node is behind until all reachable peers report that it is missing nothing. A node in a
-//! minority partition is also behind.
+//! A node is *lagging* if it is missing a write older than `LAG_THRESHOLD_NS`. A node is *behind* if it is
+//! lagging, has missed a delete, is in a minority partition, or is starting. A starting node stays behind
+//! until all reachable peers report that it is missing nothing.
 //!
 //! An unreachable node holds back all watermarks until it recovers or is removed, because it may have hints
 //! or writes that no other node has. A gap also holds them back, because its repair needs row versions to
@@ -43,10 +44,10 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 /// Polling interval while any node is under heavy ingest.
 const BUSY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A node is behind if a write to it has been pending for longer than this.
+/// A node is lagging if it is missing a write that is older than this.
 const LAG_THRESHOLD_NS: u64 = 1_000_000_000;
 
-/// A node counts as absent if its last status is older than this.
+/// A status older than this is stale, and its node is assumed to be down.
 const ABSENT_NS: u64 = 3_000_000_000;
 
 /// The computed progress expires this long after polling began, so that a process that was paused does not
@@ -164,7 +165,8 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
         }
         match tracker.is_behind {
             true => runtime.sleep(CATCH_UP_INTERVAL).await,
-            // A node that is about to snapshot its cache needs an up-to-date watermark.
+            // A node that is about to flush its cache needs an up-to-date watermark, so that it writes few
+            // row versions.
             false if tracker.is_any_node_busy(runtime.monotonic_ns()) => runtime.sleep(BUSY_INTERVAL).await,
             false => runtime.housekeeping_tick().await,
         }
@@ -215,6 +217,8 @@ async fn publish_progress(cores: &Cores, progress: ClusterProgress) {
     let _ = join_all(requests.collect()).await;
 }
 
+/// Returns the unreachable peers, each with the monotonic time, in nanoseconds, at which it became
+/// unreachable.
 fn unreachable_nodes(
     meta: &ClusterMeta,
     local_node: NodeId,
@@ -246,7 +250,7 @@ struct WatermarkTracker {
 struct Startup {
     /// The HLC timestamp at startup.
     timestamp: u64,
-    /// The HLC timestamp of the previous incarnation's last write, or 0 if there is none.
+    /// The HLC timestamp of the last write before the restart, or 0 if there is none.
     last_write_timestamp: u64,
     /// The monotonic time at startup.
     monotonic_ns: u64,
@@ -266,7 +270,7 @@ struct Member {
     is_dormant: bool,
     /// True if the node has restarted since it reported `replicated_until`.
     has_restarted: bool,
-    /// When to re-replicate the node's writes next, if it is unreachable.
+    /// The monotonic time at which to re-replicate the node's writes next, if it is unreachable.
     next_check_ns: u64,
     /// The monotonic time at which the node came back after downtime or a restart. Cleared once it has caught
     /// up.
@@ -328,8 +332,8 @@ impl WatermarkTracker {
         self.members.insert(from, member);
     }
 
-    /// Returns the nodes whose last writes must be re-replicated, each with the timestamp to start from. For
-    /// this node, these are the writes of its previous incarnation.
+    /// Returns the nodes whose last writes must be re-replicated, each with the timestamp to start from. The
+    /// local node is included if it has restarted, for the writes that it coordinated before the restart.
     fn nodes_to_re_replicate(
         &self,
         now_ns: u64,
@@ -370,6 +374,7 @@ impl WatermarkTracker {
         }
     }
 
+    /// Advances the watermark, updates the catch-up state, and returns the progress to publish to the cores.
     fn compute_progress(
         &mut self,
         meta: &ClusterMeta,
@@ -459,7 +464,7 @@ impl WatermarkTracker {
         self.members.values().filter_map(|member| member.status.as_ref().map(|(status, _)| status))
     }
 
-    /// Returns the statuses that were received within `ABSENT_NS`.
+    /// Returns the statuses that were received within `STATUS_TTL_NS`.
     fn fresh_statuses(&self, now_ns: u64) -> impl Iterator<Item = &ReplicationStatus> {
         self.members.values().filter_map(move |member| member.fresh_status(now_ns))
     }
@@ -510,8 +515,8 @@ impl WatermarkTracker {
         self.peer_statuses().all(|(_, status)| status.others_replicated_until >= self.startup.timestamp)
     }
 
-    /// Returns the timestamp below which this node has received every write and delete that is pushed to it.
-    /// Returns `None` if a node has not reported yet or the local metadata is stale.
+    /// Returns the timestamp below which this node has received every write and delete that peers send to it,
+    /// directly or as hints. Returns `None` if a node has not reported yet or the local metadata is stale.
     fn received_until(&self, meta: &ClusterMeta) -> Option<u64> {
         if !self.is_meta_current(meta) {
             return None;

@@ -62,6 +62,7 @@ impl Case {
         })
     }
 
+    /// Records one status per entry at `second`. An entry is the reporting node and its `pending` list.
     fn receive(&mut self, second: u64, statuses: &[(u64, &[(u64, u64)])]) {
         statuses.iter().for_each(|(from, pending)| {
             self.0.record_status(NodeId(*from), status(second, pending), second * SECOND)
@@ -75,6 +76,7 @@ impl Case {
         (progress.watermark / SECOND, progress.behind.into_iter().map(|node| node.0).collect())
     }
 
+    /// Returns the nodes whose writes are due for re-replication, each with the second to start from.
     fn re_replications(&mut self, second: u64, unreachable: &[u64]) -> Vec<(u64, u64)> {
         let nodes = self.0.nodes_to_re_replicate(second * SECOND, |node| !unreachable.contains(&node.0));
         nodes.into_iter().map(|(node, since)| (node.0, since / SECOND)).collect()

@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// are unsupported.
 struct Echo {
     runtime: Runtime,
-    /// The number of chunks sent and of bytes written.
+    /// The number of scan chunks sent. `bytes_written` is the total size of the completed write requests.
     chunks_sent: Cell<usize>,
     bytes_written: Cell<usize>,
     callers: RefCell<Vec<NodeId>>,
