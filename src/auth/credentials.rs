@@ -1,8 +1,9 @@
 //! Password authentication for all listeners.
 //!
-//! Verifying a password deliberately takes tens of milliseconds, so it runs on the helper thread with bounded
-//! concurrency. Each core caches the result as a keyed digest, together with the hash that it was verified
-//! against. Failures are cached too, so that an agent with an outdated password is cheap to reject.
+//! Verifying a password deliberately takes tens of milliseconds, so it runs on a helper thread with bounded
+//! concurrency. To avoid repeating that work, each core caches a keyed digest of the password (never the
+//! password itself) and the stored hash that it was checked against. Failures are cached too, so that an
+//! agent with an outdated password is cheap to reject.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -16,8 +17,8 @@ use crate::cores::Cores;
 /// Maximum users in a cache. A full cache is cleared.
 const CACHED_USERS_MAX: usize = 1024;
 
-/// Maximum concurrent verifications per core. This many take several seconds, and clients would not wait for
-/// a longer queue.
+/// Maximum pending verifications per core. Working through 64 takes several seconds, and clients would time
+/// out in a longer queue.
 const VERIFICATIONS_MAX: u32 = 64;
 
 /// An authentication failure. The messages match InfluxDB's.
@@ -43,7 +44,9 @@ impl std::fmt::Display for AuthError {
 /// A core's cache of password verification results.
 #[derive(Default)]
 pub(crate) struct Credentials {
+    /// Random keys for the two halves of [`CacheEntry::digest`].
     keys: [RandomState; 2],
+    /// The last correct password of each user, by user name.
     accepted: RefCell<HashMap<String, CacheEntry>>,
     /// The last wrong password of each user.
     rejected: RefCell<HashMap<String, CacheEntry>>,
@@ -54,6 +57,7 @@ pub(crate) struct Credentials {
 struct CacheEntry {
     /// The stored hash at the time of verification. A password change invalidates the entry.
     hash: String,
+    /// A keyed 128-bit digest of the password that the client sent.
     digest: [u64; 2],
 }
 
@@ -98,7 +102,7 @@ impl Credentials {
         CacheEntry { hash: user.hash.clone(), digest }
     }
 
-    /// Returns the cached verification result, if any.
+    /// Returns whether the password is correct, or `None` if the result is not cached.
     fn cached_result(&self, user: &UserInfo, password: &str) -> Option<bool> {
         let entry = self.cache_entry(user, password);
         let is_in = |map: &RefCell<HashMap<String, CacheEntry>>| map.borrow().get(&user.name) == Some(&entry);

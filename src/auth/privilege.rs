@@ -115,7 +115,8 @@ impl fmt::Display for NotAuthorized {
     }
 }
 
-/// Checks that `user` may execute all of these statements. `None` means that the request named no user.
+/// Checks that `user` may execute all of these statements. `None` means that the request named no user. Until
+/// an administrator exists, the only requirement is that the first statement creates one, as in InfluxDB.
 pub(crate) fn authorize(
     statements: &[ResolvedStatement],
     user: Option<&UserInfo>,

@@ -1,4 +1,5 @@
-//! Accepts HTTP connections and balances them across the cores. The other listeners share its stream setup.
+//! Accepts HTTP connections and balances them across the cores. The listeners for other protocols also use
+//! [`open`] to set up their connections.
 
 use std::cell::Cell;
 use std::os::fd::OwnedFd;
@@ -17,7 +18,7 @@ use super::tls::certificates::ActiveCertificates;
 use crate::cores::Cores;
 use crate::http::Http;
 
-/// Interval between idle checks while any connection is active.
+/// How often a core recounts its idle connections while at least one connection is active.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time limit for a client's TLS handshake.
@@ -36,7 +37,8 @@ impl Stop {
     }
 }
 
-/// Starts accepting HTTP connections. `handed_over` receives those that other cores accepted for this one.
+/// Starts accepting HTTP connections. `handed_over` receives connections that other cores accepted and
+/// assigned to this core.
 pub(crate) fn start_listening(
     services: &Services,
     http: &Rc<Http>,
@@ -122,7 +124,7 @@ impl Acceptor {
         }
     }
 
-    /// Serves a connection that is already counted for this core.
+    /// Serves a connection. The core that accepted it has already added it to this core's connection count.
     fn serve(&self, accepted: Accepted) {
         let (cores, http, tls) = (self.cores.clone(), Rc::clone(&self.http), self.certificates.http());
         let runtime = cores.runtime().clone();
@@ -146,7 +148,8 @@ fn least_loaded(cores: &Cores) -> usize {
     choose_core(cores.count(), cores.this(), load)
 }
 
-/// Returns the least loaded core, preferring `this` on a tie.
+/// Returns the least loaded core, preferring the current core (`this`) on a tie. `load` returns a core's
+/// `(active connections, open connections)`, which are compared in that order.
 fn choose_core(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) -> usize {
     (0..cores).min_by_key(|&core| (load(core), core != this)).unwrap_or(this)
 }

@@ -5,10 +5,15 @@ use super::tls::certificates::Certificates;
 /// A core's report to the control thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Event {
+    /// Startup is complete and the core accepts requests.
     Serving,
+    /// The reply to [`ControlCommand::Drain`].
     Drained,
+    /// The reply to [`ControlCommand::StopRpc`].
     Finished,
+    /// The reply to [`ControlCommand::Close`].
     Closed,
+    /// The core cannot continue, and the process must exit with this message.
     Failed(String),
 }
 

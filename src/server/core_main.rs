@@ -46,6 +46,7 @@ pub(crate) struct CoreMain {
     pub meta_dir: PathBuf,
     /// The hinted handoff directory.
     pub hints_dir: PathBuf,
+    /// This core's memory budget for HTTP request bodies.
     pub body_bytes: u64,
     pub sockets: Sockets,
     pub certificates: Certificates,
@@ -140,7 +141,8 @@ impl CoreMain {
         }
         let _ = self.events.send(Event::Serving);
 
-        // Also shut down if the control thread has exited.
+        // Any other command is `Drain` and starts the shutdown. So does a closed channel, which means that
+        // the control thread has exited.
         while let Ok(ControlCommand::ReloadCertificates(reloaded)) = self.commands.recv_async().await {
             certificates.replace(reloaded);
         }

@@ -30,7 +30,8 @@ use crate::input::shutdown::Shutdown;
 use crate::input::{graphite, login, opentsdb, tcp, udp};
 use crate::write::Consistency;
 
-/// One core's bound sockets, each with the index of its configuration section.
+/// One core's bound sockets. Each is paired with the index of its configuration section, such as 1 for the
+/// second `[[udp]]` section.
 #[derive(Default)]
 pub(crate) struct InputSockets {
     tcp: Vec<(usize, OwnedFd)>,
@@ -484,7 +485,8 @@ fn consistency(level: &str) -> Result<Consistency, String> {
     Consistency::from_token(level).ok_or_else(|| format!("unknown consistency-level {level:?}"))
 }
 
-/// Creates a listener's database if it is missing, because the listener's clients cannot.
+/// Creates a listener's database in the background if it is missing, because these protocols have no `CREATE
+/// DATABASE`. Does nothing except on core 0.
 fn ensure_database(services: &Rc<Services>, name: &str) {
     let cores = services.cores.clone();
     if cores.this() != 0 || cores.view().current().database(name).is_some() {

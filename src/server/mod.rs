@@ -53,7 +53,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a core's live WAL. Bounds the replay time at startup.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 
-/// Request bodies may use a core's memory divided by this number.
+/// HTTP request bodies may use one quarter of a core's memory. The store and queries get the rest.
 const BODY_MEMORY_DIVISOR: u64 = 4;
 
 /// Command-line options of the server.
@@ -178,6 +178,9 @@ struct SharedSetup {
 impl Node<'_> {
     /// Starts the cores and returns when they have stopped. A signal may abort startup at any point, which is
     /// safe because no writes have been accepted yet.
+    ///
+    /// `access_lines` is the destination of access log lines (a file or the main log). `access_log` is set
+    /// only if that is a file, which SIGHUP reopens.
     fn run(
         &self,
         access_lines: Option<flume::Sender<String>>,
@@ -221,7 +224,8 @@ impl Node<'_> {
                 barrier_controller.release_all().await?;
             }
             drop(progress);
-            // A first startup has created the journal by now.
+            // Restrict permissions again, because on the first startup the metadata journal did not exist
+            // earlier.
             bootstrap::resources::restrict_meta(&self.dirs.meta);
             wait_for(&events, cores, Event::Serving).await.map(|()| true)
         };

@@ -27,7 +27,8 @@ use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::Subscriber;
 use crate::stats::history::History;
 
-/// The services that other cores can call on this core. Most are set only after its store is open.
+/// This core's services, for use by requests from other cores. Most fields are set only after the core's
+/// store is open.
 #[derive(Default)]
 pub(crate) struct ServiceRegistry {
     pub services: OnceCell<Rc<Services>>,
@@ -37,11 +38,13 @@ pub(crate) struct ServiceRegistry {
     /// Set on core 0 if continuous queries are enabled.
     pub continuous_queries: OnceCell<flume::Sender<RunRequest>>,
     pub subscriber: OnceCell<Subscriber>,
+    /// Statistics of the UDP, Graphite, OpenTSDB and collectd listeners.
     pub listeners: ListenerStats,
-    /// Used only on core 0.
+    /// Recent samples of the node's metrics. Used only on core 0.
     pub history: Rc<History>,
     /// Rejected lines waiting to be stored. Used only on core 0.
     pub pending_rejects: Rc<RejectBuffer>,
+    /// The on-disk store of rejected lines. Set only on core 0.
     pub rejects: OnceCell<Rc<RejectStore<UringDisk>>>,
     pub recent_warnings: RecentWarnings,
 }

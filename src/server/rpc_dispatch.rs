@@ -25,7 +25,7 @@ use crate::statement::executor::Executor;
 /// Polling interval while waiting for the meta store to open.
 const META_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A response of one chunk, or `None` if the request is not supported.
+/// The complete response body, or `None` if the request is not supported.
 type Response = Option<Vec<u8>>;
 
 /// An RPC ended without a complete response, because the node is starting or stopping or the caller is gone.
@@ -39,7 +39,9 @@ impl From<RpcError> for NoResponse {
 
 /// Routes the inbound RPCs of one core.
 pub struct RpcDispatcher {
+    /// Sends metadata RPCs to core 0.
     meta: flume::Sender<ForwardedRpc>,
+    /// Set once this core's store is open.
     data: OnceCell<DataHandlers>,
 }
 

@@ -18,8 +18,8 @@ use super::rpc_dispatch::{ForwardedRpc, RpcDispatcher, serve_meta_rpcs};
 use super::tls;
 use crate::cluster::{self, Handshaker, Peers, RpcAuth};
 
-/// How long to wait for the RPC port. This is short because the node's previous process has already released
-/// the HTTP port by now. If the RPC port stays in use, another process owns it.
+/// How long to wait for the RPC port. Startup has already waited for this node's previous process to release
+/// the HTTP port, so if the RPC port is still in use, an unrelated process owns it.
 const RPC_BIND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Loads the credentials for authentication between nodes.
@@ -29,8 +29,9 @@ pub(crate) fn load_auth(config: &Config) -> Result<RpcAuth, String> {
     Ok(RpcAuth { secret, tls: tls::for_nodes(config)?, ..RpcAuth::default() })
 }
 
-/// Binds one RPC socket per core and returns them with their address. If binding fails, returns an error for
-/// a node that must join a cluster. Otherwise the failure is logged, and sockets and address are `None`.
+/// Binds one RPC socket per core and returns the sockets and their address. If binding fails and `join` is
+/// configured, returns an error. Without `join`, logs the failure and returns `None` for each socket and the
+/// address.
 pub(crate) fn bind(
     config: &Config,
     auth: &RpcAuth,
@@ -82,7 +83,9 @@ pub(crate) fn advertised_address(config: &Config, address: Option<SocketAddr>) -
     format!("{}:{}", name.trim(), address.port())
 }
 
-/// Starts this core's RPC client and server. `monitors_peers` must be true on exactly one core per node.
+/// Starts this core's RPC client and server. `memory_bytes` limits the memory of inbound requests.
+/// `monitors_peers` makes this core check which nodes are reachable, and must be true on exactly one core per
+/// node.
 pub fn start<L: Listener + 'static>(
     handshaker: Handshaker,
     listener: Option<L>,

@@ -176,7 +176,9 @@ impl Services {
     }
 }
 
-/// Connects this core's write and query paths to the cluster. `meta` is set only on core 0.
+/// Connects this core's write and query paths to the cluster, and returns its hinted handoff queues. `meta`
+/// is set only on core 0, which also starts shard copying, anti-entropy and the tracking of replication
+/// progress.
 pub async fn attach_to_cluster<D: Disk>(
     cores: &Cores,
     executor: &Executor,

@@ -19,7 +19,8 @@ pub(crate) struct Sockets {
     pub inputs: inputs::InputSockets,
 }
 
-/// Binds every core's sockets without listening yet, so that clients do not hang during WAL replay.
+/// Binds every core's sockets and returns them with the HTTP address. They do not listen yet, so that during
+/// WAL replay clients are refused instead of left waiting.
 pub(crate) fn bind(config: &Config, cores: usize) -> Result<(Vec<Sockets>, Option<SocketAddr>), String> {
     let mut sockets: Vec<Sockets> = (0..cores).map(|_| Sockets::default()).collect();
     let mut http_address = None;

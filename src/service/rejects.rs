@@ -4,11 +4,12 @@
 //! The store never delays a write. Lines are buffered in memory and flushed every few seconds, so a crash can
 //! lose the latest ones.
 //!
-//! Lines are associated with a database id rather than a name. They are hidden as soon as that id disappears
-//! from this node's metadata, and erased by the next flush. A node that was down during the drop does the
-//! same after it catches up.
+//! Each line is stored with its database's id, so that a new database with the same name does not inherit it.
+//! When a database is dropped, its lines are hidden as soon as this node's metadata shows the drop, and
+//! erased by the next flush. A node that was down during the drop does this once its metadata catches up.
 //!
-//! A journal record is a list of [`Reject`]s. Version 2 appends a list with the database id of each.
+//! In format version 1, a journal record is a list of [`Reject`]s. Version 2 appends a second list with the
+//! database id of each line.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -33,6 +34,7 @@ const BYTES_MAX: u64 = 16 << 20;
 /// Disk space is freed in whole segments, and never from the active one.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
+/// Lines expire after one day.
 const AGE_MAX_NS: i64 = 86_400_000_000_000;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,19 +42,22 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 /// Limit on the bytes buffered between flushes. Further lines are dropped.
 const BUFFER_BYTES_MAX: u64 = 1 << 20;
 
-/// Bytes of the newest lines that are held in memory to list them or to rewrite the journal.
+/// Listing lines or rewriting the journal loads at most this many bytes into memory, keeping the newest
+/// lines.
 const LOADED_BYTES_MAX: u64 = 4 << 20;
 
 /// A summary of one journal segment.
 struct Segment {
     /// The sequence number of the segment's first record.
     first_sequence: u64,
+    /// The wall-clock time at which the segment's newest line was rejected.
     newest_ns: i64,
     /// The database ids of its lines, as in [`Entry`].
     databases: BTreeSet<Option<DatabaseId>>,
 }
 
-/// A line with the id of its database. Records of version 1 have no ids.
+/// A rejected line with the id of its database. The id is `None` if the line was read from a version 1
+/// record.
 type Entry = (Option<DatabaseId>, Reject);
 
 /// Lines that are not on disk yet. They can arrive before the journal is open, because other cores may
@@ -81,6 +86,7 @@ impl RejectBuffer {
     }
 }
 
+/// A node's on-disk store of rejected lines.
 pub(crate) struct RejectStore<D: Disk> {
     disk: D,
     journal: Journal<D>,
@@ -139,6 +145,8 @@ impl<D: Disk> RejectStore<D> {
         }
     }
 
+    /// Appends the buffered lines, erases lines of dropped databases, and deletes the oldest segments if they
+    /// have expired or the journal is near its size limit.
     async fn flush(&self, now_ns: i64) -> Result<()> {
         let _guard = self.journal_lock.lock().await;
         let meta = self.meta_view.current();
@@ -258,7 +266,7 @@ fn encode_reject_record(entries: &[Entry]) -> Vec<u8> {
     encode(&lists)
 }
 
-/// Returns no lines for a malformed record.
+/// Decodes a record of either format version. Returns no lines if it is malformed.
 fn decode_reject_record(body: &[u8]) -> Vec<Entry> {
     if let Ok((rejects, ids)) = decode_exact::<(Vec<Reject>, Vec<DatabaseId>)>(body) {
         return ids.into_iter().map(Some).zip(rejects).collect();

@@ -1,7 +1,9 @@
 //! Lists and kills running queries across the cluster.
 //!
-//! Query IDs are unique per node, not per cluster. An ID without a host refers to the local query with that
-//! ID, or else to the query on the only other node that has one.
+//! Query IDs are unique per node, not per cluster. `KILL QUERY` without a host first looks for the ID on this
+//! node. Failing that, it kills the query on another node, provided that exactly one has that ID.
+//!
+//! The same RPC also carries other requests about a node, such as `SHOW REJECTS`; see [`NodeRequest`].
 
 use std::time::Duration;
 
@@ -26,13 +28,16 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// The body of an [`RpcMethod::Core`] RPC: a request about a node's queries or status.
 #[derive(Debug, PartialEq)]
 pub(crate) enum NodeRequest {
+    /// Lists the node's running queries.
     List,
+    /// Kills the query with this ID.
     Kill(u64),
+    /// Returns a status report for the console.
     Report(Topic),
     /// Lists rejected lines for a database, or for all databases if the name is empty.
     Rejects(String),
-    /// Sets the time ranges in which the node tracks late writes for continuous queries. Returns the ranges
-    /// written since the previous request.
+    /// Sets the time ranges that continuous queries have already computed, so that the node can detect points
+    /// that arrive late for them. Returns the ranges that received such points since the previous request.
     ExchangeLate(Vec<LateWatch>),
 }
 
@@ -119,7 +124,7 @@ pub(crate) async fn local_queries(cores: &Cores) -> Result<Vec<QueryInfo>, Error
 }
 
 async fn kill_local(cores: &Cores, id: u64) -> Result<KillOutcome, Error> {
-    // The ID determines the core that assigned it.
+    // Cores assign interleaved IDs: with 4 cores, core 0 assigns 1, 5, 9 and so on.
     let core = (id.wrapping_sub(1) % cores.count() as u64) as usize;
     cores.kill_query(core, id).await
 }
@@ -136,7 +141,7 @@ pub(crate) struct Rejects {
     pub unreachable: Vec<String>,
 }
 
-/// A node's access to the queries of the whole cluster.
+/// Lists and kills queries, and lists rejected lines, on all nodes.
 pub(crate) struct ClusterQueries {
     cores: Cores,
     peers: Peers,
@@ -197,7 +202,7 @@ impl ClusterQueries {
                 None => unreachable.push(display_address(node).to_owned()),
             }
         }
-        // Another node may not have applied a drop yet.
+        // Omit lines of dropped databases, which a node with older metadata may still return.
         all_rejects.retain(|reject| meta.database(&reject.database).is_some());
         all_rejects.sort_by_key(|reject| std::cmp::Reverse(reject.time_ns));
         Ok(Rejects { rejects: all_rejects, unreachable })

@@ -89,8 +89,8 @@ pub(crate) async fn alter_retention_policy(
     propose(environment, command).await
 }
 
-/// Stores the query as canonical text with fully qualified names, so that changing a default does not affect
-/// it.
+/// Stores the query as canonical text with fully qualified names, so that changing the default retention
+/// policy later does not affect it.
 pub(crate) async fn create_continuous_query(
     environment: &impl Environment,
     create: &CreateContinuousQuery,

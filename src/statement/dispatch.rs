@@ -22,7 +22,7 @@ pub(crate) struct Context {
     pub now: i64,
     /// Bytes of memory one statement may hold on each core.
     pub budget_bytes: u64,
-    /// The yield budget for iterating over long lists.
+    /// Makes loops over long lists yield to other tasks periodically.
     pub yield_budget: Rc<YieldBudget>,
 }
 
@@ -53,9 +53,9 @@ pub(crate) async fn execute(
     let meta = environment.meta();
     let request = context.show_context(resolved);
     match resolved.statement() {
-        Statement::Select(_) | Statement::Explain(_) => {
-            Err(QueryError::statement("BUG: a SELECT is executed by the read path"))
-        }
+        Statement::Select(_) | Statement::Explain(_) => Err(QueryError::statement(
+            "BUG: SELECT and EXPLAIN must be run by the executor, not dispatched here",
+        )),
 
         Statement::CreateDatabase(create) => ddl::create_database(environment, create).await,
         Statement::DropDatabase { name } => {

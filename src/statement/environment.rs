@@ -38,7 +38,7 @@ pub(crate) trait Environment {
     /// Tells the owners of dropped shards to remove their data.
     async fn remove_shards(&self, shards: Vec<(ShardGroupId, ShardId)>) -> Result<()>;
 
-    /// Returns the live node status that is not part of the metadata.
+    /// Returns the state that is not in the metadata: the leader, and which nodes are unreachable or lagging.
     async fn cluster_status(&self) -> ClusterStatus;
 
     /// Lists the running queries of all nodes.

@@ -1,8 +1,8 @@
 //! Runs statements on this core. This is the entry point for both HTTP queries and continuous queries.
 //!
-//! Each statement is registered with the tracker and runs under the configured limits. SELECT uses the read
-//! path, and also the write path if it has an INTO clause. Other statements go to
-//! [`execute`](super::execute). Results are streamed to the sink in chunks.
+//! Each statement is registered with the tracker, which serves SHOW QUERIES and KILL QUERY, and runs under
+//! the configured limits. SELECT uses the read path, and also the write path if it has an INTO clause. Other
+//! statements go to [`execute`](super::execute). Results are streamed to the sink in chunks.
 
 use std::fmt::{self, Write as _};
 use std::future::{Future, poll_fn};
@@ -33,11 +33,11 @@ use crate::read::remote::Peers;
 use crate::read::tracker::{AdmissionClass, Tracker};
 use crate::write::{WriteBackend, Writer};
 
-/// One query may use at most the size of the core's query pool divided by this value.
+/// One query may use at most half of the core's query memory pool.
 const QUERY_POOL_DIVISOR: u64 = 2;
 
-/// The warning for a query that read a shard whose replicas have all been down, and may not have received the
-/// writes that they missed.
+/// The warning for a query that read a shard whose replicas were all down recently, so that none of them may
+/// have received the writes from that period yet.
 const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
 
 /// Maximum length of a statement in query listings and logs.
@@ -49,7 +49,8 @@ const STATS_KEY_BYTES_MAX: usize = 1 << 10;
 /// Settings that apply to all statements of a request.
 #[derive(Debug, Clone, Default)]
 pub struct RequestContext {
-    /// The default database. Execution sees the defaults only through [`RequestContext::resolve`].
+    /// The default database. [`RequestContext::resolve`] applies it and the default retention policy to each
+    /// statement; execution does not read names from here.
     pub database: String,
     pub retention_policy: String,
     /// The authenticated user, or `None` if authentication is not required.
@@ -62,7 +63,8 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
-    /// Resolves a statement of this request, for both authorization and execution.
+    /// Fills in the request's default database and retention policy, so that authorization and execution see
+    /// the same names.
     pub fn resolve(&self, statement: Statement) -> ResolvedStatement {
         ResolvedStatement::new(statement, &self.database, &self.retention_policy)
     }
@@ -83,7 +85,9 @@ struct Inner {
     statistics: Statistics,
     reports: Reports,
     limits: Limits,
+    /// `query-timeout`, or `None` for no limit.
     timeout: Option<Duration>,
+    /// `log-queries-after`: statements that take longer are logged as slow.
     log_after: Option<Duration>,
     log_timeouts: bool,
     log_kills: bool,
@@ -95,7 +99,7 @@ async fn until_canceled(control: &Control, run: impl Future<Output = Result<()>>
 }
 
 /// Awaits `run`, and calls `callback` the first time that it is pending. Short queries complete on the first
-/// poll.
+/// poll, so they skip the callback's cost.
 async fn on_first_pending<T>(run: impl Future<Output = T>, callback: impl FnOnce()) -> T {
     let (mut run, mut callback) = (pin!(run), Some(callback));
     poll_fn(move |cx| {
@@ -280,7 +284,8 @@ impl Executor {
         };
         let tracked = inner.tracker.begin(&request.database, control.clone(), started_ns, admission)?;
         if admission == AdmissionClass::Exempt {
-            // Set the text now, because SHOW QUERIES lists itself.
+            // Other statements format their text only once they have to wait. Set it now here, because SHOW
+            // QUERIES lists itself.
             tracked.set_text(display_text(statement));
         }
         let counters = inner.cores.counters();

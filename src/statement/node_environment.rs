@@ -85,6 +85,8 @@ impl Environment for NodeEnvironment {
         let (progress, now_ns) = (self.cores.cluster_progress(), self.cores.runtime().monotonic_ns());
         let unreachable =
             progress.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
+        // A node's lag is the age of the oldest write that it may be missing, on the hybrid logical clock.
+        // All nodes have the writes before the watermark.
         let timestamp = self.cores.version().0;
         let lag_ns = progress
             .oldest_missing

@@ -1,5 +1,5 @@
-//! Per-node JSON reports that only the console reads. The node that handles the request forwards the other
-//! nodes' JSON unchanged.
+//! Per-node JSON reports for the web console. The node that receives the console's request collects a report
+//! from every node and embeds the JSON in its response unchanged.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const REPORTED_STATEMENTS_MAX: usize = 200;
 /// The kind of report to produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Topic {
-    /// Current health, and its history since `since_ms`.
+    /// Current metrics and alerts, and the samples taken after `since_ms` (Unix time).
     Health { since_ms: i64 },
     /// Recent warnings and errors from the log.
     Warnings,
@@ -79,6 +79,7 @@ async fn health(cores: &Cores, since_ms: i64) -> Value {
         .chain(&stats::process_metrics())
         .map(|metric| (metric.name.clone(), metric.total()))
         .collect();
+    // Free disk space is the last column of a sample. Reuse the newest value instead of querying the disk.
     let free_bytes = samples.last().and_then(|(_, numbers)| numbers.last()).copied().unwrap_or_default();
     let current_sample = (cores.runtime().wall_ns() / 1_000_000, history::sample(&metrics, free_bytes));
     json!({
@@ -165,6 +166,7 @@ impl Reports {
             "state": state,
         });
         let node_json = node_json.to_string();
+        // Replace the closing brace with the `report` field, which is already JSON text.
         format!("{},\"report\":{}}}", &node_json[..node_json.len() - 1], report.as_deref().unwrap_or("null"))
     }
 

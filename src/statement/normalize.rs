@@ -1,4 +1,5 @@
-//! Checks the names of a resolved SELECT against the cluster metadata.
+//! Checks the database and retention policy names in a SELECT against the cluster metadata. The request's
+//! defaults have already been filled in.
 
 use tidemark_influxql::ast::{Measurement, MeasurementName, SelectStatement, Source};
 use tidemark_meta::ClusterMeta;
@@ -9,7 +10,7 @@ pub(crate) fn check(select: &SelectStatement, meta: &ClusterMeta) -> Result<()> 
     for source in &select.sources {
         match source {
             Source::Measurement(measurement) => _ = location(measurement, meta)?,
-            // The parser bounds the nesting.
+            // The parser limits subquery depth, which bounds this recursion.
             Source::Subquery(inner) => check(inner, meta)?,
         }
     }

@@ -1,4 +1,5 @@
-//! Per-core statement statistics since startup, grouped by database and by statement text without literals.
+//! Per-core statement statistics since startup. Statements are grouped by database and by their text with
+//! literals replaced by `?`.
 
 use std::cell::RefCell;
 
@@ -24,15 +25,17 @@ pub(crate) struct Statistics {
 pub(crate) struct Execution<'a> {
     pub retention_policy: &'a str,
     pub duration_ns: u64,
+    /// Peak memory use.
     pub memory_bytes: u64,
     pub is_failed: bool,
+    /// Unix time at which the execution ended.
     pub ended_ms: i64,
 }
 
 impl Statistics {
-    /// Records an execution. `text` is the possibly truncated statement. `example` returns the complete text,
-    /// or `None` if it must not be stored, and is called only if this execution is slower than the stored
-    /// example.
+    /// Records an execution. `text` is the possibly truncated statement. Each entry also keeps its slowest
+    /// execution as an example, with literals. `example` returns the text for that, or `None` if it must not
+    /// be stored, and is called only if this execution is slower than the stored example.
     pub(crate) fn record(
         &self,
         database: &str,

@@ -47,7 +47,8 @@ pub(crate) async fn set_privilege(
     ddl::propose(environment, command).await
 }
 
-/// Revokes a privilege. The remaining privilege stays listed, even if it is `NO PRIVILEGES`.
+/// Revokes a privilege. As in InfluxDB, SHOW GRANTS keeps listing the database, with `NO PRIVILEGES` if none
+/// remain.
 pub(crate) async fn revoke(
     environment: &impl Environment,
     user: &str,

@@ -17,7 +17,7 @@ pub(crate) struct Metric {
     pub(super) is_gauge: bool,
     /// Whether `values` has an element for each core, as opposed to one for the process.
     pub(super) is_per_core: bool,
-    /// Integers, in nanoseconds if the metric is exported in seconds.
+    /// The raw values. Durations are in nanoseconds here, and are converted to seconds on export.
     pub(super) values: Vec<u64>,
 }
 
@@ -170,7 +170,10 @@ const NETWORK_METRICS: [(&str, &str, fn(&CoreStats) -> u64); 7] = [
     ("body_pool_limit_bytes_now", "size limit of request body buffers in bytes", |core| core.body_pool_limit),
 ];
 
-/// Returns the exported name of a counter. The suffix `_now` marks a gauge, and `_ns` a duration.
+/// Returns the Prometheus name of an internal counter:
+/// - `shards_now` is a gauge and becomes `tidemark_shards`;
+/// - `requests_ns` is a duration and becomes `tidemark_requests_seconds_total`;
+/// - `deletes` becomes `tidemark_deletes_total`.
 fn exported_name(counter: &str) -> String {
     match (counter.strip_suffix("_now"), counter.strip_suffix("_ns")) {
         (Some(gauge), _) => format!("tidemark_{gauge}"),

@@ -32,7 +32,8 @@ pub(crate) async fn collect_core_stats(cores: &Cores) -> Vec<CoreStats> {
     join_all(requests.collect()).await
 }
 
-/// Collects the tagged statistics of all cores, summing those with the same name and tags.
+/// Collects the statistics that are reported per listener, subscription or hint queue from all cores, and
+/// sums those with the same name and tags.
 pub(crate) async fn collect_tagged(cores: &Cores) -> Vec<Statistic> {
     let requests =
         (0..cores.count()).map(|core| async move { cores.tagged_stats(core).await.unwrap_or_default() });
@@ -154,7 +155,8 @@ pub(crate) fn statistics(cores: &[CoreStats], config: &Config) -> Vec<Statistic>
     ]
 }
 
-/// Returns the fields of Go's `MemStats` that monitoring agents read.
+/// Returns the fields of Go's `MemStats` that monitoring agents read. All sizes are reported as the resident
+/// memory.
 pub(crate) fn go_mem_stats() -> Value {
     // Agents expect integers.
     let resident = process::resident_bytes();

@@ -100,7 +100,11 @@ fn documented_statistics_match_the_code() {
     let built = statistics(&[], &config).into_iter().chain(shards::shard_statistics("", "", &shard, &config));
     for statistic in built {
         for (field, _) in statistic.values {
-            assert!(documented.remove(&(statistic.name, field)), "describe {}.{field}", statistic.name);
+            assert!(
+                documented.remove(&(statistic.name, field)),
+                "{}.{field} is missing from src/stats/statistics.md",
+                statistic.name
+            );
         }
     }
     // The other statistics need a running server, so compare them with the `("field", value)` pairs in

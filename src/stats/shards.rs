@@ -68,7 +68,8 @@ fn append_database_statistics(
         let mut max_group_series = 0;
         for group in policy.live_groups() {
             let group_stats = || group.shards.iter().filter_map(|shard| by_shard.get(&shard.id).copied());
-            // Shards in a group hold disjoint series, but different groups mostly hold the same ones.
+            // Estimate the policy's series count as that of its largest group. Shards within a group hold
+            // different series, so their counts add up, but successive groups mostly repeat the same series.
             max_group_series = max_group_series.max(group_stats().map(|stats| stats.series_now).sum::<u64>());
             for stats in group_stats() {
                 shards.extend(shard_statistics(&database.name, &policy.name, stats, config));

@@ -5,8 +5,8 @@
 pub enum Consistency {
     /// One replica, or a durable hint.
     Any,
-    /// Like `Any`, but also waits for every replica that responds promptly, so that a statement's writes are
-    /// visible on all nodes. Clients cannot request this level.
+    /// Like `Any`, but also waits for every replica that responds promptly. `SELECT INTO` uses it, so that
+    /// its writes are visible on all nodes when it returns. Clients cannot request this level.
     Reachable,
     #[default]
     One,

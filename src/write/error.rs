@@ -20,7 +20,8 @@ pub enum WriteError {
     InvalidPrecision(String),
     /// No line could be parsed, so nothing was written. Holds the parse errors.
     Unparsable(String),
-    /// Some lines were written. `dropped` counts well-formed points that were rejected.
+    /// Some lines were rejected, and the others were written. `dropped` counts only well-formed points that
+    /// were rejected, not parse errors.
     Partial {
         reason: String,
         dropped: u64,
@@ -34,7 +35,8 @@ pub enum WriteError {
     Unavailable(String),
     /// The replicas did not respond in time. The data may have been stored.
     Timeout,
-    /// Too few replicas accepted the write. They keep it, and the others receive it later.
+    /// Fewer replicas acknowledged the write than the consistency level requires. The write is not rolled
+    /// back, and the other replicas receive it later.
     ConsistencyNotMet(String),
     /// Any other error, with its message.
     Failed(String),
@@ -55,14 +57,15 @@ const DISCARD_PHRASES: [&str; 5] = [
 ];
 
 impl WriteError {
-    /// Some replicas have the points, or will get them, but fewer than the consistency level requires.
+    /// Returns the error for a write that too few replicas acknowledged. The points may still be stored.
     pub(super) fn too_few_replicas() -> Self {
         Self::ConsistencyNotMet(
             "write failed: too few replicas responded for the consistency level".to_owned(),
         )
     }
 
-    /// Returns a retryable error, because a retry is routed with newer metadata.
+    /// Returns the error for a shard that was dropped during the write. It is retryable, because a retry is
+    /// routed with newer metadata.
     pub(super) fn shard_dropped() -> Self {
         Self::Busy("write failed: the shard was dropped".to_owned())
     }
@@ -110,7 +113,8 @@ impl fmt::Display for WriteError {
             | Self::Unavailable(reason)
             | Self::ConsistencyNotMet(reason)
             | Self::Failed(reason) => {
-                // A reason may quote a path, a name or another node's error.
+                // A reason may quote a path, a name or another node's error, and so contain one of
+                // `DISCARD_PHRASES`. Hyphenate the phrase ("partial-write"), so that Telegraf still retries.
                 let hyphenate = |text: String, phrase: &&str| text.replace(phrase, &phrase.replace(' ', "-"));
                 f.write_str(&DISCARD_PHRASES.iter().fold(reason.clone(), hyphenate))
             }

@@ -1,8 +1,9 @@
 //! Checks field types for batches that have replicas on other nodes. The coordinator drops conflicting rows
 //! before it sends a batch, so that every replica accepts all of it.
 //!
-//! One data node is the type authority of each shard group, and the first type that it sees for a field wins.
-//! Each core requests a field's type once and caches it.
+//! Replicas must agree on each field's type. One data node per shard group, its type authority, therefore
+//! decides: the first type that it sees for a field wins. Each core requests a field's type once and caches
+//! it.
 
 use std::cell::RefCell;
 
@@ -14,6 +15,7 @@ use super::{RoutedBatch, WriteError};
 
 /// The source of authoritative field types.
 pub(crate) trait TypeAuthority {
+    /// Registers the `requested` fields in the batch's shard group, and returns their authoritative types.
     async fn resolve_types(
         &self,
         routed: &RoutedBatch,

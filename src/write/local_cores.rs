@@ -19,7 +19,7 @@ use crate::cores::{Cores, InFlightWrites};
 #[derive(Clone)]
 pub struct LocalCores {
     cores: Cores,
-    /// Shards per node in a new shard group. 0 derives the number from the largest node.
+    /// Shards per node in a new shard group. If 0, the number is derived from the node with the most cores.
     shards_per_node: u32,
 }
 

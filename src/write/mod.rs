@@ -1,11 +1,11 @@
 //! The write path, from a line protocol body to durable points or an error.
 //!
 //! 1. Look up the retention policy in the cluster metadata.
-//! 2. Parse the body in bounded steps with `line_protocol`.
+//! 2. Parse the body with `line_protocol`, yielding to other tasks every 64 KiB.
 //! 3. The [`router`] maps each point to a shard group by time and to a shard by hash, and builds one batch
 //!    per shard. Missing shard groups are created.
 //! 4. Send the batches to all shard owners concurrently, and wait until they are durable.
-//! 5. If points were dropped, report the reason for the first such line.
+//! 5. If points were dropped, report the reason for the first dropped line.
 //! 6. Record writes to windows that a continuous query has already computed ([`late_points`]), and copy
 //!    points to subscriptions ([`subscription_tap`]). The caller records rejected lines ([`rejects`]),
 //!    because only it knows the client.
@@ -13,7 +13,8 @@
 //! Points from other protocols ([`Points`]) enter at step 3.
 //!
 //! Nothing is written until the whole body has arrived. The caller either buffers the body or streams it in
-//! ([`streaming`]). A large body is sent in several rounds, so that its batches do not double its memory use.
+//! ([`streaming`]). For a large body, steps 3 and 4 repeat every few megabytes, so that the batches never
+//! hold a second copy of the whole body.
 
 pub(crate) mod consistency;
 pub(crate) mod error;
@@ -95,7 +96,8 @@ pub struct WriteRequest<'a> {
     pub retention_policy: &'a str,
     pub precision: Precision,
     pub consistency: Consistency,
-    /// The time of receipt, in nanoseconds.
+    /// The wall-clock time at which the server received the request, in nanoseconds. It is the timestamp of
+    /// points that have none.
     pub now: i64,
     /// Accept unsigned numbers (`1u`).
     pub unsigned: bool,
@@ -137,14 +139,18 @@ struct WriteBuffers {
 /// The write path of one core.
 pub struct Writer<B> {
     backend: B,
+    /// Idle buffers, at most `POOLED_BUFFERS_MAX`.
     buffers: RefCell<Vec<WriteBuffers>>,
     /// The active streaming writes.
     streams: StreamQueue,
-    /// Whether the one-time messages about truncated names and invalid UTF-8 were logged.
+    /// Whether the one-time messages about trailing backslashes in names and about invalid UTF-8 were logged.
     has_logged_truncation: Cell<bool>,
     has_logged_invalid_utf8: Cell<bool>,
+    /// Detects points that arrive after a continuous query has computed their time window.
     pub late_tracker: LateTracker,
+    /// The queues that copy written points to subscriptions.
     pub taps: Taps,
+    /// Records rejected lines for SHOW REJECTS.
     pub rejects: RejectCollector,
 }
 
@@ -250,9 +256,9 @@ impl<B: Backend> Writer<B> {
         build_result(router.points(), &router.drops, errors)
     }
 
-    /// Feeds the rest of a body to the router, one `step` at a time, and sends the batches whenever the
-    /// router is full and at the end. The rest of the body is still sent after a failure, because not every
-    /// client retries. Returns the first error.
+    /// Feeds the rest of a body to the router by calling `step`, which routes a bounded number of points per
+    /// call. Sends the batches whenever the router is full, and at the end. The rest of the body is still
+    /// sent after a failure, because not every client retries. Returns the first error.
     async fn route_and_send(
         &self,
         request: &WriteRequest<'_>,
@@ -278,7 +284,8 @@ impl<B: Backend> Writer<B> {
         result.and(self.send(request, router).await)
     }
 
-    /// Parses the body again if late-write tracking or subscriptions need its points (step 6).
+    /// Parses the body again if late-write tracking or subscriptions need its points (step 6 in the module
+    /// documentation).
     async fn notify_observers(&self, request: &WriteRequest<'_>, body: Body<'_>, buffers: &mut WriteBuffers) {
         if self.late_tracker.is_empty() && self.taps.is_empty() {
             return;
@@ -286,7 +293,7 @@ impl<B: Backend> Writer<B> {
         let Some(earliest) = buffers.router.earliest_timestamp() else { return };
         let Ok(policy) = self.policy(request) else { return };
         let (database, policy) = (request.database, policy.name.as_str());
-        // A write that failed may have stored some of its points.
+        // Check for late points even if the write failed, because it may have stored some of them.
         let is_late = self.late_tracker.may_be_late(database, policy, earliest, request.now);
         let is_subscribed = buffers.router.may_be_stored && self.taps.has_tap_for(database, policy);
         if is_late {
@@ -368,7 +375,8 @@ impl<B: Backend> Writer<B> {
     async fn send(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
         let (timestamp, node) = self.backend.version();
         let (batches, lines) = router.take_batches(timestamp, node);
-        // A replica that rejects a batch gets it later as a hint.
+        // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers
+        // it later.
         router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);
         let mut first_error = None;
         for (result, lines) in self.backend.write(batches, request.consistency).await.into_iter().zip(&lines)

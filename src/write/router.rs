@@ -1,10 +1,13 @@
 //! Routes each point to a shard group by time, to a shard by hash, and into that shard's batch. The router
 //! does no I/O; it pauses when it needs the caller to create a shard group.
 //!
-//! Points in one write request usually share series, shapes (a measurement with its field names and types)
-//! and time ranges. The router therefore caches the last location of each series and the last shape of each
-//! batch, so a typical point costs two comparisons and a copy of its values. A router handles one request at
-//! a time and reuses its memory.
+//! The parser numbers the series that it sees, and also the shapes (a shape is a measurement with its field
+//! names and types). A batch stores each series key and shape once, and its rows refer to them by position.
+//! Series that the parser does not cache all have the number `UNCACHED_SERIES`.
+//!
+//! Points in one write request usually share series, shapes and time ranges. The router therefore caches the
+//! last location of each series and the last shape of each batch, so a typical point costs two comparisons
+//! and a copy of its values. A router handles one request at a time and reuses its memory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -44,15 +47,19 @@ pub struct Router {
     /// request.
     skips_points_without_group: bool,
     batches: Vec<PendingBatch>,
-    /// The number of batches in use. The rest are retained for their allocations.
+    /// The number of entries of `batches` in use. The rest are retained for their allocations.
     batch_count: usize,
-    /// Indexed by the parser's series number.
+    /// Where each series was last added, indexed by the parser's series number.
     last_locations: Vec<SeriesLocation>,
-    /// Maps (series, batch) to the series' position, for batches other than its most recent one.
+    /// Maps (series number, batch index) to the series' position in that batch. Filled only when a series
+    /// moves to another batch because its points span shard groups, so that it is not added twice if it
+    /// returns.
     earlier_positions: HashMap<(u32, u32), u32>,
     /// Incremented whenever the batches are taken, which invalidates `last_locations`.
     generation: u32,
+    /// Estimated size of the pending batches.
     bytes: usize,
+    /// Points routed since the start of the request.
     points: u64,
     /// The earliest timestamp in the request.
     earliest_timestamp: i64,
@@ -83,15 +90,20 @@ struct PendingBatch {
     /// The parser's id of the last shape plus 1 (0 if there is none yet), and that shape's position in the
     /// batch.
     last_shape: (u32, u32),
+    /// Maps the parser's shape id to the shape's position in the batch.
     shapes: HashMap<u32, u32>,
 }
 
 /// The most recent location of a series.
 #[derive(Clone, Copy, Default)]
 struct SeriesLocation {
+    /// The location is valid only while this equals `Router::generation`.
     generation: u32,
+    /// Index in `Router::routes`.
     route: u32,
+    /// Index in `Router::batches`.
     batch: u32,
+    /// The series' position in that batch.
     position: u32,
 }
 
@@ -181,8 +193,8 @@ impl Router {
         (self.points > 0).then_some(self.earliest_timestamp)
     }
 
-    /// Finishes all batches with the given version. Also returns their line numbers, for reporting dropped
-    /// rows.
+    /// Finishes all batches, stamping them with `version` (a hybrid logical clock timestamp) and the
+    /// coordinator's `node` id. Also returns their line numbers, for reporting dropped rows.
     pub fn take_batches(&mut self, version: u64, node: u64) -> (Vec<RoutedBatch>, Vec<RoutedLines>) {
         let (mut batches, mut lines) =
             (Vec::with_capacity(self.batch_count), Vec::with_capacity(self.batch_count));
@@ -225,7 +237,8 @@ impl Router {
         self.bytes = 0;
     }
 
-    /// Returns the index in `routes` of the shard group that contains `timestamp`, if it exists.
+    /// Returns the index in `routes` of the shard group that contains `timestamp`, adding a route if needed.
+    /// Returns `None` if the group does not exist.
     fn route_at(&mut self, timestamp: i64) -> Option<usize> {
         let after = self.routes_by_start.partition_point(|(start, _)| *start <= timestamp);
         if let Some((_, at)) = after.checked_sub(1).map(|before| self.routes_by_start[before])
@@ -266,8 +279,8 @@ impl Router {
         self.batch_count as u32 - 1
     }
 
-    /// Adds an uncached series and returns its batch and position. Such a series may appear in a batch more
-    /// than once.
+    /// Adds a series that the parser did not cache, and returns its batch index and position. Repeats cannot
+    /// be detected, so such a series may appear in a batch more than once.
     #[inline]
     fn add_uncached_series(&mut self, point: &Point<'_>) -> (u32, u32) {
         let batch = self.batch_for(point.hash);
@@ -374,6 +387,7 @@ impl PendingBatch {
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct DroppedPoints {
     pub count: u64,
+    /// The lowest line number that was dropped, and the reason.
     first_dropped: Option<(u32, String)>,
 }
 

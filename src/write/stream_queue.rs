@@ -1,4 +1,5 @@
-//! Schedules a core's streaming writes. The oldest body with input available is parsed first.
+//! Schedules a core's streaming writes, whose request bodies are parsed while they are still arriving. The
+//! oldest body with input available is parsed first.
 //!
 //! If concurrent bodies were interleaved, they would all finish late and then wait for the disk together. In
 //! FIFO order, one body's disk write overlaps with parsing the next.
@@ -32,6 +33,7 @@ struct State {
 struct Body {
     /// Whether the body has input to parse.
     has_input: Cell<bool>,
+    /// Bytes read so far.
     bytes: Cell<usize>,
 }
 

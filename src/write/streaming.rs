@@ -22,7 +22,9 @@ pub(crate) struct StreamingWrite<'w, 'r, B: Backend> {
     router: Router,
     /// Unparsed input: the start of a line, or everything received since streaming stopped.
     unparsed: Vec<u8>,
+    /// Whether streaming has stopped, so that further input is only buffered.
     is_stopped: bool,
+    /// This body's position in the core's queue of streaming writes.
     ticket: StreamTicket,
 }
 
@@ -49,7 +51,7 @@ impl<B: Backend> Writer<B> {
 }
 
 impl<B: Backend> StreamingWrite<'_, '_, B> {
-    /// Waits for this body's turn, then awaits its next chunk.
+    /// Waits until no earlier streaming write on this core has priority, then awaits this body's next chunk.
     pub(crate) async fn next<T>(&self, chunk: impl Future<Output = T>) -> T {
         self.ticket.await_in_turn(chunk).await
     }
@@ -88,8 +90,8 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
             match self.parser.step(lines, &mut self.router, BYTES_PER_YIELD) {
                 Step::Done => break,
                 Step::More if !self.router.is_full() => self.writer.backend.yield_now().await,
-                // Create the shard group now. Otherwise the first bodies in its time range would all be
-                // buffered in full.
+                // Create the shard group now. Otherwise, whenever a new shard group starts, the first
+                // requests for it would stop streaming and be buffered in full.
                 Step::Paused if !self.router.is_full() && self.try_create_group().await => {}
                 Step::Paused | Step::More => {
                     self.is_stopped = true;
@@ -109,8 +111,8 @@ impl<B: Backend> StreamingWrite<'_, '_, B> {
     /// Stores all valid points of the completed body. They are durable on success.
     pub(crate) async fn finish(self) -> Result<WriteSummary, WriteError> {
         let Self { writer, request, mut parser, mut router, unparsed: rest, ticket, .. } = self;
-        // The retention policy may have been dropped since the write began. The owners detect dropped shard
-        // groups.
+        // Fail if the retention policy was dropped since the write began. Dropped shard groups need no check
+        // here, because the shard owners reject their batches.
         writer.policy(&request)?;
         ticket.set_idle();
         parser.begin_chunk(true);

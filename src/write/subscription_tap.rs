@@ -17,7 +17,7 @@ pub struct Lines {
     pub points: u64,
 }
 
-/// A consumer of the writes to one database and retention policy.
+/// The sending end of one consumer's queue, which receives the writes to one database and retention policy.
 #[derive(Clone)]
 pub struct Tap {
     pub database: String,

@@ -14,6 +14,7 @@ const DIR: &str = "node";
 /// Identifies a node for the lifetime of its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
+    /// A random number, chosen at the first startup, by which the cluster recognizes this node.
     pub token: u64,
     /// The cluster ID, or 0 until the node belongs to a cluster.
     pub cluster: u64,

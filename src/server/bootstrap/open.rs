@@ -14,8 +14,11 @@ use crate::cores::serve::NodeServices;
 use crate::cores::start::{self, Core, CoreSetup};
 use crate::statement::delete::coordinator;
 
-/// Number of startup barriers: after all stores are open, after replayed WAL entries have reached the cores
-/// that own them, and after the clock is set and interrupted deletes are resolved.
+/// Number of points during startup at which the cores wait for each other:
+///
+/// 1. All stores are open.
+/// 2. Replayed WAL entries have reached the cores that own their shards.
+/// 3. The node's hybrid logical clock is initialized and interrupted deletes are cleaned up.
 pub const BARRIER_COUNT: usize = 3;
 
 /// A core's data and metadata disks.
@@ -31,7 +34,8 @@ pub struct Started<D: Disk> {
     pub meta: Option<MetaStore>,
 }
 
-/// Starts a core and returns once all cores are ready. `peers` is set on core 0 if there may be other nodes.
+/// Starts a core and returns once all cores are ready. `peers` is `None` on every core except core 0, and on
+/// a node that runs without cluster networking.
 pub async fn start<D: Disk>(
     runtime: &Runtime,
     disks: Disks<D>,

@@ -15,10 +15,11 @@ use super::wal_link::{claim_wal, link_wal, wal_ids};
 /// Minimum memory per core: several pools of a few megabytes each, plus one large request body.
 pub(crate) const CORE_BYTES_MIN: u64 = 64 << 20;
 
-/// The default core count is limited to the host's memory divided by this value.
+/// Host memory required per core when choosing the default core count. For example, a host with 512 MiB runs
+/// at most 4 cores.
 const HOST_BYTES_PER_CORE: u64 = 128 << 20;
 
-/// Lower bound on a core's open data file limit, regardless of the descriptor limit.
+/// Lower bound on `Resources::files_open_max`, even if the process has few file descriptors.
 const FILES_OPEN_MIN: usize = 8;
 
 /// The resources allocated to the cores.
@@ -66,8 +67,8 @@ impl Resources {
                 CORE_BYTES_MIN >> 20
             ));
         }
-        // Do not pin when there are more cores than CPUs, because that would force pairs of cores to share
-        // one.
+        // Do not pin threads when more cores are configured than there are CPUs, because some would be stuck
+        // sharing a CPU.
         let is_pinned = cores <= host.cpus.len();
         let cpus = (0..cores).map(|core| host.cpus.get(core).copied().filter(|_| is_pinned)).collect();
         let files_open_max = (host.open_files_max as usize / 4 / cores).max(FILES_OPEN_MIN);
@@ -116,8 +117,8 @@ impl Dirs {
     }
 }
 
-/// Makes the metadata, which includes password hashes, readable by its owner only. The meta directory
-/// itself keeps its mode if it also holds other things, since it may be shared.
+/// Makes the metadata, which includes password hashes, readable by its owner only. The meta directory itself
+/// keeps its mode if it contains unrelated files, because other programs may use it.
 pub(crate) fn restrict_meta(meta: &Path) {
     let restrict = |path: &Path, mode| {
         if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(mode))
@@ -142,8 +143,8 @@ fn has_metadata(meta: &Path) -> bool {
     meta.join("journal").exists()
 }
 
-/// Fails if the directories hold InfluxDB data, which this server would not read although the operator
-/// expects it to. Skips the check if Tidemark has already run there.
+/// Fails if the directories hold InfluxDB data. The operator probably expects Tidemark to serve that data,
+/// but it must be imported first. Skips the check if Tidemark has already run there.
 fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), String> {
     if has_metadata(meta) {
         return Ok(());
@@ -160,8 +161,8 @@ fn reject_influxdb_dirs(data: &Path, meta: &Path) -> Result<(), String> {
 }
 
 /// Fails if a configured directory is a backup or is inside a backup's shard data, because a server would
-/// delete those shards. A directory that a server already uses is exempt, because in that case the backup was
-/// written into the server's directory.
+/// delete those shards. A directory that a server already uses is exempt: it looks like a backup only because
+/// one was written into it.
 fn reject_backup_dirs(config: &Config) -> Result<(), String> {
     let (data, meta) = (&config.data.dir, &config.meta.dir);
     let (wal, hints) = (&config.data.wal_dir, &config.hinted_handoff.dir);
@@ -250,7 +251,8 @@ pub(crate) fn group_id(group: &str) -> Result<Option<u32>, String> {
     })
 }
 
-/// Returns the WALs that a core replays: its own, and its share of those left by a run with more cores.
+/// Returns the IDs of the WALs that a core replays: its own, and its share of the WALs left by an earlier run
+/// with more cores. For example, after going from 4 cores to 2, core 1 replays WALs 1 and 3.
 pub fn wals_replayed(core: usize, cores: usize, existing_ids: &[u64]) -> Vec<u64> {
     let own_id = core as u64;
     let orphaned = existing_ids.iter().filter(|&&id| id >= cores as u64 && id as usize % cores == core);

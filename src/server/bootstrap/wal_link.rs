@@ -18,8 +18,8 @@ const WAL_STAMP: &str = "tidemark-stamp";
 /// Returns the ids of the WALs in a directory, in ascending order.
 pub(crate) fn wal_ids(dir: &Path) -> Vec<u64> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    // A WAL is a directory named after a core. Anything else, such as a copy named after a date, is not
-    // replayed or emptied.
+    // Each core's WAL is a directory named after the core's index. Anything else, such as a copy named after
+    // a date, is not replayed or emptied.
     let id_of = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let id: u16 = name.parse().ok()?;
@@ -34,7 +34,7 @@ pub(crate) fn wal_ids(dir: &Path) -> Vec<u64> {
 /// there, since the server would otherwise start without acknowledged writes. `is_new` means that the node
 /// has no data yet.
 pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), String> {
-    let with_path = |error: io::Error| format!("{}: {error}", link.display());
+    let with_path = |error: io::Error| format!("cannot update the WAL link {}: {error}", link.display());
     let wal = fs::canonicalize(wal)
         .map_err(|error| format!("cannot resolve WAL directory {}: {error}", wal.display()))?;
     let is_empty = wal_ids(&wal).is_empty() && !is_new;
@@ -121,7 +121,7 @@ pub(crate) fn claim_wal(link: &Path) -> Result<(), String> {
     if !link.is_symlink() {
         return Ok(());
     }
-    let describe = |error: io::Error| format!("{}: {error}", link.display());
+    let describe = |error: io::Error| format!("cannot resolve the WAL link {}: {error}", link.display());
     let data = fs::canonicalize(link.with_file_name(".")).map_err(describe)?;
     if let Some(owner) = stamped_data_directory(link)
         && !same_inode(&owner, &data)
@@ -137,11 +137,12 @@ pub(crate) fn claim_wal(link: &Path) -> Result<(), String> {
     }
     // Only warn, because the server must be able to start on a full disk so that the operator can drop data.
     if let Err(error) = write_stamps(&data, link) {
-        tracing::warn!(%error, "failed to stamp the WAL directory; copies may need their link reset");
+        tracing::warn!(%error, "failed to write WAL stamps; copies of this node may need relinking");
     }
     Ok(())
 }
 
+/// Returns the data directory that last used this WAL, according to the WAL's stamp.
 fn stamped_data_directory(wal: &Path) -> Option<PathBuf> {
     let stamp = fs::read(wal.join(WAL_STAMP)).ok()?;
     let path = stamp.splitn(2, |&byte| byte == b' ').nth(1)?;

@@ -23,8 +23,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to the thread that writes log lines.
 pub(crate) struct LineWriter {
-    /// An empty line is a flush marker, which the thread acknowledges on `written`.
+    /// The queue of lines. An empty line is a flush marker.
     lines: flume::Sender<String>,
+    /// Receives one message each time the thread reaches a flush marker.
     written: flume::Receiver<()>,
     /// When logging to a file, its path and the channel that passes a reopened file to the thread.
     file: Option<(PathBuf, flume::Sender<File>)>,

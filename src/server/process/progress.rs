@@ -17,6 +17,7 @@ const BAR_WIDTH: usize = 40;
 
 /// Reports progress until dropped.
 pub(crate) struct Progress {
+    /// Dropping this sender stops the reporting thread.
     end: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }

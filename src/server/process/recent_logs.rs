@@ -35,7 +35,8 @@ impl RecentWarnings {
         }
     }
 
-    /// Returns the lines, oldest first. Lines logged during the call may end up out of order.
+    /// Returns the lines, oldest first, by draining the channel and putting them back. Lines logged during
+    /// the call may therefore end up out of order.
     pub(crate) fn list(&self) -> Vec<Warning> {
         let lines: Vec<_> = self.receiver.drain().collect();
         lines.iter().cloned().for_each(|line| self.add(line));

@@ -8,6 +8,7 @@ use tidemark_config::Config;
 
 use crate::server::tls::{self, InputTls};
 
+/// A listener's TLS configuration, or `None` if it does not use TLS.
 type Tls = Option<Arc<rustls::ServerConfig>>;
 
 /// Certificates loaded once and shared by all cores.

@@ -18,7 +18,8 @@ use tidemark_config::{Config, Tls};
 
 use crate::cluster::NodeTls;
 
-/// The input listeners' TLS configurations, indexed by configuration section.
+/// The input listeners' TLS configurations. For example, `tcp[1]` belongs to the second `[[tcp]]` section,
+/// and is `None` if that section does not use TLS.
 #[derive(Clone, Default)]
 pub(crate) struct InputTls {
     pub tcp: Vec<Option<Arc<rustls::ServerConfig>>>,
@@ -158,7 +159,9 @@ impl TlsPolicy {
             .with_protocol_versions(&self.versions)
             .map(|builder| builder.with_no_client_auth().with_cert_resolver(Arc::new(identity)))
             .map(Arc::new)
-            .map_err(|error| format!("{}: {error}", certificate.display()))
+            .map_err(|error| {
+                format!("failed to configure TLS with certificate {}: {error}", certificate.display())
+            })
     }
 
     /// Builds a mutual TLS configuration in which both ends present certificates signed by `ca`.
@@ -172,7 +175,8 @@ impl TlsPolicy {
         let with_path = |error: rustls::Error| format!("{}: {error}", certificate.display());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&trusted), Arc::clone(&self.provider));
-        let verifier = verifier.build().map_err(|error| format!("{}: {error}", ca.display()))?;
+        let verifier =
+            verifier.build().map_err(|error| format!("failed to use CA file {}: {error}", ca.display()))?;
         let server = rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
             .with_protocol_versions(&self.versions)
             .map_err(with_path)?

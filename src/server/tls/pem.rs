@@ -46,7 +46,8 @@ pub(crate) fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String>
     })
 }
 
-/// Describes a parse error. The library's own texts print the offending line as a list of byte values.
+/// Describes a PEM parse error, because rustls's own messages print the offending line as a list of byte
+/// values.
 fn describe(error: &pem::Error) -> String {
     match error {
         pem::Error::MissingSectionEnd { .. } => "invalid PEM: the -----END line is missing".to_owned(),

@@ -1,8 +1,8 @@
 //! Subscription destinations: `http://`, `https://` and `udp://` URLs with a host and a port.
 //!
-//! The host name is resolved for every connection, and the connection uses exactly the address that was
-//! checked. Link-local addresses are rejected, because cloud metadata services expose credentials there.
-//! Redirects are not followed.
+//! The host name is resolved again for every connection. Link-local addresses are rejected, because cloud
+//! metadata services expose credentials there. The connection uses exactly the IP address that passed this
+//! check, and redirects are not followed.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};

@@ -2,9 +2,9 @@
 //!
 //! Each core has one subscriber service for the writes that it receives. An ALL subscription has a queue per
 //! destination, so that a slow destination does not delay the others. An ANY subscription has one queue,
-//! which is sent round-robin with failover. Queues are bounded by request count and by bytes. Writes never
-//! wait for a subscriber; points that do not fit are dropped and counted. Transient send failures are retried
-//! a few times.
+//! whose entries go to the destinations in turn, with failover. Queues are bounded by request count and by
+//! bytes. Writes never wait for a subscriber; points that do not fit are dropped and counted. Transient send
+//! failures are retried a few times.
 
 mod destination;
 
@@ -42,7 +42,7 @@ pub(crate) struct Settings {
     pub tls: Option<Arc<rustls::ClientConfig>>,
 }
 
-/// The identity of a queue.
+/// Identifies a queue: a whole ANY subscription, or one destination of an ALL subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Subscription {
     database: String,
@@ -62,10 +62,13 @@ struct DestinationStats {
 /// A subscription queue and its statistics.
 struct Queue {
     subscription: Subscription,
+    /// The sending end of the queue, into which the write path copies written points.
     tap: Tap,
+    /// One entry per URL, in the order of `subscription.urls`.
     stats: Vec<Rc<DestinationStats>>,
 }
 
+/// One core's subscription queues.
 pub(crate) struct Subscriber {
     cores: Cores,
     writer: Rc<Writer<WriteBackend>>,
@@ -223,6 +226,7 @@ struct QueueSender {
     queued_bytes: Rc<Cell<u64>>,
     /// The next destination in round-robin order.
     next_destination: Cell<usize>,
+    /// Whether the last send failed. Only changes of this state are logged.
     is_failing: Cell<bool>,
 }
 
@@ -304,7 +308,9 @@ impl QueueSender {
                 .await
         };
         let sent = runtime.timeout(self.settings.timeout, sending).await;
-        sent.unwrap_or_else(|| SendOutcome::TransientFailure("timeout".to_owned()))
+        sent.unwrap_or_else(|| {
+            SendOutcome::TransientFailure("timed out sending to the destination".to_owned())
+        })
     }
 
     fn record_failure(&self, destination_index: usize, error: &str) {
@@ -313,7 +319,8 @@ impl QueueSender {
         self.log_transition(Some((destination_index, error)));
     }
 
-    /// Logs only transitions between failing and healthy.
+    /// Logs when sending starts to fail or recovers. `failure` is the destination's index and the error, or
+    /// `None` after a successful send.
     fn log_transition(&self, failure: Option<(usize, &str)>) {
         let was_failing = self.is_failing.replace(failure.is_some());
         let name = &self.subscription.name;

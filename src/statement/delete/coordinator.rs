@@ -1,15 +1,17 @@
 //! Runs deletes on every node that may hold matching data.
 //!
-//! 1. The meta store assigns the delete an ID and records those nodes.
-//! 2. The coordinator sends the delete to all of them, and responds once the reachable ones have applied it.
-//!    This runs in a separate task, so a client that disconnects cannot leave a delete half done.
-//! 3. Nodes that were down or had a disk error stay on the list. They apply the delete as soon as they can,
-//!    before they serve any rows.
+//! 1. The meta store assigns the delete an ID and records it as pending on those nodes.
+//! 2. The coordinator (the node that received the statement) sends the delete to all of them, and responds
+//!    once the reachable ones have applied it. This runs in a separate task, so a client that disconnects
+//!    cannot leave a delete half done.
+//! 3. The delete stays pending on nodes that were down or had a disk error. They apply it as soon as they
+//!    can, before they serve any rows.
 //!
 //! If the coordinator crashes, a delete may be partially applied. Replicas must converge, so the delete is
-//! completed even though the client never saw it succeed. Rows written in the meantime are safe, because a
-//! delete only removes rows with a lower version than its own. A single node stores no versions, so it logs a
-//! warning at the next startup and abandons the delete.
+//! completed even though the client never saw it succeed. Rows written in the meantime are safe, because
+//! every write and delete has a version (a hybrid logical clock timestamp), and a delete removes only rows
+//! with a lower version than its own. A standalone node stores no versions, so it logs a warning at the next
+//! startup and abandons the delete.
 //!
 //! If a delete commits to the meta store only after the coordinator has timed out waiting for it, no node has
 //! started it. It is then discarded.
@@ -17,7 +19,8 @@
 //! When a measurement's last series in a shard group is deleted, its field types in that group are freed, so
 //! that later writes may use other types. See [`emptied`].
 //!
-//! An incarnation is one run of a node's process, from startup to exit.
+//! Two metadata commands close a delete. `AcknowledgeDelete` records which nodes have applied it, and makes
+//! the remaining nodes apply it on their own. `FinishDelete` discards it, so that no further node applies it.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -73,7 +76,7 @@ impl Deletes {
             .unwrap_or(Err(QueryError::Engine(Error::Closed)))
     }
 
-    /// Deletes the rows, then frees the field types of the measurements that this has emptied.
+    /// Deletes the rows, then frees the field types of measurements that have no series left.
     async fn delete_and_free_types(&self, target: DeleteTarget) -> Result<()> {
         let source = FanOut::new(self.cores.clone(), self.peers.clone());
         let affected = emptied::affected(&source, &self.cores.view().current(), &target).await;
@@ -97,8 +100,9 @@ impl Deletes {
 
     async fn run_on_cluster(&self, target: DeleteTarget) -> Result<()> {
         let (coordinator, version) = (self.local_node(), self.cores.version());
-        // The nodes that hold data are not known until the delete commits, so record it as in flight to every
-        // node.
+        // The nodes that hold data are not known until the delete commits, so track it as an in-flight write
+        // to every node. This keeps this node's `replicated_until` below the delete's version until the
+        // delete is done.
         let nodes = self.cores.view().current().nodes.iter().map(|node| node.id).collect::<Vec<_>>();
         let in_flight: Vec<_> =
             nodes.into_iter().map(|node| self.cores.in_flight().begin(node, version)).collect();
@@ -118,7 +122,7 @@ impl Deletes {
             match outcome {
                 Ok(()) => applied_nodes.push(*node),
                 Err(RemoteError::Fatal(error)) => fatal_error = Some(error),
-                // Delete RPCs never return this error.
+                // Only reads can fail as `Stale`.
                 Err(RemoteError::Stale) => {}
                 Err(RemoteError::Unavailable(reason)) => {
                     tracing::info!(%node, id, reason, "unavailable node will apply the delete later");
@@ -252,7 +256,9 @@ impl Deletes {
         }
     }
 
-    /// Returns whether a delete started by this process is still pending although no core waits for it.
+    /// Returns whether this process proposed the delete, stopped waiting for it, and only then saw it commit.
+    /// The sign is that the delete is still pending although `replicated_until` has passed its version, which
+    /// means that no core is running it.
     async fn committed_too_late(&self, delete: &PendingDelete) -> bool {
         let timestamp = delete.version.0;
         timestamp > self.cores.start_timestamp()
@@ -265,8 +271,7 @@ impl Deletes {
     }
 }
 
-/// Returns the command that closes a delete which an earlier incarnation of this node left unfinished, if
-/// there is one.
+/// Returns the command that closes a delete left unfinished before this node's last restart, if there is one.
 fn interrupted_delete_command(cores: &Cores) -> Option<Command> {
     let (meta, local_node) = (cores.view().current(), NodeId(cores.node()));
     let mut local_deletes = meta
@@ -288,7 +293,8 @@ fn is_caught_up(cores: &Cores) -> bool {
         && cores.view().current().missed_delete(NodeId(cores.node())).is_none()
 }
 
-/// Closes the deletes that an earlier incarnation left unfinished, and applies those that this node missed.
+/// Closes the deletes left unfinished before this node's last restart, and applies the deletes that this node
+/// missed.
 pub(crate) async fn catch_up(cores: &Cores) -> Result<(), MetaError> {
     while let Some(command) = interrupted_delete_command(cores) {
         tracing::warn!(

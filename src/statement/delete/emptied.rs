@@ -6,8 +6,8 @@
 //! coordinator therefore lists the affected measurements before the delete, and checks afterwards which of
 //! them are gone.
 //!
-//! A write that arrives in between can leave values without a registered type. That is safe, because the
-//! engine stores several types of a field.
+//! A write that arrives between that check and the freeing can leave values whose field has no registered
+//! type. That is safe, because the engine can store values of different types for the same field.
 
 use std::collections::BTreeSet;
 
@@ -24,8 +24,11 @@ const NAMES_BYTES_MAX: u64 = 64 << 20;
 /// A shard group in which a delete may remove the last series of some measurements.
 pub(crate) struct AffectedGroup {
     policy: RetentionPolicyId,
+    /// The names of the group's database and retention policy.
     location: PolicyName,
+    /// The group's time range.
     time: TimeRange,
+    /// The measurements that had series matching the delete before it ran.
     measurements: Vec<Vec<u8>>,
 }
 
@@ -54,7 +57,8 @@ pub(crate) async fn affected(
     Ok(affected)
 }
 
-/// Returns the deletes that free the types of the affected measurements that have no series left.
+/// Returns follow-up deletes that remove no rows and only free the field types of the affected measurements
+/// that have no series left.
 pub(crate) async fn types_to_free(
     source: &impl DataSource,
     target: &DeleteTarget,

@@ -57,7 +57,7 @@ pub(crate) async fn drop_measurement(
     environment.delete(target).await
 }
 
-/// Deletes in every retention policy of the request's database.
+/// Implements DELETE and DROP SERIES, which apply to every retention policy of the request's database.
 async fn remove(
     sources: &[Source],
     condition: Option<&Expr>,
@@ -162,7 +162,8 @@ async fn reject_field_conditions(
     Ok(())
 }
 
-/// Rejects comparisons with values that no tag can have, which could otherwise delete everything.
+/// Rejects comparisons in which neither side is a string or regex, such as `host != 1`. Tag values are
+/// strings, so such a condition could match every series and delete everything.
 fn reject_non_string_comparisons(expr: &Expr) -> Result<()> {
     let mut comparable = true;
     expr.walk(&mut |expr| {

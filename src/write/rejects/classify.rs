@@ -24,8 +24,8 @@ const LINES_MAX: usize = 1_000;
 /// Longer lines are truncated to this size.
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Limit on the text formatted from points. Points share their names, so the text can be much larger than the
-/// input.
+/// Limit on the line protocol generated for the rejected points of one write. Each line repeats names that
+/// `Points` stores only once, so the text can be much larger than the input.
 const FORMATTED_BYTES_MAX: usize = 1 << 20;
 
 /// Lines checked before yielding to other tasks.
@@ -120,8 +120,8 @@ pub(crate) async fn find_rejected_points(
     rejected
 }
 
-/// Builds the rejected lines. A line without a reason takes the next one from `errors`, whose entries have
-/// the form `unable to parse '<line>': <reason>`.
+/// Builds the rejected lines from their byte ranges in `body`. A line whose reason is `None` failed to parse,
+/// and takes the next entry of `errors`. Those entries have the form `unable to parse '<line>': <reason>`.
 fn attach_reasons(
     body: &[u8],
     rejected: Vec<(Range<usize>, Option<String>)>,
@@ -153,7 +153,8 @@ struct LineValidator<'p> {
     policy: &'p RetentionPolicyInfo,
     retention_cutoff: i64,
     rejection: Option<String>,
-    /// Set if the line is valid apart from possible field type conflicts.
+    /// The line's shard group and fields, which remain to be checked for type conflicts. `None` if the line
+    /// was rejected for another reason or has no shard group.
     fields: Option<(Arc<ShardGroupInfo>, Vec<FieldDefinition>)>,
 }
 
@@ -197,6 +198,7 @@ impl Sink for LineValidator<'_> {
 /// A cache of registered field types.
 struct FieldTypeCache<'c> {
     cores: &'c Cores,
+    /// Keyed by shard group id, measurement and field name.
     definitions: HashMap<(u64, Vec<u8>, Vec<u8>), FieldDefinition>,
 }
 
@@ -226,7 +228,9 @@ impl FieldTypeCache<'_> {
         })
     }
 
-    /// Looks up registered field types. The write has already registered the fields, so this adds none.
+    /// Looks up field types. If this node assigns the shard group's field types, the lookup uses
+    /// `register_fields`, which adds nothing because the write has already registered the fields. Otherwise
+    /// it uses this core's cached types.
     async fn fetch_types(
         &self,
         group: &ShardGroupInfo,

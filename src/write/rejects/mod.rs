@@ -1,8 +1,9 @@
 //! Collects unparsable lines and rejected points for the operator.
 //!
-//! Each input reports the results of its writes. Rejected writes wait in a bounded queue, and a background
-//! task checks them line by line after the client has its response. Core 0 stores the results. Each core has
-//! one collector, which lives as long as its writer.
+//! Each listener reports the results of its writes. Writes with rejected lines wait in a bounded queue. After
+//! the client has its response, a background task parses them again to find out which lines were rejected and
+//! why, and sends those lines to core 0 for storage. Each core has one collector, which lives as long as its
+//! writer.
 
 pub(crate) mod classify;
 
@@ -32,12 +33,12 @@ const ENTRY_OVERHEAD_BYTES: usize = 512;
 /// Approximate number of lines per message to core 0, so that small bodies share a message.
 const LINES_PER_MESSAGE: usize = 1_000;
 
-/// The clients that sent a batch. Different parts may come from different clients.
+/// The clients that sent a batch. A listener such as UDP combines input from several clients into one batch.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Senders {
     /// Empty if the client is anonymous.
     user: String,
-    /// The byte offset or point index at which each peer's part starts.
+    /// Each client's address, after the byte offset or point index at which its input starts.
     parts: Vec<(usize, Peer)>,
 }
 
@@ -97,6 +98,7 @@ impl Drop for QueueReservation {
 pub struct RejectCollector {
     sender: flume::Sender<QueuedWrite>,
     receiver: flume::Receiver<QueuedWrite>,
+    /// Estimated size of the queued writes.
     bytes: Rc<Cell<usize>>,
     /// Set by [`RejectCollector::run`], before the core accepts writes.
     meta_view: Rc<OnceCell<View>>,

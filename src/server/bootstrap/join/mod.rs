@@ -2,8 +2,8 @@
 //!
 //! 1. A standalone node, or a new node with no `join` addresses, forms a single-node cluster.
 //! 2. A joining node tries each address until a member admits it, then waits for the metadata. Its
-//!    directories must hold no databases or belong to this cluster. Otherwise the startup cleanup would
-//!    delete data that the cluster's metadata does not list.
+//!    directories must be free of databases or belong to this cluster, because startup deletes data that the
+//!    cluster's metadata does not list.
 //! 3. A restarted member serves from its local metadata immediately and announces its current address.
 
 use std::cell::OnceCell;
@@ -46,7 +46,9 @@ pub struct NodeDescriptor {
     pub http_address: String,
     /// The RPC address.
     pub tcp_address: String,
+    /// Whether `[meta] enabled` is set.
     pub is_meta: bool,
+    /// Whether `[data] enabled` is set, so that the node stores shards.
     pub is_data: bool,
     pub cores: u32,
 }
@@ -122,7 +124,8 @@ pub(crate) async fn open_meta<D: Disk>(
     Ok((meta, start::InitialState { node: member_identity.node, cluster_meta, is_current }))
 }
 
-/// Loads the node's identity, or creates one.
+/// Loads the node's identity, or creates one without saving it. `member` is the Raft member ID of the local
+/// meta store, and `has_data` is whether the data directory contains shards.
 async fn identity<D: Disk>(
     runtime: &Runtime,
     disk: &D,
@@ -138,8 +141,8 @@ async fn identity<D: Disk>(
         let is_unbound = !has_data && metadata.cluster_id != saved.cluster;
         return Ok(if is_unbound { Identity { cluster: 0, node: NodeId(0), ..saved } } else { saved });
     }
-    // The first startup may have stopped after updating the metadata but before saving the identity. Reuse
-    // that entry, so that the node is not registered twice.
+    // The first startup may have stopped after registering this node in the metadata but before saving the
+    // identity. Reuse the registered token and ID, so that the node is not registered twice.
     if let [only] = &metadata.members[..]
         && only.member == member
     {
@@ -253,8 +256,8 @@ impl Startup<'_> {
         Ok(identity)
     }
 
-    /// Resumes from local metadata and announces this node's address in the background. If addresses have
-    /// changed, the members need these announcements to reach each other and elect a leader.
+    /// Resumes from local metadata and announces this node's address to its peers in the background. If nodes
+    /// restarted at new addresses, they need these announcements to find each other and elect a leader.
     fn rejoin(&self, peers: &BootstrapPeers) -> Identity {
         let (cluster_meta, local_node) = (self.meta.current(), self.identity.node);
         peers.nodes.update_membership(local_node, &cluster_meta);
@@ -299,7 +302,7 @@ impl Startup<'_> {
 async fn send_join(nodes: &dyn Nodes, address: &str, request: &JoinRequest) -> Result<JoinResponse> {
     let call = nodes.call_at(address.to_owned(), RpcMethod::Join, binary::encode(request), JOIN_RPC_TIMEOUT);
     let response = call.await.map_err(|error| error.to_string())?;
-    binary::decode_exact(&response).map_err(|malformed| malformed.0.to_owned())
+    binary::decode_exact(&response).map_err(|malformed| format!("malformed join response: {}", malformed.0))
 }
 
 #[cfg(all(test, feature = "sim"))]
