@@ -65,7 +65,7 @@ counters! {
     query_memory_bytes: "sum of the peak memory use of all queries",
     mailbox_requests: "requests sent to other cores",
     cross_core_scans: "scans sent to other cores",
-    mailbox_full: "requests rejected because another core's mailbox was full",
+    mailbox_full: "requests rejected because another core's request queue was full",
     continuous_queries_ok: "successful continuous query runs",
     continuous_queries_failed: "failed continuous query runs",
     continuous_query_points: "points written by continuous queries",
