@@ -82,12 +82,19 @@ fn is_permanent(message: &str) -> bool {
         || exceeds_size_limit(message)
 }
 
-/// Returns whether the message of a 5xx response says that the body can never fit. Older Tidemark servers
-/// report two such limits without using status 413.
+/// Returns whether an error message says that the request is too large to ever succeed. Older Tidemark
+/// servers respond with 5xx instead of 413 if a body exceeds the WAL record limit or the whole request buffer
+/// pool.
 fn exceeds_size_limit(message: &str) -> bool {
     let exceeds_body_pool = || {
-        let sizes = message.strip_prefix("no room for ")?;
-        let (requested, limit) = sizes.split_once(" bytes of a request body; the pool has ")?;
+        let (requested, limit) = match message.strip_prefix("request buffer pool is full: need ") {
+            Some(sizes) => sizes.strip_suffix(" bytes")?.split_once(" bytes, limit ")?,
+            // Released servers use this older wording.
+            None => {
+                let sizes = message.strip_prefix("no room for ")?;
+                sizes.split_once(" bytes of a request body; the pool has ")?
+            }
+        };
         Some(requested.parse::<u64>().ok()? > limit.parse().ok()?)
     };
     message.starts_with("journal record exceeded") || exceeds_body_pool() == Some(true)

@@ -76,9 +76,12 @@ fn only_transient_errors_are_retryable() {
     check(500, "retention policy not found: year", false);
     check(500, "database not found: d", false);
     check(500, "journal record exceeded: 9 wanted, 8 allowed", false);
+    check(503, "request buffer pool is full: need 9 bytes, limit 8 bytes", false);
+    // Released servers use this older wording.
     check(503, "no room for 9 bytes of a request body; the pool has 8", false);
     check(413, "Request Entity Too Large", false);
     check(501, "Not Implemented", false);
+    check(503, "request buffer pool is full: need 8 bytes, limit 8 bytes", true);
     check(503, "no room for 8 bytes of a request body; the pool has 8", true);
     check(503, "partial write", true);
     check(500, "partial write", true);

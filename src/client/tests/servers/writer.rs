@@ -126,8 +126,9 @@ fn unparsable_points_count_as_unwritten() {
 
 #[test]
 fn a_batch_that_is_too_large_is_split_between_points() {
-    let never_fits = http_response(503, "", "no room for 9 bytes of a request body; the pool has 8");
-    for too_large in [http_response(413, "", ""), never_fits] {
+    let never_fits = http_response(503, "", "request buffer pool is full: need 9 bytes, limit 8 bytes");
+    let old_wording = http_response(503, "", "no room for 9 bytes of a request body; the pool has 8");
+    for too_large in [http_response(413, "", ""), never_fits, old_wording] {
         let mock = Mock::new(vec![
             too_large.clone(),
             success_response(),
