@@ -6,12 +6,17 @@ export type Route = {
   page: string
   db: string
   rp: string
+  /** The query in the editor. */
   q: string
   from: string
   to: string
+  /** The auto-refresh interval, such as `5s`, or empty for none. */
   refresh: string
+  /** How a result is shown: `chart`, `table` or `json`. */
   view: string
+  /** The ID of the node that is selected on the Health page. */
   node: string
+  /** The search text on the Schema page. */
   find: string
 }
 const DEFAULTS: Route = {

@@ -1,9 +1,10 @@
 // The HTTP client: sends requests to the server and parses query responses into series.
 import { signal } from '@preact/signals'
 
-/** A bigint is an integer that a number cannot hold exactly. */
+/** A value in a result row. Integers beyond 2^53 are bigints, so that they keep every digit. */
 export type Value = number | bigint | string | boolean | null
 export type Series = {
+  /** The index of the statement that returned this series. */
   statement?: number
   name: string
   tags?: Record<string, string>
@@ -13,8 +14,10 @@ export type Series = {
 export type QueryResult = {
   series: Series[]
   rows: number
+  /** The time from sending the request to the end of the response. */
   ms: number
   bytes: number
+  /** Whether loading stopped at `ROWS_MAX` rows. */
   isTruncated: boolean
   messages: string[]
 }
@@ -28,18 +31,19 @@ export class ApiError extends Error {
 }
 
 /**
- * The `Authorization` header. It is stored per tab because a cookie would also authenticate other pages'
- * requests.
+ * The value of the `Authorization` header. It is kept in session storage instead of a cookie, because the
+ * browser would also attach a cookie to requests from other pages.
  */
 export const authHeader = signal<string | null>(sessionStorage.getItem('tidemark-login'))
 export const needsLogin = signal(false)
 /** Whether the server is unreachable. */
 export const isOffline = signal(false)
 
-/** The most rows loaded from one result. The CSV download has no limit. */
+/** The maximum number of rows loaded from one result. The CSV download has no limit. */
 export const ROWS_MAX = 200_000
 /**
- * The most concurrent queries. Browsers open six connections per server, and "Kill query" needs a free one.
+ * The maximum number of concurrent queries. Browsers open at most six connections per server, and "Kill
+ * query" needs a free connection.
  */
 const QUERIES_MAX = 2
 const RECONNECT_INTERVAL_MS = 2000
@@ -98,6 +102,7 @@ export async function responseError(response: Response): Promise<ApiError> {
 let running = 0
 const waiting: (() => void)[] = []
 
+/** Waits until fewer than `QUERIES_MAX` queries are running, and counts the caller as running. */
 async function acquireSlot() {
   if (running < QUERIES_MAX) running++
   else await new Promise<void>(resolve => waiting.push(resolve))
@@ -122,6 +127,7 @@ export type QueryOptions = {
   hasExactTimes?: boolean
   /** Bypasses the `QUERIES_MAX` limit. */
   skipsQueue?: boolean
+  /** Called with the number of rows received so far. */
   onRows?(rows: number): void
 }
 
@@ -179,7 +185,7 @@ export class ResultBuilder implements QueryResult {
   bytes = 0
   isTruncated = false
   messages: string[] = []
-  private lastKey = ''
+  private lastSeriesKey = ''
 
   constructor(private status = 200) {}
 
@@ -200,9 +206,9 @@ export class ResultBuilder implements QueryResult {
     // Two statements may return series with the same name.
     const key = JSON.stringify([series.statement, series.name, series.tags, series.columns])
     const last = this.series.at(-1)
-    if (last && key === this.lastKey) for (const row of series.values) last.values.push(row)
+    if (last && key === this.lastSeriesKey) for (const row of series.values) last.values.push(row)
     else this.series.push(series)
-    this.lastKey = key
+    this.lastSeriesKey = key
   }
 }
 
@@ -252,5 +258,8 @@ export const quoteIdent = (name: string) =>
 /** Quotes an InfluxQL string literal. */
 export const quoteString = (value: string) =>
   "'" + value.replace(/\\/g, '\\\\').replace(/'/g, "\\'").replace(/\n/g, '\\n') + "'"
-/** Returns a case-insensitive InfluxQL regex for a substring. Special characters match any character. */
+/**
+ * Returns a case-insensitive InfluxQL regex that matches names containing `part`. Punctuation in `part` is
+ * replaced with `.` instead of being escaped.
+ */
 export const containsRegex = (part: string) => `/(?i)${part.replace(/[^\w\s-]/g, '.')}/`

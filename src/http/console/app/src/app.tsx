@@ -17,6 +17,7 @@ import { vendorId } from './vendor'
 
 declare const BUILD_ID: string
 declare const VENDOR_ID: string
+/** `start.ts` checks these two exports to detect assets from different builds. */
 export const build = BUILD_ID
 export const vendorMatches = vendorId === VENDOR_ID
 
@@ -48,7 +49,7 @@ const SHORTCUTS: [string, string][] = [
 const KEY_SEQUENCE_TIMEOUT_MS = 1000
 
 function useShortcuts(showShortcuts: () => void) {
-  const prefixPressedAt = useRef(0)
+  const gKeyPressedAt = useRef(0)
   useEffect(() => {
     const onKeyDown = (event: KeyboardEvent) => {
       const target = event.target as HTMLElement
@@ -62,8 +63,8 @@ function useShortcuts(showShortcuts: () => void) {
       )
         return
       const page = Object.keys(PAGES).find(name => name[0] === event.key)
-      if (event.key === 'g') prefixPressedAt.current = Date.now()
-      else if (page && Date.now() - prefixPressedAt.current < KEY_SEQUENCE_TIMEOUT_MS)
+      if (event.key === 'g') gKeyPressedAt.current = Date.now()
+      else if (page && Date.now() - gKeyPressedAt.current < KEY_SEQUENCE_TIMEOUT_MS)
         location.hash = link({ page })
       else if (event.key === '?') showShortcuts()
       else if (event.key === '/') {
@@ -161,7 +162,7 @@ function App() {
   if (!session.value || !databases.value) return <>{offlineBanner}</>
   const page = PAGES[route.value.page] ? route.value.page : 'explore'
   const { view: View, isAdminOnly } = PAGES[page]
-  const isEmpty =
+  const lacksDatabase =
     !databases.value.some(name => name !== session.value!.monitor) &&
     ['explore', 'schema', 'write'].includes(page)
   document.title = `${PAGES[page].name} · Tidemark`
@@ -174,7 +175,7 @@ function App() {
           <div class="empty">
             <h1>Admin privileges required</h1>
           </div>
-        ) : !isEmpty ? (
+        ) : !lacksDatabase ? (
           <View key={page} />
         ) : session.value.admin && !session.value.readOnly ? (
           <Write isOnboarding />

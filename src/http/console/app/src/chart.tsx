@@ -5,24 +5,36 @@ import { isUtc, formatNumber, formatTimestamp } from './format'
 import type { Line } from './lines'
 
 type ChartProps = {
+  /** The timestamps that all lines share, in Unix seconds. */
   x: number[]
   lines: Line[]
+  /** The indexes of the lines that are not drawn. */
   hidden: Set<number>
   /** The range of the time axis, in seconds. */
   range: [number, number]
-  /** Whether the last window is incomplete. It is drawn dashed so that it is not mistaken for a drop. */
+  /**
+   * Whether the last `GROUP BY time()` window extends past the end of the time range. Its point is connected
+   * with a dashed line, so that a low value is not mistaken for a real drop.
+   */
   isLastWindowPartial: boolean
   height: number
+  /** The index of the line to highlight. */
   focus: number | null
+  /** Called with the range that the user dragged over, in Unix milliseconds. */
   onZoom(from: number, to: number): void
 }
 
+/** A chart with more lines than this draws them thinner. */
 const THIN_LINES_THRESHOLD = 30
 const DRAG_MIN_PX = 6
-/** A segment narrower than this is drawn as a dot, because its line would be invisible. */
+/**
+ * A segment (a run of points without a gap) that is narrower than this is drawn as a dot, because its line
+ * would be invisible.
+ */
 const SEGMENT_MIN_PX = 2
 
 const day = 86_400
+/** The time axis labels for each tick interval in seconds, in uPlot's `Axis.Values` format. */
 const TIME_FORMATS = [
   [day * 28, '{YYYY}-{MM}', null, null, null, null, null, null, 1],
   [day, '{MM}-{DD}', '\n{YYYY}', null, null, null, null, null, 1],

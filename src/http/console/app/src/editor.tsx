@@ -56,8 +56,8 @@ const theme = EditorView.theme({
 
 type EditorProps = {
   /**
-   * Replaces the editor's text. Do not feed `onChange` back into this, because that would cause an update
-   * loop.
+   * Passing a new object replaces the editor's text, even if `text` is the same as before. Do not set it from
+   * `onChange`, because that would cause an update loop.
    */
   content: { text: string }
   schema: Schema
@@ -84,12 +84,12 @@ export function Editor(props: EditorProps) {
     // styles, which the Content Security Policy forbids.
     const root = host.current!.shadowRoot ?? host.current!.attachShadow({ mode: 'open' })
     const run = (editor: EditorView) => (latestProps.current.onRun(editor.state.doc.toString()), true)
-    const step = (by: 1 | -1) => () => (latestProps.current.onHistoryStep(by), true)
+    const moveInHistory = (by: 1 | -1) => () => (latestProps.current.onHistoryStep(by), true)
     const keys = [
       { key: 'Mod-Enter', run },
       { key: 'Shift-Enter', run },
-      { key: 'Alt-ArrowUp', run: step(1) },
-      { key: 'Alt-ArrowDown', run: step(-1) },
+      { key: 'Alt-ArrowUp', run: moveInHistory(1) },
+      { key: 'Alt-ArrowDown', run: moveInHistory(-1) },
     ]
     const editor = new EditorView({
       root,

@@ -1,6 +1,7 @@
-// The query history in local storage. It records its owner and is never shown to another user.
+// The query history in local storage. It is stored with a username and never shown to another user.
 import { signal } from '@preact/signals'
 
+/** `q` is the query text, and `at` is when it ran, in Unix milliseconds. */
 export type HistoryEntry = { q: string; db: string; rp?: string; at: number }
 /** `user` is null if authentication is off. */
 type StoredHistory = { user: string | null; entries: HistoryEntry[] }
@@ -10,6 +11,7 @@ const ENTRIES_MAX = 100
 
 /** Newest first. */
 export const queryHistory = signal<HistoryEntry[]>([])
+/** The user who is logged in. */
 let owner: string | null = null
 
 /** Returns the stored entries if they belong to the current user. */

@@ -3,7 +3,7 @@ import type { Completion, CompletionContext, CompletionResult } from '@codemirro
 import { StreamLanguage } from '@codemirror/language'
 import { tags } from '@lezer/highlight'
 import type { EditorView } from '@codemirror/view'
-import { queryColumn, quoteIdent, quoteString as quotedText } from './api'
+import { queryColumn, quoteIdent, quoteString } from './api'
 import type { Schema } from './schema'
 
 const KEYWORDS = (
@@ -86,8 +86,8 @@ function insertTagValue(view: EditorView, completion: Completion, from: number, 
 }
 
 /**
- * Returns the completions at the cursor. Keywords are not suggested unprompted before a word is started, so
- * that Enter still inserts a newline.
+ * Returns the completions at the cursor. If no word has been started, keywords are suggested only on
+ * Ctrl+Space. Otherwise Enter would accept a suggestion instead of inserting a newline.
  */
 export async function complete(
   context: CompletionContext,
@@ -115,7 +115,7 @@ export async function complete(
       from: word.from,
       validFor: /^'?[^']*$/,
       options: values.map(value => ({
-        label: quotedText(value),
+        label: quoteString(value),
         type: 'text',
         detail: tag,
         apply: insertTagValue,

@@ -15,9 +15,10 @@ export function splitLines(text: string): { line: number; text: string }[] {
   text.split('\n').forEach((part, at) => {
     const joined = pending ? pending + '\n' + part : part
     if (!pending) start = at
-    const isOpen = !joined.startsWith('#') && (joined.replace(ESCAPED, '').split('"').length - 1) % 2 === 1
-    pending = isOpen ? joined : ''
-    if (!isOpen) lines.push({ line: start + 1, text: joined.replace(/\r$/, '') })
+    const isInQuotes =
+      !joined.startsWith('#') && (joined.replace(ESCAPED, '').split('"').length - 1) % 2 === 1
+    pending = isInQuotes ? joined : ''
+    if (!isInQuotes) lines.push({ line: start + 1, text: joined.replace(/\r$/, '') })
   })
   if (pending) lines.push({ line: start + 1, text: pending })
   return lines.filter(({ text }) => text.trim() && !text.startsWith('#'))
@@ -52,13 +53,14 @@ export const invalidLines = (text: string): InvalidLine[] =>
 const UNIT_MS: Record<string, number> = { ns: 1e-6, u: 1e-3, us: 1e-3, ms: 1, s: 1e3, m: 6e4, h: 36e5 }
 
 /**
- * Appends the time of receipt to a line without a timestamp, so that a retry does not use the current time.
+ * Appends the timestamp `receivedAtMs`, in units of `precision`, if the line has none. The caller passes the
+ * time at which the server received a rejected line, so that a retried point keeps its original time.
  */
-export function withTimestamp(line: string, ms: number, precision: string): string {
+export function withTimestamp(line: string, receivedAtMs: number, precision: string): string {
   const hasTimestamp = split(line.trim(), ' ').filter(part => part !== '').length > 2
-  return hasTimestamp || !Number.isFinite(ms)
+  return hasTimestamp || !Number.isFinite(receivedAtMs)
     ? line
-    : `${line.trim()} ${(BigInt(Math.floor(ms)) * 1_000_000n) / BigInt(UNIT_MS[precision] * 1e6)}`
+    : `${line.trim()} ${(BigInt(Math.floor(receivedAtMs)) * 1_000_000n) / BigInt(UNIT_MS[precision] * 1e6)}`
 }
 
 /** Splits at each separator that is neither escaped nor inside quotes. */

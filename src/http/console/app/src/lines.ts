@@ -4,9 +4,11 @@ import type { Series, Value } from './api'
 import { toEpochMs } from './format'
 import { type Segment, splitAtGaps } from './segments'
 
+/** One numeric column of one series, with summary statistics for the legend. */
 export type Line = {
   label: string
   values: (number | null)[]
+  /** The runs of points that have no gap between them. */
   segments: Segment[]
   color: string
   last: number | null
@@ -14,6 +16,7 @@ export type Line = {
   max: number
   mean: number
 }
+/** `x` has the timestamps in Unix seconds. `omitted` counts the lines dropped because of `LINES_MAX`. */
 export type ChartData = { x: number[]; lines: Line[]; omitted: number }
 
 /**
@@ -43,7 +46,7 @@ export function toChartData(series: Series[], isDark: boolean): ChartData | null
   for (const { tags } of series)
     for (const [key, value] of Object.entries(tags ?? {}))
       if (value !== series[0].tags?.[key]) varyingTags.add(key)
-  const hasNames = new Set(series.map(entry => entry.name)).size > 1
+  const hasSeveralMeasurements = new Set(series.map(entry => entry.name)).size > 1
   const groups: { x: number[]; lines: Line[] }[] = []
   for (const entry of series) {
     if (entry.columns[0] !== 'time') continue
@@ -61,7 +64,7 @@ export function toChartData(series: Series[], isDark: boolean): ChartData | null
       x,
       lines: numericColumns.map((at, index) => {
         const column = (numericColumns.length > 1 || !tags) && entry.columns[at]
-        const label = [hasNames && entry.name, tags, column].filter(Boolean).join(' · ')
+        const label = [hasSeveralMeasurements && entry.name, tags, column].filter(Boolean).join(' · ')
         return { label, values: columns[index], segments: [], color: '', ...summary(columns[index]) }
       }),
     })
@@ -84,6 +87,7 @@ export function toChartData(series: Series[], isDark: boolean): ChartData | null
   return { x, lines, omitted: allLines.length - lines.length }
 }
 
+/** Returns the timestamps in seconds and the values of each numeric column, in ascending time order. */
 function toColumns(rows: Value[][], numericColumns: number[]): [number[], (number | null)[][]] {
   const x = rows.map(row => toEpochMs(row[0] as number | string) / 1000)
   const columns = numericColumns.map(at => rows.map(row => (typeof row[at] === 'number' ? row[at] : null)))

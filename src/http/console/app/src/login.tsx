@@ -3,6 +3,7 @@ import { useState } from 'preact/hooks'
 import { basicAuth, quoteIdent, authHeader, query, fetchJson, quoteString } from './api'
 import { type Session, loadSession } from './session'
 
+/** Logs in. Returns an error message, or an empty string on success. */
 async function logIn(user: string, password: string): Promise<string> {
   authHeader.value = basicAuth(user, password)
   try {

@@ -1,12 +1,14 @@
 // Fetches data that each node of the cluster reports about itself.
 import { fetchJson } from './api'
 
-/** `report` is null if the node did not respond. The server defines these keys. */
+/** One node's entry in a `/ui/api/` response. `report` is null if the node did not respond. */
 export type NodeResponse<T> = {
   id: number
   host: string
   http: string
+  /** Whether this is the node that served the request. */
   this: boolean
+  /** `late` means that the node is slow, and `silent` that it did not respond. */
   state: 'up' | 'late' | 'silent'
   report: T | null
 }

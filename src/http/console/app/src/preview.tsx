@@ -45,6 +45,7 @@ export function Preview({ db, rp, measurement, params, onSelect }: PreviewProps)
   )
 }
 
+/** Returns the mean of each numeric field over time, or a message that explains why there is no preview. */
 async function loadPreview(
   db: string,
   rp: string,

@@ -19,7 +19,10 @@ export function toTable(series: Series[]): { head: string[]; rows: Row[] } {
   return { head: [...(hasNames ? ['name'] : []), ...tags, ...columns], rows }
 }
 
-/** RFC 3339 times do not sort as text, because their fractions and offsets vary. */
+/**
+ * Converts an RFC 3339 time to Unix nanoseconds for sorting. The strings do not sort correctly, because their
+ * fractions and offsets vary. Returns an invalid time unchanged.
+ */
 function nanoseconds(time: string): bigint | string {
   const seconds = toEpochMs(time.replace(/\.\d+/, '')) / 1000
   const fraction = /\.(\d+)/.exec(time)?.[1] ?? ''

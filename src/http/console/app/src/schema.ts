@@ -1,11 +1,12 @@
 // Loads measurements with their fields and tags, and caches them for 30 seconds, like the CLI.
 import { queryColumn, quoteIdent, containsRegex, query, records } from './api'
 
+/** `fields` maps each field key to its type. */
 export type Measurement = { fields: Record<string, string>; tags: string[] }
 export type Schema = { measurements: Record<string, Measurement>; hasMore: boolean }
 export type Policy = { name: string; duration: string; isDefault: boolean }
 
-/** The most measurements loaded at once. Rendering thousands would make the page slow. */
+/** The maximum number of measurements loaded at once. Rendering thousands would make the page slow. */
 export const MEASUREMENTS_MAX = 100
 const CACHE_TTL_MS = 30_000
 
@@ -45,6 +46,7 @@ async function fetchSchema(db: string, rp: string, search: string): Promise<Sche
   }
 }
 
+/** Loads the field and tag keys of the named measurements. */
 export async function describe(
   db: string,
   rp: string,

@@ -4,7 +4,8 @@
 export type Segment = [first: number, last: number]
 
 /**
- * A gap is longer than this multiple of the usual interval. One missing point is jitter; two are an outage.
+ * An interval between points is a gap if it exceeds this multiple of the usual interval. With 10 s between
+ * points, one missing point (20 s) is not a gap, but two (30 s) are.
  */
 const GAP_FACTOR = 2.5
 /** The number of intervals on each side of a possible gap that determine the usual interval. */
@@ -13,7 +14,10 @@ const NEIGHBORS = 5
 /** Returns the lower median, or 0 for no values. */
 const median = (values: number[]) => Float64Array.from(values).sort()[(values.length - 1) >> 1] ?? 0
 
-/** Returns the times at which a gap ends. A series that changes to a longer interval has no gap there. */
+/**
+ * Returns the time of the first point after each gap. A lasting change of interval, such as from 1 s to 10 s,
+ * is not a gap.
+ */
 function gapEnds(times: number[]): Set<number> {
   const distinct = times.filter((time, at) => time !== times[at - 1])
   const intervals = distinct.slice(1).map((time, at) => time - distinct[at])

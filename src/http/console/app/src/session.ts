@@ -12,9 +12,12 @@ export type Session = {
   users: boolean
   /** Whether the first admin user still has to be created. */
   wantsAdmin: boolean
+  /** Whether `[http] console-read-only` is set. */
   readOnly: boolean
   version: string
+  /** The number of nodes in the cluster. */
   nodes: number
+  /** The database that stores the server's own statistics, usually `_internal`. */
   monitor: string
 }
 

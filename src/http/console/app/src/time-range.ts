@@ -77,16 +77,23 @@ export function parseRange(
   return from && to && !extra.length && resolveTime(from, now) < resolveTime(to, now) ? { from, to } : null
 }
 
-const STEPS = [
+const INTERVALS_SECONDS = [
   1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14_400, 21_600, 43_200, 86_400, 604_800,
 ]
 
-/** Returns the shortest window, in seconds, that covers a range of `ms` with at most `points` windows. */
+/**
+ * Returns the shortest `GROUP BY time()` interval, in seconds, that divides a range of `ms` into at most
+ * `points` windows. The longest is 30 days.
+ */
 export const stepFor = (ms: number, points: number) =>
-  STEPS.find(step => step * 1000 * points >= ms) ?? 2_592_000
+  INTERVALS_SECONDS.find(step => step * 1000 * points >= ms) ?? 2_592_000
 
-/** Rows that cover a smaller fraction of the query's range would be unreadable, as with `WHERE time > 0`. */
+/**
+ * If the rows span less than this fraction of the query's time range, as with `WHERE time > 0`, the axis
+ * shows only the rows' range. Otherwise the chart would be a thin sliver.
+ */
 const COVERAGE_MIN = 0.02
+/** The margin on each side of the axis if all rows have the same timestamp. */
 const SINGLE_TIME_MARGIN_MS = 30_000
 
 /**

@@ -7,7 +7,10 @@ const GRAFANA = new Map([
   ['__interval_ms', '$step_ms'],
 ])
 
-/** Matches a variable, or else a comment, string, quoted name or regex, in which `$` has no such meaning. */
+/**
+ * Matches a variable. It also matches whole comments, strings, quoted names and regexes, so that a `$` inside
+ * them is not taken for a variable.
+ */
 const TOKEN = new RegExp(
   [
     /\$(\w+)|\$\{(\w+)\}/,
@@ -26,11 +29,13 @@ export type Expanded = {
   text: string
   /** Whether the query depends on the time picker's range. */
   usesPicker: boolean
+  /** Whether the query uses `$step`, the automatic `GROUP BY time()` interval. */
   usesStep: boolean
   /** Rewrites the position in a parse error so that it refers to the original query. */
-  relocate(error: string): string
+  mapErrorPosition(error: string): string
 }
 
+/** Replaces Grafana's variables in a query, and reports which bound parameters it uses. */
 export function expand(q: string): Expanded {
   const used = new Set<string>()
   /** For each replacement, its offset in the expanded text and the lengths before and after. */
@@ -49,7 +54,7 @@ export function expand(q: string): Expanded {
     },
   )
 
-  const relocate = (error: string) =>
+  const mapErrorPosition = (error: string) =>
     error.replace(/at line (\d+), char (\d+)$/, (_, line: string, char: string) => {
       // The server counts from the first character that is not white space.
       const linesBefore = text
@@ -73,7 +78,8 @@ export function expand(q: string): Expanded {
         .split('\n')
       return `at line ${lines.length}, char ${lines.at(-1)!.length + 1}`
     })
-  return { text, usesPicker: used.has('$from') || used.has('$to'), usesStep: used.has('$step'), relocate }
+  const usesPicker = used.has('$from') || used.has('$to')
+  return { text, usesPicker, usesStep: used.has('$step'), mapErrorPosition }
 }
 
 /**
@@ -82,7 +88,10 @@ export function expand(q: string): Expanded {
 export const hasSecretInComment = (q: string) =>
   [...q.matchAll(TOKEN)].some(([token]) => /^(?:--|\/\*)/.test(token) && /password|:\/\/\S*[@?]/i.test(token))
 
-/** Returns the bound parameters for a range in ms and a window in seconds. `from` is aligned to a window. */
+/**
+ * Returns the bound parameters for a time range in milliseconds and a `GROUP BY time()` interval (`step`) in
+ * seconds. `$from` is rounded down to a multiple of the interval.
+ */
 export const parametersFor = (from: number, to: number, step: number) => ({
   from: Math.floor(from / (step * 1000)) * step * 1e9,
   to: Math.round(to) * 1e6,

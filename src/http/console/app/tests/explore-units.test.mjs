@@ -137,10 +137,10 @@ test('Grafana variables are expanded only where they are variables', () => {
 })
 
 test('an error position refers to the text before expansion', () => {
-  const { relocate } = expand('\nSELECT v FROM m\nWHERE $timeFilter GRUOP')
-  assert.equal(relocate('found GRUOP at line 2, char 36'), 'found GRUOP at line 3, char 19')
-  assert.equal(relocate('found v at line 1, char 8'), 'found v at line 2, char 8')
-  assert.equal(relocate('found AND at line 2, char 21'), 'found AND at line 3, char 7')
+  const { mapErrorPosition } = expand('\nSELECT v FROM m\nWHERE $timeFilter GRUOP')
+  assert.equal(mapErrorPosition('found GRUOP at line 2, char 36'), 'found GRUOP at line 3, char 19')
+  assert.equal(mapErrorPosition('found v at line 1, char 8'), 'found v at line 2, char 8')
+  assert.equal(mapErrorPosition('found AND at line 2, char 21'), 'found AND at line 3, char 7')
 })
 
 test('rows sort by value, with nulls last', () => {

@@ -120,7 +120,7 @@ test('invalid lines are reported with their reasons', () => {
   assert.match(invalid[4][1], /invalid field value "x"/)
 })
 
-test('a line without a timestamp gets its time of receipt', () => {
+test('a line without a timestamp gets the time at which the server received it', () => {
   assert.equal(lineProtocol.withTimestamp('m v=1 5', 1000, 's'), 'm v=1 5')
   assert.equal(lineProtocol.withTimestamp('m v="a b"', 1797915880586, 'ns'), 'm v="a b" 1797915880586000000')
   assert.equal(lineProtocol.withTimestamp('m v=x', 1797915880586, 's'), 'm v=x 1797915880')

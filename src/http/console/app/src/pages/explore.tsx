@@ -28,24 +28,32 @@ import { Results } from './results'
 
 const PREVIEWS_MAX = 6
 const SEARCH_DEBOUNCE_MS = 250
-/** The most points per line, and the width in pixels that each point needs. */
+/** The maximum number of points per chart series. */
 const POINTS_MAX = 400
+/** The minimum horizontal space per point, which limits the points in a narrow chart. */
 const POINT_PX = 3
-/** Statements that ignore the retention policy selector. Used only to word the confirmation. */
+/**
+ * Matches statements that delete points from all retention policies, whichever one is selected. It only adds
+ * a warning to the confirmation dialog.
+ */
 const DELETES_POINTS = /\b(?:delete|drop\s+(?:series|measurement))\b/i
 
 /** A query result and the parameters that produced it. */
 export type QueryRun = {
   result: QueryResult
   q: string
+  /** The query after Grafana's variables were replaced. */
   expanded: Expanded
   parsed: Parsed
   db: string
   rp: string
   params: object
+  /** The time picker's range, in Unix milliseconds. */
   from: number
   to: number
+  /** The `GROUP BY time()` interval that was bound to `$step`, in seconds. */
   step: number
+  /** When the query was sent, in Unix milliseconds. */
   at: number
 }
 
@@ -75,12 +83,13 @@ export function Explore() {
   const inFlight = useRef<AbortController | undefined>(undefined)
   /** The query that the user submitted and that has not run yet. It distinguishes Run from opening a link. */
   const submittedQuery = useRef<string | null>(null)
-  /** The last query seen in the URL. */
+  /** The query that was in the URL when it last changed. */
   const lastUrlQuery = useRef(q)
+  /** The history entry shown in the editor, or -1 if the user is not browsing the history. */
   const historyIndex = useRef(-1)
   /** The database and retention policy whose schema is fully loaded. */
-  const fullyLoadedScope = useRef('')
-  const scope = JSON.stringify([db, rp])
+  const fullyLoadedSchemaKey = useRef('')
+  const schemaKey = JSON.stringify([db, rp])
   const error = failure?.message ?? ''
 
   const setEditorText = (q: string) => {
@@ -99,7 +108,7 @@ export function Explore() {
   }
 
   const fail = (q: string, error: unknown) =>
-    setFailure({ q, message: expand(q).relocate((error as Error).message) })
+    setFailure({ q, message: expand(q).mapErrorPosition((error as Error).message) })
 
   /** Cancels the request in flight, runs `work`, and shows any error. A refresh shows no progress. */
   async function request<T>(
@@ -174,11 +183,11 @@ export function Explore() {
 
   useEffect(() => {
     // If the whole schema is loaded, the schema browser filters it locally and no request is needed.
-    if (!db || (search && fullyLoadedScope.current === scope)) return
+    if (!db || (search && fullyLoadedSchemaKey.current === schemaKey)) return
     let isCurrent = true
     const show = (loaded: Schema) => {
       if (!isCurrent) return
-      if (!search) fullyLoadedScope.current = loaded.hasMore ? '' : scope
+      if (!search) fullyLoadedSchemaKey.current = loaded.hasMore ? '' : schemaKey
       setLoadedSchema(loaded)
     }
     const timer = setTimeout(
@@ -189,7 +198,7 @@ export function Explore() {
       isCurrent = false
       clearTimeout(timer)
     }
-  }, [scope, search])
+  }, [schemaKey, search])
 
   useEffect(() => {
     const isSubmitted = submittedQuery.current === q
@@ -206,7 +215,7 @@ export function Explore() {
   const refreshQuery = lastRun && hasSecretInComment(lastRun.q) ? lastRun.q : q
   useEffect(() => {
     if (!interval) return
-    // A tick is skipped while a request is in flight, so slow queries do not pile up.
+    // A refresh is skipped while a request is in flight, so slow queries do not pile up.
     const timer = setInterval(
       () =>
         document.hidden ||
@@ -381,7 +390,7 @@ export function Explore() {
             .slice(0, PREVIEWS_MAX)
             .map(name => (
               <Preview
-                key={[scope, name, from, to].join()}
+                key={[schemaKey, name, from, to].join()}
                 db={db}
                 rp={rp}
                 measurement={name}

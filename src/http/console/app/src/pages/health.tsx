@@ -16,14 +16,19 @@ const DAY_MS = 24 * HOUR_MS
 /** The minimum span of samples needed to forecast when the disk will be full. */
 const FORECAST_AFTER_MS = 10 * 60_000
 
+/** A Unix time in milliseconds, and a value for each of `Health.columns`. The last is free disk bytes. */
 type Sample = [number, number[]]
 type Health = {
   version: string
   cores: number
+  /** The node's current problems, such as a full disk. */
   troubles: string[]
+  /** The current value of each metric, by name. */
   now: Record<string, number>
   columns: string[]
+  /** The stored samples since the requested time. */
   samples: Sample[]
+  /** A sample taken for this request. */
   sample: Sample
 }
 export type Node = NodeResponse<Health>
@@ -244,6 +249,7 @@ function Nodes({
   )
 }
 
+/** The label, metric name prefix and description of each memory pool. */
 const POOLS: [string, string, string][] = [
   ['Write', 'write_pool', 'WAL and cache. When full, writes wait, then get 503.'],
   ['Index', 'index_pool', 'Grows with series cardinality'],
@@ -281,7 +287,7 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
           times={times}
           values={history.meanLatency('tidemark_write_requests_ns_total', 'tidemark_write_requests_total')}
           color="var(--second)"
-          metric="tidemark_write_requests_ns_total"
+          metric="tidemark_write_requests_seconds_total"
         />
         <MetricCard
           title="Query rate"
@@ -297,7 +303,7 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
           times={times}
           values={history.meanLatency('tidemark_query_duration_ns_total', 'tidemark_queries_finished_total')}
           color="var(--fourth)"
-          metric="tidemark_query_duration_ns_total"
+          metric="tidemark_query_duration_seconds_total"
         />
         <MetricCard
           title="Error rate"
@@ -313,7 +319,7 @@ function NodeHealth({ node, history }: { node: Node; history: MetricHistory }) {
           times={times}
           values={history.rate('process_cpu_ms').map(ms => ms / 10)}
           color="var(--fifth)"
-          metric="process_cpu_seconds"
+          metric="process_cpu_seconds_total"
         />
       </div>
       <section>
@@ -398,6 +404,7 @@ type MetricCardProps = {
   unit: string
   times: number[]
   values: number[]
+  /** The tooltip: the metric's documented name in `/metrics`, which may differ from its sample column. */
   metric: string
   color?: string
 }

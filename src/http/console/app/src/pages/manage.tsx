@@ -340,7 +340,7 @@ function ContinuousQueries() {
       )}
       {canModify.value && (
         <p>
-          <a class="ghost" href={link({ page: 'explore', q: CONTINUOUS_QUERY })}>
+          <a class="ghost" href={link({ page: 'explore', q: CONTINUOUS_QUERY_TEMPLATE })}>
             New continuous query
           </a>
         </p>
@@ -349,7 +349,7 @@ function ContinuousQueries() {
   )
 }
 
-const CONTINUOUS_QUERY = `CREATE CONTINUOUS QUERY "name" ON "database" BEGIN
+const CONTINUOUS_QUERY_TEMPLATE = `CREATE CONTINUOUS QUERY "name" ON "database" BEGIN
   SELECT mean("field") INTO "field_by_hour" FROM "measurement" GROUP BY time(1h), *
 END`
 
@@ -447,6 +447,7 @@ function Subscriptions({ policies }: { policies: Row[] }) {
   )
 }
 
+/** Maps each privilege in SHOW GRANTS to whether it allows reading and writing. */
 const PRIVILEGES: Record<string, [boolean, boolean]> = {
   'READ': [true, false],
   'WRITE': [false, true],

@@ -32,13 +32,18 @@ type Query = {
   host: string
   text: string
   database: string
+  /** How long the query has been running. */
   ms: number
   memory: number
   isKilled: boolean
+  /** When a poll last listed the query as running, in Unix milliseconds. */
   lastSeen: number
 }
 
-/** SHOW QUERIES needs READ on the request's database, although it lists the queries of all databases. */
+/**
+ * Returns any database that the user can read. SHOW QUERIES requires one as its `db` parameter, although it
+ * lists the queries of all databases.
+ */
 const readableDatabase = () => databases.value?.find(db => hasPrivilege('READ', db))
 
 /** Lists running queries. Memory usage is available only to admins. */
@@ -95,7 +100,7 @@ function RunningQueries() {
       setError((error as Error).message)
     }
   })
-  const newest = Math.max(0, ...visible.map(entry => entry.lastSeen))
+  const latestSeen = Math.max(0, ...visible.map(entry => entry.lastSeen))
   async function killQuery({ id, host, text: statement }: Query) {
     const kill = `KILL QUERY ${id}` + (session.value!.nodes > 1 ? ` ON ${JSON.stringify(host)}` : '')
     if (!(await askConfirmation('Kill query?', `${kill}\n\n-- ${statement}`))) return
@@ -133,7 +138,7 @@ function RunningQueries() {
               {visible.map(entry => (
                 <tr
                   key={entry.host + entry.id}
-                  class={entry.lastSeen < newest || entry.isKilled ? 'off' : ''}
+                  class={entry.lastSeen < latestSeen || entry.isKilled ? 'off' : ''}
                 >
                   <td class="n">{formatDuration(entry.ms)}</td>
                   {session.value!.nodes > 1 && <td>{entry.host}</td>}
@@ -147,7 +152,7 @@ function RunningQueries() {
                     {session.value!.admin && canModify.value && (
                       <button
                         class="ghost bad"
-                        disabled={entry.lastSeen < newest || entry.isKilled}
+                        disabled={entry.lastSeen < latestSeen || entry.isKilled}
                         onClick={() => killQuery(entry)}
                       >
                         Kill query
@@ -173,6 +178,7 @@ const Actions = ({ q, db, rp }: { q: string; db: string; rp?: string }) => (
   </>
 )
 
+/** Statistics for all runs of one statement. Its `text` has literals replaced with `?`. */
 type Statement = {
   text: string
   database: string

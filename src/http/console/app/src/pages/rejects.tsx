@@ -19,7 +19,7 @@ type Reject = {
 
 const POLL_INTERVAL_MS = 5000
 const LINES_SHOWN = 20
-/** The most lines loaded into the text area at once. */
+/** The maximum number of lines that "Edit and retry all" copies into the Write page's text area. */
 const RETRY_LINES_MAX = 1000
 
 /**

@@ -22,6 +22,7 @@ const VIEWS = new Map([
   ['json', 'JSON'],
 ])
 
+/** `isStale` means that a later query failed, so `run` is the previous result. */
 type ResultsProps = { run: QueryRun; isStale: boolean; onDownload(): void }
 
 export function Results({ run, isStale, onDownload }: ResultsProps) {
@@ -179,7 +180,8 @@ type ChartWithLegendProps = {
 }
 
 function ChartWithLegend({ chartData, run, axis, onZoom }: ChartWithLegendProps) {
-  // Lines are hidden by name, so that they stay hidden when the result is refreshed.
+  // Hidden lines are tracked by name instead of index, so that they stay hidden after a refresh. A name is
+  // the line's label, prefixed with a number that distinguishes equal labels.
   const [hidden, setHidden] = useState<string[]>([])
   const [focus, setFocus] = useState<number | null>(null)
   const { lines, x } = chartData
@@ -202,7 +204,10 @@ function ChartWithLegend({ chartData, run, axis, onZoom }: ChartWithLegendProps)
   const isLastWindowPartial =
     run.expanded.usesStep && x.length > 0 && (x[x.length - 1] + run.step) * 1000 > run.to
 
-  /** A click isolates a line, or shows all lines if it is already isolated. Ctrl-click toggles one line. */
+  /**
+   * Handles a click in the legend. A click shows only that line, or all lines if it was already the only one
+   * shown. Ctrl-click shows or hides one line.
+   */
   const toggle = (at: number, togglesOne: boolean) => {
     const next = new Set(hiddenIndexes)
     if (togglesOne) {

@@ -8,11 +8,15 @@ import { OtherPolicies } from '../policy-choice'
 import { type Measurement, type Policy, chartQuery, describe, policies } from '../schema'
 import { hasPrivilege, session } from '../session'
 
+/** The maximum number of measurements listed. */
 const SHOWN_MAX = 100
 /** The number of measurements that start expanded, which loads their tag cardinality. */
 const INITIALLY_EXPANDED = 3
 
-/** A tag with this many values, and nearly one per series, is usually an ID that should be a field. */
+/**
+ * The page warns about a tag that has at least this many values, and at least `SUSPICIOUS_SHARE` values per
+ * series. Such a tag is usually an ID that should be a field.
+ */
 const SUSPICIOUS_VALUES = 5000
 const SUSPICIOUS_SHARE = 0.8
 

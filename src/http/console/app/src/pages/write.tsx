@@ -212,6 +212,7 @@ type Progress = {
   bytesRead: number
   size: number
   isDone: boolean
+  /** The number of rejected lines for each reason. */
   rejected: Map<string, number>
 }
 
@@ -229,6 +230,7 @@ function FileImport({
   const [progress, error] = [importProgress.value, importError.value]
   const setProgress = (progress: Progress | null) => void (importProgress.value = progress)
 
+  /** Shows a problem in a toast. During onboarding, it also opens the Write page, which has the details. */
   function report(problem: string) {
     showToast(problem)
     if (isOnboarding) navigate({ page: 'write' })
