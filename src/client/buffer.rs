@@ -22,7 +22,7 @@ use crate::{Client, Error, Point, Unwritten, UnwrittenBatch, WriterOptions, poin
 
 pub(crate) type ErrorCallback = Box<dyn FnMut(&UnwrittenBatch) + Send>;
 
-/// Stays well below the server's default request body limit of 25 MB.
+/// A batch is full at this size, which is well below the server's default request body limit of 25 MB.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug)]
@@ -45,10 +45,10 @@ pub(crate) struct State {
     completed: u64,
     /// Until `completed` reaches this count, batches are sent without waiting for them to fill.
     flush_up_to: u64,
-    /// The flushes in progress, by waiter id.
+    /// The deadlines of the flushes in progress, by [`Waiter`] ID.
     flushes: BTreeMap<u64, FlushDeadline>,
     is_closing: bool,
-    /// Tasks that are waiting for a batch to complete, by waiter id.
+    /// The wakers of async tasks that are waiting for a batch to complete, by [`Waiter`] ID.
     tasks: BTreeMap<u64, Waker>,
     next_waiter_id: u64,
 }
@@ -56,7 +56,8 @@ pub(crate) struct State {
 #[derive(Debug)]
 struct Batch {
     lines: String,
-    /// The offset at which each point ends. Newlines do not show this, because strings may contain them.
+    /// The offset in `lines` at which each point ends. Points cannot be found by searching for newlines,
+    /// because string fields may contain newlines.
     ends: Vec<usize>,
     created_at: Instant,
 }
@@ -77,10 +78,10 @@ impl Batch {
     }
 }
 
-/// The time limit of a flush. The batches that hold the first `points` accepted points are retried no later
-/// than `until`.
+/// The time limit of a flush. Batches that the flush waits for are not retried after `until`.
 #[derive(Debug, Clone, Copy)]
 struct FlushDeadline {
+    /// The value of `State::accepted` when the flush began.
     points: u64,
     until: Instant,
 }
@@ -111,6 +112,7 @@ impl Drop for Waiter<'_> {
 
 /// A flush in progress, which waits for the points that were accepted before it began.
 pub(crate) struct Flush<'b> {
+    /// The value of `State::accepted` when the flush began.
     points: u64,
     _waiter: Waiter<'b>,
 }
@@ -120,7 +122,8 @@ impl Flush<'_> {
         state.completed >= self.points
     }
 
-    /// Returns the result of the flush, or `None` if some of its points have not completed.
+    /// Returns and clears the recorded failures if the flush is done. Returns `None` if some of its points
+    /// are still queued or in flight.
     pub fn try_finish(&self, state: &mut State) -> Option<Result<(), Unwritten>> {
         self.is_done(state).then(|| state.failures.take())
     }
@@ -142,13 +145,14 @@ impl Buffer {
         (buffer, thread::spawn(move || sender.send_batches(on_error)))
     }
 
+    /// Encodes a point as line protocol. A point without a timestamp gets the current time.
     pub fn line(&self, point: &Point) -> Result<String, Error> {
         let mut line = String::new();
         self.client.put_line(&mut line, point, point::nanoseconds(SystemTime::now()))?;
         Ok(line)
     }
 
-    /// Calls `step` after every state change until it returns a value, blocking the thread in between.
+    /// Calls `poll` after every state change until it returns a value, blocking the thread in between.
     pub fn wait_until<T>(&self, mut step: impl FnMut(&mut State) -> Option<T>) -> T {
         let mut state = self.state();
         loop {
@@ -177,6 +181,8 @@ impl Buffer {
     }
 
     /// Appends a line to the last batch. Returns `None` if the buffer is full and the caller must wait.
+    /// Returns [`Error::BufferFull`] if the buffer holds only failed batches, because waiting would not free
+    /// any space.
     pub fn try_accept(&self, state: &mut State, line: &str) -> Option<Result<(), Error>> {
         let used_bytes = state.pending_bytes + state.failures.retryable_bytes();
         // An empty buffer accepts any line, even one that exceeds the limit.
@@ -208,6 +214,7 @@ impl Buffer {
         Some(Ok(()))
     }
 
+    /// Makes the sender thread send all accepted points now, without waiting for their batches to fill.
     pub fn begin_flush(&self) -> Flush<'_> {
         let mut state = self.state();
         let (points, waiter) = (state.accepted, Waiter::new(self, &mut state));

@@ -173,6 +173,7 @@ impl Client {
         &self.target
     }
 
+    /// Encodes points as line protocol. Points without a timestamp all get the current time.
     pub(crate) fn lines<P: Borrow<Point>>(
         &self,
         points: impl IntoIterator<Item = P>,
@@ -193,6 +194,7 @@ impl Client {
         Ok(())
     }
 
+    /// Writes line protocol, and retries after retryable errors for up to `retry_for`.
     pub(crate) fn write_lines_for(&self, lines: &str, retry_for: Duration) -> Result<(), Error> {
         if lines.is_empty() {
             return Ok(());

@@ -13,7 +13,8 @@ use std::mem;
 
 use crate::{Error, Unwritten, UnwrittenBatch};
 
-/// The minimum space for rejected batches, so that a writer with a tiny buffer still reports their details.
+/// The lower bound of the memory limit for rejected batches. It lets a writer with a tiny buffer still return
+/// their lines and errors.
 const REJECTED_BYTES_MIN: usize = 1 << 20;
 
 #[derive(Debug, Default)]
@@ -21,7 +22,7 @@ pub(crate) struct Failures {
     batches: Vec<UnwrittenBatch>,
     /// Bytes of the lines in `batches` that ran out of retries.
     retryable_bytes: usize,
-    /// Memory used by the other `batches`.
+    /// Memory used by the permanently rejected entries of `batches`.
     rejected_bytes: usize,
     summary: Option<Summary>,
 }
@@ -40,8 +41,10 @@ impl Failures {
         self.retryable_bytes
     }
 
-    /// Records a failed batch that was not passed to an error callback, and keeps its lines if the limit
-    /// allows. Returns a warning the first time since the last flush that lines are discarded.
+    /// Records a failed batch that was not passed to an error callback. Keeps its lines, unless it was
+    /// permanently rejected and rejected batches already use `buffer_bytes` (at least
+    /// [`REJECTED_BYTES_MIN`]). Returns a warning for the first batch since the last flush whose lines are
+    /// discarded.
     pub fn retain(&mut self, batch: UnwrittenBatch, buffer_bytes: usize) -> Option<String> {
         if batch.error.is_retryable() {
             self.retryable_bytes += batch.lines.len();
@@ -82,7 +85,7 @@ impl Failures {
     }
 }
 
-/// Reports failures that reached neither a flush nor a callback.
+/// Prints a warning for failures that no flush or callback has reported.
 impl Drop for Failures {
     fn drop(&mut self) {
         if !self.batches.is_empty()

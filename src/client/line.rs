@@ -63,6 +63,7 @@ fn try_put(out: &mut String, point: &Point, time_ns: Option<i64>, precision: Pre
     Ok(())
 }
 
+/// Rejects a tag or field key that is `time` or repeats one of the point's `earlier` keys.
 fn check_key<'k>(kind: &str, key: &str, mut earlier: impl Iterator<Item = &'k String>) -> Result<(), Error> {
     if key == "time" {
         return Err(Error::Invalid(format!(

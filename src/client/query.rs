@@ -61,7 +61,8 @@ impl Query {
         })
     }
 
-    /// Sends the query and streams the result by series. A long series arrives in several parts.
+    /// Sends the query and streams the result by series. A long series arrives as several consecutive
+    /// [`Series`] values with the same name and tags.
     pub fn series(self) -> Result<SeriesParts, Error> {
         let parameters = parameters_json(&self.parameters)?;
         let response =
@@ -115,6 +116,7 @@ pub fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
 }
 
+/// One JSON document of a chunked response.
 #[derive(Deserialize)]
 struct Document {
     #[serde(default)]
@@ -139,6 +141,7 @@ type Documents = StreamDeserializer<'static, IoRead<BufReader<Box<dyn Read + Sen
 /// query.
 pub struct SeriesParts {
     documents: Documents,
+    /// The series of the last document that have not been returned yet.
     ready: vec::IntoIter<Series>,
     /// Whether another document is expected.
     more_follows: bool,

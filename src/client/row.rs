@@ -54,6 +54,7 @@ impl<'de> Deserializer<'de> for Row<'_> {
 
 struct Cells<'s> {
     cells: vec::IntoIter<(&'s str, Value)>,
+    /// The cell whose name was just returned, and whose value is requested next.
     current: Option<(&'s str, Value)>,
 }
 

@@ -7,9 +7,9 @@ use crate::Error;
 /// The batches that a writer failed to write, oldest first.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Unwritten {
-    /// The failed batches. Those whose lines were not kept are combined into one last entry with an
-    /// [`Error::Summary`]. That entry's `lines` is empty, and its `points` is the total number of points that
-    /// were not stored from those batches.
+    /// The failed batches. To bound its memory, a writer discards the lines of some batches. Those batches
+    /// are combined into one last entry with an [`Error::Summary`], empty `lines`, and their total number of
+    /// unstored points in `points`.
     pub batches: Vec<UnwrittenBatch>,
 }
 

@@ -13,9 +13,11 @@ pub struct WriterOptions {
     pub points: usize,
     /// A smaller batch is sent when its first point has waited this long.
     pub interval: Duration,
-    /// The maximum bytes of line protocol that is queued, in flight, or kept after running out of retries. In
-    /// addition, a writer without an error callback keeps up to about this many bytes (at least 1 MiB) of
-    /// rejected batches, which its next flush returns.
+    /// The maximum bytes of line protocol in the buffer. This counts batches that are queued, in flight, or
+    /// kept because their retries ran out.
+    ///
+    /// Batches that the server rejected do not count. Without an error callback, they are kept until the next
+    /// flush, up to a separate limit of the same size (at least 1 MiB).
     pub buffer_bytes: usize,
 }
 

@@ -10,7 +10,8 @@ use tidemark_net::http1::{ResponseBody, response_length};
 use super::parameters::decode;
 use super::{Head, Parameters};
 
-/// Queues lines for the writer thread. If the queue is full, lines are dropped so that requests never wait.
+/// Queues lines for the thread that writes the access log. If the queue is full, lines are dropped so that
+/// requests never wait.
 #[derive(Clone)]
 pub(crate) struct AccessLog {
     lines: flume::Sender<String>,
@@ -62,7 +63,8 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed
         user => user.to_owned(),
     };
     let time = chrono::DateTime::from_timestamp_nanos(now_ns).format("%d/%b/%Y:%H:%M:%S +0000");
-    // A statement and its bound parameters may be split between the URL and the form.
+    // If the statement takes a password, its bound parameters (`params`) may hold that password and must be
+    // redacted. Search both the URL and the form, because `q` may be in one and `params` in the other.
     let mut fields = head.parameters.iter().chain(head.form.get().into_iter().flat_map(Parameters::iter));
     let binds_secret = fields.any(|(name, value)| name == "q" && has_secret_clause(value));
     let mut line = format!(
@@ -175,6 +177,7 @@ fn encode(text: &str) -> String {
     out
 }
 
+/// Replaces control characters and double quotes with spaces, so that `text` cannot break the log format.
 fn one_line(text: &str) -> String {
     text.replace(|c: char| c.is_control() || c == '"', " ")
 }

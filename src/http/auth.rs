@@ -15,7 +15,8 @@ use super::{Head, Http, Parameters};
 use crate::auth::credentials::AuthError;
 use crate::error::ApiError;
 
-/// Minimum length of the bearer token secret. HS256 requires it, because shorter secrets can be guessed.
+/// Minimum length of `shared-secret`. With a shorter secret, bearer tokens are disabled, because RFC 7518
+/// requires a 256-bit key for HS256.
 const SECRET_BYTES_MIN: usize = 32;
 
 #[derive(Deserialize)]
@@ -26,9 +27,9 @@ struct Claims {
 }
 
 impl Claims {
-    /// Checks `exp` and `nbf` against `now`, in seconds. This is not left to `jsonwebtoken`: with this
-    /// build's `serde_json` features it cannot read the fractional times that RFC 7519 allows, and it ignores
-    /// an unreadable `nbf`.
+    /// Checks the expiration time (`exp`) and the not-before time (`nbf`) against `now`, in Unix seconds.
+    /// This is not left to `jsonwebtoken`: with this build's `serde_json` features it cannot read the
+    /// fractional times that RFC 7519 allows, and it ignores an unreadable `nbf`.
     fn check_times(&self, now: f64) -> Result<(), &'static str> {
         let expires = self.exp.as_ref().and_then(serde_json::Value::as_f64);
         if now >= expires.ok_or("token expiration required")? {

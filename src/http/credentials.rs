@@ -22,7 +22,8 @@ pub(crate) fn request_credentials(head: &Head, parameters: &Parameters) -> Reque
     from_header(&head.parts.headers)
 }
 
-/// Returns the scheme and the credentials of the `Authorization` header. They may be any UTF-8 text.
+/// Splits the `Authorization` header into its scheme and credentials. Non-ASCII UTF-8 is accepted, because a
+/// `Token` header contains the password without encoding.
 pub(crate) fn authorization(headers: &HeaderMap) -> Option<(&str, &str)> {
     let value = std::str::from_utf8(headers.get(AUTHORIZATION)?.as_bytes()).ok()?;
     Some(value.split_once(' ').unwrap_or((value, "")))

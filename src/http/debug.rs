@@ -22,7 +22,8 @@ const REQUESTS_INTERVAL_MAX: Duration = Duration::from_secs(6 * 3600);
 const PROMETHEUS: http::HeaderValue =
     http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Estimated time to format one statistic, in nanoseconds.
+/// Estimated CPU time to format one statistic, in nanoseconds. It determines how often `/debug/vars` yields
+/// to other tasks.
 const STATISTIC_NS: u64 = 2_000;
 
 /// Appends a statistic as a JSON object member.
@@ -57,7 +58,7 @@ impl Http {
         });
         let tagged = stats::collect_tagged(&self.cores).await;
         let shard_stats = stats::shards::statistics(&self.cores, &self.config).await;
-        // Every shard has statistics, so write them incrementally, one per line.
+        // There can be thousands of shards, each with statistics, so yield to other tasks while formatting.
         let mut body = String::from("{\n");
         let _ = write!(body, "\"system\": {system},\n\"memstats\": {},\n", stats::go_mem_stats());
         let yield_budget = YieldBudget::new();

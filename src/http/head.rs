@@ -12,6 +12,7 @@ use super::parameters::Parameters;
 /// A request without its body.
 pub(crate) struct Head {
     pub parts: Parts,
+    /// The parameters in the URL.
     pub parameters: Parameters,
     pub peer: Peer,
     pub request_id: HeaderValue,

@@ -1,6 +1,7 @@
 //! The HTTP API.
 //!
-//! connection → head → route → authorization → handler → common headers, CORS → access log → gzip
+//! A request passes through these stages: parse the URL and headers → route → authorize → run the handler →
+//! add the common and CORS headers → write the access log → compress.
 //!
 //! Each core has its own [`Http`], which `state` defines. The handlers are its methods, one file per group of
 //! endpoints, and `router` calls them. This module must not know how sockets are accepted or how the writer

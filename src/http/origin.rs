@@ -21,8 +21,9 @@ const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FORWARDED: [HeaderName; 2] = [http::header::FORWARDED, HeaderName::from_static("x-forwarded-for")];
 
 impl Http {
-    /// Rejects changes from read-only or cross-site requests, regardless of privileges. `user` is set only if
-    /// credentials were verified.
+    /// Rejects statements that change data or metadata if the request has `readonly=true`, comes from a
+    /// read-only console, or is cross-site. The user's privileges are checked elsewhere. `user` is set only
+    /// if credentials were verified.
     pub(crate) fn authorize_changes(
         &self,
         head: &Head,
@@ -79,9 +80,9 @@ fn has_explicit_credentials(headers: &HeaderMap, parameters: &Parameters) -> boo
 
 /// Returns whether a browser sent the request for another site, or may have.
 ///
-/// Browsers send `Sec-Fetch-Site` only over HTTPS and to the local machine. Elsewhere a POST has an `Origin`,
-/// but the GET of an image or a link has at most a `Referer`, which the page can suppress. A browser's GET
-/// with none of these therefore counts as cross-site.
+/// Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost. Without it, a POST still has an `Origin`
+/// header. A GET for an image or a link has at most a `Referer`, which the page can suppress. A browser's GET
+/// that has none of these three headers therefore counts as cross-site.
 pub(crate) fn is_cross_site(method: &Method, headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     if headers.contains_key(CONSOLE) {

@@ -29,7 +29,8 @@ impl Http {
         Ok(reply::no_content())
     }
 
-    /// Responds with 200 if every core is responsive and can write.
+    /// Responds with 200 if every core is responsive and can write, and otherwise with 503 and a list of the
+    /// problems.
     pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
@@ -53,7 +54,8 @@ impl Http {
         Ok(reply::with_body(status, JSON, body.to_string()))
     }
 
-    /// Responds with 200 if the node can serve writes and reads. `for=write` or `for=read` checks only one.
+    /// Responds with 200 if the node can serve writes, and otherwise with 503. With `for=read`, it responds
+    /// with 200 even if the node cannot write.
     pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;

@@ -1,8 +1,13 @@
 //! `/query`: executes statements and streams their results.
 //!
-//! parameters → authenticate → parse → authorize → execute in the query queue → encode → send. A response
-//! that fits in one buffer is not streamed. Statements up to the last one that makes a change run even if the
-//! client disconnects. After that, a disconnect drops the response, which cancels the query.
+//! A request passes through these stages: read the parameters → authenticate → parse → authorize → execute →
+//! encode → send. A response that fits in one buffer is not streamed.
+//!
+//! If the client disconnects, the query is canceled, but only after its last statement that changes data or
+//! metadata has run.
+//!
+//! Large inputs are parsed on the helper thread, a background thread for CPU work that would otherwise stall
+//! the core's other tasks.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -39,9 +44,10 @@ const QUEUED_CHUNKS_MAX: usize = 2;
 /// Queries up to this size parse in well under a millisecond, so they are parsed on the core.
 pub(crate) const INLINE_PARSE_BYTES_MAX: usize = 32 << 10;
 
-/// After this many statements, a request moves to the queue for long queries. The usual limit on CPU time
-/// would apply too late, because statements mostly run in other tasks. Without this limit, a request with
-/// 2,000 statements tripled write scheduling delays for a third of a second.
+/// After this many statements, a request moves to the scheduler's task queue for long queries. Normally a
+/// query moves there once it has used enough CPU time, but statements do most of their work in other tasks,
+/// which are not counted. Without this limit, a request with 2,000 statements tripled the scheduling delay of
+/// writes for a third of a second.
 const SHORT_STATEMENTS_MAX: usize = 16;
 
 /// Maximum parameters in a long URL or form. Even an empty parameter takes 48 bytes, which are not reserved
@@ -123,8 +129,8 @@ impl Http {
         self.stream(statements, is_long, context, options, cancellation).await
     }
 
-    /// Parses a query. A long one goes to the helper thread, because it would delay this core's writes by
-    /// milliseconds.
+    /// Parses a query. A large query is parsed on the helper thread, because it would delay this core's
+    /// writes by milliseconds.
     async fn parse_statements(&self, text: &str, bound: BoundParameters) -> Result<Query, ApiError> {
         let parsed = if text.len() <= INLINE_PARSE_BYTES_MAX {
             parse_query(text, &bound)
@@ -168,7 +174,8 @@ impl Http {
         })
     }
 
-    /// Starts the statements and waits for the first bytes.
+    /// Starts executing the statements and returns the response once its first bytes are ready. `is_large` is
+    /// whether the statements were parsed on the helper thread.
     async fn stream(
         self: &Rc<Self>,
         statements: Vec<ResolvedStatement>,
@@ -320,6 +327,8 @@ fn bound_value(value: serde_json::Value) -> Result<Parameter, String> {
     })
 }
 
+/// Executes the statements in order and encodes their results. After a statement fails, the remaining ones
+/// are reported as "not executed".
 async fn run_statements(
     executor: &Executor,
     statements: &[ResolvedStatement],

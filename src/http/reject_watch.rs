@@ -9,11 +9,11 @@ use hashbrown::HashMap;
 /// How long after a rejection a database's bodies are buffered.
 const WATCH_DURATION: Duration = Duration::from_secs(3600);
 
-/// Minimum time between renewals of a watch. Each renewal is broadcast to all cores, so renewals must be
-/// rate-limited. A watch is extended by this interval to cover the skipped renewals.
+/// Minimum time between renewals of a watch, because each renewal is broadcast to all cores. Every watch
+/// lasts this much longer than [`WATCH_DURATION`], so that skipping a renewal never ends it early.
 const RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum watched databases. A database that does not fit has its rejected lines recorded only from short
+/// Maximum number of watched databases. For further databases, rejected lines are recorded only from short
 /// bodies, which are always buffered.
 const DATABASES_MAX: usize = 1_000;
 

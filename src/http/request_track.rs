@@ -7,14 +7,15 @@ use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, SenderCount};
 
-/// Maximum distinct senders tracked.
+/// Maximum number of distinct clients tracked.
 const SENDERS_MAX: usize = 10_000;
 
 /// The request counts of one core.
 #[derive(Default)]
 pub(crate) struct RequestTracker {
+    /// The number of `/debug/requests` calls (tracking sessions) in progress.
     sessions: Cell<u32>,
-    /// Per sender ("user:address"): writes, queries.
+    /// The numbers of writes and queries of each client, keyed by "user:address" or "address".
     counts: RefCell<BTreeMap<String, (u64, u64)>>,
 }
 
@@ -55,6 +56,7 @@ impl RequestTracker {
 /// A tracking session on all cores. Dropping it ends the session.
 pub(crate) struct TrackingSession {
     cores: Cores,
+    /// Each core's counts when the session began. They are nonzero if another session was already active.
     baselines: Vec<Vec<SenderCount>>,
     is_ended: bool,
 }
@@ -68,7 +70,7 @@ impl TrackingSession {
         session
     }
 
-    /// Ends the session and returns the requests counted since it began.
+    /// Ends the session and returns each client's numbers of writes and queries since it began.
     pub(crate) async fn end(mut self) -> BTreeMap<String, (u64, u64)> {
         let mut totals = BTreeMap::<String, (u64, u64)>::new();
         self.is_ended = true;

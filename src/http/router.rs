@@ -72,6 +72,7 @@ const ROUTES: [(&str, &[Method], Route); 25] = [
     ("/debug/vars/", &[Method::GET], Route::DebugVars),
 ];
 
+/// Finds the handler for a request. The error is the 404 or 405 response to send.
 fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBody>> {
     let (method, path) = (&parts.method, parts.uri.path());
     let mut allowed = Vec::new();
@@ -104,8 +105,8 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBod
 }
 
 impl Http {
-    /// Serves a connection until it closes. Each request sets `priority`, which selects the connection's task
-    /// queue.
+    /// Serves a connection until it closes. For each request, it sets `priority` according to the path, so
+    /// that the connection's task is scheduled as a query or as a write.
     pub(crate) async fn serve(self: &Rc<Self>, stream: BoxStream, priority: &Cell<Priority>) {
         let peer = stream.peer();
         let served = self.connections.serve(stream, |peer, request| {
@@ -165,7 +166,7 @@ impl Http {
             500..=599 => counters::add(&counters.server_errors, 1),
             _ => {}
         }
-        // Console requests are not logged, because an open console polls every second.
+        // Console requests are logged only if they fail with 4xx, because an open console polls every second.
         let is_console =
             head.parts.uri.path().starts_with(console::PATH_PREFIX) && !reply.status().is_client_error();
         if let Some(log) = self.access_log.as_ref().filter(|_| !is_console) {
@@ -186,8 +187,8 @@ impl Http {
         head: &Head,
         body: RequestBody,
     ) -> Result<Response<ResponseBody>, ApiError> {
-        // GET requests are read-only and can be canceled. `/query` is the exception, because its statements
-        // may make changes.
+        // A GET request changes nothing, so it can be canceled when the client disconnects. `/query` decides
+        // this itself, because its statements may make changes.
         if head.parts.method == Method::GET && route != Route::Query {
             body.cancellation().allow();
         }

@@ -14,8 +14,11 @@ use crate::error::ApiError;
 pub(crate) struct Throttle {
     /// Permits for concurrent writes, or `None` for no limit.
     permits: Option<Pool>,
+    /// This core's share of `max-enqueued-write-limit`.
     waiting_max: u64,
+    /// The number of writes that are waiting for a permit.
     waiting: Rc<Cell<u64>>,
+    /// How long a write may wait for a permit. Zero means no limit.
     wait_max: Duration,
 }
 

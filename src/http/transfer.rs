@@ -3,16 +3,18 @@
 //!
 //! ```text
 //! GET  `catalogue`                                      returns the cluster metadata
-//! POST `catalogue`                                      applies a command, returns the new ID
+//! POST `catalogue`                                      applies a metadata command, returns any new ID
 //! GET  room                                             returns the free disk space in bytes
-//! GET  moment                                           waits for replication, returns a backup point
-//! GET  files?group=&shard=&clock=                       flushes a shard, returns its node and manifest
-//! GET  file?group=&shard=&node=&name=&offset=&length=   returns a byte range of a file, by number
+//! GET  moment                                           waits for replication, returns a timestamp
+//! GET  files?group=&shard=&clock=                       flushes a shard, returns a node and its files
+//! GET  file?group=&shard=&node=&name=&offset=&length=   returns a byte range of a file
 //! POST fields?group=&shard=&node=                       proposes field types, returns those in effect
 //! POST file?group=&shard=&node=&name=&offset=           uploads part of a TSM file
-//! POST file?group=&shard=&node=&name=                   imports the file; existing points win
+//! POST file?group=&shard=&node=&name=                   imports the file without overwriting points
 //! ```
-//! `node` may be any owner of the shard.
+//! `group` and `shard` are the IDs of a shard group and a shard. `node` is the ID of any node that owns the
+//! shard. `name` is a file's number. `clock` is the hybrid logical clock timestamp that `moment` returned;
+//! the listed files contain all writes before it.
 
 use std::rc::Rc;
 

@@ -133,8 +133,9 @@ impl Http {
         written.map(|()| reply::no_content())
     }
 
-    /// Checks the database, privilege and consistency level, in InfluxDB's order. The caller must
-    /// authenticate first, so that anonymous clients cannot discover which databases exist.
+    /// Checks the database, privilege and consistency level, in InfluxDB's order, and returns the consistency
+    /// level. The caller must authenticate first, so that anonymous clients cannot discover which databases
+    /// exist.
     pub(crate) async fn authorize_target(
         &self,
         head: &Head,
@@ -146,7 +147,7 @@ impl Http {
             return Err(WriteError::DatabaseRequired.into());
         }
         if self.cores.view().current().retention_policy(database, policy).is_none() {
-            // Another node may have just created it.
+            // Another node may have just created the database or policy, so wait for the latest metadata.
             self.cores.catch_up().await;
         }
         if self.cores.view().current().database(database).is_none() {
@@ -194,6 +195,7 @@ impl Http {
         Ok(streaming.finish().await)
     }
 
+    /// Updates the write counters and converts a failure to an HTTP error.
     pub(crate) fn record_write_result(
         &self,
         written: Result<WriteSummary, WriteError>,
@@ -225,7 +227,8 @@ impl Http {
         Ok(collected.inspect_err(|error| self.record_body_error(error))?)
     }
 
-    /// Returns the body's size limit and its initial memory reservation.
+    /// Reserves memory for the start of a body, waiting up to the write timeout. Returns the body's size
+    /// limit in bytes and the reservation.
     async fn reserve(&self, head: &Head) -> Result<(u64, Reservation), ApiError> {
         if is_length_missing(&head.parts) {
             return Err(ApiError::new(411, "Length Required"));

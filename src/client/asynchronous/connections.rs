@@ -76,7 +76,7 @@ impl Request {
         Self(Arc::new(Lease { connections: Arc::clone(connections), state: Mutex::new(LeaseState::Unused) }))
     }
 
-    /// Runs one blocking step of the request on a pool thread, at `start` or later.
+    /// Runs `job`, a blocking part of the request, on a pool thread at `start` or later.
     pub fn spawn<T: Send + 'static>(
         &self,
         start: Instant,

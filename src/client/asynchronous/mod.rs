@@ -258,7 +258,8 @@ async fn send<T: Send + 'static>(
     task.join().await
 }
 
-/// Returns a blocking client that uses the connection of `lease`, for a request that was due at `start`.
+/// Returns a blocking client that uses the connection of `lease`. Fails if the request was cancelled, or if
+/// it has waited for a thread since `start` for longer than the client's timeout.
 fn client_for_lease(client: crate::Client, lease: &Lease, start: Instant) -> Result<crate::Client, Error> {
     if start.elapsed() > client.request_timeout() {
         return Err(Error::unavailable("timed out waiting for the client's other requests to finish"));

@@ -10,8 +10,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// Enough concurrent requests to keep the cores of a server busy. The documentation of the parent module
-/// states this number.
+/// The maximum number of threads, which allows enough concurrent requests to keep a server's cores busy. If
+/// you change it, update the documentation of the parent module.
 pub(super) const THREADS_MAX: usize = 32;
 
 /// How long a thread waits for another job before it exits.

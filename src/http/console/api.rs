@@ -45,8 +45,8 @@ impl Http {
         Ok(reply::with_body(200, JSON, self.executor.reports().collect_all(&meta, topic).await))
     }
 
-    /// Allows every user to read node health, like `/metrics`. Other topics reveal queries and require an
-    /// administrator.
+    /// Allows every user to read node health, which `/metrics` also exposes. The other reports contain query
+    /// texts and require an administrator.
     fn authorize_topic(&self, topic: Topic, user: Option<&UserInfo>) -> Result<(), ApiError> {
         let is_allowed = match user {
             None => !self.config.http.auth_enabled,

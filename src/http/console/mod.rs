@@ -65,7 +65,8 @@ pub(crate) fn serves(path: &str, headers: &HeaderMap) -> bool {
     path.starts_with(PATH_PREFIX) || path == "/ui" || (path == "/" && accepts("text/html"))
 }
 
-/// Returns the methods that a console path accepts. Queries use POST, because they may hold a password.
+/// Returns the methods that a console path accepts. `/ui/api/parse` takes POST, so that a query with a
+/// password is not sent in a URL.
 pub(crate) fn methods(path: &str) -> &'static [Method] {
     match path.strip_prefix(API) {
         Some("parse") => &[Method::POST],

@@ -29,11 +29,13 @@ enum Effect {
 pub(super) struct Description {
     /// The highest risk among the statements.
     effect: Effect,
-    /// Whether the text must stay out of the browser's address bar and history.
+    /// Whether the query contains a password or other credential. If so, the console keeps it out of the URL
+    /// and the query history.
     has_secret: bool,
     /// The first measurement that a SELECT reads, as InfluxQL.
     source: Option<String>,
-    /// The time range of the rows, in ms. A bound is `None` if the query does not determine it.
+    /// The time range that the query selects, in Unix milliseconds. A bound is `None` if the query does not
+    /// determine it.
     from: Option<i64>,
     to: Option<i64>,
 }
@@ -81,8 +83,8 @@ fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<Description
     })
 }
 
-/// Classifies a statement. A change counts as destructive unless it is listed here, so that the console asks
-/// for confirmation before it runs a newly added kind of statement.
+/// Classifies a statement. Changes are destructive by default, so that the console asks for confirmation for
+/// any kind of statement that is added later and not listed here.
 fn effect(statement: &Statement) -> Effect {
     use Statement::*;
     match statement {
@@ -103,13 +105,15 @@ fn effect(statement: &Statement) -> Effect {
 fn first_source(select: &SelectStatement) -> Option<String> {
     match select.sources.first()? {
         Source::Measurement(measurement) => Some(measurement.to_string()),
-        // The parser bounds the nesting.
+        // The parser limits the depth of subqueries, so this recursion cannot overflow the stack.
         Source::Subquery(inner) => first_source(inner),
     }
 }
 
-/// Returns the time bounds of a SELECT and its subqueries. With a LIMIT, the rows may cover any small part of
-/// that range, so there are no bounds. An invalid condition has none either; `/query` reports its error.
+/// Returns the time bounds of a SELECT and its subqueries.
+///
+/// Returns no bounds for a SELECT with a LIMIT, because its rows may cover only a small part of the time
+/// range. An invalid condition is ignored here, because `/query` reports the error.
 fn time_range(select: &SelectStatement, now: i64) -> Bounds {
     if select.limit > 0 {
         return Bounds::default();

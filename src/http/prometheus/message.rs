@@ -14,7 +14,8 @@ pub(crate) struct TimeSeries {
     pub labels: Vec<Label>,
     #[prost(message, repeated, tag = "2")]
     pub samples: Vec<Sample>,
-    /// Native histograms, which are only counted.
+    /// Native histograms. They are not stored, so only their number is decoded, for the count of dropped
+    /// samples.
     #[prost(message, repeated, tag = "4")]
     pub histograms: Vec<()>,
 }

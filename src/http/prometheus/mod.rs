@@ -43,7 +43,8 @@ const FIELD: &[u8] = b"value";
 /// Approximate size of the batches in which samples are written.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Estimated time to convert one series and its samples, in nanoseconds.
+/// Estimated CPU time to convert one series and its samples, in nanoseconds. It determines how often a write
+/// yields to other tasks.
 const SERIES_NS: u64 = 1_000;
 
 /// The message type of remote write 1.0, as named in `Content-Type`.
@@ -194,6 +195,7 @@ fn bad_message(error: prost::DecodeError) -> ApiError {
 struct WriteTotals {
     written: u64,
     dropped: u64,
+    /// The reason for the first partial write.
     reason: Option<String>,
     /// The first error other than a partial write. If set, it is unknown which points were stored.
     failure: Option<WriteError>,
@@ -278,8 +280,8 @@ impl NameMatcher {
     }
 }
 
-/// Translates a query into a SELECT statement, and the matchers that the returned measurement names must
-/// pass. Any measurement can be read as a metric.
+/// Translates a remote read query into a SELECT statement. Also returns the matchers on the metric name,
+/// because the FROM clause can express only one of them; the caller must filter the result by all of them.
 fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec<NameMatcher>), String> {
     let mut name = MeasurementName::Regex(Regex { pattern: ".*".to_owned() });
     let (mut conditions, mut names) = (Vec::new(), Vec::new());
@@ -340,7 +342,7 @@ fn anchored(pattern: &str) -> Result<Regex, String> {
     Ok(regex)
 }
 
-/// Collects results as Prometheus series, reserving memory from the body pool.
+/// Collects query results as Prometheus series. Their memory is reserved from the request buffer pool.
 struct SeriesSink {
     names: Vec<NameMatcher>,
     reservation: Reservation,
@@ -359,7 +361,8 @@ impl ResultSink for SeriesSink {
         let (requested, limit) = (self.reservation.bytes() + bytes, self.reservation.limit());
         self.reservation.grow(bytes).map_err(|_| {
             QueryError::statement(format!(
-                "no memory for a response of {requested} bytes; the pool has {limit}"
+                "not enough memory for the remote read response: need {requested} bytes, request \
+                 buffer pool limit {limit} bytes"
             ))
         })?;
         let samples = (0..times.len()).filter_map(|row| match (times.get(row), values.get(row)) {
