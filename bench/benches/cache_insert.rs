@@ -55,7 +55,7 @@ fn batches(series: usize, count: usize) -> Vec<Batch> {
         .collect()
 }
 
-/// Reads all series as a snapshot does.
+/// Reads every series incrementally through a cursor, as a cache snapshot does.
 fn read_all(index: &ActiveIndex, cache: &Cache) {
     let mut rows = RowBuffer::default();
     for position in 0..index.len() as u32 {
@@ -92,7 +92,7 @@ fn bench(criterion: &mut Criterion) {
         for batch in &batches {
             cache.insert(&mut index, batch);
         }
-        eprintln!("{series} series: {:.1} B a row", cache.bytes() as f64 / cache.rows() as f64);
+        eprintln!("{series} series: {:.1} bytes per row", cache.bytes() as f64 / cache.rows() as f64);
         group.bench_function("transpose", |bencher| {
             bencher.iter(|| {
                 for position in 0..index.len() as u32 {

@@ -174,7 +174,8 @@ fn bench_aggregate(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: Fi
         });
     });
     if kind == FieldType::Float {
-        // Scans sum values per window, because block statistics already hold the sum of a whole block.
+        // Benchmark sums per `GROUP BY time` window. A scan never decodes a block to sum all of it, because
+        // the block's statistics already hold that sum.
         let windows = std::array::from_fn(|at| {
             at * COUNT / kernel::INTERLEAVED_RANGES..(at + 1) * COUNT / kernel::INTERLEAVED_RANGES
         });

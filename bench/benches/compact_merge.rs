@@ -36,8 +36,8 @@ impl Workload {
         (self.series * self.rows * self.fields * self.snapshots) as u64
     }
 
-    /// Builds a batch with one row per series at time step `at` (ten seconds each). Values follow a random
-    /// walk.
+    /// Builds a batch with one row per series, at `at` × 10 seconds after the start. Values follow a random
+    /// walk. `walk` holds the last value of each field of each series.
     fn batch(&self, at: usize, walk: &mut [i64]) -> Batch {
         let names: Vec<String> = (0..self.fields).map(|n| format!("usage_{n}")).collect();
         let mut builder = BatchBuilder::new();
@@ -77,6 +77,7 @@ impl Workload {
     }
 }
 
+/// Runs snapshots and compactions until none is due at `now_ns`, and returns the elapsed real time.
 async fn run_background_work(store: &Store<SimDisk>, now_ns: u64) -> Duration {
     let start = Instant::now();
     while let Ok(Step::More) = black_box(store.background_step(now_ns, 1 << 20).await) {}

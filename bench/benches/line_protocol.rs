@@ -105,6 +105,7 @@ fn with_strings(hosts: usize) -> String {
         .collect()
 }
 
+/// A sink that only counts field values.
 #[derive(Default)]
 struct Count(u64);
 

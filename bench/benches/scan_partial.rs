@@ -18,7 +18,7 @@ use tidemark_engine::tsm::{BlockCache, TsmReader, TsmWriter};
 
 const HOSTS: usize = 100;
 const FIELDS: usize = 10;
-/// Twelve hours.
+/// Rows per series: twelve hours at one row every ten seconds.
 const ROWS: usize = 4320;
 const SECOND: i64 = 1_000_000_000;
 const PATH: &str = "data/1.tsm";

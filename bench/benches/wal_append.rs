@@ -2,8 +2,8 @@
 //! checksum and submitting the write. The disk discards the bytes, so the results do not include copying them
 //! to storage.
 //!
-//! Points follow TSBS: ten tags, ten small integers and one series per host. Each commit has one batch of 100
-//! to 5,000 points. The budget is 0.15 µs per point.
+//! Points follow the Time Series Benchmark Suite (TSBS): ten tags, ten small integers and one series per
+//! host. Each commit has one batch of 100 to 5,000 points. The target is at most 0.15 µs per point.
 
 use std::cell::Cell;
 use std::hint::black_box;
@@ -145,7 +145,10 @@ fn append(criterion: &mut Criterion) {
                 });
             });
             let bytes = disk.written.get() / wal.stats().records.max(1);
-            println!("{name} {points}: batch {} B, written {bytes} B a group", batch.as_bytes().len());
+            println!(
+                "{name} {points}: batch {} B, written {bytes} B per group commit",
+                batch.as_bytes().len()
+            );
         }
     }
     group.finish();

@@ -23,6 +23,7 @@ pub struct Response {
     pub retry_after: Option<u64>,
 }
 
+/// The parts of a response's status line and headers that callers need.
 struct Head {
     status: u16,
     retry_after: Option<u64>,
@@ -98,7 +99,7 @@ impl Client {
         }
         .map_err(|error| {
             self.stream = None;
-            format!("{}: {error}", self.address)
+            format!("HTTP request to {} failed: {error}", self.address)
         })
     }
 
@@ -232,7 +233,7 @@ impl ReadBuffer {
         }
         let read = loop {
             match stream.read(&mut self.bytes[self.end..]) {
-                // This happens when the process is stopped and resumed.
+                // A read with a timeout is interrupted when the process is stopped and resumed. Retry it.
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
                 read => break read?,
             }

@@ -47,7 +47,7 @@ pub fn run(options: &Options) -> Result<(), String> {
 
 /// Returns the sorted file names in a directory.
 fn names_in(dir: &Path) -> Result<Vec<OsString>, String> {
-    let with_path = |error: std::io::Error| format!("{}: {error}", dir.display());
+    let with_path = |error: std::io::Error| format!("failed to list {}: {error}", dir.display());
     let entries = std::fs::read_dir(dir).map_err(with_path)?;
     let mut names: Vec<_> =
         entries.map(|entry| Ok(entry?.file_name())).collect::<Result<_, _>>().map_err(with_path)?;
@@ -56,8 +56,9 @@ fn names_in(dir: &Path) -> Result<Vec<OsString>, String> {
 }
 
 fn read(path: &Path) -> Result<Value, String> {
-    let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    serde_json::from_slice(&bytes).map_err(|error| format!("{}: {error}", path.display()))
+    let bytes = std::fs::read(path).map_err(|error| format!("failed to read {}: {error}", path.display()))?;
+    serde_json::from_slice(&bytes)
+        .map_err(|error| format!("failed to parse {} as JSON: {error}", path.display()))
 }
 
 /// The number of rows in a server's internal result chunk. InfluxDB 1.6 concatenates the chunks but keeps the
@@ -88,7 +89,8 @@ fn remove_stale_partial_flags(left: &mut Value, right: &mut Value) -> bool {
     removed_any
 }
 
-/// Describes the first difference between two responses, if there is one.
+/// Describes the first difference between two JSON values, if there is one. `at` is their path in the
+/// response, such as `.results[0]`. Floats that are at most `ulp` units in the last place apart are equal.
 fn difference(left: &Value, right: &Value, ulp: u64, at: &str) -> Option<String> {
     match (left, right) {
         (Value::Array(left), Value::Array(right)) if left.len() == right.len() => left

@@ -30,6 +30,7 @@ pub fn run(options: &Options) -> Result<(), String> {
     Ok(())
 }
 
+/// Samples and writes the metrics. Returns the number of points written and the host name.
 fn write_samples(options: &Options) -> Result<(usize, String), tidemark_client::Error> {
     let client =
         Client::new(&format!("http://{}", options.target.address)).database(&options.target.database);

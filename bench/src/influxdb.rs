@@ -30,7 +30,9 @@ pub struct Options {
 }
 
 pub fn run(options: &Options) -> Result<(), String> {
-    write(options).map_err(|error| format!("{}: {error}", options.directory.display()))
+    write(options).map_err(|error| {
+        format!("failed to generate InfluxDB data in {}: {error}", options.directory.display())
+    })
 }
 
 fn write(options: &Options) -> io::Result<()> {

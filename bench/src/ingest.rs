@@ -241,7 +241,8 @@ fn compress(bodies: Vec<Body>) -> Result<Vec<Body>, String> {
         .collect()
 }
 
-/// Sends all bodies. Each connection takes the next unsent body.
+/// Sends all bodies over concurrent connections, each of which takes the next unsent body when it is idle.
+/// Returns the statistics of each connection.
 fn send_all(options: &Options, bodies: &[Body]) -> Vec<ConnectionStats> {
     let next = AtomicUsize::new(0);
     let sent_lines = AtomicU64::new(0);
@@ -283,7 +284,8 @@ struct CompactionMonitor {
     is_done: AtomicBool,
 }
 
-/// Any compaction that noticeably slows requests lasts longer than this.
+/// How often the server's metrics are polled. A compaction that is short enough to be missed does not
+/// noticeably slow requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl CompactionMonitor {
@@ -304,6 +306,8 @@ impl CompactionMonitor {
     }
 }
 
+/// Sends bodies until none is left. All connections share `next`, the index of the next unsent body, and
+/// `sent_lines`, which enforces `--rate`.
 fn run_connection(
     options: &Options,
     mut sender: Sender,
@@ -374,7 +378,12 @@ impl Sender {
                         let wait = response.retry_after.map_or(100, |seconds| (seconds * 1_000).min(1_000));
                         std::thread::sleep(Duration::from_millis(wait));
                     }
-                    status => return Err(format!("{status}: {}", String::from_utf8_lossy(&response.body))),
+                    status => {
+                        return Err(format!(
+                            "write failed with status {status}: {}",
+                            String::from_utf8_lossy(&response.body)
+                        ));
+                    }
                 }
             },
             Self::Tcp { address, stream } => {

@@ -10,8 +10,8 @@
 //! Slowdowns are reported as medians over all rounds. Phases 2 and 3 query nearly the same data, because the
 //! full-speed writes, which add months of data, precede both.
 //!
-//! New points have later timestamps than the preloaded ones. The bodies are generated once and their
-//! timestamps are advanced on each pass, so no point is written twice.
+//! New points have later timestamps than the preloaded ones. The request bodies are generated once and sent
+//! repeatedly. Each repetition (a pass) advances their timestamps, so no point is written twice.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ use crate::shiftable_body::ShiftableBody;
 use crate::target::{Dialect, Target};
 use crate::workload::{self, Random, Workload};
 
-/// The number of time steps generated in memory.
+/// The number of timestamps per series in the generated request bodies.
 const GENERATED_STEPS: u32 = 400;
 
 #[derive(Args)]
@@ -95,6 +95,7 @@ struct WriteStats {
 /// The query latencies of one phase, in microseconds.
 struct QueryStats {
     all: Histogram<u64>,
+    /// One histogram per query, in the order of `--only`.
     by_query: Vec<Histogram<u64>>,
 }
 
@@ -104,7 +105,7 @@ struct Round {
     queries_alone: QueryStats,
     writes_concurrent: WriteStats,
     queries_concurrent: QueryStats,
-    /// Steal time of all CPUs during the combined phase.
+    /// Steal time of all CPUs during the combined phase, in ticks of 10 ms.
     stolen_ticks: u64,
 }
 
@@ -122,6 +123,7 @@ fn histogram() -> Histogram<u64> {
     Histogram::new(3).expect("BUG: invalid histogram precision")
 }
 
+/// Returns a quantile of a histogram of microseconds, in milliseconds.
 fn ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1e3
 }
@@ -306,7 +308,10 @@ fn query_loop(options: &Options, should_stop: &AtomicBool, duration: Duration) -
     Ok(stats)
 }
 
-/// Writes over all connections at `rate` points per second. A rate of 0 is unlimited.
+/// Writes over all connections for `duration`, at `rate` points per second. A rate of 0 is unlimited.
+///
+/// `bodies` and `passes` have one element per connection. A connection shifts its timestamps by `pass_ns`
+/// times its number of passes so far.
 fn write(
     options: &Options,
     bodies: &mut [Vec<ShiftableBody>],
@@ -373,7 +378,12 @@ fn write_loop(
                         stats.retries += 1;
                         std::thread::sleep(Duration::from_millis(20));
                     }
-                    status => return Err(format!("{status}: {}", String::from_utf8_lossy(&response.body))),
+                    status => {
+                        return Err(format!(
+                            "write failed with status {status}: {}",
+                            String::from_utf8_lossy(&response.body)
+                        ));
+                    }
                 }
             }
             let _ = stats.latency_us.record(request_start.elapsed().as_micros() as u64);

@@ -48,7 +48,8 @@ const HOUR: i64 = 3_600;
 /// A query with randomly chosen hosts and time range.
 pub struct Query {
     pub influxql: String,
-    /// The start, end and step in seconds, and the expression. `None` if PromQL has no equivalent.
+    /// The PromQL range query, as (start, end, step, expression), with times in seconds. `None` if PromQL has
+    /// no equivalent.
     pub promql: Option<(i64, i64, i64, String)>,
 }
 
@@ -199,6 +200,7 @@ impl QueryGenerator<'_> {
     }
 }
 
+/// Applies `function` to the first `fields` fields, as in `max(usage_user), max(usage_system)`.
 fn calls(function: &str, fields: usize) -> String {
     FIELDS[..fields].iter().map(|field| format!("{function}({field})")).collect::<Vec<_>>().join(", ")
 }

@@ -40,6 +40,7 @@ impl Report {
     }
 }
 
+/// Rounds to four significant digits. Returns 0 for NaN and infinities.
 pub fn round(value: f64) -> f64 {
     if value == 0.0 || !value.is_finite() {
         return 0.0;

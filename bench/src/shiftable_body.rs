@@ -11,6 +11,7 @@ pub struct ShiftableBody {
     pub lines: u64,
     /// The byte offsets of the timestamps.
     time_offsets: Vec<u32>,
+    /// The original timestamps, in the order of `time_offsets`.
     times: Vec<i64>,
 }
 
@@ -30,8 +31,8 @@ impl ShiftableBody {
 
     /// Sets each timestamp to its original value plus `offset_ns`.
     ///
-    /// All hosts of a step share a timestamp, so it is formatted only once. This leaves more CPU time for a
-    /// server on the same machine.
+    /// Consecutive lines usually share a timestamp, so it is formatted once for all of them. This leaves more
+    /// CPU time for a server on the same machine.
     pub fn shift_timestamps(&mut self, offset_ns: i64) {
         let (mut formatted, mut digits) = (None, [b'0'; TIME_DIGITS]);
         for (at, time) in self.time_offsets.iter().zip(&self.times) {

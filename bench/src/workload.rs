@@ -4,7 +4,8 @@
 //! * `devops`: nine measurements per host and step, with 10 tags and 5 to 28 fields.
 //! * `cardinality`: one float field, and one series per host.
 //!
-//! Points are in time order, with all hosts of a step together, as agents would send them.
+//! A step is one sampling interval. Points are in time order, with all hosts of a step together, as agents
+//! would send them.
 
 use std::io::Write;
 
@@ -42,9 +43,11 @@ pub enum Kind {
 pub struct Body {
     pub bytes: Vec<u8>,
     pub lines: u32,
+    /// The number of field values in all lines.
     pub values: u32,
 }
 
+/// Region names with their numbers of availability zones.
 const REGIONS: [(&str, u32); 9] = [
     ("us-east-1", 3),
     ("us-west-1", 2),
@@ -84,6 +87,7 @@ const DEVOPS: [(&str, usize); 8] = [
 ];
 
 impl Workload {
+    /// Returns the number of field values that one host writes in one step.
     pub fn values_per_step(&self) -> u64 {
         match self.kind {
             Kind::CpuOnly => 10,
@@ -187,6 +191,7 @@ fn new_host(workload: &Workload, host: u32, random: &mut Random) -> Host {
     Host { tags, fields }
 }
 
+/// Appends one host's lines for one step to `body`, and calls `line_done` after each line.
 fn write_step(
     workload: &Workload,
     host: &Host,

@@ -1,8 +1,9 @@
 //! `hostile`: measures write latency while another client runs pathological queries.
 //!
 //! 1. Recreates the database and loads the data for the queries.
-//! 2. In each of `--rounds` rounds, the writer runs alone for its share of `--seconds`, and then concurrently
-//!    with each query in turn. Alternating spreads background noise over both phases.
+//! 2. In each of `--rounds` rounds, the writer first runs alone for `--seconds` / `--rounds` seconds. It then
+//!    keeps writing while each query runs once. Alternating the two phases exposes both to the same
+//!    background load.
 //!
 //! The server must limit the queries itself: set `[coordinator] query-timeout = "3s"` and `[engine] memory =
 //! "512m"`. The results describe the writer, which sends one batch at a time over a persistent connection.
@@ -25,8 +26,9 @@ use statements::Hostile;
 
 /// How many bytes at each end of a response are searched for the expected strings.
 const EXCERPT_BYTES: usize = 400;
-/// How many of the slowest batches are reported, and how many characters of the concurrent query are shown.
+/// How many of the slowest batches are reported.
 const SLOWEST_BATCHES: usize = 8;
+/// How many characters of a statement are shown in the report and in errors.
 const STATEMENT_CHARS: usize = 60;
 
 #[derive(Args)]
@@ -53,7 +55,7 @@ pub struct Options {
     json: bool,
 }
 
-/// The query index that signals that all queries have finished.
+/// Stored in place of the running query's index when all queries have finished.
 const QUERIES_DONE: usize = usize::MAX;
 
 /// Batch acknowledgement latencies, in microseconds.
@@ -75,6 +77,7 @@ struct Writer<'a> {
     client: Client,
     bodies: Vec<ShiftableBody>,
     batches_sent: usize,
+    /// The time span of all `bodies`. Each time they are resent, their timestamps advance by this much.
     pass_ns: i64,
 }
 
@@ -108,7 +111,11 @@ impl<'a> Writer<'a> {
             let _ = stats.latency_us.record(latency_us);
             stats.batches.push((latency_us, query.load(Ordering::Relaxed)));
             if response.status != 204 {
-                return Err(format!("{}: {}", response.status, String::from_utf8_lossy(&response.body)));
+                return Err(format!(
+                    "write failed with status {}: {}",
+                    response.status,
+                    String::from_utf8_lossy(&response.body)
+                ));
             }
             std::thread::sleep(Duration::from_millis(self.options.pause_ms));
         }
@@ -136,6 +143,7 @@ impl Excerpt {
     }
 }
 
+/// Recreates the database and writes the data that the queries read.
 fn prepare(options: &Options) -> Result<(), String> {
     let (mut client, database) = (Client::new(&options.target.address), &options.target.database);
     client.query("", &format!("DROP DATABASE \"{database}\""))?;
@@ -143,7 +151,11 @@ fn prepare(options: &Options) -> Result<(), String> {
     for body in statements::data() {
         let response = client.post(&format!("/write?db={}", encode(database)), "", body.as_bytes())?;
         if response.status != 204 {
-            return Err(format!("{}: {}", response.status, String::from_utf8_lossy(&response.body)));
+            return Err(format!(
+                "failed to load test data: status {}: {}",
+                response.status,
+                String::from_utf8_lossy(&response.body)
+            ));
         }
     }
     Ok(())
@@ -171,7 +183,7 @@ fn run_queries(
             client.post_streaming(&path, header, form.as_bytes(), &mut |chunk| excerpt.push(chunk))?;
         let text = excerpt.text();
         if !expected_texts.iter().any(|expected| text.contains(expected)) {
-            return Err(format!("{}: {status}: {text}", abbreviate(statement)));
+            return Err(format!("unexpected response to {}: {status}: {text}", abbreviate(statement)));
         }
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! Pathological queries, their acceptable responses, and the data that they read. The integration tests use
 //! the same queries.
 
+// Substrings of the expected error messages.
 const DEEP: &str = "query is nested too deeply";
 const LARGE: &str = "query is too large";
 const MEMORY: &str = "bytes of memory";
@@ -8,8 +9,8 @@ const TIMEOUT: &str = "query-timeout limit exceeded";
 /// Appears in every normal result.
 const RESULT: &str = "statement_id";
 
-/// A query that runs until it is canceled, even on a fast machine: a fit of 200,000 points with a long
-/// season.
+/// A query that runs until it is canceled, even on a fast machine. It fits a Holt-Winters model with a long
+/// seasonal period to 200,000 points.
 pub const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m \
                            WHERE time >= 0s AND time < 20000s GROUP BY time(100ms) FILL(previous)";
 
