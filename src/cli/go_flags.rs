@@ -3,9 +3,9 @@
 //! ```text
 //! -db x DIR --rate=5m -portable=true -unsafeSsl=false   →   --db=x --rate=5m --portable -- DIR
 //! ```
-//! A flag has one dash or two. Its value may begin with a dash, a switch takes a value only after `=`, and
-//! the last occurrence of a flag wins. Error messages are Go's, because scripts match on them, but they never
-//! quote an argument that may be a password.
+//! A flag has one dash or two, and its value may begin with a dash. A switch (a boolean flag) takes a value
+//! only after `=`. The last occurrence of a flag wins. Error messages are Go's, because scripts match on
+//! them, but they never quote an argument that may be a password.
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Command};
@@ -20,7 +20,8 @@ pub(crate) enum Stop {
     Help,
     /// A flag or its value is invalid, or an argument is missing. Holds the message.
     Invalid(String),
-    /// The command does not take these arguments. The text is safe to print.
+    /// The command line has surplus positional arguments. Holds those arguments, with possible passwords
+    /// redacted.
     Unexpected(String),
 }
 
@@ -31,10 +32,11 @@ struct Translation {
     positionals: Vec<String>,
 }
 
-/// Parses the arguments that follow the name of `program` and of its `command`, if it has commands.
+/// Parses `arguments`, which exclude the names of `program` and `command`. `command` is the selected command,
+/// such as `backup`, or `None` if the program has no commands.
 ///
-/// If the command has subcommands, the first positional argument may name one; the default is the first that
-/// is defined. `also_false` lists values that turn a switch off, in addition to Go's.
+/// If the command has subcommands, the first positional argument may name one. Otherwise the first subcommand
+/// in the definition is used. `extra_false_values` lists values that turn a switch off, in addition to Go's.
 pub(crate) fn parse(
     program: &Command,
     command: Option<&Command>,
@@ -60,8 +62,8 @@ pub(crate) fn parse(
 
     let parser = program.clone().no_binary_name(true).args_override_self(true);
     match parser.disable_help_flag(true).disable_help_subcommand(true).try_get_matches_from(words) {
-        // Go reports the first error. clap receives only the flags before a scan error, so its error is the
-        // earlier one.
+        // Go reports the first error on the command line. clap sees only the flags that precede an error from
+        // `scan`, so an invalid value found by clap comes first.
         Err(error) if error.kind() == ErrorKind::ValueValidation => Err(describe(&error)),
         matches => {
             scanned?;
@@ -115,7 +117,8 @@ impl Translation {
             last_flag = name;
             let long = format!("--{}", definition.get_long().unwrap_or(name));
             if definition.get_action().takes_values() {
-                // In `-db -password=secret`, the value is missing. Later messages would quote the password.
+                // In `-db -password=secret`, treat the value of `-db` as missing. Otherwise the password
+                // would become the database name and appear in later messages.
                 let is_value = |next: &&str| name == "password" || !is_password_flag(next);
                 let value = value.or_else(|| rest.next().map(|(_, next)| next.as_str()).filter(is_value));
                 let value = value.ok_or_else(|| Stop::Invalid(format!("flag needs an argument: -{name}")))?;
@@ -151,7 +154,8 @@ fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     })
 }
 
-/// Rewords an error from clap, whose own message would show two dashes and quote any value.
+/// Converts an error from clap to Go's wording. clap's own message would show flags with two dashes, and
+/// could quote a password.
 fn describe(error: &clap::Error) -> Stop {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let argument = context(ContextKind::InvalidArg);
@@ -168,8 +172,8 @@ fn describe(error: &clap::Error) -> Stop {
     })
 }
 
-/// Reports surplus arguments. If the command line has a password flag, any of them may be a part of its
-/// value, as in `-password two words`.
+/// Builds the error for surplus arguments. They are redacted if the command line has a password flag, because
+/// they may be the rest of an unquoted password, as in `-password two words`.
 fn unexpected(extra_arguments: &[String], arguments: &[String]) -> Stop {
     let has_password_flag = arguments.iter().any(|argument| after_password_flag(argument).is_some());
     if has_password_flag || may_set_password(&extra_arguments.join(" ")) {
@@ -178,7 +182,7 @@ fn unexpected(extra_arguments: &[String], arguments: &[String]) -> Stop {
     Stop::Unexpected(extra_arguments.iter().map(|argument| redact(argument)).collect::<Vec<_>>().join(" "))
 }
 
-/// Returns the text after `-password`, if the argument begins with that in any case and with any dashes.
+/// Returns the text after `-password` if the argument begins with it, ignoring case and the number of dashes.
 fn after_password_flag(argument: &str) -> Option<&str> {
     let (name, rest) =
         argument.strip_prefix('-')?.trim_start_matches('-').split_at_checked("password".len())?;

@@ -14,7 +14,7 @@ pub(crate) struct Page {
     pub(crate) title: String,
     pub(crate) paragraphs: Vec<String>,
     pub(crate) usage: String,
-    /// Lists with their headings. None is empty.
+    /// Lists of commands, arguments and flags, with their headings. Empty lists are omitted.
     pub(crate) lists: Vec<(&'static str, Vec<Entry>)>,
     /// Shell commands with comments, shown verbatim.
     pub(crate) examples: Option<String>,

@@ -4,7 +4,7 @@
 //! ```text
 //! server.rs    the commands and flags of tidemarkd, as clap definitions
 //! shell.rs     the flags of tidemark
-//! go_flags.rs  translates Go-style flags for clap, and reports errors in Go's words
+//! go_flags.rs  translates Go-style flags for clap, and uses the error messages of Go's `flag` package
 //! help.rs      renders help with single-dash flags
 //! generate/    renders the man pages, shell completions and command reference
 //! ```

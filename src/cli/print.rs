@@ -22,19 +22,19 @@ pub fn to_stderr(text: Arguments<'_>) {
     let _ = io::stderr().write_fmt(text);
 }
 
-/// As `print!`, through [`to_stdout`].
+/// Like `print!`, but writes with [`to_stdout`].
 #[macro_export]
 macro_rules! out {
     ($($text:tt)*) => { $crate::print::to_stdout(format_args!($($text)*)) };
 }
 
-/// As `println!`, through [`to_stdout`].
+/// Like `println!`, but writes with [`to_stdout`].
 #[macro_export]
 macro_rules! outln {
     ($($text:tt)*) => { $crate::print::to_stdout(format_args!("{}\n", format_args!($($text)*))) };
 }
 
-/// As `eprintln!`, through [`to_stderr`].
+/// Like `eprintln!`, but writes with [`to_stderr`].
 #[macro_export]
 macro_rules! errln {
     ($($text:tt)*) => { $crate::print::to_stderr(format_args!("{}\n", format_args!($($text)*))) };

@@ -289,12 +289,12 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Returns the selected database, or an empty name for all.
+    /// Returns the selected database, or an empty string if all databases are selected.
     pub fn database(&self) -> &str {
         self.database.as_deref().or(self.db.as_deref()).unwrap_or_default()
     }
 
-    /// Returns the selected retention policy, or an empty name for all.
+    /// Returns the selected retention policy, or an empty string if all policies are selected.
     pub fn retention_policy(&self) -> &str {
         self.retention.as_deref().or(self.rp.as_deref()).unwrap_or_default()
     }

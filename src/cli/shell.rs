@@ -106,7 +106,7 @@ pub enum Error {
     Help,
     /// The message for an invalid flag or value. Exit code 2.
     Flag(String),
-    /// The arguments that do not belong to a flag. Exit code 1.
+    /// Surplus arguments that are neither flags nor their values. Exit code 1.
     Arguments(String),
 }
 

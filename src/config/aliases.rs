@@ -8,7 +8,8 @@ pub(crate) const OLD_SECTIONS: [(&str, &str); 1] = [("cluster", "coordinator")];
 /// Renamed keys, as (section, old name, current name).
 const OLD_KEYS: [(&str, &str, &str); 1] = [("engine", "slices", "shards-per-node")];
 
-/// Returns the old name of `key` in the section `path`, which ends with a dot.
+/// Returns the old name of `key`, if it was renamed. `path` is the section name followed by a dot, as in
+/// `engine.`.
 pub(crate) fn old_key(path: &str, key: &str) -> Option<&'static str> {
     let section = path.strip_suffix('.')?;
     OLD_KEYS.iter().find(|entry| (entry.0, entry.2) == (section, key)).map(|entry| entry.1)
@@ -39,7 +40,7 @@ pub(crate) fn resolve(file_keys: &mut Table, errors: &mut Vec<String>) {
     }
 }
 
-/// Returns `name` as it is spelled in `table`, because names are case-insensitive.
+/// Finds the key `name` in `table`, ignoring case, and returns it as it is spelled there.
 fn find_key(table: &Table, name: &str) -> Option<String> {
     table.keys().find(|key| key.eq_ignore_ascii_case(name)).cloned()
 }

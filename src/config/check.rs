@@ -2,7 +2,7 @@
 
 use super::{Config, ConfigError, Result};
 
-/// The minimum key length for HS256.
+/// The minimum length of a shared secret. HMAC-SHA256 (HS256 in JWT) requires a key of at least 256 bits.
 const SHARED_SECRET_BYTES_MIN: usize = 32;
 
 /// The validation errors found so far.
@@ -63,7 +63,8 @@ impl Config {
     }
 
     fn check_http(&self, errors: &mut Errors) {
-        // An empty secret disables bearer tokens. A short one could be brute-forced from any token.
+        // An empty secret disables bearer tokens. A short secret could be brute-forced offline from any token
+        // signed with it.
         errors.require(
             matches!(self.http.shared_secret.len(), 0 | SHARED_SECRET_BYTES_MIN..),
             "http.shared-secret must have at least 32 bytes, or tokens can be forged",

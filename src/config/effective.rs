@@ -22,7 +22,7 @@ bind-address = "127.0.0.1:8086"
 /// Keys and sections in `defaults.toml` that are accepted but ignored.
 const IGNORED_KEYS: [&str; 2] = ["hinted-handoff.enabled", "anti-entropy."];
 
-/// Legacy security settings that are not implemented, as (section, key, feature). Enabling one prevents
+/// InfluxDB security settings that are not implemented, as (section, key, feature). Enabling one prevents
 /// startup.
 const UNSUPPORTED_SECURITY_KEYS: [(&str, &str, &str); 6] = [
     ("meta", "ldap-allowed", "LDAP authentication"),
@@ -33,9 +33,11 @@ const UNSUPPORTED_SECURITY_KEYS: [(&str, &str, &str); 6] = [
     ("authentication", "enabled", "authentication (use [http] auth-enabled instead)"),
 ];
 
+/// The defaults, the configuration file and the environment, merged into TOML tables.
 pub struct EffectiveConfig {
+    /// The keys of `defaults.toml`, with their effective values.
     keys: Table,
-    /// Legacy keys, merged over their defaults from `ignored.toml`.
+    /// The keys of `ignored.toml` (InfluxDB keys that are accepted but unused), with their effective values.
     legacy: Table,
 }
 
@@ -61,7 +63,7 @@ impl EffectiveConfig {
         let (mut keys, mut legacy) = (defaults.clone(), legacy_defaults.clone());
         let unknown_keys = merge(&mut keys, file_keys, &defaults, "", &mut errors);
         let mut unknown_keys = merge(&mut legacy, unknown_keys, &legacy_defaults, "", &mut errors);
-        // Ignore unknown keys in sections that no longer exist.
+        // Ignore unknown keys in sections that only `ignored.toml` has, such as `[admin]`.
         unknown_keys
             .retain(|section, _| defaults.contains_key(section) || !legacy_defaults.contains_key(section));
         layers::report_unknown(&unknown_keys, &defaults, &defaults, "", &mut errors);
@@ -125,7 +127,8 @@ impl EffectiveConfig {
     }
 }
 
-/// Checks secrets before deserialization, whose error messages would quote them.
+/// Returns an error for each secret that is not a string or is the redaction placeholder. This runs before
+/// deserialization, whose error messages would quote the secret.
 fn secret_errors(keys: &Table) -> impl Iterator<Item = String> {
     let sections = keys.iter().filter_map(|(name, section)| Some((name, section.as_table()?)));
     sections.flat_map(|(section, keys)| {
@@ -140,7 +143,7 @@ fn secret_errors(keys: &Table) -> impl Iterator<Item = String> {
     })
 }
 
-/// Formats a line of the file below its comment.
+/// Returns `line` preceded by `comment` as TOML comment lines.
 fn with_comment(line: &str, comment: &[&str]) -> String {
     comment.iter().map(|text| format!("# {text}\n")).chain([format!("{line}\n")]).collect()
 }

@@ -37,13 +37,15 @@ fn to_variable_name(key: &str) -> String {
     key.to_ascii_uppercase().replace('-', "_")
 }
 
+/// Applies environment variables to a table, and collects the errors for invalid values.
 struct EnvironmentLayer<'a, E> {
     environment: &'a E,
     errors: &'a mut Vec<String>,
 }
 
 impl<E: Fn(&str) -> Option<String>> EnvironmentLayer<'_, E> {
-    /// Applies overrides to one table. `names` are its variable name prefixes, lowest precedence first.
+    /// Applies overrides to one table. `names` are its variable name prefixes, such as `TIDEMARK_HTTP`,
+    /// lowest precedence first. `path` is its key prefix, such as `http.`.
     fn apply(&mut self, target: &mut Table, defaults: &Table, names: &[String], path: &str) {
         for (key, default) in defaults {
             let names: Vec<String> =
@@ -107,7 +109,7 @@ fn parse_value(name: &str, key: &str, text: &str, default: &Value) -> Result<Val
     value.ok_or_else(|| format!("failed to apply {name} to {key} using type {kind} and value '{text}'"))
 }
 
-/// Reads a size, or a signed decimal or hexadecimal number.
+/// Parses a signed decimal number, a hexadecimal number with `0x`, or a size such as `25m`.
 fn parse_integer(text: &str) -> Option<i64> {
     match text.strip_prefix("0x") {
         Some(digits) => i64::from_str_radix(digits, 16).ok(),

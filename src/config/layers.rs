@@ -1,8 +1,8 @@
 //! Merges a configuration file over a table of known keys.
 //!
-//! `defaults.toml` and `ignored.toml` have the same structure: a section is a table, and a listener is an
-//! array with one template element. A listener that the file omits is present but disabled, so that an
-//! environment variable can enable it.
+//! `defaults.toml` and `ignored.toml` have the same structure. A section is a table. A listener (a repeatable
+//! section such as `[[udp]]`) is an array with one element, the template that holds its defaults. A listener
+//! that the file omits is present but disabled, so that an environment variable can enable it.
 
 use toml::{Table, Value};
 
@@ -29,7 +29,7 @@ pub(crate) fn listener_template(defaults: &Value) -> Option<&Table> {
 }
 
 /// Merges `overrides` into `target` and returns the keys that are not in `defaults`. Keys are
-/// case-insensitive, as in InfluxDB.
+/// case-insensitive, as in InfluxDB. `path` is the prefix of these keys in messages, such as `http.`.
 pub(crate) fn merge(
     target: &mut Table,
     overrides: Table,
@@ -88,7 +88,7 @@ fn merge_listeners(
 ) -> (Vec<Value>, Vec<Value>) {
     let elements = match value {
         Value::Array(elements) => elements,
-        // Older files have a single table instead of an array of tables.
+        // Older configuration files have a single table (`[udp]`) instead of an array of tables (`[[udp]]`).
         single => vec![single],
     };
     let (mut merged, mut unknown) = (Vec::new(), Vec::new());
@@ -193,9 +193,9 @@ fn closest_key(name: &str, defaults: &Table, sections: &Table, path: &str) -> Op
     let name = name.to_ascii_lowercase().replace('_', "-");
     let closest = defaults
         .keys()
-        .map(|defaults| (strsim::damerau_levenshtein(defaults, &name), defaults))
+        .map(|key| (strsim::damerau_levenshtein(key, &name), key))
         .min()
-        .filter(|(distance, defaults)| *distance <= 3.max(defaults.len() / 3) && *distance < name.len());
+        .filter(|(distance, key)| *distance <= 3.max(key.len() / 3) && *distance < name.len());
     if let Some((_, closest)) = closest {
         return Some(format!("{path}{closest}"));
     }

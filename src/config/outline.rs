@@ -1,6 +1,7 @@
 //! Reads the order and the comments of `defaults.toml` and `ignored.toml`, which a TOML parser discards.
 //!
-//! A comment describes the header or key on the next line. A comment above an empty line is ignored.
+//! A comment describes the section header or key on the next line. A comment that is followed by an empty
+//! line is ignored.
 
 /// The lines of a comment, without their `#`.
 pub(crate) type Comment = Vec<&'static str>;

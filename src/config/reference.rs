@@ -79,6 +79,7 @@ fn type_name(header: &str, key: &str, default: &Value) -> &'static str {
     }
 }
 
+/// Joins the lines of a comment and wraps them to `COLUMNS`.
 fn wrap(comment: &[&str]) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in comment.iter().flat_map(|line| line.split(' ')) {
@@ -106,7 +107,8 @@ fn section_text(Section { header, comment, keys }: Section) -> String {
     text
 }
 
-/// Returns a table row for each group of keys that share a reason.
+/// Returns the table rows for one section of `ignored.toml`. A key's comment says why it is ignored, and also
+/// covers the uncommented keys below it. Each such group of keys gets one row.
 fn ignored_rows(Section { header, comment, keys }: Section) -> String {
     let section = if header.is_empty() { "Top level".to_owned() } else { format!("`{header}`") };
     if keys.is_empty() {

@@ -1,9 +1,9 @@
 //! Keeps secrets out of the printed configuration and out of error messages.
 
-/// Printed in place of a secret. It is too short to be accepted as one.
+/// Printed in place of a secret. A configuration that uses it as a secret is rejected.
 pub(crate) const REDACTED: &str = "[REDACTED]";
 
-/// Parts of the names of current and legacy keys whose values are secret.
+/// A key's value is secret if its name contains one of these strings. This also covers ignored InfluxDB keys.
 const SECRET_WORDS: [&str; 4] = ["secret", "token", "license-key", "password"];
 
 /// Whether a configuration is printed with its secrets.
@@ -26,6 +26,7 @@ pub(crate) fn redact_line(line: &str) -> String {
     }
 }
 
+/// Returns the byte offset just past the first of the `SECRET_WORDS` in `text`, ignoring case.
 fn end_of_secret_word(text: &str) -> Option<usize> {
     let text = text.to_ascii_lowercase();
     SECRET_WORDS.iter().filter_map(|word| Some(text.find(word)? + word.len())).min()

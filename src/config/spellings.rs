@@ -2,7 +2,7 @@
 
 use toml::Value;
 
-/// Limits that InfluxDB applies only if they are positive.
+/// Limits that InfluxDB applies only if they are positive. Negative values are normalized to 0 (no limit).
 const LIMITS: [&str; 9] = [
     "coordinator.max-concurrent-queries",
     "coordinator.max-select-buckets",
@@ -41,6 +41,7 @@ pub(crate) fn normalize(value: Value, key: &str) -> Value {
     }
 }
 
+/// Returns the supported value that replaces an empty or alternative value of `key`, if there is one.
 fn synonym(key: &str, lowercase: &str) -> Option<&'static str> {
     Some(match (key, lowercase) {
         ("http.unix-socket-permissions", "") => "0777",

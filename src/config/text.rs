@@ -11,7 +11,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
         [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
-        // A configuration starts with a Latin character and contains no NUL, so a zero byte indicates UTF-16.
+        // Without a byte order mark: a configuration starts with an ASCII character and contains no NUL, so a
+        // zero in the first two bytes indicates UTF-16.
         [first, 0, ..] if *first != 0 => decode_utf16(bytes, u16::from_le_bytes)?,
         [0, second, ..] if *second != 0 => decode_utf16(bytes, u16::from_be_bytes)?,
         _ => decode_utf8(bytes)?,

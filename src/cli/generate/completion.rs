@@ -1,11 +1,13 @@
-//! Renders the completions for bash and zsh. Each script serves both programs, and falls back to file names.
+//! Renders the completions for bash and zsh. Each script completes both `tidemark` and `tidemarkd`, and falls
+//! back to file names.
 
 use clap::Command;
 
 use super::program::{Program, REGENERATE};
 use crate::help::{flags, value_name};
 
-/// The start of a lookup table, whose cases come from the definitions.
+/// The start of the shell function `_tidemark_words`. Its `case` branches are generated from the clap
+/// definitions.
 const WORDS_HEADER: &str = r#"
 # Prints the subcommands for "COMMAND", the flags for "COMMAND flags", or the choices for "COMMAND -flag".
 # Fails for a flag that takes no value.
@@ -13,7 +15,7 @@ _tidemark_words() {
     case $1 in
 "#;
 
-/// Works in both shells. Prints the candidates for a word, given the words before it.
+/// A function for both bash and zsh that prints the completions of a word, given the words before it.
 const CANDIDATES: &str = r#"
 # Prints the candidates for a word. Arguments: that word, the program, and the words between them.
 _tidemark_candidates() {
@@ -85,6 +87,8 @@ fn words_function(programs: &[Program]) -> String {
     text + "        *) return 1 ;;\n    esac\n}\n"
 }
 
+/// Renders the `case` branches for one command: its subcommands, the choices of each flag, and its flags.
+/// `context` is the command as it is typed, such as `tidemarkd backup`.
 fn cases(context: &str, command: &Command) -> String {
     let case = |key: &str, words: &str| match words {
         "" => format!("        '{key}') ;;\n"),
@@ -107,7 +111,7 @@ fn cases(context: &str, command: &Command) -> String {
 #[test]
 fn bash_completes_single_dash_flags() {
     let script = bash(&[super::program::server(), super::program::shell()]);
-    // The words are separated as bash does it, and the cursor is at the end of the last one.
+    // `line` is split into words as bash would split it. The cursor is at the end of the last word.
     let check = |line: &str, expected: &str| {
         let complete = r#"COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); _tidemark; printf %s "${COMPREPLY[*]}""#;
         let mut bash = std::process::Command::new("bash");

@@ -35,7 +35,8 @@ impl Program {
         [Page::new(self.name(), &self.definition)].into_iter().chain(commands).collect()
     }
 
-    /// Returns the lists that follow the pages, with their headings.
+    /// Returns the sections that follow the commands (environment, exit status and files), with their
+    /// headings.
     pub(crate) fn appendices(&self) -> [(&'static str, Vec<Entry>); 3] {
         let entries = |table: Table| table.iter().map(|&(term, text)| (term.into(), text.into())).collect();
         [
