@@ -16,7 +16,7 @@ use targets::TARGETS;
 /// An input that takes longer than this counts as a failure.
 const INPUT_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// How often a slow input is rerun. The fastest run counts.
+/// How many times a slow input is rerun. It fails only if the fastest rerun is also too slow.
 const SLOW_INPUT_RERUNS: usize = 3;
 
 fn main() {

@@ -201,7 +201,7 @@ fn statements_require_privileges_on_their_databases() {
         assert_eq!(reply.status, status, "{statement}: {}", reply.body);
         assert!(text.is_empty() || reply.body.trim_end() == text, "{statement}: {}", reply.body);
     }
-    // Lists only the databases that the user can access.
+    // `SHOW DATABASES` lists only the databases that the user can access.
     let databases = query(&client, "u=reader&p=r", &[], "SHOW DATABASES").body;
     assert!(databases.contains(r#"[["db"]]"#), "{databases}");
 
@@ -339,7 +339,8 @@ fn secrets_in_urls_and_invalid_statements_are_redacted() {
         ("", "SET PASSWORD FOR \"a;b\" = 's3cret'".to_owned()),
         (&bound_parameters, "CREATE USER b WITH PASSWORD $p".to_owned()),
     ] {
-        // A GET adds a warning that quotes the statement.
+        // With GET, the response to a statement that changes data includes a warning that quotes the
+        // statement.
         let path = format!("/query?{parameters}&q={}", encode(&statement));
         output += &client.request("GET", &path, &[], b"").body;
     }

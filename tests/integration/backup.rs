@@ -35,7 +35,7 @@ pub fn stdout_of_success(output: &Output) -> String {
     out.into_owned()
 }
 
-/// Returns one point per hour in `from..to`, spread over 50 series.
+/// Returns one point for each hour in `from..to` (hours since the Unix epoch), spread over 50 series.
 fn lines(from: i64, to: i64) -> String {
     let line = |at: i64| format!("m,host=h{} v={at},n={at}i {}\n", at % 50, at * 3_600_000_000_000);
     (from..to).map(line).collect()

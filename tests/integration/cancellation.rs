@@ -13,7 +13,7 @@ const PHASE_DELAY: Duration = Duration::from_millis(300);
 const IDLE_CPU: Duration = Duration::from_millis(50);
 const IDLE_WINDOW: Duration = Duration::from_millis(250);
 
-/// How a query is cancelled.
+/// How a query is canceled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum CancelMethod {
     Kill,
@@ -63,7 +63,7 @@ fn slow_show_series() -> String {
     format!("SHOW SERIES FROM tagged WHERE {}", conditions.collect::<Vec<_>>().join(" AND "))
 }
 
-/// Returns, for each phase, a statement that spends minutes in it.
+/// Returns (phase, statement) pairs. Each statement spends minutes in the named phase of query execution.
 fn statements() -> Vec<(&'static str, String)> {
     let repeat = |source: &str, count: usize| vec![source; count].join(", ");
     // No row matches, and the regex is slow to fail, because it steps through hundreds of states for each
@@ -98,6 +98,7 @@ fn is_idle(node: &Node) -> bool {
     node.cpu_time() - before < IDLE_CPU
 }
 
+/// Starts `statement`, cancels it with `method`, and waits until the node stops working on it.
 fn check(node: &Node, phase: &str, statement: &str, method: CancelMethod) {
     let client = node.client();
     let timeouts = || node.log().matches("query timed out").count();

@@ -35,13 +35,14 @@ pub fn wait_for_three_voters<'a>(nodes: impl IntoIterator<Item = &'a Node>) {
     }
 }
 
-/// Returns whether every node reports all nodes as up to date, so that each reads from its own replicas. SHOW
-/// SERVERS lists each of the three nodes twice: as a data node and as a meta node.
+/// Returns whether every node reports all nodes as up to date, which means that queries read from local
+/// replicas. SHOW SERVERS lists each of the three nodes twice: as a data node and as a meta node.
 pub fn all_nodes_up(nodes: &[Node; 3]) -> bool {
     nodes.iter().all(|node| node.client().query("", "SHOW SERVERS").matches("\"up\"").count() == 6)
 }
 
-/// Returns 100 points for each of 20 series, enough to reach every shard.
+/// Returns 100 points for each of 20 series, which is enough series to reach every shard. The timestamps are
+/// `from..from + 100`, in seconds.
 fn lines(from: u64) -> String {
     (from..from + 100)
         .flat_map(|at| (0..20).map(move |host| format!("m,h=h{host} v={at},u={at}i {at}\n")))
@@ -135,8 +136,8 @@ fn mixed_lines() -> String {
     (0..2_000).map(line).collect()
 }
 
-/// Returns the results of all queries without the staleness warning. The warning appears briefly after a node
-/// dies, because the others cannot confirm that they have its last writes.
+/// Returns the results of all `QUERIES`, with `MISSING_ROWS_WARNING` removed. That warning appears briefly
+/// after a node dies, because the other nodes cannot confirm that they have received its last writes.
 fn query_results(node: &Node) -> Vec<String> {
     let responses = QUERIES.iter().map(|query| node.client().query("d", query));
     responses.map(|response| response.replace(MISSING_ROWS_WARNING, "")).collect()

@@ -112,7 +112,8 @@ fn parsing_needs_a_user_and_executes_nothing() {
     assert_eq!(parse("", "SHOW DATABASES").status, 403);
     query(&client, &[], "", "CREATE USER root WITH PASSWORD 'x' WITH ALL PRIVILEGES");
     assert_eq!(parse("", "SHOW DATABASES").status, 401);
-    // The larger padding makes the query too long to be parsed inline on the serving core.
+    // With 40,000 bytes of padding, the query is too long to be parsed directly on the core that serves the
+    // request, so both parsing paths are tested.
     for padding in [0, 40_000] {
         let reply = parse("Token root:x", &format!("/* {} */ DROP USER root", "x".repeat(padding)));
         assert!(reply.status == 200 && reply.body.contains(r#""effect":"destructive""#), "{reply:?}");
@@ -127,7 +128,8 @@ fn top_statements_have_examples_without_passwords() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db WITH NAME week; CREATE USER eva WITH PASSWORD 'hunter2'");
-    // The retention policy does not exist, so the subscription is counted but never contacts its destination.
+    // The retention policy does not exist, so the statement fails and no destination is contacted. The
+    // statement is still counted in the statistics.
     query(
         &client,
         &[],

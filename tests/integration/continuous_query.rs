@@ -12,6 +12,7 @@ fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is before 1970").as_nanos() as i64
 }
 
+/// Runs the continuous query `name` as if the current time were `time` (Unix nanoseconds).
 fn run_query_at(client: &Client, name: &str, time: i64) {
     let path = format!("/data/process_continuous_queries?db=db&name={name}&time={time}");
     let reply = client.request("POST", &path, &[], b"");
@@ -82,7 +83,7 @@ fn failed_run_is_reported_and_retried() {
 }
 
 /// The query is created 100 ms before a window ends, so that window usually ends before the continuous query
-/// service loads the query.
+/// service learns of the new query.
 #[test]
 fn window_containing_the_creation_time_is_computed() {
     let node = Node::start("[continuous_queries]\nrun-interval = \"1s\"\n");
@@ -132,8 +133,8 @@ fn continuous_query_resumes_after_a_kill() {
     let during_outage = now() - SECOND;
     node.restart();
     let client = node.client();
-    // After a restart, the cores detect late points only once the query has run. Keep writing to these
-    // windows until they are recomputed.
+    // After a restart, late points are detected only after the continuous query has run once. Keep writing to
+    // these windows until they are recomputed.
     wait_until("every point is in its window", || {
         write(&client, during_outage);
         let total = write(&client, started - 50 * SECOND);
@@ -189,8 +190,8 @@ fn late_points_on_any_node_trigger_recomputation() {
         "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1s) END",
     );
     for (node, minute) in [(&leader, 10), (&follower, 20)] {
-        // Retry, because a node detects late points only after the leader has sent it the time ranges to
-        // watch.
+        // Retry, because a node detects late points only after the leader has sent it the time ranges that
+        // are already computed.
         wait_until("the late point's window is computed", || {
             node.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
             windows(&client, "n").contains(&(minute, 7.0))
@@ -221,8 +222,8 @@ fn node_restart_does_not_recompute_unchanged_windows() {
     create_sum(&client, "time(1m)");
     let points = format!("m v=1 {}\nm v=2 {}", 20 * MINUTE, 20 * MINUTE + 1);
     assert_eq!(client.write("db=db", &points).status, 204);
-    // The follower joins after the write, so it owns no replica of these points. If it did, it would resend
-    // them after its restart as recent writes, and they would count as late points.
+    // The follower joins after the write, so it owns no replica of these points. An owner re-replicates its
+    // recent writes after a restart, and they would count as late points.
     let mut follower = start(&leader.bind_address);
     let write_late = |follower: &Node, minute: i64, run_minute: i64| {
         wait_until("the follower's late point is computed", || {
@@ -285,7 +286,8 @@ fn late_point_does_not_recompute_the_next_offset_window() {
 }
 
 /// Writes points that reach the leader's replica only after the leader has computed their windows, and checks
-/// that the windows are recomputed. Returns the leader's log.
+/// that the windows are recomputed. `before_stop` runs on the follower while it holds the points as hints.
+/// Returns the leader's log.
 fn check_delayed_replication(hint_settings: &str, before_stop: impl Fn(&Node)) -> String {
     let configuration = format!("{MANUAL_RUNS}[hinted-handoff]\n{hint_settings}");
     let start = |join_address: &str| {

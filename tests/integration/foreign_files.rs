@@ -1,4 +1,8 @@
-//! No command deletes or overwrites a file that it did not create.
+//! Checks that no command deletes or overwrites a foreign file, that is, one that it did not create.
+//!
+//! Tidemark recognizes its own directories by a marker file (`.tidemark-work` or `.tidemark-backup`). An
+//! "unmarked" directory lacks that file, because an earlier release wrote it. The file `catalogue` holds a
+//! backup's metadata.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -320,7 +324,8 @@ fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
     let mut node = node_with_point();
     let directory = node.data_root().join("backup");
     stdout_of_success(&backup(&node, &[], &directory));
-    // An earlier release (commit 7031218) accepted the server's data directory as the backup destination.
+    // An earlier release accepted the server's data directory as the backup destination. Simulate that by
+    // copying the backup's metadata file there.
     fs::copy(directory.join("catalogue"), node.data_root().join("data/catalogue"))
         .expect("failed to copy the file");
     assert!(
@@ -335,8 +340,8 @@ fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
 fn removing_a_hint_journal_keeps_other_files() {
     let mut node = Node::start(ONE_CORE);
     node.stop();
-    // 2024 is not the index of any core, so the node merges this journal into that of an existing core and
-    // then removes it.
+    // Each core has its own journal in `hints/gaps/<core index>`. There is no core 2024, so the node merges
+    // this journal into that of core 0 and then removes it.
     let file = create_user_file(node.data_root().join("data/hints/gaps/2024/a.jpg"));
     node.restart();
     wait_until("the journal is merged", || node.data_root().join("data/hints/gaps/0").exists());

@@ -11,7 +11,7 @@ use socket2::SockRef;
 use crate::support::receiver::LOCALHOST_PEM;
 use crate::support::{Client, Node, WAIT_TIMEOUT, encode, free_port, wait_until};
 
-/// Runs for minutes over the points of [`node_with_points`].
+/// A query that runs for minutes on the points that [`node_with_points`] writes.
 const ENDLESS_QUERY: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM slow \
                        WHERE time >= 0s AND time < 20000s GROUP BY time(100ms) FILL(previous)";
 
@@ -142,6 +142,7 @@ fn a_half_closed_client_gets_the_response_to_a_slow_query() {
     let node = node_with_points("");
     let client = node.client();
     let stream = send(&node, &client.address, &query(ENDLESS_QUERY), Disconnect::HalfClose).unwrap();
+    // The server sends bytes early to find out whether a half-closed client is still reading.
     assert_eq!(
         stream.peek(&mut [0]).unwrap(),
         1,
@@ -248,8 +249,8 @@ fn lines_survive_a_hangup_on_every_stream_listener() {
     });
     let node = node_with_points(&sections.collect::<String>());
     for disconnect in DISCONNECTS {
-        // The first lines make the listener respond, and sending those responses fails if the client has
-        // closed its socket.
+        // The first lines make the listener send responses, which fails if the client has closed its socket.
+        // The last line must be stored anyway.
         let texts = [
             format!("bad\n\nbad\n\n{disconnect:?} value=1 1\n"),
             format!("version\nversion\nversion\nput {disconnect:?} 1500000000 1\n"),

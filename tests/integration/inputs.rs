@@ -131,8 +131,8 @@ fn collectd_accepts_only_validly_signed_packets() {
          security-level = \"sign\"\nauth-file = \"{users}\"\nbatch-timeout = \"50ms\"\n"
     ));
     let client = node.client();
-    // `unsigned` holds a load of 1.5 for host h. The signature was generated with Python. The packet is sent
-    // unsigned, then with one signature bit flipped, then with the valid signature.
+    // `unsigned` is a packet with a load of 1.5 for host h. The signature was generated with Python. The
+    // packet is sent unsigned, then with one signature bit flipped, then with the valid signature.
     let unsigned = COLLECTD_LOAD;
     let signature = "ea63387bc52ad8f76247abba6c31f83a0f7832d68f2538d54bc37847d9b7f92a616c696365";
     let socket = UdpSocket::bind("127.0.0.1:0").expect("failed to bind a UDP socket");
@@ -217,7 +217,7 @@ fn assert_startup_fails(section: &str, expected: &str) {
         .args(["run", "-config"])
         .arg(&config)
         .output()
-        .expect("the server exits");
+        .expect("failed to run the server");
     let all = [output.stdout, output.stderr].concat();
     let all = String::from_utf8_lossy(&all);
     assert!(all.contains(expected), "{all}");
@@ -242,7 +242,8 @@ fn concatenated_files_with_byte_order_marks_lose_no_line() {
 #[test]
 fn graceful_shutdown_writes_what_every_listener_received() {
     let load = decode_hex(COLLECTD_LOAD);
-    // The streams stay open and end in an incomplete line, which must not be stored.
+    // Each entry is (section, extra keys, whether it uses TCP, data). The TCP connections stay open and end
+    // in an incomplete line, which must not be stored.
     let listeners: [(&str, &str, bool, &[u8]); 6] = [
         ("tcp", "", true, b"m v=1.5 1\nm v=2 2"),
         ("udp", "", false, b"m v=1.5 1"),

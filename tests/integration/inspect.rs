@@ -149,7 +149,7 @@ fn corruption_is_located_and_the_rest_is_exported() {
     let path = paths.iter().find(|path| path.extension().is_some_and(|extension| extension == "tsm"));
     let path = path.expect("no TSM file found");
     let mut bytes = fs::read(path).expect("failed to read the file");
-    // This byte is in the data of the first block.
+    // Flip a bit in the data of the first block.
     bytes[200] ^= 1;
     fs::write(path, &bytes).expect("failed to write the file");
 

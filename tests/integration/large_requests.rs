@@ -71,7 +71,8 @@ fn one_mebibyte_url_is_accepted() {
     assert_eq!(get("&a".repeat(100_000)).body.trim_end(), r#"{"error":"more than 10000 parameters"}"#);
 }
 
-/// Writes a body through each of two low-memory nodes, and checks that both replicas store it.
+/// Writes `body(0)` through the first of two low-memory nodes and `body(1)` through the second, and checks
+/// that both replicas store each body.
 fn check_replicated(body: impl Fn(usize) -> String) {
     let start = |join_address: &str| {
         Node::start_member_at("127.0.0.1", free_port(), join_address, LOW_MEMORY, |_| {})
@@ -101,7 +102,7 @@ fn a_body_of_mostly_field_names_is_replicated() {
     check_replicated(|_| (0..500).map(line).collect());
 }
 
-/// Limits the write pool to 1 MiB.
+/// A configuration that limits the write pool (a core's memory for cached and pending writes) to 1 MiB.
 const SMALL_WRITE_POOL: &str = "[engine]\ncores = 1\n[data]\ncache-max-memory-size = \"1m\"\n";
 
 /// Starts one node with large memory pools and one with `configuration`, and returns them in that order. Both
@@ -119,7 +120,7 @@ fn start_large_and_small_nodes(configuration: &str) -> (Node, Node) {
     (large, small)
 }
 
-/// Returns a line with this many string fields of 50 kB each.
+/// Returns a line with `fields` string fields of 50 kB each.
 fn wide_line(fields: usize, time: usize) -> String {
     let more: String = (1..fields).map(|field| format!(",s{field}=\"{}\"", "x".repeat(50_000))).collect();
     format!("m s=\"{}\"{more} {time}\n", "x".repeat(50_000))

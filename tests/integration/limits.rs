@@ -139,7 +139,7 @@ fn admin_can_kill_a_query_at_the_concurrency_limit() {
         let endless = scope.spawn(|| query(&node.client(), user, ENDLESS_QUERY));
         let mut id = None;
         wait_until("the query is listed", || {
-            // SHOW QUERIES is never rejected and does not use a query slot.
+            // SHOW QUERIES is never rejected and does not count toward `max-concurrent-queries`.
             let listed = query(&client, user, "SHOW QUERIES");
             let json: serde_json::Value = serde_json::from_str(&listed).expect("response is not JSON");
             let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();

@@ -10,7 +10,7 @@ const DAY_NS: i64 = 86_400 * 1_000_000_000;
 /// Lower than any system's default limit for a service.
 const FD_LIMIT: usize = 96;
 
-/// Each core stores more data files than the process may have open at once.
+/// The test writes enough shards that each core has more data files than the process may open at once.
 #[test]
 fn low_fd_limit_works_and_health_reports_exhaustion() {
     let mut node = Node::start_prepared("[engine]\ncores = 2\n", |command| {
@@ -72,7 +72,8 @@ fn forward_clock_jump_does_not_expire_data() {
     let now_ns =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_nanos() as i64;
     node.stop();
-    // Simulate the jump by setting the persisted time ten years back.
+    // Simulate the jump by rewriting the file `clock`, in which the server persists the last time it saw, to
+    // ten years ago.
     let saved_ns = now_ns - 3_650 * DAY_NS;
     std::fs::write(node.data_root().join("data/clock"), format!("{saved_ns} 0\n"))
         .expect("failed to write the file");

@@ -2,9 +2,9 @@
 //!
 //! The examples of `README.md` and `docs/reference` run in page order, against a new server for each page:
 //!
-//! - In a `console` block, a line that starts with `$ ` is a bash command, which a trailing backslash
-//!   continues. The command must succeed and print exactly the lines that follow it, where `...` matches any
-//!   number of lines. `localhost:8086` and `tidemark` are redirected to the page's server.
+//! - In a `console` block, a line that starts with `$ ` is a bash command. A trailing backslash continues it
+//!   on the next line. The command must succeed and print exactly the lines that follow it, where `...`
+//!   matches any number of lines. `localhost:8086` and `tidemark` are redirected to the page's server.
 //! - A `sql` block holds statements, either one on each line or each ended by `;`. They must succeed in the
 //!   database `mydb`.
 //!

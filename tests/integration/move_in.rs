@@ -21,6 +21,7 @@ use crate::support::{Node, encode};
 const HOUR: i64 = 3_600_000_000_000;
 const WEEK: i64 = 7 * 24 * HOUR;
 
+/// The contents of a TSM file, as (series and field key, timestamps, values).
 type Values<'a> = &'a [(&'a str, Vec<i64>, ColumnData)];
 
 fn write_tsm(path: &Path, values: Values<'_>) {
@@ -149,8 +150,8 @@ fn influxdb_data_survives_import_and_export() {
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     // The two boolean values of `two.v` are skipped, because they conflict with its integer type.
     assert_eq!(output.status.code(), Some(1), "{out}{err}");
-    let skipped =
-        fs::read_to_string(node.data_root().join("data/move-in-left-out.txt")).expect("the file exists");
+    let skipped = fs::read_to_string(node.data_root().join("data/move-in-left-out.txt"))
+        .expect("failed to read the skipped values");
     assert!(skipped.contains("two v=true 1\n") && skipped.contains("two v=false 2\n"), "{skipped}");
     assert!(out.contains("2  ") && !out.contains("MISSING"), "{out}{err}");
 
@@ -200,8 +201,8 @@ fn online_import_keeps_live_writes_and_pauses_until_finish() {
     assert_eq!(client.write("db=plant", "m,host=a v=-3 3\ntwo v=true 9").status, 204);
     let output = import(&[]);
     assert_eq!(output.status.code(), Some(1), "one value has a type conflict");
-    let skipped =
-        fs::read_to_string(node.data_root().join("tidemark-move-in-left-out.txt")).expect("the file exists");
+    let skipped = fs::read_to_string(node.data_root().join("tidemark-move-in-left-out.txt"))
+        .expect("failed to read the skipped values");
     assert!(skipped.contains("two v=7i 3\n"), "{skipped}");
     let values = client.query("plant", "SELECT v FROM m WHERE host = 'a'");
     assert!(values.contains("[[1,1],[2,-0],[3,-3],"), "{values}");
@@ -271,7 +272,7 @@ fn killed_import_resumes_without_loss() {
             let mut child = command(&node, &["import-influxdb", from])
                 .stdout(Stdio::null())
                 .spawn()
-                .expect("spawn the child");
+                .expect("failed to start the import");
             std::thread::sleep(Duration::from_millis(random.below(2_000)));
             if child.try_wait().expect("failed to poll the process").is_some() {
                 break;
@@ -347,6 +348,9 @@ fn an_existing_infinite_policy_is_not_shortened() {
 
 #[test]
 fn finish_completes_a_migration_that_the_previous_release_began() {
+    // `is_legacy`: the previous release started the import, so the work directory does not list the policies
+    // that it created. `has_own_history`: the policy holds old points that did not come from the import.
+    // `duration`: the policy's expected duration after `-finish`.
     let check = |is_legacy: bool, has_own_history: bool, duration: &str| {
         let node = Node::start("[engine]\ncores = 1");
         let [from, work] = ["source", "tidemark-move-in"].map(|name| node.data_root().join(name));

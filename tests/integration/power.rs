@@ -1,8 +1,8 @@
 //! Simulates power loss under load, including during a new database's first second. The server must restart
 //! with every acknowledged write. Needs root; run it with `scripts/test-long power`.
 //!
-//! `TIDEMARK_POWER_CYCLES` sets the number of cuts per test (default 10). `TIDEMARK_POWER_SEED` reproduces
-//! their timing.
+//! `TIDEMARK_POWER_CYCLES` sets the number of power cuts per test (default 10). `TIDEMARK_POWER_SEED`
+//! reproduces their timing.
 
 use std::time::Duration;
 

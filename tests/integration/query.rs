@@ -85,12 +85,12 @@ const CASES: &[(&str, &str, &str)] = &[
         r#""error":"type error: f::float * s::string: incompatible types: float and string""#,
     ),
     (
-        "a window that starts before the time range ends the result",
+        "a window that starts before the time range stops the output, so the result is empty",
         "SELECT mean(x) FROM (SELECT max(f) AS x FROM cpu GROUP BY time(20s)) WHERE time >= 30s",
         "",
     ),
     (
-        "a percentile without a value ends the result",
+        "a percentile without a value stops the output, so the result is empty",
         "SELECT percentile(f, 10) FROM cpu WHERE time >= 0 AND time < 60s GROUP BY time(10s)",
         "",
     ),
@@ -325,13 +325,13 @@ fn series_query_scans_one_core_and_sees_new_series() {
     };
     for host in 0..HOSTS {
         write(host);
-        // Locations cached by earlier queries must not hide the new series.
+        // Queries cache which core holds each series. That cache must not hide a new series.
         assert_rows(&format!("h = 'h{host}'"), "1");
         assert_rows(&format!("h = 'h{}'", host + 1), "0");
         assert_rows("dc = 'x'", &(host + 1).to_string());
     }
-    // A query arrives on one core, so scanning all three would take two cross-core scans. Once the location
-    // of each series is cached, a query needs at most one.
+    // A query arrives on one core, so scanning all three cores takes two cross-core scans. Once the core of
+    // each series is cached, a query needs at most one.
     wait_until("series locations are cached", || scans_for_all_hosts() <= HOSTS as u64);
     assert_rows("h = 'h0' OR h = 'h1' OR h = 'h2' AND dc = 'x'", "3");
     assert_rows("h != 'h0'", &(HOSTS - 1).to_string());

@@ -51,7 +51,7 @@ fn rejected_lines_are_listed_and_survive_restart() {
     assert!(rejects(&client, &[], "other").is_empty());
     node.stop();
     node.restart();
-    // Another core may serve the query just before the rejects journal is open.
+    // Retry, because the query may run just before the journal of rejected lines is open.
     wait_until("the lines are listed after the restart", || rejects(&node.client(), &[], "db") == expected);
 }
 
@@ -67,8 +67,9 @@ fn streamed_writes_record_rejects_after_the_first() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");
-    // A streamed write records its rejected lines only after the database has had a rejection. Retry, because
-    // the next write may reach a core that has not yet been notified of the first one.
+    // A streamed write (one that is parsed while it arrives) records its rejected lines only if an earlier
+    // write to the database had a line rejected. Retry, because the next write may reach a core that has not
+    // yet been notified of that earlier rejection.
     wait_until("the rejected line is listed", || {
         assert_eq!(client.write("db=db", &long_body("m v\n")).status, 400);
         rejects(&client, &[], "db").iter().any(|[_, line, ..]| line == "m v")
@@ -143,7 +144,7 @@ fn show_rejects_requires_write_privilege() {
     assert!(rejects(&client, &[("Authorization", "Token w:w")], "db").is_empty());
 }
 
-/// Returns whether a file of the node's rejects journal contains `text`.
+/// Returns whether the node's on-disk journal of rejected lines contains `text`.
 fn is_on_disk(node: &Node, text: &str) -> bool {
     let files = std::fs::read_dir(node.data_root().join("data/rejects")).into_iter().flatten().flatten();
     let mut contents = files.filter_map(|file| std::fs::read(file.path()).ok());

@@ -36,6 +36,8 @@ fn check(node: &Node, expected_results: &str, when: &str) {
     check_selected(node, expected_results, when, |_| true);
 }
 
+/// Runs the recorded queries that `should_run` selects. `expected_results` alternates between a line of the
+/// form `database|statement` and a line with its response. `when` prefixes failure messages.
 fn check_selected(node: &Node, expected_results: &str, when: &str, should_run: impl Fn(&str) -> bool) {
     let mut lines = expected_results.lines();
     while let (Some(query), Some(expected)) = (lines.next(), lines.next()) {
@@ -122,8 +124,8 @@ fn released_server_grows_into_a_cluster_and_fails_over() {
             .flat_map(|database| database["values"].as_array().expect("expected a JSON array"))
             .all(has_three_owners)
     };
-    // New replicas are assigned every few seconds, and start copying only after writes that predate the
-    // assignment have finished.
+    // The leader assigns new replicas every few seconds. A new replica starts copying its shard only after
+    // all writes that began before the assignment have finished.
     wait_within(Duration::from_secs(60), "all shards have three replicas", is_fully_replicated);
     first.kill();
     for node in &others {

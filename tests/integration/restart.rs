@@ -66,7 +66,7 @@ fn unknown_shard_group_survives_until_metadata_catches_up() {
     node.restart();
     assert_eq!(node.client().query("db", QUERY), before);
     node.stop();
-    std::fs::remove_dir_all(&meta).expect("failed to remove the file");
+    std::fs::remove_dir_all(&meta).expect("failed to remove the directory");
     std::fs::rename(&newer, &meta).expect("failed to restore the current metadata");
     node.configuration = "[engine]\ncores = 3\n".to_owned();
     node.restart();

@@ -1,5 +1,5 @@
-//! Runs the `tidemark` binary and checks its output and exit status. The expected output of compatible
-//! features was recorded from InfluxDB's `influx`.
+//! Runs the `tidemark` binary and checks its output and exit status. For features that InfluxDB's `influx`
+//! also has, the expected output was recorded from `influx`.
 
 use std::io::Write;
 use std::path::Path;
@@ -343,7 +343,8 @@ fn multiline_strings_are_imported_unchanged() {
     );
     let rows = r#"[[1,"one\n\ntwo\r\n# three\nfour"],[2,"see\n# CONTEXT-DATABASE: other\nend"],[4,"last"]]"#;
     assert!(contents.contains(rows), "{contents}");
-    // These points span more physical lines than fit in one batch.
+    // Each point spans 13 lines of the file, so the file has more lines than fit in one batch. No point may
+    // be split between batches.
     let text = (0..501).map(|at| format!("log s=\"{}\" {at}\n", "a line\n".repeat(12))).collect::<String>();
     let (run, _) = import_bytes(text.as_bytes(), &["-database", "imp"]);
     assert_eq!(

@@ -23,7 +23,8 @@ const NOBODY: u32 = 65_534;
 /// The default `RLIMIT_MEMLOCK` on most systems.
 const MEMLOCK_BYTES: u64 = 8 << 20;
 
-/// Applies the default locked-memory limit. Root is exempt from it, so root switches to `nobody`.
+/// Makes the command run with the default locked-memory limit. If the test runs as root, which is exempt from
+/// that limit, the command runs as `nobody`.
 fn as_unprivileged_user(command: &mut Command) {
     let limit = libc::rlimit { rlim_cur: MEMLOCK_BYTES, rlim_max: MEMLOCK_BYTES };
     // SAFETY: `getuid` has no preconditions, and `setrlimit` is safe to call between fork and exec.

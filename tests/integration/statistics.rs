@@ -6,7 +6,7 @@ fn vars(client: &Client) -> serde_json::Value {
     serde_json::from_str(&client.request("GET", "/debug/vars", &[], b"").body).expect("response is not JSON")
 }
 
-/// Sums `value` over all statistics called `name`.
+/// Sums the value `field` over all statistics called `name`.
 fn sum(vars: &serde_json::Value, name: &str, field: &str) -> i64 {
     let members = vars.as_object().expect("/debug/vars is not a JSON object").values();
     let named = members.filter(|member| member["name"] == name);

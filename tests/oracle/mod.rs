@@ -1,10 +1,10 @@
 //! The oracle of the kill, power failure and simulation tests. It tracks which data may be stored after an
 //! interrupted workload.
 //!
-//! Each batch has a list of candidate states. An operation adds its outcome to the list before it is sent,
-//! and once it is acknowledged that outcome is the only candidate. Every stored point must match a candidate.
-//! Acknowledged writes and deletes must therefore be visible, unacknowledged ones may be, and no other data
-//! may exist.
+//! A change is a write or delete of one whole batch. Each batch has a list of candidate states. A change adds
+//! its outcome to the list before it is sent, and once it is acknowledged that outcome is the only candidate.
+//! Every stored point must match a candidate. The effects of acknowledged changes must therefore be visible,
+//! those of unacknowledged changes may be, and no other data may exist.
 
 pub mod random;
 
@@ -23,6 +23,7 @@ pub enum BatchState {
 /// The layout of a workload's batches. Each writer has its own series.
 #[derive(Debug, Clone, Copy)]
 pub struct Workload {
+    /// Series per writer.
     pub series: u64,
     /// Lines per batch, assigned to the series round-robin.
     pub lines: u64,
@@ -35,10 +36,11 @@ pub struct Workload {
 pub struct Change {
     pub writer: u64,
     pub batch_number: u64,
+    /// The state of the batch after the change: `Absent` for a delete.
     pub state: BatchState,
 }
 
-/// The fields of a stored point.
+/// The fields `v`, `f` and `s` of a stored point.
 pub type Row = (i64, f64, String);
 
 /// All stored points, keyed by series and time.

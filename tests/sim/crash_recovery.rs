@@ -28,7 +28,7 @@ const FREED_BYTES: u64 = 256 << 20;
 /// Time allowed for the node to detect that its disk is full, or that it has space again.
 const DISK_DETECTION_DELAY: Duration = Duration::from_secs(30);
 
-/// Maximum number of polls before a disconnecting client drops its request.
+/// Maximum number of times that a request is polled before its client disconnects.
 const POLLS_MAX: u64 = 40;
 /// An abandoned request takes effect within this time or not at all.
 const ABANDONED_REQUEST_TIMEOUT: Duration = Duration::from_secs(12);
@@ -50,7 +50,7 @@ enum Ending {
     Clean,
     /// The process is killed. Its unsynced writes survive in the page cache.
     Kill,
-    /// Power is lost at the nth disk change.
+    /// Power is lost at the nth operation that modifies the disk.
     PowerLoss(u64),
     /// The nth write fails.
     WriteFails(u64),
@@ -67,6 +67,7 @@ pub struct RunStats {
     acknowledged: u64,
     power_losses: u64,
     kills: u64,
+    /// Incarnations in which a disk error made the node read-only.
     read_only: u64,
     full_disks: u64,
 }

@@ -8,7 +8,7 @@ use crate::node::Node;
 const CORES: usize = 3;
 
 /// Simulated time does not advance in this test, so the delete's timestamp equals the node's startup time.
-/// The node must not mistake it for a delete from before the restart.
+/// The node must still apply it, and not mistake it for a delete from before the restart.
 #[test]
 fn delete_immediately_after_restart_is_applied() {
     for seed in 0..60 {

@@ -20,7 +20,7 @@ use crate::repair::simulate_cluster;
 const CORES: usize = 3;
 const WEEK: i64 = 7 * 86_400_000_000_000;
 
-/// Returns the cells of a result without its times, separated by spaces.
+/// Runs a statement and returns all result values except timestamps, separated by spaces.
 async fn cells(node: &Node, statement: &str) -> String {
     let result = node.query(0, statement).await.unwrap_or_else(|error| panic!("{statement}: {error}"));
     let mut cells = Vec::new();
@@ -140,12 +140,13 @@ const DELETES: [(&str, [bool; 2]); 9] = [
     ("DELETE FROM m WHERE time < 2; DELETE FROM m WHERE time > 2", [true, true]),
 ];
 
-/// Returns float points. If the float type stayed in the schema after the delete, it would take precedence
-/// and hide later strings.
+/// Returns float points in two shard groups. If the float type stayed in the schema after a delete, it would
+/// take precedence and hide the strings that are written afterward.
 fn float_points() -> String {
     format!("m,host=a v=1 1\nm,host=a v=2 3\nm,host=b v=3 4\nm,host=a v=4 {WEEK}")
 }
 
+/// Checks for each of the two weeks that `m.v` accepts a string exactly if `is_reset_by_week` says so.
 async fn check_type_reset(node: &Node, core: usize, statement: &str, is_reset_by_week: [bool; 2]) {
     for (time, is_reset) in [5, WEEK + 5].into_iter().zip(is_reset_by_week) {
         let line = format!("m,host=a v=\"text\" {time}");

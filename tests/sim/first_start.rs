@@ -12,11 +12,12 @@ use tidemark_runtime::sim::Simulation;
 use crate::cluster::with_large_stack;
 use crate::node::{MemberConfig, Node, Topology};
 
-/// The seed determines which unsynced bytes survive a power loss.
+/// How many seeds each test runs. The seed determines which unsynced bytes survive a power loss.
 const SEEDS: u64 = 3;
 
-/// Runs `case` repeatedly, with the power loss at the first disk change, then at the second, and so on. Stops
-/// when `case` returns `false`, which means that startup finished before the power loss.
+/// Runs `case` repeatedly, with the power loss at the first operation that modifies the disk, then at the
+/// second, and so on. Stops when `case` returns `false`, which means that startup finished before the power
+/// loss.
 fn for_each_crash_point(case: impl AsyncFn(Simulation, SimDisk) -> bool + Copy + Send + 'static) {
     with_large_stack(move || {
         for seed in 0..SEEDS {

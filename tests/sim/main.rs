@@ -24,7 +24,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use oracle::random::env_number;
 
-/// Use the server's allocator, because the system allocator takes a seventh of the simulation's run time.
+/// The server's allocator. The system allocator would account for a seventh of the simulation's run time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -40,9 +40,10 @@ use crate::oracle::StoredPoints;
 
 /// Memory budget of each core.
 const CORE_BYTES: u64 = 64 << 20;
-/// Small, so that little data triggers snapshots and compactions.
+/// The cache size that triggers a snapshot. It is small, so that little data causes snapshots and
+/// compactions.
 const SNAPSHOT_BYTES: u64 = 48 << 10;
-/// Small, so that WAL segments are rolled, recycled and released.
+/// The size of a WAL segment. It is small, so that segments are often rolled, reused and deleted.
 const SEGMENT_BYTES: u64 = 64 << 10;
 const CACHE_COLD_DURATION: Duration = Duration::from_millis(300);
 const FULL_COMPACTION_COLD_DURATION: Duration = Duration::from_millis(900);
@@ -83,6 +84,7 @@ pub enum Topology {
     Standalone,
     /// The node has a preassigned ID and reaches its peers through the given transport.
     Linked(NodeId, Rc<dyn Nodes>),
+    /// The node uses the real RPC stack over a simulated network.
     Cluster(MemberConfig),
 }
 
@@ -179,7 +181,7 @@ fn config(hint_max_age: Option<Duration>) -> Rc<Config> {
     Rc::new(effective.config().expect("the test configuration is invalid"))
 }
 
-/// Returns a fingerprint of a disk's contents and operation counts.
+/// Returns a fingerprint of a disk, as (number of modifications, number of reads, hash of all files).
 pub fn digest(disk: &SimDisk) -> (u64, u64, u64) {
     (disk.changes(), disk.reads(), BuildHasherDefault::<DefaultHasher>::new().hash_one(disk.files()))
 }
@@ -379,6 +381,7 @@ impl Node {
         self.read_all_and_warnings(core).await.map(|(stored, _)| stored)
     }
 
+    /// Returns all rows of the measurement that the oracle checks, and the number of warnings in the result.
     pub async fn read_all_and_warnings(&self, core: usize) -> Result<(StoredPoints, usize), String> {
         let result = self.query(core, "SELECT v, f, s FROM m GROUP BY sid").await?;
         let mut stored = StoredPoints::new();
@@ -415,7 +418,7 @@ impl Node {
         errors
     }
 
-    /// Checks that the peak memory of compactions and snapshots exceeded their pool by at most one step.
+    /// Checks that the peak memory of compactions and snapshots stayed within twice the limit of their pool.
     pub async fn check_pools(&self) -> Result<(), String> {
         let cores = &self.cores[0].core.cores;
         for core in 0..self.core_count() {

@@ -30,8 +30,8 @@ pub async fn start_stable_cluster(world: &World, replicas: usize) {
     wait(world, 5).await;
 }
 
-/// Waits for replicas to catch up, then asserts that every node has `rows` values of a field. It first
-/// asserts that no node is lagging, which ensures that each query reads the node's own replica.
+/// Waits for replicas to catch up, then asserts that every node has `rows` values of a field. It also asserts
+/// that no node is lagging, because a lagging node would read another node's replica instead of its own.
 pub async fn assert_replicas_have_rows(world: &World, field: &str, rows: i64) {
     world.simulation.runtime().sleep(CATCH_UP_TIME).await;
     assert!(

@@ -20,8 +20,8 @@ fn later_write_through_a_node_wins_on_any_core() {
         let first = node(&world, 0);
         first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create the database");
         for value in 0..30 {
-            // Write through the cores in descending order. The higher core wins a timestamp tie, so a tie
-            // would wrongly favor the earlier write.
+            // Write through the cores in descending order. If two writes get the same version timestamp, the
+            // write from the higher-numbered core wins, which here would be the earlier write.
             let core = CORES - 1 - value as usize % CORES;
             first
                 .write_with_consistency(Consistency::All, core, &format!("m v={value}i 1"))

@@ -50,6 +50,7 @@ fn replica_stores_remote_writes_or_reports_why_not() {
             .expect("no shard group for the timestamp")
             .clone();
         let shard = group.shard_for(key.hash());
+        // `epoch` is the sender's version of the shard's owner list. The replica rejects an outdated one.
         let send = async |field: &str, epoch: u64| {
             let mut body = Vec::new();
             encode_batch(&mut body, shard.id, group.id, epoch, row(&key, field, 2).as_bytes());

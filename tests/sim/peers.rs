@@ -41,6 +41,7 @@ struct Link {
 
 type RpcResult = Result<Vec<u8>, RpcError>;
 
+/// The client side of a response stream.
 struct ReceivedChunks {
     chunks: flume::Receiver<RpcResult>,
     /// Dropping this sender cancels the request on the serving node.
@@ -224,6 +225,7 @@ impl Cluster {
         node.query(0, text).await
     }
 
+    /// Asserts that every live node returns the same rows as the reference node for each query.
     async fn check(&self, queries: &[&str]) {
         for text in queries {
             let expected = format_rows(&self.reference.query(0, text).await.expect(text));

@@ -13,7 +13,7 @@ use crate::owners::row;
 
 pub const ROWS: i64 = 2_000;
 
-/// Starts three nodes and writes one series to a historical shard.
+/// Starts three nodes and writes `ROWS` values of one series to a shard whose time range is long past.
 pub async fn start_with_data(world: &World, replicas: usize) {
     for node_index in 0..NODES {
         world.start(node_index, 1).await.expect("failed to start the node");
@@ -53,6 +53,7 @@ fn data_files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
     disk.files().into_iter().filter(|(path, _)| path.starts_with("data/") && path.ends_with(".tsm")).collect()
 }
 
+/// Runs `test` in a simulated cluster with a fixed seed. No node is running yet.
 pub fn simulate_cluster<T: Future<Output = ()> + 'static>(
     test: impl FnOnce(Rc<World>) -> T + Send + 'static,
 ) {

@@ -102,8 +102,9 @@ impl Modules {
         module
     }
 
-    /// Returns the file that defines the item at `path`, following imports. Returns `None` if the path leaves
-    /// the crate or names a module.
+    /// Returns the file that defines the item at `path`, as seen from the module `start`, following imports.
+    /// `is_import` is true if `path` comes from an import that is being followed. Returns `None` if the path
+    /// leaves the crate or names a module.
     fn resolve(&self, start: &str, path: &[String], is_import: bool) -> Option<&str> {
         let mut current = start.to_owned();
         for (index, segment) in path.iter().enumerate() {

@@ -14,11 +14,12 @@ const LAYERS: [&[&str]; 8] = [
     &["server"],
 ];
 
-/// The production implementations of the disk, socket and runtime traits.
+/// The paths that may use glommio: the production implementations of the disk, socket and runtime traits.
 const GLOMMIO_USERS: [&str; 4] =
     ["engine/src/disk/buffer.rs", "engine/src/disk/uring", "net/src/socket/uring.rs", "src/runtime/glommio/"];
 
-/// Code that does not run on a core, or that implements communication between cores.
+/// The paths that may use locks and atomics: code that does not run on a core, or that implements
+/// communication between cores.
 const LOCK_USERS: [&str; 4] = ["src/runtime/", "src/shell/", "src/client/", "src/bin/"];
 
 const PRODUCT: [&str; 3] = ["engine/src/", "net/src/", "src/"];

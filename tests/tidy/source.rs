@@ -11,7 +11,7 @@ pub fn root() -> PathBuf {
 /// Returns the relative paths of all files that Git tracks or would track.
 pub fn paths() -> Vec<String> {
     let arguments = ["ls-files", "--cached", "--others", "--exclude-standard"];
-    let output = Command::new("git").args(arguments).current_dir(root()).output().expect("git is installed");
+    let output = Command::new("git").args(arguments).current_dir(root()).output().expect("failed to run git");
     assert!(output.status.success(), "git ls-files: {}", String::from_utf8_lossy(&output.stderr));
     let list = String::from_utf8_lossy(&output.stdout);
     list.lines().filter(|path| root().join(path).is_file()).map(str::to_owned).collect()
@@ -20,7 +20,8 @@ pub fn paths() -> Vec<String> {
 /// Returns the path and content of each selected text file.
 pub fn files(select: impl Fn(&str) -> bool) -> Vec<(String, String)> {
     let read = |path: String| {
-        let text = fs::read_to_string(root().join(&path)).unwrap_or_else(|error| panic!("{path}: {error}"));
+        let text = fs::read_to_string(root().join(&path))
+            .unwrap_or_else(|error| panic!("failed to read {path}: {error}"));
         (path, text)
     };
     let files: Vec<_> = paths().into_iter().filter(|path| select(path)).map(read).collect();
@@ -45,8 +46,9 @@ pub fn assert_none(violations: &[String], rule: &str) {
 
 /// Returns the source without blank lines, comment lines and test-only items, which may use anything.
 ///
-/// Relies on rustfmt: an item ends at the first line that has the indentation of its attribute and ends
-/// with `;`, `}` or `,`, or at an indented `;` that no closing bracket of the item follows.
+/// Finding the end of a test-only item relies on rustfmt's layout. The item ends at the first line that has
+/// the same indentation as its attribute and ends with `;`, `}` or `,`. It also ends at a more deeply
+/// indented line that ends with `;`, unless the next line is also indented or is the item's closing bracket.
 pub fn product_code(text: &str) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
     let mut code = String::new();

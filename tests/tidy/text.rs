@@ -35,7 +35,8 @@ fn is_source(path: &str) -> bool {
 
 /// Returns the lowercase words of a line, splitting `snake_case` and `CamelCase` identifiers.
 ///
-/// A released flag, route or key cannot change, so a quoted token without spaces is skipped.
+/// A token in quotes or backticks that has no spaces is skipped, because it may be a released flag, route or
+/// key, which cannot be renamed.
 fn words(line: &str) -> Vec<String> {
     let is_literal = |index: usize, part: &str| index % 2 == 1 && !part.contains(' ');
     let mut spaced = String::new();
@@ -76,9 +77,9 @@ fn retired_words_are_not_used() {
 
 /// Returns the line width that rustfmt is configured with. rustfmt does not apply it to comments or strings.
 fn max_width() -> usize {
-    let config = fs::read_to_string(root().join(".rustfmt.toml")).expect("the rustfmt configuration exists");
+    let config = fs::read_to_string(root().join(".rustfmt.toml")).expect("failed to read .rustfmt.toml");
     let value = config.lines().find_map(|line| line.strip_prefix("max_width = "));
-    value.and_then(|value| value.parse().ok()).expect("max_width is set")
+    value.and_then(|value| value.parse().ok()).expect(".rustfmt.toml does not set max_width")
 }
 
 #[test]
@@ -93,7 +94,7 @@ fn lines_fit_the_configured_width() {
             let is_checked = match path.rsplit('.').next() {
                 // Tables and recorded output cannot be wrapped.
                 Some("md") => !in_code_block && !start.starts_with('|'),
-                // Neither can a raw string, which is used for test data.
+                // A raw string, which holds test data, cannot be wrapped.
                 Some("rs") => !line.contains("r#\"") && !line.contains("\"#"),
                 _ => start.starts_with("# ") || start.starts_with("//"),
             };

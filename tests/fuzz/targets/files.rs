@@ -14,7 +14,7 @@ use tidemark_engine::wal::{Entry, Wal, WalOptions, WalReplay, dir};
 
 use super::wire::small_batch;
 
-/// Maximum number of values that an index entry may declare for a block.
+/// The maximum number of values in a TSM block, and therefore the largest count that a decoder is given.
 const VALUES_MAX: usize = 1024;
 
 pub fn meta(bytes: &[u8]) {
@@ -65,7 +65,7 @@ pub fn wal_seeds() -> Vec<Vec<u8>> {
         let files = disk.files();
         let segment =
             files.into_iter().find(|(path, _)| path.ends_with(".seg")).expect("no WAL segment was written").1;
-        // Skip the trailing zeros.
+        // Keep only the first 16 KiB. The rest of the segment is preallocated zeros.
         vec![segment[..16 << 10].to_vec()]
     })
 }

@@ -1,4 +1,5 @@
-//! Fuzzes the protocol between nodes. Checksums are corrected first so that the input reaches the decoders.
+//! Fuzzes the RPC protocol between nodes. The checksums in the mutated input are recomputed first, so that
+//! the input is not rejected before it reaches the decoders.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -98,7 +99,7 @@ fn client_with_calls() -> ClientState {
     client
 }
 
-/// Feeds `wire` as many bytes as it accepts and returns the rest.
+/// Copies as many bytes as fit into the connection's read buffer, and returns the remaining bytes.
 fn feed<'a>(wire: &mut FramedConnection, bytes: &'a [u8]) -> &'a [u8] {
     let space = wire.read_buffer();
     assert!(!space.is_empty() && space.len() <= 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX));

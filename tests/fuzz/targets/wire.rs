@@ -114,7 +114,8 @@ pub fn scan(bytes: &[u8]) {
     }
 }
 
-/// Checks that any value that decodes also has a stable encoding that round-trips.
+/// If `bytes` decodes as a `T`, checks that encoding the value, decoding it and encoding it again yields the
+/// same bytes.
 fn check_round_trip<T: BinaryCodec>(bytes: &[u8]) {
     let Ok(value) = decode_exact::<T>(bytes) else { return };
     let encoded = encode(&value);

@@ -17,6 +17,7 @@ const WORKLOAD: Workload =
 /// A workload and its record of expected data. Valid until the database `db` is dropped.
 pub struct Load {
     seed: u64,
+    /// How many times the workload has been started. It is mixed into the seed, so that each run differs.
     rounds: u64,
     oracle: Mutex<Oracle>,
     acknowledgments: AtomicU64,
@@ -67,7 +68,7 @@ impl Load {
         });
     }
 
-    /// Waits until the running load has had `count` more changes acknowledged.
+    /// Waits until `count` more writes or deletes have been acknowledged.
     pub fn wait_for_acknowledgments(&self, count: u64) {
         let target = self.acknowledgments.load(Ordering::Relaxed) + count;
         wait_until("more changes are acknowledged", || {
@@ -132,7 +133,7 @@ impl Load {
         backup_oracle.verify(read_all(client)).unwrap_or_else(|error| panic!("{context}: {error}"));
     }
 
-    /// Returns the number of batches whose last change was acknowledged.
+    /// Returns the number of batches whose latest write or delete was acknowledged.
     pub fn acknowledged(&self) -> usize {
         self.oracle.lock().expect("lock poisoned").acknowledged_batches()
     }

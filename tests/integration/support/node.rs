@@ -11,6 +11,7 @@ use super::{Client, free_port};
 /// Maximum time to wait for startup.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A `tidemarkd` process. Dropping it kills the process.
 pub struct Node {
     child: Option<Child>,
     /// Holds the configuration file and the log.
@@ -25,6 +26,7 @@ pub struct Node {
     /// Customizes the command before each start.
     prepare: Box<dyn Fn(&mut Command) + Send + Sync>,
     host: String,
+    /// The HTTP port.
     port: u16,
 }
 
@@ -94,6 +96,7 @@ impl Node {
         node
     }
 
+    /// Creates a node with a new data directory, without starting it.
     fn stopped(configuration: &str) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let data = dir.path().to_owned();

@@ -1,10 +1,10 @@
 //! An ext4 image on a loop device that can simulate power loss. Needs root.
 //!
 //! There are two ways to lose unsynced data:
-//! - **Shutdown**: the file system is shut down without flushing its journal. Unsynced names, lengths and
-//!   extents are lost, but data that reached the device survives.
-//! - **Cache**: the device is nbdkit with an in-memory write-back cache. Killing nbdkit also loses every
-//!   unflushed byte.
+//! - **Shutdown**: the file system is shut down without flushing its journal. Unsynced directory entries,
+//!   file lengths and extents are lost, but data that reached the device survives.
+//! - **Cache**: the device is served by nbdkit with an in-memory write-back cache. Killing nbdkit also loses
+//!   all data that the device has not flushed.
 
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -146,7 +146,7 @@ fn length(file: &File) -> u64 {
 fn start(program: &str, arguments: &[&str]) -> Child {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.spawn().unwrap_or_else(|error| panic!("{program}: {error}"))
+    command.spawn().unwrap_or_else(|error| panic!("failed to start {program}: {error}"))
 }
 
 fn succeeds(program: &str, arguments: &[&str]) -> bool {
@@ -157,7 +157,7 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
 /// Runs a program, asserts that it succeeds, and returns its standard output.
 fn run(program: &str, arguments: &[&str]) -> String {
     let output = Command::new(program).args(arguments).output();
-    let output = output.unwrap_or_else(|error| panic!("{program}: {error}"));
+    let output = output.unwrap_or_else(|error| panic!("failed to run {program}: {error}"));
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{program} {arguments:?}: {stderr}");
     String::from_utf8_lossy(&output.stdout).into_owned()

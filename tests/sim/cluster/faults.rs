@@ -25,10 +25,13 @@ pub enum Fault {
     LinkDown,
     /// Blocks all links of a node.
     Isolate,
+    /// Suspends all tasks of a node, like SIGSTOP.
     Freeze,
     DiskStalls,
     DiskFull,
+    /// Fails one write or sync, and later restarts the node.
     DiskFails,
+    /// Moves a node's wall clock forward or back.
     ClockSteps,
 }
 
@@ -52,6 +55,7 @@ impl Fault {
 }
 
 impl World {
+    /// Injects one random fault after a short delay, and returns when the fault has ended.
     pub(super) async fn inject_fault(self: Rc<Self>, mut random: Random) -> Result<(), String> {
         let runtime = self.simulation.runtime();
         let delay = Duration::from_millis(random.below(1500));

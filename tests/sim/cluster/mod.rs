@@ -31,6 +31,7 @@ pub const NODES: usize = 3;
 const CLIENTS: u64 = 3;
 /// Maximum number of writes and deletes per client in one workload run.
 const OPERATIONS_MAX: u64 = 12;
+/// Maximum number of rounds per seed. Each round injects one fault and then waits for recovery.
 const ROUNDS_MAX: u64 = 4;
 /// Maximum pause between workload runs while a fault is active.
 const PAUSE_MAX_MS: u64 = 20_000;
@@ -81,7 +82,8 @@ struct RunStats {
     interrupted: u64,
     nodes_replaced: u64,
     shards_moved: u64,
-    /// Number of cores that recorded gaps (writes whose hints were dropped).
+    /// The number of cores that had gaps (writes whose hints were dropped) after a fault, summed over all
+    /// faults.
     gaps: u64,
     kills: u64,
     faults: Vec<Fault>,
@@ -105,6 +107,7 @@ pub struct RunningNode {
     alive: flume::Receiver<()>,
 }
 
+/// The simulated cluster: its nodes, its network, and the record of what clients have written.
 pub struct World {
     pub simulation: Simulation,
     network: Network,
@@ -118,15 +121,19 @@ pub struct World {
     stats: RefCell<RunStats>,
     /// The node targeted by the current fault.
     faulty_node: Cell<usize>,
+    /// Whether the first node has been started. It creates the cluster, and all later nodes join.
     is_bootstrapped: Cell<bool>,
     /// Set in some runs, so that hints expire during outages.
     hint_max_age: Option<Duration>,
     is_verbose: bool,
 }
 
+/// A write or delete of one batch.
 #[derive(Clone, Copy)]
 struct Operation {
+    /// The state of the batch after the operation.
     state: BatchState,
+    /// The simulated time of the acknowledgment. `None` if queries are not required to see the operation.
     acknowledged_ns: Option<u64>,
 }
 
@@ -337,8 +344,8 @@ impl World {
                 self.kill_trigger.take();
             }
             let core = random.below(running.node.core_count() as u64) as usize;
-            // A write below quorum through the faulty node may exist only on that node, along with its hints,
-            // so queries on other nodes need not return it yet.
+            // If the faulty node coordinates a write that needs only one acknowledgment, the write and its
+            // hints may exist only on that node. Queries on other nodes then need not return it yet.
             let mut must_be_visible = true;
             let result = match change.state {
                 BatchState::Version(version) => {
