@@ -14,6 +14,7 @@ mod backup_point;
 pub mod codec;
 mod command;
 pub mod data;
+pub mod directory_kind;
 mod error;
 pub mod raft;
 mod shard_group;

@@ -44,7 +44,7 @@ with a help text that gives the new name.
 ";
 
 fn path(file: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(file)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file)
 }
 
 fn read(file: &str) -> String {

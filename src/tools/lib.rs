@@ -25,7 +25,6 @@ pub mod tsm1;
 
 pub use backup::create::backup;
 pub use backup::restore::restore;
-pub use common::backup_dir::{is_backup, is_data_directory};
 pub use export::export_influxdb;
 pub use import::import_influxdb;
 pub use inspect::inspect;

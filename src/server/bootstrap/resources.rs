@@ -7,8 +7,8 @@ use std::{fs, io};
 
 use tidemark_config::Config;
 use tidemark_engine::disk::uring::{create_root, sync_dir};
+use tidemark_meta::directory_kind::{is_backup, is_data_directory};
 use tidemark_runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
-use tidemark_tools::{is_backup, is_data_directory};
 
 use super::wal_link::{claim_wal, link_wal, wal_ids};
 

@@ -11,23 +11,14 @@ use std::path::Path;
 
 use tidemark_cli::outln;
 use tidemark_meta::codec::decode_meta;
+pub(crate) use tidemark_meta::directory_kind::{
+    BACKUP_MARKER as MARKER, BACKUP_METADATA_FILE as METADATA_FILE, is_backup, is_data_directory,
+};
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use crate::{Result, with_path};
 
-pub(crate) const MARKER: &str = ".tidemark-backup";
-pub(crate) const METADATA_FILE: &str = "catalogue";
 pub(crate) const MANIFEST: &str = "manifest";
-
-/// Returns whether the directory holds a backup of this or an earlier release.
-pub fn is_backup(path: &Path) -> bool {
-    path.join(MARKER).is_file() || path.join(METADATA_FILE).is_file() && read_metadata(path).is_ok()
-}
-
-/// Returns whether a server has run with this data directory.
-pub fn is_data_directory(path: &Path) -> bool {
-    path.join("lock").is_file() && fs::symlink_metadata(path.join("wal")).is_ok()
-}
 
 /// Reads the metadata of a backup.
 pub(crate) fn read_metadata(dir: &Path) -> Result<ClusterMeta> {

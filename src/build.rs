@@ -9,7 +9,7 @@ use std::process::Command;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-const CONSOLE_DIR: &str = "src/http/console/dist";
+const CONSOLE_DIR: &str = "http/console/dist";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
@@ -34,7 +34,7 @@ fn record_commit() {
 
 fn git(arguments: &[&str]) -> Option<String> {
     // A source archive may have been unpacked inside an unrelated repository.
-    if !Path::new(".git").exists() {
+    if !Path::new("../.git").exists() {
         return None;
     }
     let output =
