@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use super::file_system::{create_root, disk_error, free_bytes, ignore_not_found, list_dir, sync_dir};
 use super::overlay::OverlayDisk;
-use super::uring::{create_root, disk_error, free_bytes, ignore_not_found, list_dir, sync_dir};
 use super::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::Result;
 

@@ -10,6 +10,7 @@
 
 pub mod blocking;
 mod buffer;
+pub mod file_system;
 mod overlay;
 mod removal;
 #[cfg(feature = "sim")]

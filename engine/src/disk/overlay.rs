@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use super::DirEntry;
-use super::uring::{ignore_not_found, list_dir};
+use super::file_system::{ignore_not_found, list_dir};
 
 /// The overlay's state. Paths passed to its methods are relative to `root`.
 pub(super) struct OverlayDisk {

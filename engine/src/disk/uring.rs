@@ -17,7 +17,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -27,6 +26,9 @@ use glommio::GlommioError;
 use glommio::io::{BufferedFile, DmaBuffer, DmaFile, OpenOptions};
 use hashbrown::HashSet;
 
+use super::file_system::{
+    create_and_sync_dirs, disk_error, free_bytes, ignore_not_found, list_dir, sync_dir,
+};
 use super::{AlignedBuffer, BLOCK_BYTES, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 
@@ -446,93 +448,6 @@ fn glommio_error(operation: &'static str, path: &Path, error: &GlommioError<()>)
     );
     let fallback = if is_missing { libc::ENOENT } else { libc::EIO };
     disk_error(operation, path, error.raw_os_error().unwrap_or(fallback))
-}
-
-/// Converts an errno to an engine error. ENOSPC and EDQUOT become [`Error::DiskFull`].
-pub(super) fn disk_error(operation: &'static str, path: &Path, errno: i32) -> Error {
-    match errno {
-        libc::ENOSPC | libc::EDQUOT => Error::DiskFull { free_bytes: free_bytes(path).unwrap_or(0) },
-        errno => Error::Io { operation: operation.into(), path: path.display().to_string(), errno },
-    }
-}
-
-pub(super) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
-}
-
-/// Makes a directory's entries durable.
-pub fn sync_dir(path: &Path) -> io::Result<()> {
-    std::fs::File::open(path)?.sync_all()
-}
-
-/// Creates the missing directories between `root` and `path`, from the top down. Syncs each directory's
-/// parent before creating the next level.
-fn create_and_sync_dirs(path: &Path, root: &Path) -> io::Result<()> {
-    if path == root {
-        return Ok(());
-    }
-    let parent = path.parent().ok_or(io::ErrorKind::NotFound)?;
-    create_and_sync_dirs(parent, root)?;
-    match std::fs::create_dir(path) {
-        // Sync even if the directory exists, because another core may have just created it.
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists || !path.is_dir() => Err(error),
-        _ => sync_dir(parent),
-    }
-}
-
-/// Creates a root directory and its parents during startup. Syncs the parent directory even if `path` already
-/// exists.
-pub fn create_root(path: &Path) -> io::Result<()> {
-    let path = std::path::absolute(path)?;
-    if !path.is_dir() {
-        if let Some(parent) = path.parent() {
-            create_root(parent)?;
-        }
-        match std::fs::create_dir(&path) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
-    }
-    match path.parent().map_or(Ok(()), sync_dir) {
-        // A more privileged user created the directory, and this user cannot open its parent.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-        synced => synced,
-    }
-}
-
-/// Returns a directory's entries sorted by name, and syncs the directory. See [`Disk::list`].
-pub(super) fn list_dir(path: &Path) -> io::Result<Vec<DirEntry>> {
-    let mut entries = Vec::new();
-    let dir = match std::fs::read_dir(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(entries),
-        dir => dir?,
-    };
-    for entry in dir {
-        let entry = entry?;
-        // Skip files that were removed concurrently, and non-UTF-8 names, which the engine never creates.
-        let Ok(metadata) = entry.metadata() else { continue };
-        let Ok(name) = entry.file_name().into_string() else { continue };
-        let is_dir = metadata.is_dir();
-        entries.push(DirEntry { name, is_dir, length: if is_dir { 0 } else { metadata.len() } });
-    }
-    entries.sort_by(|a, b| a.name.cmp(&b.name));
-    ignore_not_found(sync_dir(path))?;
-    Ok(entries)
-}
-
-/// Returns the space available to an unprivileged user on the file system of `path`.
-pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
-    let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: `statvfs` is plain old data, for which all zeros is a valid value.
-    let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path is NUL-terminated, and `stats` outlives the call.
-    if unsafe { libc::statvfs(path.as_ptr(), &mut stats) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(stats.f_bavail * stats.f_frsize)
 }
 
 #[cfg(test)]

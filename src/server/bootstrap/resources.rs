@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use tidemark_config::Config;
-use tidemark_engine::disk::uring::{create_root, sync_dir};
+use tidemark_engine::disk::file_system::{create_root, sync_dir};
 use tidemark_meta::directory_kind::{is_backup, is_data_directory};
 use tidemark_runtime::host::{Host, MEMLOCK_BYTES_PER_CORE};
 

@@ -17,7 +17,7 @@ use tidemark_cli::{errln, outln};
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::disk::uring::sync_dir;
+use tidemark_engine::disk::file_system::sync_dir;
 use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};

@@ -13,7 +13,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use regex::Regex;
-use tidemark_engine::disk::uring::sync_dir;
+use tidemark_engine::disk::file_system::sync_dir;
 
 use crate::{Result, with_path};
 

@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::disk::uring::sync_dir;
+use tidemark_engine::disk::file_system::sync_dir;
 use tidemark_engine::model::binary::{self, BinaryCodec};
 
 use super::file_owner::{Owner, create_owned_dir};
