@@ -196,7 +196,7 @@ mod tests {
         }
         let mut jumps: Vec<i64> = (0..1000).map(|at| at % 3).collect();
         jumps[700] = 1 << 40;
-        assert_eq!(check(&reset)[0], DELTA.max(check(&reset)[0]));
+        assert_eq!(check(&reset)[0], PATCHED_DELTA);
         assert!(check(&jumps).len() < 300);
     }
 
