@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use tidemark_influxql::ast::{BinaryOp, Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
+use tidemark_influxql::ast::{Call, Expr, Field, Fill, Measurement, SelectStatement, Source};
 use tidemark_influxql::time_zone::Zone;
 
 use super::columns::expr_text;
@@ -289,7 +289,6 @@ impl Compiler {
             }
             Expr::Binary(binary) => {
                 *wildcard_allowed = false;
-                debug_assert!(binary.op != BinaryOp::And || !binary.op.is_comparison());
                 match (is_literal(&binary.left), is_literal(&binary.right)) {
                     (true, true) => fail("cannot perform a binary expression on two literals"),
                     (true, false) => self.check_expr(&binary.right, wildcard_allowed),

@@ -100,7 +100,7 @@ impl Planner<'_> {
         let mut calls_by_text: HashMap<String, Vec<usize>> = HashMap::new();
         for expr in all_calls {
             let same_text = calls_by_text.entry(expr_text(expr)).or_default();
-            if !same_text.iter().any(|measurement| call_exprs[*measurement] == expr) {
+            if !same_text.iter().any(|index| call_exprs[*index] == expr) {
                 same_text.push(call_exprs.len());
                 call_exprs.push(expr);
             }
@@ -142,17 +142,15 @@ impl Planner<'_> {
         let is_filled = matches!(compiled.fill, Fill::Integer(_) | Fill::Number(_));
         let column_index = |expr: &Expr| -> Option<Option<usize>> {
             if let Expr::Call(_) = expr
-                && let Some(measurement) = calls_by_text.get(&expr_text(expr))
-                && let Some(measurement) =
-                    measurement.iter().find(|measurement| call_exprs[**measurement] == expr)
+                && let Some(same_text) = calls_by_text.get(&expr_text(expr))
+                && let Some(index) = same_text.iter().find(|index| call_exprs[**index] == expr)
             {
-                return Some(call_positions[*measurement]);
+                return Some(call_positions[*index]);
             }
             if let Expr::VarRef(var) = expr {
                 let kind = self.var_type(var);
-                let measurement =
-                    inputs.get(&var.name, kind).filter(|measurement| *measurement < selected_aux_count)?;
-                return Some((kind != Type::Unknown || is_filled).then_some(calls.len() + measurement));
+                let index = inputs.get(&var.name, kind).filter(|index| *index < selected_aux_count)?;
+                return Some((kind != Type::Unknown || is_filled).then_some(calls.len() + index));
             }
             None
         };
@@ -164,8 +162,8 @@ impl Planner<'_> {
         let mut outputs = Vec::with_capacity(fields.len() + outer_tags.len());
         for field in substituted.iter() {
             outputs.push(match column_index(field.expr.unparenthesized()) {
-                Some(Some(measurement)) if measurement < calls.len() => Output::Call(measurement),
-                Some(Some(measurement)) => Output::Aux(measurement - calls.len()),
+                Some(Some(index)) if index < calls.len() => Output::Call(index),
+                Some(Some(index)) => Output::Aux(index - calls.len()),
                 Some(None) => Output::Absent,
                 None => Output::Computed(Box::new(ColumnExpr::compile(
                     &field.expr,
@@ -177,19 +175,17 @@ impl Planner<'_> {
         }
         outputs.extend(point_tags.iter().filter_map(|tag| {
             let input = inputs.get(&tag.name, Type::Tag)?;
-            aux.iter().position(|measurement| *measurement == input).map(Output::Aux)
+            aux.iter().position(|index| *index == input).map(Output::Aux)
         }));
         for tag in outer_tags {
             outputs.push(match dimensions.iter().position(|dimension| dimension == tag) {
-                Some(measurement) => Output::Dimension(measurement),
+                Some(index) => Output::Dimension(index),
                 None if call_exprs.is_empty() => {
                     let input = inputs.get_or_insert(tag, Type::Tag);
-                    Output::Tag(aux.iter().position(|measurement| *measurement == input).unwrap_or_else(
-                        || {
-                            aux.push(input);
-                            aux.len() - 1
-                        },
-                    ))
+                    Output::Tag(aux.iter().position(|index| *index == input).unwrap_or_else(|| {
+                        aux.push(input);
+                        aux.len() - 1
+                    }))
                 }
                 None => Output::Absent,
             });
