@@ -36,6 +36,7 @@
 //! An insert touches the series' list entry and the end of its last chunk. These two CPU cache misses are
 //! prefetched for a group of rows at a time.
 
+mod encoding;
 mod late;
 mod lists;
 mod newest;
@@ -49,9 +50,10 @@ use std::ops::AddAssign;
 use crate::index::active::{ActiveIndex, NO_POSITION, SeriesPosition, Shape, ShapePosition};
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
 use crate::model::batch::{copy_values, value_length};
-use crate::model::varint::{take_varint, varints_length, write_varints, zigzag};
+use crate::model::varint::{take_varint, varints_length, write_varints};
 use crate::model::{Batch, TimeRange, Version};
 use crate::prefetch::prefetch;
+use encoding::{RowHeader, extend_tail_span, write_span};
 use lists::RowLists;
 
 pub(crate) use newest::{NewestRows, newest};
@@ -636,78 +638,6 @@ impl Cache {
             lists.push(*list);
         }
         self.lists = lists;
-    }
-}
-
-#[inline]
-fn expect_varint(bytes: &mut &[u8]) -> u64 {
-    take_varint(bytes).expect("BUG: malformed row in the cache")
-}
-
-fn le_u32(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
-}
-
-fn le_i64(bytes: &[u8], at: usize) -> i64 {
-    i64::from_le_bytes(bytes[at..at + 8].try_into().expect("BUG: slice is not 8 bytes long"))
-}
-
-/// Reads the minimum and maximum timestamp from a long chunk's header.
-fn read_span(chunk: &[u8]) -> (i64, i64) {
-    (le_i64(chunk, 24), le_i64(chunk, 32))
-}
-
-fn write_span(chunk: &mut [u8], (min, max): (i64, i64)) {
-    chunk[24..32].copy_from_slice(&min.to_le_bytes());
-    chunk[32..40].copy_from_slice(&max.to_le_bytes());
-}
-
-/// Updates a long tail chunk's header after a row with timestamp `to` followed a row with the higher or equal
-/// timestamp `from`. The chunk's minimum and maximum can only occur at such a decrease or in its first or
-/// last row, so [`tail_span`](Cache::tail_span) does not need to decode the whole chunk.
-fn extend_tail_span(chunk: &mut [u8], from: i64, to: i64) {
-    let (min, max) = read_span(chunk);
-    write_span(chunk, (min.min(to), max.max(from)));
-}
-
-/// A row header before encoding. It is encoded directly into the page, because copying from a temporary
-/// buffer would stall on store forwarding.
-struct RowHeader {
-    shape: u64,
-    delta_of_delta: u64,
-    values_len: u64,
-}
-
-impl RowHeader {
-    /// Returns the row's timestamp delta and header, given the previous row's timestamp and delta.
-    #[inline(always)]
-    fn new(
-        shape: ShapePosition,
-        timestamp: i64,
-        (time, last_delta): (i64, i64),
-        values_length: usize,
-    ) -> (i64, Self) {
-        let delta = timestamp.wrapping_sub(time);
-        let (shape, delta_of_delta) = (u64::from(shape) + 1, zigzag(delta.wrapping_sub(last_delta)));
-        (delta, Self { shape, delta_of_delta, values_len: values_length as u64 })
-    }
-
-    /// Returns the timestamp delta and header for the first row of a long chunk.
-    #[cold]
-    fn first(shape: ShapePosition, timestamp: i64, base_time: i64, values_length: usize) -> (i64, Self) {
-        Self::new(shape, timestamp, (base_time, 0), values_length)
-    }
-
-    /// Returns the encoded length in bytes.
-    #[inline(always)]
-    fn length(&self) -> usize {
-        varints_length([self.shape, self.delta_of_delta, self.values_len])
-    }
-
-    /// Encodes the header at the start of `out`, which must be large enough.
-    #[inline(always)]
-    fn write(&self, out: &mut [u8]) {
-        write_varints(out, &mut 0, [self.shape, self.delta_of_delta, self.values_len]);
     }
 }
 

@@ -8,13 +8,11 @@
 //! timestamp, node ID) of the write. If the cache tracks versions, the highest version wins a duplicate
 //! timestamp.
 
+use super::encoding::{le_i64, le_u32, read_span};
 use super::late::ReorderBuffer;
 use super::out_of_order::{OutOfOrderRows, RowLocation};
 use super::transposed::{InputOrder, RowBuffer, Transposer};
-use super::{
-    CHUNK_HEADER_BYTES, Cache, LONG_CHUNK_FLAG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, RowList, le_i64,
-    le_u32, read_span,
-};
+use super::{CHUNK_HEADER_BYTES, Cache, LONG_CHUNK_FLAG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, RowList};
 use crate::index::active::{ActiveIndex, SeriesPosition, ShapePosition};
 use crate::model::varint::{take_varints, unzigzag};
 use crate::model::{Rows, TimeRange, Version};

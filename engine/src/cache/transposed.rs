@@ -11,7 +11,7 @@ use std::rc::Rc;
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::expect_varint;
+use super::encoding::expect_varint;
 use super::out_of_order::OutOfOrderRows;
 use crate::index::active::{Shape, ShapePosition};
 use crate::limits::{CELLS_MAX, CHUNK_BYTES_MAX, rows_max};
