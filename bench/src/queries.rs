@@ -187,6 +187,7 @@ impl QueryGenerator<'_> {
         }
     }
 
+    /// Has no `ORDER BY`, despite its name, because the InfluxDB version of this query in TSBS has none.
     fn group_by_order_by_limit(mut self) -> Query {
         let (_, end) = self.range(12 * HOUR);
         Query {

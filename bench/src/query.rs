@@ -65,7 +65,11 @@ pub fn run(options: &Options) -> Result<(), String> {
             bytes = response.body.len();
             let text = String::from_utf8_lossy(&response.body);
             if response.status != 200 || text.contains("\"error\"") {
-                return Err(format!("{name}: {}: {}", response.status, &text[..text.len().min(500)]));
+                return Err(format!(
+                    "{name}: {}: {}",
+                    response.status,
+                    &text[..text.floor_char_boundary(500)]
+                ));
             }
             if let Some(dir) = &options.save {
                 let file = dir.join(format!("{name}-{run_index}.json"));

@@ -79,7 +79,11 @@ fn route(parts: &Parts, has_console: bool) -> Result<Route, Response<ResponseBod
     if has_console && console::serves(path, &parts.headers) {
         let methods = console::methods(path);
         if methods.contains(method) {
-            return Ok(if path.starts_with(console::API) { Route::ConsoleApi } else { Route::Console });
+            return Ok(if path.starts_with(console::API_PREFIX) {
+                Route::ConsoleApi
+            } else {
+                Route::Console
+            });
         }
         allowed.extend(methods.iter().map(Method::as_str));
     }
@@ -250,7 +254,7 @@ fn should_gzip(headers: &HeaderMap, path: &str, reply: &Response<ResponseBody>) 
         || path == "/metrics"
         || path == "/debug/vars"
         || path.starts_with("/api/")
-        || path.starts_with(console::API);
+        || path.starts_with(console::API_PREFIX);
     accepts
         && compressible
         && !reply.headers().contains_key(header::CONTENT_ENCODING)

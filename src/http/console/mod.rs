@@ -17,7 +17,7 @@ use crate::error::ApiError;
 /// The URL prefix of the console.
 pub(crate) const PATH_PREFIX: &str = "/ui/";
 
-pub(crate) use api::PATH_PREFIX as API;
+pub(crate) use api::PATH_PREFIX as API_PREFIX;
 
 /// The Content Security Policy. It allows only the console's own files and connections to this server.
 const POLICY: HeaderValue = HeaderValue::from_static(
@@ -68,7 +68,7 @@ pub(crate) fn serves(path: &str, headers: &HeaderMap) -> bool {
 /// Returns the methods that a console path accepts. `/ui/api/parse` takes POST, so that a query with a
 /// password is not sent in a URL.
 pub(crate) fn methods(path: &str) -> &'static [Method] {
-    match path.strip_prefix(API) {
+    match path.strip_prefix(API_PREFIX) {
         Some("parse") => &[Method::POST],
         _ => &[Method::GET, Method::HEAD],
     }
