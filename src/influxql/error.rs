@@ -1,7 +1,7 @@
 //! Parse errors, worded as in InfluxDB. Clients see them prefixed with `error parsing query: `.
 
 use super::redact::{REDACTED, redact_url};
-use super::token::{Lexeme, Position};
+use super::token::{Lexeme, Position, Token};
 
 /// Approximate length limit of an error message. Some errors quote the statement, which can be megabytes
 /// long.
@@ -21,7 +21,8 @@ pub fn truncate_for_error(mut text: String) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParseError {
     message: String,
-    /// The position of the token quoted in `found X, expected …`, and the length of `X` in bytes.
+    /// The position of the token quoted in `found X, expected …`, and the length of `X` in bytes. `None` for
+    /// other messages, and if `X` is punctuation or EOF, which cannot reveal a secret.
     quoted_token: Option<(Position, usize)>,
 }
 
@@ -31,13 +32,14 @@ impl ParseError {
         let text = found.display_text();
         let text = truncate_for_error(if text.contains("://") { redact_url(text) } else { text.to_owned() });
         let message = format!("{FOUND}{text}, expected {}", expected.join(", "));
-        Self { quoted_token: Some((found.position, text.len())), ..Self::at(found.position, &message) }
+        let is_harmless = found.token == Token::End || !found.token.name().starts_with(char::is_alphabetic);
+        let quoted_token = (!is_harmless).then_some((found.position, text.len()));
+        Self { quoted_token, ..Self::at(found.position, &message) }
     }
 
-    /// Redacts the token that the message quotes if the token's position is in `secrets`.
-    pub(super) fn without_secrets(mut self, secrets: &[Position]) -> Self {
-        if let Some((_, length)) = self.quoted_token.take().filter(|(position, _)| secrets.contains(position))
-        {
+    /// Redacts the token that the message quotes if `is_secret` returns true for its position.
+    pub(super) fn without_secrets(mut self, is_secret: impl Fn(Position) -> bool) -> Self {
+        if let Some((_, length)) = self.quoted_token.take().filter(|(position, _)| is_secret(*position)) {
             // A long message may have been truncated inside the quotation.
             let rest = self.message.get(FOUND.len() + length..).filter(|rest| rest.starts_with(", expected"));
             self.message = format!("{FOUND}{REDACTED}{}", rest.unwrap_or_default());

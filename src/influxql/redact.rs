@@ -14,7 +14,7 @@ use super::token::Token;
 pub const REDACTED: &str = "[REDACTED]";
 
 /// The longest text that is tokenized to locate secrets; this much takes about a millisecond. In longer text,
-/// everything after the first `PASSWORD` or `DESTINATIONS` is redacted.
+/// everything after the first `PASSWORD`, `DESTINATIONS`, `SET` or `CREATE USER` is redacted.
 const SCANNED_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
@@ -22,11 +22,9 @@ pub fn redact_passwords(text: &str) -> String {
     let mut secrets = all_url_secrets(text);
     let lower = text.to_ascii_lowercase();
     let clause = first_secret_clause(&lower);
-    let may_set_password =
-        |statement: &str| ["create", "set"].iter().any(|word| statement.trim_start().starts_with(word));
     if text.len() > SCANNED_BYTES_MAX {
         secrets.extend(clause.map(|start| start..text.len()));
-    } else if clause.is_some() || lower.split(';').any(may_set_password) {
+    } else if clause.is_some() {
         let spans = spans(text);
         secrets.extend(user_passwords(text, &lower, &spans));
         secrets.extend(user_statement_secrets(&lower, &spans));
@@ -55,7 +53,17 @@ pub fn has_secret_clause(text: &str) -> bool {
 
 /// Returns the offset after the first word that may introduce a secret.
 fn first_secret_clause(lower: &str) -> Option<usize> {
-    ["password", "destinations"].into_iter().filter_map(|word| Some(lower.find(word)? + word.len())).min()
+    let clauses = ["password", "destinations"].map(|word| Some(lower.find(word)? + word.len()));
+    let create_user = word_end(lower, "create").and_then(|end| Some(end + word_end(&lower[end..], "user")?));
+    clauses.into_iter().chain([create_user, word_end(lower, "set")]).flatten().min()
+}
+
+/// Returns the offset after the first occurrence of `word` that is not part of a longer name.
+fn word_end(text: &str, word: &str) -> Option<usize> {
+    text.match_indices(word).find_map(|(start, _)| {
+        let end = start + word.len();
+        (!text[..start].ends_with(is_name_char) && !text[end..].starts_with(is_name_char)).then_some(end)
+    })
 }
 
 /// Replaces the byte ranges in `secrets`, which may overlap, with [`REDACTED`].
@@ -137,37 +145,44 @@ fn destination_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
 
 /// Words that are not redacted in CREATE USER and SET PASSWORD: their keywords, and common mistakes for those
 /// keywords.
-const USER_STATEMENT_WORDS: [&str; 9] =
-    ["with", "for", "=", "all", "privileges", "identified", "by", "passwd", "pasword"];
+const USER_STATEMENT_WORDS: [&str; 10] =
+    ["with", "password", "for", "=", "all", "privileges", "identified", "by", "passwd", "pasword"];
 
-/// Finds the values after `CREATE USER name` and after `SET`, except the name after `FOR`. They are treated
-/// as passwords even if the keyword `PASSWORD` is misspelled or missing. An unquoted value extends to the end
-/// of the text.
+/// The keywords that begin a statement.
+const STATEMENT_KEYWORDS: [&str; 11] =
+    ["select", "delete", "show", "create", "drop", "explain", "grant", "revoke", "alter", "set", "kill"];
+
+/// Finds the values after `CREATE USER name` and after `SET`, except the name in `SET PASSWORD FOR name`.
+/// They are treated as passwords even if the keyword `PASSWORD` is misspelled or missing. An unquoted value
+/// extends to the end of the text. A semicolon may be part of a badly quoted password, so it ends the
+/// statement only if another statement follows.
 fn user_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let mut secrets = Vec::new();
-    for statement in spans.split(|span| span.kind == SpanKind::Semicolon) {
-        let mut rest =
-            statement.iter().filter(|span| !matches!(span.kind, SpanKind::Space | SpanKind::Comment));
-        let mut word = || rest.next().map(|span| &lower[span.range.clone()]);
-        let sets_password = match word() {
-            Some("set") => true,
-            Some("create") => word() == Some("user") && word().is_some(),
-            _ => false,
-        };
-        if sets_password {
-            // Unquoted passwords that follow the keyword `PASSWORD` are left to `user_passwords`.
-            let (mut follows_for, mut follows_keyword) = (false, false);
-            for Span { range, kind } in rest {
-                let word = &lower[range.clone()];
-                follows_keyword |= word == "password";
-                if *kind == SpanKind::String || (*kind == SpanKind::QuotedName && !follows_for) {
-                    secrets.push(range.clone());
-                } else if !follows_keyword && !follows_for && !USER_STATEMENT_WORDS.contains(&word) {
-                    secrets.push(range.start..lower.len());
-                }
-                follows_for = word == "for";
-            }
+    let (mut sets_password, mut has_user_name) = (false, false);
+    // The last two words, newest last.
+    let mut previous = ["", ""];
+    for Span { range, kind } in spans.iter().filter(|span| span.kind != SpanKind::Space) {
+        let word = &lower[range.clone()];
+        if *kind == SpanKind::Comment {
+            // An unquoted password may begin with `--`.
+            secrets.extend(has_user_name.then(|| range.clone()));
+            continue;
         }
+        if previous[1] == ";" && STATEMENT_KEYWORDS.contains(&word) {
+            (sets_password, has_user_name) = (false, false);
+        }
+        if !sets_password {
+            has_user_name = previous == ["create", "user"];
+            sets_password = has_user_name || word == "set";
+        } else if !has_user_name && previous[1] == "for" && *kind != SpanKind::String {
+            has_user_name = true;
+        } else if matches!(kind, SpanKind::String | SpanKind::QuotedName) || word.starts_with('$') {
+            secrets.push(range.clone());
+        } else if *kind != SpanKind::Semicolon && !USER_STATEMENT_WORDS.contains(&word) {
+            secrets.push(range.start..lower.len());
+            break;
+        }
+        previous = [previous[1], word];
     }
     secrets
 }
@@ -278,7 +293,7 @@ mod tests {
             ("CREATE USER a WITH PASWORD ", "'x'", " WITH ALL PRIVILEGES"),
             ("create user \"a\" identified by ", "'x'", "; SELECT v FROM m WHERE a = 'b'"),
             ("SHOW USERS; SET PASSWD FOR a = ", "'x'", ""),
-            ("SET PASSWORD", &format!(" FOR a = 'x'{}", "; SHOW USERS".repeat(SCANNED_BYTES_MAX)), ""),
+            ("SET", &format!(" PASSWORD FOR a = 'x'{}", "; SHOW USERS".repeat(SCANNED_BYTES_MAX)), ""),
             ("-- SET PASSWORD FOR a = ", "'x'", ""),
             ("SELECT v FROM /'/; SET PASSWORD FOR a = ", "'x'", ""),
         ] {

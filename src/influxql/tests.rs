@@ -178,11 +178,48 @@ fn an_error_hides_a_password_whose_keyword_is_missing() {
         ("SET 'x'", "found [REDACTED], expected PASSWORD at"),
         ("CREATE USER b WITH PASSWORD 'it'sx'", "found [REDACTED], expected ; at"),
         ("CREATE USER 'b' WITH PASSWORD 'x'", "found b, expected identifier at"),
-        ("CREATE USER b WITH PASWORD 'x'", "found PASWORD, expected PASSWORD at"),
+        ("CREATE USER b WITH PASWORD 'x'", "found [REDACTED], expected PASSWORD at"),
         ("CREATE USER b WITH PASSWORD 'x'; DROP 'y'", "found y, expected"),
     ] {
         assert!(error(text).starts_with(expected), "{text}: {}", error(text));
     }
+}
+
+#[test]
+fn nothing_after_the_user_name_is_revealed_by_an_error_or_a_log() {
+    for prefix in [
+        "create user a ",
+        "create user a with ",
+        "create user a for ",
+        "create user a with password ",
+        "create user a with password ;",
+        "create user a with password 'x'",
+        "create user a with password 'x' ",
+        "create user a with password 'x';",
+        "create user a with password 'x' with ",
+        "create user a with password 'x' with all ",
+        "/* note */ create user a ",
+        "show users create user a ",
+        "set password for a ",
+        "set password for a = ",
+        "set password for a = 'x'-",
+        &format!("{}create user a ", "show users;".repeat(4_000)),
+    ] {
+        for password in ["hunter2", "2222", "2.5", "2h", "$hunter2", "--hunter2", "'hunter2", "analyze", "§"]
+        {
+            let text = format!("{prefix}{password}");
+            let error = parse_statement(&text).err().map(|error| error.to_string()).unwrap_or_default();
+            let without_position = error.split(" at line").next().unwrap_or_default();
+            for output in [without_position, &crate::redact_passwords(&text)] {
+                let is_revealed =
+                    output.to_lowercase().contains(password.trim_start_matches(['$', '-', '\'']));
+                assert!(!is_revealed, "{:.60}: {output:.200}", text);
+            }
+        }
+    }
+    assert!(crate::has_secret_clause("create user a $p"));
+    assert!(error("create user a = x").starts_with("found =, expected WITH"));
+    assert!(error("create user a").starts_with("found EOF, expected WITH"));
 }
 
 /// Inputs designed to exhaust the stack or memory are rejected or parsed within limits. Runs on a small

@@ -292,8 +292,7 @@ impl Parser<'_> {
 
     fn parse_create_user(&mut self) -> Result<Statement> {
         let name = self.parse_ident()?;
-        // Redact from here on, in case the keywords before the password are missing.
-        self.is_in_secret_clause = true;
+        self.is_after_user_name = true;
         self.expect_all(&[Token::With, Token::Password])?;
         let password = self.parse_string()?;
         let admin = self.consume_if(Token::With);
@@ -305,6 +304,7 @@ impl Parser<'_> {
 
     pub(super) fn parse_set_password(&mut self) -> Result<Statement> {
         let name = self.parse_ident()?;
+        self.is_after_user_name = true;
         self.expect(Token::Equal)?;
         Ok(Statement::SetPassword { name, password: self.parse_string()? })
     }

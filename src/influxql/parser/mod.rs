@@ -24,7 +24,9 @@ type Result<T> = std::result::Result<T, ParseError>;
 /// Parses statements separated by semicolons. `parameters` are the values of `$name`.
 pub fn parse_query(text: &str, parameters: &Parameters) -> Result<Query> {
     let mut parser = Parser::new(text, parameters);
-    parser.parse_query().map_err(|error| error.without_secrets(&parser.secrets))
+    parser.parse_query().map_err(|error| {
+        error.without_secrets(|position| parser.is_after_user_name || parser.secrets.contains(&position))
+    })
 }
 
 /// Parses exactly one statement.
@@ -50,10 +52,14 @@ struct Parser<'a> {
     unread_count: usize,
     depth: usize,
     nodes: usize,
-    /// Whether the statement so far contains `SET`, `CREATE USER name`, `PASSWORD` or `DESTINATIONS`.
+    /// Whether the statement so far contains `SET`, `PASSWORD` or `DESTINATIONS`.
     is_in_secret_clause: bool,
     /// Positions of the tokens that an error must not quote.
     secrets: Vec<Position>,
+    /// True from the user name of CREATE USER or SET PASSWORD to the first keyword of the next statement.
+    /// Any word or value there may be a password, so an error quotes none. A semicolon does not end this
+    /// state, because it may be part of a badly quoted password.
+    is_after_user_name: bool,
 }
 
 /// The maximum number of tokens that any rule unreads.
@@ -75,6 +81,7 @@ impl<'a> Parser<'a> {
             nodes: 0,
             is_in_secret_clause: false,
             secrets: Vec::new(),
+            is_after_user_name: false,
         }
     }
 
@@ -110,8 +117,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Records the positions of quoted values and bound parameters in a clause that takes a secret, so that
-    /// errors redact them. As in InfluxDB, an error still quotes a bare word, because that is usually a
-    /// misspelled keyword.
+    /// errors redact them. Bare words are redacted only after a user name; see `is_after_user_name`.
     fn track_secrets(&mut self, lexeme: &Lexeme, first_char: Option<char>) {
         match lexeme.token {
             Token::Set | Token::Password | Token::Destinations => self.is_in_secret_clause = true,
@@ -372,6 +378,7 @@ impl<'a> Parser<'a> {
 
     fn parse_statement(&mut self) -> Result<Statement> {
         self.count_node()?;
+        let follows_password = std::mem::take(&mut self.is_after_user_name);
         let lexeme = self.next();
         match lexeme.token {
             Token::Select => Ok(Statement::Select(Box::new(self.parse_select(false)?))),
@@ -396,13 +403,14 @@ impl<'a> Parser<'a> {
                 let host = if self.consume_if(Token::On) { Some(self.parse_ident()?) } else { None };
                 Ok(Statement::KillQuery { id, host })
             }
-            _ => Err(ParseError::expected(
-                &lexeme,
-                &[
+            _ => {
+                self.is_after_user_name = follows_password;
+                let keywords = [
                     "SELECT", "DELETE", "SHOW", "CREATE", "DROP", "EXPLAIN", "GRANT", "REVOKE", "ALTER",
                     "SET", "KILL",
-                ],
-            )),
+                ];
+                Err(ParseError::expected(&lexeme, &keywords))
+            }
         }
     }
 }
