@@ -734,6 +734,59 @@ fn outer_limit_caps_filled_windows_of_a_subquery() {
 }
 
 #[test]
+fn outer_limit_caps_subqueries_with_paging_nesting_and_selectors() {
+    let source = source(
+        "m,h=a,r=x v=1,w=3 1000\nm,h=a,r=x v=4 1002\nm,h=a,r=x v=2,w=1 1003\nm,h=b,r=x v=9 1001\n\
+         m,h=b,r=x v=7 1002\nm,h=c,r=y v=5,w=2 1008\nm,h=c,r=y v=6 1009",
+        "",
+    );
+    let seconds = "FROM m WHERE RANGE GROUP BY time(1s)";
+    let filled = format!("FROM (SELECT mean(v) AS y {seconds} fill(0))");
+    let filled_by_host = format!("FROM (SELECT mean(v) AS y {seconds}, h fill(0))");
+    let mut failures = Vec::new();
+    for inner in [
+        format!("percentile(v, 50) AS x, max(v) {seconds} fill(0)"),
+        format!("max(v) AS x, percentile(v, 30) {seconds} fill(1)"),
+        format!("percentile(v, 30) AS x, max(v) {seconds} fill(1)"),
+        format!("mean(v) AS x {seconds}, h fill(0) LIMIT 1"),
+        format!("mean(v) AS x {seconds}, h fill(previous) LIMIT 3 OFFSET 2"),
+        format!("mean(v) AS x {seconds}, h fill(linear) LIMIT 100000000"),
+        format!("mean(v) AS x {seconds}, h fill(0) OFFSET 3"),
+        "max(v) AS x FROM (SELECT v FROM m) WHERE RANGE GROUP BY time(1s), h fill(0)".to_owned(),
+        "max(v) AS x, min(v) FROM (SELECT v FROM m) WHERE RANGE GROUP BY time(1s), h fill(0)".to_owned(),
+        format!(
+            "max(y) AS x FROM (SELECT sum(v) AS y {seconds}, h) WHERE RANGE GROUP BY time(1s), r fill(0)"
+        ),
+        format!("max(y) AS x {filled_by_host} WHERE RANGE GROUP BY time(2s), h fill(0)"),
+        format!("y AS x {filled_by_host} GROUP BY h"),
+        format!("y AS x {filled_by_host} GROUP BY h LIMIT 3 OFFSET 2"),
+        format!("difference(y) AS x {filled_by_host} GROUP BY h"),
+        format!("top(y, 2) AS x {filled} WHERE RANGE GROUP BY time(3s)"),
+        format!("bottom(y, 1) AS x {filled} WHERE RANGE GROUP BY time(2s)"),
+        format!("percentile(y, 90) AS x {filled} WHERE RANGE GROUP BY time(2s)"),
+    ] {
+        // The far end of the range is years away. The reference has a short range and no outer limit.
+        for (order, short, long) in [
+            ("ASC", "time >= 998s AND time < 1040s", "time >= 998s AND time < 1000w"),
+            ("DESC", "time >= 970s AND time < 1012s", "time >= -1000w AND time < 1012s"),
+        ] {
+            let unlimited = format!("SELECT x FROM (SELECT {inner}) ORDER BY time {order}");
+            let reference = values_within_a_mebibyte(&source, &unlimited.replace("RANGE", short));
+            let reference = reference.expect("the reference query failed");
+            for limit in [1, 4, 11] {
+                let expected: Vec<Cell> = reference.iter().skip(1).take(limit).cloned().collect();
+                let query = format!("{unlimited} LIMIT {limit} OFFSET 1").replace("RANGE", long);
+                let actual = values_within_a_mebibyte(&source, &query);
+                if actual.as_ref() != Ok(&expected) {
+                    failures.push(format!("{query}: {actual:?}, expected {expected:?}"));
+                }
+            }
+        }
+    }
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
 fn outer_limit_that_needs_too_many_windows_is_rejected() {
     let source = source("m v=1 1000\nm v=4 900000", "");
     let inner = "(SELECT mean(v) AS x FROM m WHERE time >= 0s AND time < 1000w GROUP BY time(1s) fill(0))";

@@ -133,20 +133,20 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Returns whether the call has `count` results that later rows cannot change.
+    /// Returns whether the call has all the results that the query's LIMIT needs, so that it can stop reading.
     #[inline]
-    pub(crate) fn has_results(&self, count: u64) -> bool {
+    pub(crate) fn has_enough_results(&self, plan: &Plan) -> bool {
         let results = match (&self.stage, &self.plan.node) {
             (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
-            // A percentile must read all windows, because those without a result affect the next series; see
+            // Windows without a percentile affect the next series, so all must be read; see
             // `EarlyTermination`.
-            (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) => None,
+            (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) if !plan.has_one_series() => None,
             (Stage::Reduce { reducers, .. }, CallNode::Reduce { group_by, .. }) if group_by.is_empty() => {
                 reducers.values().next().map(|reducer| &reducer.out)
             }
             _ => None,
         };
-        results.is_some_and(|results| results.times.len() as u64 >= count)
+        results.is_some_and(|results| results.times.len() as u64 >= plan.rows_needed())
     }
 
     #[inline]

@@ -116,7 +116,7 @@ impl Regrouper {
                 sequence = self.filled(&sequence, plan, fill, rows_max, control).await?;
             }
             sequence = self.apply_limit(sequence, plan);
-            sequence.truncate(usize::try_from(plan.regrouped_rows_max).unwrap_or(usize::MAX));
+            sequence.truncate(usize::try_from(plan.merged_rows_max).unwrap_or(usize::MAX));
         }
         let (times, columns) = self.rows(&sequence, control).await?;
         if times.is_empty() {
@@ -222,7 +222,8 @@ impl Regrouper {
         self.parts.iter().map(|part| ranks.get(&part.series.tags[..]).copied().unwrap_or(0)).collect()
     }
 
-    /// Returns the sequence with empty windows filled, as described in the module documentation.
+    /// Returns the sequence with empty windows filled, as described in the module documentation. Omits rows
+    /// beyond the subquery's LIMIT and beyond those that the outer query reads.
     async fn filled(
         &self,
         sequence: &[MergedRow],
@@ -250,21 +251,27 @@ impl Regrouper {
         let mut previous: Option<(i64, Option<Value>)> = None;
         let mut at = 0;
         let mut steps = 0;
-        while (out.len() as u64) < plan.regrouped_rows_max {
+        // OFFSET and LIMIT apply to each run of rows from one inner series.
+        let run_rows_max = if plan.limit == 0 { u64::MAX } else { plan.limit.saturating_add(plan.offset) };
+        let (mut run_rows, mut rows_after_offset) = (0, 0);
+        while rows_after_offset < plan.merged_rows_max {
             steps += 1;
             if steps % STEP_ROWS == 0 {
                 control.charge((STEP_ROWS as u64) * CELL_NS).await?;
             }
             let next = sequence.get(at).map(row_of);
             let mut current = next.filter(|next| self.is_same_series(next.0, part));
-            if current.is_none() {
-                let is_inside = if ascending { expected <= end } else { expected >= end && end != MIN_TIME };
-                if !is_inside {
-                    let Some(next) = next else { break };
-                    (part, expected, previous) = (next.0, begin_at(next.1), None);
-                    offset = windows.zone_offset(expected);
-                    current = Some(next);
-                }
+            let is_run_full = run_rows == run_rows_max;
+            if current.is_some() && is_run_full {
+                at += 1;
+                continue;
+            }
+            let is_inside = if ascending { expected <= end } else { expected >= end && end != MIN_TIME };
+            if current.is_none() && (is_run_full || !is_inside) {
+                let Some(next) = next else { break };
+                (part, expected, previous, run_rows) = (next.0, begin_at(next.1), None, 0);
+                offset = windows.zone_offset(expected);
+                current = Some(next);
             }
             match current {
                 Some((row_part, time, row))
@@ -301,6 +308,8 @@ impl Regrouper {
                     out.push(MergedRow::Filled { part, time: expected, value });
                 }
             }
+            run_rows += 1;
+            rows_after_offset += u64::from(run_rows > plan.offset);
             windows.step(&mut expected, &mut offset, ascending);
         }
         Ok(out)

@@ -151,7 +151,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 self.control.charge(CALL_NS * (batch.times.len() * call_indexes.len()) as u64).await?;
                 for &at in call_indexes {
                     let (call, termination) = (&mut state.calls[at], &mut self.terminations[at]);
-                    if termination.is_ended || call.has_results(plan.rows_needed()) {
+                    if termination.is_ended || call.has_enough_results(plan) {
                         continue;
                     }
                     match call.first_outside(plan, &batch.times, &batch.columns) {
@@ -170,13 +170,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 let change = used_bytes as i64 - state.tracked_bytes;
                 state.tracked_bytes = used_bytes as i64;
                 self.control.track_memory(change)?;
-                if let [call] = state.calls.as_mut_slice()
+                // A regrouped subquery buffers its results anyway. They stay in the call, which counts them.
+                if !plan.is_regrouped()
+                    && let [call] = state.calls.as_mut_slice()
                     && let Some(points) = call.take_ready()
                 {
-                    return match plan.is_regrouped() {
-                        true => self.emit_unlimited(points.times, vec![points.values]).await,
-                        false => self.emit(points.times, vec![points.values]).await,
-                    };
+                    return self.emit(points.times, vec![points.values]).await;
                 }
             }
         }
@@ -186,7 +185,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// Skips the remaining rows of the current series once its LIMIT is reached.
     fn skip_beyond_limit(&mut self) {
         let Some(state) = self.current_series.as_mut().filter(|state| !state.skipped) else { return };
-        let has_results = |call: &CallState<'_>| call.has_results(self.plan.rows_needed());
+        let has_results = |call: &CallState<'_>| call.has_enough_results(self.plan);
         if state.limit_left == Some(0) || (!state.calls.is_empty() && state.calls.iter().all(has_results)) {
             state.skipped = true;
             // Without GROUP BY tags the measurement has only one series, so the scan can stop.

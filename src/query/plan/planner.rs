@@ -233,7 +233,8 @@ impl Planner<'_> {
             offset: statement.offset,
             slimit: statement.slimit,
             soffset: statement.soffset,
-            regrouped_rows_max: u64::MAX,
+            merged_rows_max: u64::MAX,
+            inner_series_rows_max: u64::MAX,
             read_range,
             has_empty_result,
         })

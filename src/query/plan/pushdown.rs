@@ -3,9 +3,12 @@
 //! The pushed-down limit never changes a result. There are two cases:
 //!
 //! - A query that returns each row of a subquery unchanged needs exactly OFFSET + LIMIT rows of each series.
-//! - A query with a condition or a call needs an unknown number of rows. If the subquery's complete fill
-//!   would exceed the window limit, the subquery produces only the first rows of each series (a [`Prefix`]).
-//!   The query then fails only if it needs more rows.
+//! - A query with a condition or a function call needs an unknown number of rows. If the subquery would fill
+//!   more windows than a query may, it produces only the first rows of each series (a [`Prefix`]). The query
+//!   then fails only if it needs more rows.
+//!
+//! A subquery is regrouped if it groups by more tags than its outer query. Several of its series (inner
+//! series) are then merged into one series of the outer query.
 
 use tidemark_influxql::ast::Fill;
 
@@ -16,10 +19,10 @@ use crate::window::{MAX_TIME, MIN_TIME};
 /// The rows in a prefix beyond OFFSET + LIMIT. This covers a day of one-second windows and takes milliseconds
 /// to produce.
 const SPARE_ROWS: u64 = 128 << 10;
-/// Replaces `SPARE_ROWS` for a subquery that groups by more tags than its outer query. It is smaller because
-/// such a subquery buffers the prefixes of all its series at once.
+/// Replaces `SPARE_ROWS` for a regrouped subquery. It is smaller because such a subquery buffers the prefixes
+/// of all its inner series at once.
 const REGROUPED_SPARE_ROWS: u64 = 1 << 10;
-/// A prefix is capped at the window limit divided by this value, because its rows are copied.
+/// A prefix has at most `windows_max / PREFIX_DIVISOR` rows, to leave memory for the copies of its rows.
 const PREFIX_DIVISOR: u64 = 8;
 
 /// Limits the subqueries of `plan` at every depth. `windows_max` is the maximum number of windows in a fill.
@@ -29,48 +32,86 @@ pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
     for source in &mut plan.sources {
         let PlannedSource::Subquery(subquery) = source else { continue };
         let inner = &mut subquery.plan;
-        if rows_needed < u64::MAX && can_apply_row_limit(inner) {
+        if rows_needed < u64::MAX {
             if is_raw && subquery.filter.is_none() {
-                apply_row_limit(inner, rows_needed);
+                try_limit_rows(inner, rows_needed);
             } else if has_one_source
                 && let Some(windows) = filled_windows(inner).filter(|windows| *windows > windows_max)
             {
                 let spare = if inner.is_regrouped() { REGROUPED_SPARE_ROWS } else { SPARE_ROWS };
                 let rows = rows_needed.saturating_add(spare).min(windows_max.div_ceil(PREFIX_DIVISOR));
-                apply_row_limit(inner, rows);
-                subquery.prefix = Some(Prefix { rows, windows });
+                subquery.prefix = try_limit_rows(inner, rows).then_some(Prefix { rows, windows });
             }
         }
         push_down_limit(inner, windows_max);
     }
 }
 
-/// Lets a subquery stop after `rows` rows of each series of the outer query.
-fn apply_row_limit(plan: &mut Plan, rows: u64) {
+/// Lets a subquery stop after `rows` rows of each series of the outer query, unless that would change those
+/// rows. Returns whether the subquery was limited.
+fn try_limit_rows(plan: &mut Plan, rows: u64) -> bool {
+    let can_limit_series = can_limit_each_series(plan);
     if plan.is_regrouped() && !plan.calls.is_empty() {
-        plan.regrouped_rows_max = rows;
-    } else if plan.limit == 0 || rows < plan.limit {
+        // The merged rows can always be cut off, even if the inner series must be computed in full.
+        plan.merged_rows_max = rows;
+        if can_limit_series {
+            plan.inner_series_rows_max = rows;
+        }
+        return true;
+    }
+    if can_limit_series && (plan.limit == 0 || rows < plan.limit) {
         plan.limit = rows;
     }
+    can_limit_series
 }
 
-/// Returns whether [`apply_row_limit`] leaves the first rows of every series unchanged.
-fn can_apply_row_limit(plan: &Plan) -> bool {
-    // OFFSET and LIMIT of regrouped rows restart whenever the inner tags change, and the rows are sorted if
-    // they arrive out of order.
-    let has_limit_or_offset = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
-    if plan.is_regrouped() && (has_limit_or_offset || plan.reads_subquery()) {
-        return false;
+/// Returns whether the first n rows that a subquery returns stay the same if each of its own series stops
+/// after n rows.
+fn can_limit_each_series(plan: &Plan) -> bool {
+    if plan.is_regrouped() {
+        // With function calls, OFFSET and LIMIT apply after the merge, so they may drop any number of rows.
+        let drops_merged_rows = !plan.calls.is_empty() && (plan.limit, plan.offset) != (0, 0);
+        // The merge sorts by time, which could move a late row of an unordered input to the front.
+        if drops_merged_rows || !subqueries(plan).all(is_ordered_by_time) {
+            return false;
+        }
     }
     plan.calls.iter().all(|call| match &call.node {
-        // A LIMIT restricts the input of these functions; see `RowCap`.
-        CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => false,
-        // A percentile window without a result delays that call's rows in later series relative to other
-        // calls; see `EarlyTermination`.
-        CallNode::Reduce { function: Reduce::Percentile(_), .. } => plan.calls.len() == 1,
+        // As in InfluxDB, a LIMIT restricts the rows that these functions read from a measurement.
+        CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => {
+            subqueries(plan).count() == plan.sources.len()
+        }
+        // As in InfluxDB, windows with too few points for a percentile shift its results in the next series
+        // relative to those of other calls; see `EarlyTermination`.
+        CallNode::Reduce { function: Reduce::Percentile(_), .. } => {
+            plan.calls.len() == 1 || plan.has_one_series()
+        }
+        // A forecast's timestamps ascend even in a descending query, so the merge may reorder them.
         CallNode::HoltWinters { .. } => !plan.is_regrouped(),
         CallNode::Reduce { .. } | CallNode::Transform { .. } => true,
     })
+}
+
+fn subqueries(plan: &Plan) -> impl Iterator<Item = &Plan> {
+    plan.sources.iter().filter_map(|source| match source {
+        PlannedSource::Subquery(subquery) => Some(&subquery.plan),
+        PlannedSource::Measurement(_) => None,
+    })
+}
+
+/// Returns whether a subquery is certain to return the rows of each series in time order.
+fn is_ordered_by_time(plan: &Plan) -> bool {
+    // A regrouped subquery restarts its fill at the first window whenever the inner series changes. Without
+    // windows, it orders aggregates by tags.
+    let is_reordered = plan.is_regrouped() && (plan.fill != Fill::None || plan.windows.interval.is_none());
+    let are_calls_ordered = plan.calls.iter().all(|call| match &call.node {
+        CallNode::Reduce { function: Reduce::Percentile(_), .. } => plan.calls.len() == 1,
+        // These return several points per window.
+        CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_) | Reduce::Sample(_), .. } => false,
+        CallNode::HoltWinters { .. } => false,
+        CallNode::Reduce { .. } | CallNode::Transform { .. } => true,
+    });
+    !is_reordered && are_calls_ordered && subqueries(plan).all(is_ordered_by_time)
 }
 
 /// Returns the number of windows in each series, if the plan is certain to produce every window of its range.
@@ -89,7 +130,8 @@ fn filled_windows(plan: &Plan) -> Option<u64> {
     windows.end.abs_diff(windows.start).checked_div(every).filter(|_| is_filled)?.checked_add(1)
 }
 
-/// Returns whether a call fills its whole range. The argument of a transformation omits null windows.
+/// Returns whether a call produces a row for every window of its range. `is_argument` is true if the call is
+/// the argument of a transformation such as `derivative`, which skips the windows that are null.
 fn fills_range(node: &CallNode, is_argument: bool) -> bool {
     match node {
         CallNode::Reduce { fill: Some(fill), .. } => {

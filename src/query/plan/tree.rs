@@ -51,7 +51,9 @@ pub(crate) struct Plan {
     pub soffset: u64,
     /// The maximum number of rows per series that the outer query reads. Applies only to a subquery that has
     /// function calls and groups by more tags than its outer query; see [`Plan::is_regrouped`].
-    pub regrouped_rows_max: u64,
+    pub merged_rows_max: u64,
+    /// For such a subquery, the number of rows that each of its own series must produce before the merge.
+    pub inner_series_rows_max: u64,
     /// The inclusive time range to read. It can exceed the query's range, because calls such as `derivative`
     /// need the preceding window.
     pub read_range: (i64, i64),
@@ -122,7 +124,7 @@ impl Plan {
     #[inline]
     pub(crate) fn rows_needed(&self) -> u64 {
         match self.limit {
-            _ if self.is_regrouped() => self.regrouped_rows_max,
+            _ if self.is_regrouped() && !self.calls.is_empty() => self.inner_series_rows_max,
             0 => u64::MAX,
             limit => limit.saturating_add(self.offset),
         }
@@ -135,6 +137,11 @@ impl Plan {
             [PlannedSource::Subquery(subquery)] => subquery.plan.reads_one_measurement(),
             _ => false,
         }
+    }
+
+    /// Returns whether the query is certain to produce at most one series.
+    pub(crate) fn has_one_series(&self) -> bool {
+        self.dimensions.is_empty() && self.reads_one_measurement()
     }
 
     pub(crate) fn reads_subquery(&self) -> bool {
