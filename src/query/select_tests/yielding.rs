@@ -1,0 +1,95 @@
+//! Tests that planning, output and cleanup run in bounded steps.
+
+use std::pin::{Pin, pin};
+
+use futures_lite::future::{or, poll_once};
+
+use super::*;
+use crate::control::CancelReason;
+use crate::error::QueryError;
+use crate::exec::SelectStream;
+use crate::select::prepare;
+
+#[test]
+fn long_result_is_split_into_ordered_chunks() {
+    let source = source("m v=1 0\nm v=2 2047\nm v=3 2048\nm v=4 8191\nm v=5 8192\nm v=6 19999", "");
+    let clauses = "FROM m WHERE time >= 0s AND time < 20000s GROUP BY time(1s) fill(0)";
+    // Chunks have fewer rows when there are more columns.
+    for (calls, lengths) in [(1, vec![8_192, 8_192, 3_616]), (31, [vec![2_048; 9], vec![1_568]].concat())] {
+        let calls = vec!["sum(v)"; calls].join(", ");
+        let (chunks, _) = query_chunks(&source, &format!("SELECT {calls} {clauses}"));
+        assert_eq!(chunks.iter().map(|chunk| chunk.1.len()).collect::<Vec<_>>(), lengths);
+        let times = chunks.iter().flat_map(|chunk| &chunk.1).copied();
+        assert!(times.eq(0..20_000));
+        let rows = chunks.iter().flat_map(|(_, times, values)| times.iter().zip(values));
+        let non_zero: Vec<_> = rows.filter(|(_, value)| *value != "0").collect();
+        let expected = [(0, "1"), (2_047, "2"), (2_048, "3"), (8_191, "4"), (8_192, "5"), (19_999, "6")];
+        assert!(non_zero.into_iter().map(|(time, value)| (*time, value.as_str())).eq(expected));
+    }
+}
+
+/// Returns whether a statement is planned without yielding.
+fn plans_without_yielding(source: &MemorySource, query: &str) -> bool {
+    let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
+    let context = Context { now: 0, control: Control::new(Limits::default()) };
+    block_on(poll_once(prepare(source, &statement, &context))).is_some()
+}
+
+#[test]
+fn planning_yields_when_a_wildcard_matches_many_fields() {
+    let fields: Vec<String> = (0..3_000).map(|at| format!("f{at}=1")).collect();
+    let source = source(&format!("narrow v=1 1\nwide,host=a {} 1\n", fields.join(",")), "");
+    for (query, expect_no_yield) in [
+        ("SELECT * FROM narrow", true),
+        ("SELECT mean(*) FROM narrow", true),
+        ("SELECT * FROM wide", false),
+        ("SELECT mean(*) FROM wide GROUP BY *", false),
+        ("SELECT max(f7) FROM (SELECT * FROM wide)", false),
+    ] {
+        assert_eq!(plans_without_yielding(&source, query), expect_no_yield, "{query}");
+    }
+}
+
+/// Polls a future to completion and returns the number of polls and its output.
+fn poll_to_completion<T>(mut future: Pin<&mut (impl Future<Output = T> + ?Sized)>) -> (usize, T) {
+    (1..)
+        .find_map(|polls| Some((polls, block_on(poll_once(future.as_mut()))?)))
+        .expect("future never completed")
+}
+
+/// Closing one source may free 1,000 rows and buffers on other cores, so the cleanup must yield between
+/// sources.
+#[test]
+fn canceled_query_closes_its_sources_incrementally() {
+    let source = source("m v=1 10", "");
+    let text = format!("SELECT v FROM {}", ["m"; 1_000].join(", "));
+    let Statement::Select(statement) = parse_and_resolve(&text) else { panic!("expected a SELECT") };
+    for is_waiting in [false, true] {
+        let control = Control::new(Limits::default());
+        let context = Context { now: 0, control: control.clone() };
+        source.chunks_left.set(None);
+        let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning failed");
+        let mut stream = SelectStream::new(&plan, &source, control.clone(), 0);
+        source.chunks_left.set(is_waiting.then_some(1_500));
+        if !is_waiting {
+            assert!(
+                block_on(stream.next()).is_ok_and(|batch| batch.is_some()),
+                "expected a batch after opening all sources"
+            );
+        }
+        // Race against cancellation, as statement execution does. The race must not cut the cleanup short.
+        let mut running = pin!(or(stream.next(), async { Err(control.canceled().await) }));
+        if is_waiting {
+            for _ in 0..10_000 {
+                assert!(
+                    block_on(poll_once(running.as_mut())).is_none(),
+                    "expected the query to block with half of its sources open"
+                );
+            }
+        }
+        control.cancel(CancelReason::Killed);
+        let (steps, result) = poll_to_completion(running);
+        assert_eq!(result.err(), Some(QueryError::Killed));
+        assert!(steps > 20, "{steps} steps, waiting: {is_waiting}");
+    }
+}
