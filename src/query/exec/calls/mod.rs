@@ -4,26 +4,32 @@
 //! columns are the fields and tags that are selected outside any function call, such as `host` in
 //! `SELECT max(v), host`.
 
+mod early_termination;
+mod join;
+mod partials;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
 
-use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
-use tidemark_engine::scan::request::{PartialColumn, PartialKind};
-use tidemark_influxql::ast::Fill;
+use tidemark_engine::model::{Column, FieldType, Value};
+use tidemark_engine::scan::request::PartialColumn;
 
+pub(crate) use self::early_termination::EarlyTermination;
+pub(crate) use self::join::join;
+use self::partials::from_partials;
 use crate::control::Control;
 use crate::error::Result;
-use crate::functions::fill::{self, Filler};
+use crate::functions::fill::Filler;
 use crate::functions::holt_winters::{HoltWinters, forecast};
-use crate::functions::reduce::{Reduce, Reducer, spread};
+use crate::functions::reduce::{Reduce, Reducer};
 use crate::functions::transform::Transformer;
 use crate::functions::{Points, float_at};
 use crate::plan::partials::Partials;
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows;
-use crate::window::{MIN_TIME, Windows};
+use crate::window::Windows;
 
 /// The state of one call for one series.
 pub(crate) struct CallState<'a> {
@@ -259,98 +265,6 @@ impl<'a> CallState<'a> {
         }
         Ok(points)
     }
-}
-
-/// Reproduces the way InfluxDB ends a call's output early.
-///
-/// If a window has points but produces no result (a hole), InfluxDB's iterator reports end of stream. The
-/// iterator's consumer may still poll again: a fill polls once for every window that it generates, and
-/// InfluxDB's row emitter reads one row ahead. After a result, each of these extra polls skips one hole.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct EarlyTermination {
-    pub is_ended: bool,
-    /// The number of holes that can still be skipped before one ends the output.
-    holes_allowed: u64,
-    /// True if the call is the argument of another call, which does not poll again.
-    is_inner: bool,
-    /// True if the statement has other calls, which keep the output going.
-    has_siblings: bool,
-    /// With sibling calls, the number of polls that return nothing before the next point.
-    empty_polls: u64,
-}
-
-impl EarlyTermination {
-    pub(crate) fn new(has_siblings: bool) -> Self {
-        Self { has_siblings, ..Self::default() }
-    }
-
-    /// Records how far holes delay this call's output relative to the statement's other calls. Each hole
-    /// consumes one poll, and InfluxDB polls twice per output row: for the next timestamp and for its value.
-    /// Polls made for windows that a fill generates skip holes without causing a delay.
-    fn delay(&mut self, times: &[i64], holes: &[usize], windows: Option<&Windows>, ascending: bool) {
-        let leading = holes.iter().take_while(|at| **at == 0).count() as u64;
-        let absorbed = leading.min(self.holes_allowed);
-        self.empty_polls += leading - absorbed;
-        self.holes_allowed -= absorbed;
-        if let Some(last) = times.last() {
-            let trailing = holes.iter().rev().take_while(|at| **at == times.len()).count() as u64;
-            self.holes_allowed = windows
-                .map_or(0, |windows| windows_after(windows, *last, ascending))
-                .saturating_sub(trailing);
-        }
-    }
-
-    /// Simulates one poll and returns whether it yields a point. If the series has no more points (`has_more`
-    /// is false), the poll reaches the next series and may absorb one of its leading holes.
-    fn poll(&mut self, has_more: bool) -> bool {
-        if self.empty_polls > 0 {
-            self.empty_polls -= 1;
-            return false;
-        }
-        self.holes_allowed += u64::from(!has_more);
-        has_more
-    }
-
-    /// Returns the row at which the series is cut off, if any. `holes` has one entry per hole, the index of
-    /// the row that follows it. `windows` is set if empty windows are filled.
-    fn cutoff_row(
-        &mut self,
-        times: &[i64],
-        holes: &[usize],
-        windows: Option<&Windows>,
-        ascending: bool,
-    ) -> Option<usize> {
-        let lookahead = u64::from(!self.is_inner);
-        let allowed_after = |row: usize| {
-            lookahead + windows.map_or(0, |windows| windows_after(windows, times[row], ascending))
-        };
-        let mut rows_seen = 0;
-        for &hole in holes {
-            if hole > rows_seen {
-                (self.holes_allowed, rows_seen) = (allowed_after(hole - 1), hole);
-            }
-            let Some(left) = self.holes_allowed.checked_sub(1) else {
-                self.is_ended = true;
-                return Some(hole);
-            };
-            self.holes_allowed = left;
-        }
-        if times.len() > rows_seen {
-            self.holes_allowed = allowed_after(times.len() - 1);
-        }
-        None
-    }
-}
-
-/// Returns the number of windows in the range after the one that starts at `time`.
-fn windows_after(windows: &Windows, time: i64, ascending: bool) -> u64 {
-    let every = windows.interval.map_or(0, |interval| interval.every);
-    let length = match ascending {
-        true => windows.start_of(windows.end).saturating_sub(time),
-        false if windows.start == MIN_TIME => 0,
-        false => time.saturating_sub(windows.start_of(windows.start)),
-    };
-    if every > 0 { (length / every).max(0) as u64 } else { 0 }
 }
 
 /// Points passed from an inner call to the outer call between yield checks.
@@ -609,135 +523,4 @@ async fn transform_call(
         }
     }
     Ok(outermost.out)
-}
-
-/// Computes a function's results from the cores' partial aggregates.
-fn from_partials(
-    function: &Reduce,
-    output: FieldType,
-    column: usize,
-    uses_window_time: bool,
-    calls: &Partials,
-    windows: &[i64],
-    partials: &[PartialColumn],
-) -> Points {
-    let find = |kind: PartialKind| calls.position(column, kind).and_then(|index| partials.get(index));
-    let window_time = |start: i64| if start <= MIN_TIME { 0 } else { start };
-    let mut out = Points::empty(output, &[]);
-    match function {
-        Reduce::Mean => {
-            let (Some(sums), Some(counts)) = (find(PartialKind::Sum), find(PartialKind::Count)) else {
-                return out;
-            };
-            let mut means = Vec::with_capacity(windows.len());
-            out.times.reserve(windows.len());
-            for (row, start) in windows.iter().enumerate() {
-                if let (Some(sum), Some(count)) = (float_at(&sums.values, row), float_at(&counts.values, row))
-                    && count > 0.0
-                {
-                    out.times.push(window_time(*start));
-                    means.push(sum / count);
-                }
-            }
-            out.values = Column { data: ColumnData::Float(means), present: None };
-        }
-        Reduce::Spread => {
-            let (Some(minimums), Some(maximums)) = (find(PartialKind::Min), find(PartialKind::Max)) else {
-                return out;
-            };
-            for (row, start) in windows.iter().enumerate() {
-                if let (Some(min), Some(max)) = (minimums.values.get(row), maximums.values.get(row)) {
-                    out.push(window_time(*start), spread(&min, &max));
-                }
-            }
-        }
-        _ => {
-            let kind = match function {
-                Reduce::Count => PartialKind::Count,
-                Reduce::Sum => PartialKind::Sum,
-                Reduce::Min => PartialKind::Min,
-                Reduce::Max => PartialKind::Max,
-                Reduce::First => PartialKind::First,
-                _ => PartialKind::Last,
-            };
-            let Some(partial) = find(kind) else { return out };
-            let is_zero_count = |row: usize| match &partial.values.data {
-                ColumnData::Integer(counts) => kind == PartialKind::Count && counts[row] == 0,
-                _ => false,
-            };
-            let rows: Vec<usize> = (0..windows.len())
-                .filter(|row| partial.values.is_present(*row) && !is_zero_count(*row))
-                .collect();
-            out.times = rows
-                .iter()
-                .map(|row| match partial.times.get(*row) {
-                    Some(time) if !uses_window_time => *time,
-                    _ => window_time(windows[*row]),
-                })
-                .collect();
-            rows::append(&mut out.values, &rows::take(&partial.values, &rows), 0..rows.len());
-        }
-    }
-    out
-}
-
-/// Joins the results of several calls on time, producing a row for each timestamp that any of them has.
-pub(crate) async fn join(
-    calls: Vec<Points>,
-    terminations: &mut [EarlyTermination],
-    ascending: bool,
-    fill_with: Fill,
-    control: &Control,
-) -> Result<(Vec<i64>, Vec<Column>)> {
-    let mut calls = calls;
-    let same_times =
-        calls.split_first().is_none_or(|(first, rest)| rest.iter().all(|other| other.times == first.times));
-    let has_duplicates =
-        calls.first().is_some_and(|first| first.times.windows(2).any(|pair| pair[0] == pair[1]));
-    let is_delayed = terminations.iter().any(|termination| termination.empty_polls > 0);
-    if calls.len() == 1 || (same_times && !has_duplicates && !is_delayed) {
-        let times = calls.first_mut().map(|first| std::mem::take(&mut first.times)).unwrap_or_default();
-        let mut columns = Vec::with_capacity(calls.len());
-        for call in calls {
-            columns.push(fill::fill_absent(call.values, fill_with));
-        }
-        return Ok((times, columns));
-    }
-    let mut at = vec![0usize; calls.len()];
-    let mut times = Vec::new();
-    let mut columns: Vec<Column> = calls.iter().map(|call| Column::empty(call.values.field_type())).collect();
-    while calls.iter().zip(&at).any(|(call, at)| *at < call.times.len()) {
-        let mut next: Option<i64> = None;
-        for ((call, at), termination) in calls.iter().zip(&at).zip(terminations.iter_mut()) {
-            if termination.poll(*at < call.times.len())
-                && let Some(time) = call.times.get(*at)
-            {
-                next = Some(
-                    next.map_or(*time, |next| if ascending { next.min(*time) } else { next.max(*time) }),
-                );
-            }
-        }
-        let Some(time) = next else {
-            // Every call with remaining points is delayed. InfluxDB would stop here if no other series
-            // follows, and lose those points. Return them instead.
-            terminations.iter_mut().for_each(|termination| termination.empty_polls = 0);
-            continue;
-        };
-        times.push(time);
-        if times.len().is_multiple_of(STEP_POINTS) {
-            control.charge((STEP_POINTS * calls.len()) as u64 * POINT_NS).await?;
-        }
-        for (((call, at), column), termination) in
-            calls.iter().zip(&mut at).zip(&mut columns).zip(terminations.iter_mut())
-        {
-            if termination.poll(*at < call.times.len()) && call.times.get(*at) == Some(&time) {
-                rows::append(column, &call.values, *at..*at + 1);
-                *at += 1;
-            } else {
-                column.push(None);
-            }
-        }
-    }
-    let columns = columns.into_iter().map(|column| fill::fill_absent(column, fill_with)).collect();
-    Ok((times, columns))
 }

@@ -1,0 +1,71 @@
+//! Combines the results of a SELECT's function calls for one series into rows.
+
+use tidemark_engine::model::Column;
+use tidemark_influxql::ast::Fill;
+
+use super::{EarlyTermination, POINT_NS, STEP_POINTS};
+use crate::control::Control;
+use crate::error::Result;
+use crate::functions::{Points, fill};
+use crate::rows;
+
+/// Joins the results of several calls on time, producing a row for each timestamp that any of them has.
+pub(crate) async fn join(
+    calls: Vec<Points>,
+    terminations: &mut [EarlyTermination],
+    ascending: bool,
+    fill_with: Fill,
+    control: &Control,
+) -> Result<(Vec<i64>, Vec<Column>)> {
+    let mut calls = calls;
+    let same_times =
+        calls.split_first().is_none_or(|(first, rest)| rest.iter().all(|other| other.times == first.times));
+    let has_duplicates =
+        calls.first().is_some_and(|first| first.times.windows(2).any(|pair| pair[0] == pair[1]));
+    let is_delayed = terminations.iter().any(|termination| termination.empty_polls > 0);
+    if calls.len() == 1 || (same_times && !has_duplicates && !is_delayed) {
+        let times = calls.first_mut().map(|first| std::mem::take(&mut first.times)).unwrap_or_default();
+        let mut columns = Vec::with_capacity(calls.len());
+        for call in calls {
+            columns.push(fill::fill_absent(call.values, fill_with));
+        }
+        return Ok((times, columns));
+    }
+    let mut at = vec![0usize; calls.len()];
+    let mut times = Vec::new();
+    let mut columns: Vec<Column> = calls.iter().map(|call| Column::empty(call.values.field_type())).collect();
+    while calls.iter().zip(&at).any(|(call, at)| *at < call.times.len()) {
+        let mut next: Option<i64> = None;
+        for ((call, at), termination) in calls.iter().zip(&at).zip(terminations.iter_mut()) {
+            if termination.poll(*at < call.times.len())
+                && let Some(time) = call.times.get(*at)
+            {
+                next = Some(
+                    next.map_or(*time, |next| if ascending { next.min(*time) } else { next.max(*time) }),
+                );
+            }
+        }
+        let Some(time) = next else {
+            // Every call with remaining points is delayed. InfluxDB would stop here if no other series
+            // follows, and lose those points. Return them instead.
+            terminations.iter_mut().for_each(|termination| termination.empty_polls = 0);
+            continue;
+        };
+        times.push(time);
+        if times.len().is_multiple_of(STEP_POINTS) {
+            control.charge((STEP_POINTS * calls.len()) as u64 * POINT_NS).await?;
+        }
+        for (((call, at), column), termination) in
+            calls.iter().zip(&mut at).zip(&mut columns).zip(terminations.iter_mut())
+        {
+            if termination.poll(*at < call.times.len()) && call.times.get(*at) == Some(&time) {
+                rows::append(column, &call.values, *at..*at + 1);
+                *at += 1;
+            } else {
+                column.push(None);
+            }
+        }
+    }
+    let columns = columns.into_iter().map(|column| fill::fill_absent(column, fill_with)).collect();
+    Ok((times, columns))
+}
