@@ -18,29 +18,32 @@ use crate::source::DataSource;
 /// The input streams of one SELECT, merged series by series.
 pub(crate) struct CallStreams<'a, D: DataSource> {
     plan: &'a Plan,
-    source: &'a D,
+    storage: &'a D,
     control: Control,
+    /// Seeds the random choices of `sample()`.
     seed: u64,
     /// Empty until the first call to `next`.
     streams: Vec<CallStream<'a, D>>,
 }
 
+/// The input of the calls that share a [`ReadMode`].
 struct CallStream<'a, D: DataSource> {
     /// Indexes of the calls that consume this stream.
     calls: Rc<[usize]>,
     sources: SourceMerger<'a, D>,
+    /// The next batch, read ahead to compare its series with those of the other streams.
     head: Option<InputBatch>,
     ended: bool,
 }
 
 impl<'a, D: DataSource> CallStreams<'a, D> {
-    pub(crate) fn new(plan: &'a Plan, source: &'a D, control: &Control, seed: u64) -> Self {
-        Self { plan, source, control: control.clone(), seed, streams: Vec::new() }
+    pub(crate) fn new(plan: &'a Plan, storage: &'a D, control: &Control, seed: u64) -> Self {
+        Self { plan, storage, control: control.clone(), seed, streams: Vec::new() }
     }
 
     /// Returns whether [`skip_source`](Self::skip_source) would drop only rows of the last batch's
-    /// measurement. That is not guaranteed if there are several streams, because one may already be reading
-    /// the next measurement, or if a subquery returns several measurements.
+    /// measurement. That is not guaranteed with several streams, because one may already be reading the next
+    /// measurement. Nor is it for a subquery that returns several measurements.
     pub(crate) fn can_skip_source(&self) -> bool {
         matches!(self.streams.as_slice(), [stream] if !stream.sources.is_interleaved())
             && (!self.plan.reads_subquery() || self.plan.reads_one_measurement())
@@ -87,6 +90,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         Ok(stream.head.take().map(|batch| (stream.calls.clone(), batch)))
     }
 
+    /// Groups the calls by read mode and creates a stream for each group.
     async fn open(&mut self) -> Result<()> {
         let mut modes: Vec<(ReadMode, Vec<usize>)> = Vec::new();
         for (at, call) in self.plan.calls.iter().enumerate() {
@@ -97,17 +101,17 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
             }
         }
         let is_shared =
-            self.plan.partials.is_some() || modes.iter().all(|(mode, _)| *mode == ReadMode::Shared);
+            self.plan.partials.is_some() || modes.iter().all(|(mode, _)| *mode == ReadMode::AllInputs);
         if is_shared || !self.needs_tie_order().await? {
-            let mode = selector_columns::read_mode(self.plan).unwrap_or(ReadMode::Shared);
+            let mode = selector_columns::read_mode(self.plan).unwrap_or(ReadMode::AllInputs);
             modes = vec![(mode, (0..self.plan.calls.len()).collect())];
         }
-        let Self { plan, source, control, seed, .. } = self;
+        let Self { plan, storage, control, seed, .. } = self;
         self.streams = modes
             .into_iter()
             .map(|(mode, calls)| CallStream {
                 calls: calls.into(),
-                sources: SourceMerger::new(plan, *source, control, *seed, mode),
+                sources: SourceMerger::new(plan, *storage, control, *seed, mode),
                 head: None,
                 ended: false,
             })
@@ -115,16 +119,17 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         Ok(())
     }
 
-    /// Returns whether ties are possible in some measurement and no measurement has too many series to order.
+    /// Returns whether rows with equal timestamps must be merged in InfluxDB's order. False if no such rows
+    /// can occur, or if a measurement has too many series to reproduce that order.
     async fn needs_tie_order(&self) -> Result<bool> {
         let budget_bytes = self.control.limits().budget_bytes;
         let mut may_tie = false;
         for planned in &self.plan.sources {
             let PlannedSource::Measurement(scan) = planned else { continue };
-            match series_overlap(self.source, scan, self.plan, budget_bytes).await? {
-                SeriesOverlap::None => {}
-                SeriesOverlap::Some => may_tie = true,
-                SeriesOverlap::TooMany => return Ok(false),
+            match series_overlap(self.storage, scan, self.plan, budget_bytes).await? {
+                SeriesOverlap::Disjoint => {}
+                SeriesOverlap::SharedTagSet => may_tie = true,
+                SeriesOverlap::TooManySeries => return Ok(false),
             }
         }
         Ok(may_tie)

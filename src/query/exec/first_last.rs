@@ -2,8 +2,8 @@
 //! tie). Applies to queries without `GROUP BY time` whose aggregation is pushed down to the cores.
 //!
 //! The cores prefer the larger value among all tied rows. InfluxDB builds a heap of each series' first row
-//! and prefers the larger value among the top two only (see [`super::read_mode`]). The first rows are
-//! read only if the cores report a tie.
+//! and prefers the larger value among the top two only (see [`super::read_mode`]). Those rows are read, in a
+//! second scan, only if the cores report a tie.
 
 use hashbrown::HashMap;
 use tidemark_engine::model::Column;
@@ -11,7 +11,7 @@ use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanGroup};
 
 use super::merge::MergedChunk;
 use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
-use super::scan::open;
+use super::scan::open_scan;
 use crate::control::Control;
 use crate::error::Result;
 use crate::plan::{MeasurementScan, Plan};
@@ -23,7 +23,7 @@ use crate::source::DataSource;
 pub(crate) struct FirstLastResolver {
     /// Whether there are too many series to reproduce InfluxDB's order. `None` until checked.
     too_many_series: Option<bool>,
-    /// Cached results by call and tag set.
+    /// The timestamp and value that InfluxDB would select, by call and GROUP BY tag set.
     results: HashMap<PartialCall, HashMap<ScanGroup, (i64, Column)>>,
 }
 
@@ -33,27 +33,27 @@ impl FirstLastResolver {
         &mut self,
         scan: &MeasurementScan,
         plan: &Plan,
-        source: &D,
+        storage: &D,
         control: &Control,
         merged: &mut MergedChunk,
     ) -> Result<()> {
         let MergedChunk::Partials { group, partials, .. } = merged else { return Ok(()) };
-        let Some(pushdown) = plan.partials.as_ref().filter(|_| plan.windows.interval.is_none()) else {
+        let Some(requested) = plan.partials.as_ref().filter(|_| plan.windows.interval.is_none()) else {
             return Ok(());
         };
-        for (call, partial) in pushdown.calls.iter().zip(partials) {
+        for (call, partial) in requested.calls.iter().zip(partials) {
             if !partial.tied || !matches!(call.kind, PartialKind::First | PartialKind::Last) {
                 continue;
             }
             if self.too_many_series.is_none() {
-                let overlap = series_overlap(source, scan, plan, control.limits().budget_bytes).await?;
-                self.too_many_series = Some(overlap == SeriesOverlap::TooMany);
+                let overlap = series_overlap(storage, scan, plan, control.limits().budget_bytes).await?;
+                self.too_many_series = Some(overlap == SeriesOverlap::TooManySeries);
             }
             if self.too_many_series == Some(true) {
                 return Ok(());
             }
             if !self.results.contains_key(call) {
-                let results = read_first_last(scan, plan, source, control, call).await?;
+                let results = read_first_last(scan, plan, storage, control, call).await?;
                 self.results.insert(*call, results);
             }
             if let Some((time, value)) = self.results.get(call).and_then(|results| results.get(group)) {
@@ -69,14 +69,14 @@ impl FirstLastResolver {
 async fn read_first_last<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,
-    source: &D,
+    storage: &D,
     control: &Control,
     call: &PartialCall,
 ) -> Result<HashMap<ScanGroup, (i64, Column)>> {
     let mut results = HashMap::new();
     let mode = ReadMode::FirstLast { column: call.column, descending: call.kind == PartialKind::Last };
     let Some(scan) = mode.narrowed(plan, scan) else { return Ok(results) };
-    let mut first_rows = open(&scan, plan, source, control, plan.read_range, mode).await?;
+    let mut first_rows = open_scan(&scan, plan, storage, control, plan.read_range, mode).await?;
     while let Some(chunk) = first_rows.next().await? {
         let MergedChunk::Rows { group, times, columns } = chunk else { continue };
         let ([first, ..], [column, ..]) = (times.as_slice(), columns.as_slice()) else { continue };

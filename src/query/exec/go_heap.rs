@@ -24,6 +24,7 @@ pub(crate) fn push<T>(items: &mut Vec<T>, item: T, precedes: &impl Fn(&T, &T) ->
     }
 }
 
+/// Removes and returns the first item in the order of `precedes`.
 pub(crate) fn pop<T>(items: &mut Vec<T>, precedes: &impl Fn(&T, &T) -> bool) -> Option<T> {
     let last = items.len().checked_sub(1)?;
     items.swap(0, last);

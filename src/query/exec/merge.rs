@@ -26,7 +26,8 @@ use crate::source::ChunkStream;
 pub(crate) struct MergedScan<S> {
     cursors: Vec<StreamCursor<S>>,
     descending: bool,
-    kinds: Vec<PartialKind>,
+    /// The aggregate in each column of partial aggregates, which determines how the column is merged.
+    partial_kinds: Vec<PartialKind>,
     /// The window start for a query without GROUP BY time(). Each stream covers part of the time range and
     /// reports its own start, which this value overrides.
     single_window_start: Option<i64>,
@@ -36,9 +37,11 @@ pub(crate) struct MergedScan<S> {
     tie_merger: Option<(ScanGroup, TieMerger)>,
 }
 
+/// The read position in one core's stream.
 struct StreamCursor<S> {
     stream: S,
-    /// The tag sets to return, matched against a prefix of the group's values. `None` returns all.
+    /// The tag sets to return, matched against the group's first tag values, because a subquery may group by
+    /// further tags. `None` returns all.
     allowed_tag_sets: Option<Rc<TagSets>>,
     chunk: Option<ScanChunk>,
     /// The number of rows consumed from `chunk`.
@@ -54,7 +57,8 @@ pub(crate) enum MergedChunk {
 }
 
 impl<S: ChunkStream> StreamCursor<S> {
-    async fn fill(&mut self, descending: bool) -> Result<()> {
+    /// Reads the next non-empty chunk of an allowed tag set, unless a chunk is already loaded.
+    async fn load_chunk(&mut self, reverses_ties: bool) -> Result<()> {
         while self.chunk.is_none() && !self.ended {
             match self.stream.next().await? {
                 None => self.ended = true,
@@ -66,7 +70,7 @@ impl<S: ChunkStream> StreamCursor<S> {
                     if !empty
                         && self.allowed_tag_sets.as_ref().is_none_or(|allowed| contains_group(allowed, group))
                     {
-                        self.chunk = Some(if descending { reverse_ties(chunk) } else { chunk });
+                        self.chunk = Some(if reverses_ties { reverse_ties(chunk) } else { chunk });
                         self.at = 0;
                     }
                 }
@@ -101,14 +105,14 @@ impl<S: ChunkStream> StreamCursor<S> {
 }
 
 impl<S: ChunkStream> MergedScan<S> {
-    /// Creates a merge of `streams`. `kinds` lists the request's partial aggregates.
-    pub(crate) fn new(streams: Vec<S>, descending: bool, kinds: Vec<PartialKind>) -> Self {
+    /// Creates a merge of `streams`. `partial_kinds` lists the request's partial aggregates.
+    pub(crate) fn new(streams: Vec<S>, descending: bool, partial_kinds: Vec<PartialKind>) -> Self {
         let cursor =
             |stream| StreamCursor { stream, allowed_tag_sets: None, chunk: None, at: 0, ended: false };
         Self {
             cursors: streams.into_iter().map(cursor).collect(),
             descending,
-            kinds,
+            partial_kinds,
             single_window_start: None,
             tie_order: None,
             tie_merger: None,
@@ -120,7 +124,7 @@ impl<S: ChunkStream> MergedScan<S> {
     pub(crate) fn for_sub_ranges(
         streams: Vec<(S, Option<Rc<TagSets>>)>,
         descending: bool,
-        kinds: Vec<PartialKind>,
+        partial_kinds: Vec<PartialKind>,
         single_window_start: Option<i64>,
     ) -> Self {
         let cursor = |(stream, allowed)| StreamCursor {
@@ -133,7 +137,7 @@ impl<S: ChunkStream> MergedScan<S> {
         Self {
             cursors: streams.into_iter().map(cursor).collect(),
             descending,
-            kinds,
+            partial_kinds,
             single_window_start,
             tie_order: None,
             tie_merger: None,
@@ -161,7 +165,7 @@ impl<S: ChunkStream> MergedScan<S> {
         // Lookahead rows are not in time order and must not be reordered.
         let reverses_ties = self.descending && self.tie_order.is_none();
         for cursor in &mut self.cursors {
-            cursor.fill(reverses_ties).await?;
+            cursor.load_chunk(reverses_ties).await?;
         }
         let mut next_group: Option<&ScanGroup> = None;
         for cursor in &self.cursors {
@@ -197,7 +201,7 @@ impl<S: ChunkStream> MergedScan<S> {
         let Some((group, tie_merger)) = &mut self.tie_merger else { return Ok(None) };
         while let MergeStep::NeedsChunk(stream) = tie_merger.step() {
             let cursor = &mut self.cursors[stream];
-            cursor.fill(false).await?;
+            cursor.load_chunk(false).await?;
             if cursor.group() == Some(&*group)
                 && let Some(chunk) = cursor.chunk.take()
             {
@@ -214,7 +218,7 @@ impl<S: ChunkStream> MergedScan<S> {
                 for cursor in self.cursors.iter_mut().filter(|_| tie_merger.is_first_last()) {
                     while cursor.group() == Some(&group) {
                         cursor.chunk = None;
-                        cursor.fill(false).await?;
+                        cursor.load_chunk(false).await?;
                     }
                 }
                 Ok(None)
@@ -228,7 +232,7 @@ impl<S: ChunkStream> MergedScan<S> {
         group: ScanGroup,
         group_cursors: &[usize],
     ) -> Result<MergedChunk> {
-        let mut parts: Vec<(Vec<i64>, Vec<PartialColumn>)> = Vec::new();
+        let mut core_results: Vec<(Vec<i64>, Vec<PartialColumn>)> = Vec::new();
         for &index in group_cursors {
             let cursor = &mut self.cursors[index];
             while cursor.group() == Some(&group) {
@@ -236,24 +240,27 @@ impl<S: ChunkStream> MergedScan<S> {
                     if let Some(start) = self.single_window_start {
                         windows.fill(start);
                     }
-                    parts.push((windows, partials));
+                    core_results.push((windows, partials));
                 }
-                cursor.fill(self.descending).await?;
+                cursor.load_chunk(self.descending).await?;
             }
         }
-        if parts.len() == 1
-            && let Some((windows, partials)) = parts.pop()
+        if core_results.len() == 1
+            && let Some((windows, partials)) = core_results.pop()
         {
             return Ok(MergedChunk::Partials { group, windows, partials });
         }
-        let parts: Vec<(&[i64], &[PartialColumn])> =
-            parts.iter().map(|(windows, partials)| (windows.as_slice(), partials.as_slice())).collect();
+        let core_results: Vec<(&[i64], &[PartialColumn])> = core_results
+            .iter()
+            .map(|(windows, partials)| (windows.as_slice(), partials.as_slice()))
+            .collect();
         let (windows, partials) =
-            merge_partials(&self.kinds, self.descending, &parts, &YieldBudget::new()).await;
+            merge_partials(&self.partial_kinds, self.descending, &core_results, &YieldBudget::new()).await;
         Ok(MergedChunk::Partials { group, windows, partials })
     }
 
-    /// Merges the rows of a group until one core's chunk is exhausted.
+    /// Merges the rows of a group until one core's chunk is exhausted. `group_cursors` holds the indexes of
+    /// the cursors that are positioned in the group.
     fn merge_group_rows(&mut self, group: ScanGroup, group_cursors: &[usize]) -> MergedChunk {
         if let [index] = group_cursors {
             let cursor = &mut self.cursors[*index];
@@ -272,7 +279,8 @@ impl<S: ChunkStream> MergedScan<S> {
         let mut order: Vec<RowRef> = Vec::new();
         let mut at: Vec<usize> = self.cursors.iter().map(|cursor| cursor.at).collect();
         loop {
-            // Find the two cursors with the earliest rows. The first can advance until it reaches the second.
+            // Find the two cursors with the earliest rows. Rows of the first are taken until they reach the
+            // timestamp of the second.
             let mut first: Option<usize> = None;
             let mut second: Option<usize> = None;
             for &index in group_cursors {
@@ -317,7 +325,7 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 }
 
-/// Returns whether a prefix of the group's values is one of the tag sets.
+/// Returns whether the group's first tag values equal one of the allowed tag sets.
 #[inline]
 fn contains_group(allowed: &TagSets, group: &ScanGroup) -> bool {
     allowed

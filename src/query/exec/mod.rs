@@ -4,14 +4,17 @@
 //! two exceptions that count against the query's memory budget. A subquery that groups by more tags than its
 //! outer query buffers each outer series to sort it by time, and functions buffer the windows that they need.
 //!
-//! A partial aggregate is one core's result for a window, such as its sum and count for a mean.
+//! A partial aggregate is one core's result for a window, such as its sum and count for a mean. A source is a
+//! measurement or subquery in the FROM clause. A call is a function call in the select list.
 //!
-//! - [`call_streams`] opens one stream per `read_mode` that the calls need, and [`sources`] reads the sources
-//!   of each stream. A source that is a subquery is another [`SelectStream`].
+//! - [`call_streams`] opens one input stream for each way in which the calls need their rows read; see
+//!   `read_mode`.
+//! - [`sources`] reads the sources of each stream. A source that is a subquery is another [`SelectStream`].
 //! - `scan` starts the scan of a measurement. [`series_limit`] and [`selector_columns`] restrict it.
-//! - [`merge`] combines the output of the cores, and [`tie_order`] orders rows with equal timestamps.
+//! - [`merge`] combines the output of the cores, and [`tie_order`] orders rows with equal timestamps, using
+//!   [`go_heap`]. [`first_last`] chooses among such rows for `first` and `last`.
 //! - [`calls`] evaluates function calls, and `project` computes the output columns.
-//! - [`regroup`] regroups the series of a subquery.
+//! - [`regroup`] merges the series of a subquery that groups by more tags than its outer query.
 
 pub(crate) mod call_streams;
 pub(crate) mod calls;

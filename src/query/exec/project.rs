@@ -17,8 +17,8 @@ fn nulls_to_empty_strings(column: &Column) -> Column {
     out
 }
 
-/// Builds the output columns from the calls' results and the auxiliary columns. `tag(dimension, row)` returns
-/// a tag value.
+/// Builds the output columns from the calls' results and the auxiliary columns. `columns` holds the results
+/// first. `tag(dimension, row)` returns a row's value of the GROUP BY tag with that index.
 pub(crate) fn project<'a>(
     plan: &Plan,
     tag: &dyn Fn(usize, usize) -> &'a [u8],
@@ -27,8 +27,8 @@ pub(crate) fn project<'a>(
 ) -> Vec<Column> {
     let call_count = plan.calls.len();
     let mut outputs: Vec<Option<Column>> = plan.outputs.iter().map(|_| None).collect();
-    for (output, slot) in plan.outputs.iter().zip(&mut outputs) {
-        *slot = match output {
+    for (output, output_column) in plan.outputs.iter().zip(&mut outputs) {
+        *output_column = match output {
             Output::Computed(expr) => Some(expr.evaluate(times, &columns)),
             Output::Dimension(at) => {
                 let mut column = Column::empty(FieldType::String);

@@ -1,4 +1,5 @@
-//! Chooses how a SELECT reads its sources when rows in a tag set may have equal timestamps.
+//! Chooses how a SELECT reads its sources when rows in a tag set (one group of GROUP BY tag values) may have
+//! equal timestamps. Such rows are called ties.
 //!
 //! InfluxDB reads the sources once per call, and only the rows that have a value for that call's field. The
 //! order of tied rows depends on all rows read, so it can differ between calls. Calls whose results depend on
@@ -29,12 +30,12 @@ use crate::plan::types::Type;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan};
 use crate::source::DataSource;
 
-/// How a stream reads its rows.
+/// How a stream reads its rows. Inputs are the fields and tags that the plan reads, identified by index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
-    /// Reads all inputs together, or partial aggregates. Ties follow InfluxDB's order only in queries without
-    /// calls.
-    Shared,
+    /// Reads all inputs together, or partial aggregates, in one stream that any number of calls can share.
+    /// Ties follow InfluxDB's order only in queries without calls.
+    AllInputs,
     /// Reads the rows that have a value for this input, in InfluxDB's order.
     Ordered(usize),
     /// Reads the first two rows of each tag set that have a value for `column`, in the given direction.
@@ -74,14 +75,15 @@ impl ReadMode {
                 Reduce::Percentile(_) if !uses_window_time || !plan.aux.is_empty() => {
                     Self::ordered(plan, *column)
                 }
-                _ => Self::Shared,
+                _ => Self::AllInputs,
             },
-            _ => Self::Shared,
+            _ => Self::AllInputs,
         }
     }
 
+    /// Returns `Ordered`, unless the input is a tag, which has no rows of its own.
     fn ordered(plan: &Plan, column: usize) -> Self {
-        if plan.inputs[column].kind == Type::Tag { Self::Shared } else { Self::Ordered(column) }
+        if plan.inputs[column].kind == Type::Tag { Self::AllInputs } else { Self::Ordered(column) }
     }
 
     /// Returns whether rows are read in descending time order.
@@ -129,7 +131,7 @@ impl ReadMode {
     /// Returns the order for rows with equal timestamps, or `None` if it need not be reproduced.
     pub(crate) async fn tie_order<D: DataSource>(
         self,
-        source: &D,
+        storage: &D,
         scan: &MeasurementScan,
         plan: &Plan,
         budget_bytes: u64,
@@ -137,9 +139,9 @@ impl ReadMode {
         if matches!(self, Self::Selected { .. }) {
             return Ok(None);
         }
-        if self == Self::Shared
+        if self == Self::AllInputs
             && (!plan.calls.is_empty()
-                || series_overlap(source, scan, plan, budget_bytes).await? != SeriesOverlap::Some)
+                || series_overlap(storage, scan, plan, budget_bytes).await? != SeriesOverlap::SharedTagSet)
         {
             return Ok(None);
         }
@@ -149,25 +151,27 @@ impl ReadMode {
                 .iter()
                 .map_while(|at| scan.positions[*at])
                 .collect(),
-            ranges: source.group_ranges(&scan.measurement.policy, time),
+            shard_group_ranges: storage.group_ranges(&scan.measurement.policy, time),
             descending: self.is_descending(plan),
             is_first_last: matches!(self, Self::FirstLast { .. }),
         }))
     }
 }
 
+/// Whether the series of a measurement fall into the same tag sets.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SeriesOverlap {
     /// Every tag set has at most one series.
-    None,
-    Some,
+    Disjoint,
+    /// Some tag set has several series, whose rows may have equal timestamps.
+    SharedTagSet,
     /// There are too many series to reproduce InfluxDB's order.
-    TooMany,
+    TooManySeries,
 }
 
 /// Determines whether several series share a tag set, and so may have rows with equal timestamps.
 pub(crate) async fn series_overlap<D: DataSource>(
-    source: &D,
+    storage: &D,
     scan: &MeasurementScan,
     plan: &Plan,
     budget_bytes: u64,
@@ -175,16 +179,16 @@ pub(crate) async fn series_overlap<D: DataSource>(
     let is_grouped =
         |tag: &Vec<u8>| plan.dimensions.iter().any(|dimension| dimension.as_bytes() == tag.as_slice());
     if scan.measurement.schema.tag_keys.iter().all(is_grouped) {
-        return Ok(SeriesOverlap::None);
+        return Ok(SeriesOverlap::Disjoint);
     }
     let time = time_range(plan.read_range.0, plan.read_range.1);
-    let keys = series_keys(source, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await?;
+    let keys = series_keys(storage, scan, time, TIED_SERIES_MAX + 1, budget_bytes).await?;
     Ok(if keys.len() as u64 > TIED_SERIES_MAX {
-        SeriesOverlap::TooMany
+        SeriesOverlap::TooManySeries
     } else if shares_a_tag_set(&keys, &plan.dimensions) {
-        SeriesOverlap::Some
+        SeriesOverlap::SharedTagSet
     } else {
-        SeriesOverlap::None
+        SeriesOverlap::Disjoint
     })
 }
 

@@ -12,19 +12,19 @@ use crate::plan::rewrite::time_range;
 use crate::plan::{MeasurementScan, Plan};
 use crate::source::DataSource;
 
-/// Starts the scan of a measurement.
-pub(crate) async fn open<D: DataSource>(
+/// Starts the scan of a measurement over `read_range`, whose bounds are inclusive.
+pub(crate) async fn open_scan<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,
-    source: &D,
+    storage: &D,
     control: &Control,
     read_range: (i64, i64),
     mode: ReadMode,
 ) -> Result<MergedScan<D::Stream>> {
     let limits = control.limits();
-    let tie_order = mode.tie_order(source, scan, plan, limits.budget_bytes).await?;
+    let tie_order = mode.tie_order(storage, scan, plan, limits.budget_bytes).await?;
     let descending = mode.is_descending(plan);
-    let output = match plan.partials.as_ref().filter(|_| mode == ReadMode::Shared) {
+    let output = match plan.partials.as_ref().filter(|_| mode == ReadMode::AllInputs) {
         Some(calls) => ScanOutput::Partials {
             window: plan.windows.fixed_window(),
             // Translate input indexes to scan column positions.
@@ -40,6 +40,7 @@ pub(crate) async fn open<D: DataSource>(
         None => ScanOutput::Rows {
             lookahead: tie_order.is_some(),
             limit: match mode {
+                // One row per series is enough for `first` and `last`. 0 means unlimited.
                 ReadMode::FirstLast { .. } => 1,
                 _ if plan.calls.is_empty() && plan.limit > 0 => plan.limit.saturating_add(plan.offset),
                 _ => 0,
@@ -59,24 +60,28 @@ pub(crate) async fn open<D: DataSource>(
         budget_bytes: limits.budget_bytes,
         series_max: limits.series_max,
     };
-    series_limit::check_series_limit(source, scan, plan, &limits).await?;
+    series_limit::check_series_limit(storage, scan, plan, &limits).await?;
     let kinds = plan.partials.iter().flat_map(|partials| &partials.calls).map(|call| call.kind).collect();
     let with_tie_order = |merged: MergedScan<D::Stream>| match tie_order {
         Some(order) => merged.with_tie_order(order),
         None => merged,
     };
-    let parts = if let ReadMode::Selected { column, kind } = mode {
-        selector_columns::split_request(source, scan, plan, control, &request, (column, kind)).await?
+    // Each request covers part of the time range, and comes with the tag sets to keep from its result.
+    let requests = if let ReadMode::Selected { column, kind } = mode {
+        selector_columns::split_request(storage, scan, plan, control, &request, (column, kind)).await?
     } else if plan.slimit == 0 && plan.soffset == 0 {
-        let streams = source.scan(&scan.measurement.policy, &request).await?;
+        let streams = storage.scan(&scan.measurement.policy, &request).await?;
         return Ok(with_tie_order(MergedScan::new(streams, descending, kinds)));
     } else {
-        let selections = series_limit::select_tag_sets(source, scan, plan, limits.budget_bytes).await?;
-        selections.into_iter().map(|part| (part.narrowed(&request, plan), Some(part.tag_sets))).collect()
+        let selections = series_limit::select_tag_sets(storage, scan, plan, limits.budget_bytes).await?;
+        selections
+            .into_iter()
+            .map(|selection| (selection.narrowed(&request, plan), Some(selection.tag_sets)))
+            .collect()
     };
     let mut streams = Vec::new();
-    for (request, tag_sets) in parts {
-        for stream in source.scan(&scan.measurement.policy, &request).await? {
+    for (request, tag_sets) in requests {
+        for stream in storage.scan(&scan.measurement.policy, &request).await? {
             streams.push((stream, tag_sets.clone()));
         }
     }

@@ -1,4 +1,7 @@
 //! [`SelectStream`], which evaluates the calls of each series, applies fill and limits, and emits chunks.
+//!
+//! A call is a function call in the select list. A subquery is regrouped if it groups by more tags than its
+//! outer query; several of its series (inner series) are then merged into one outer series.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -35,12 +38,14 @@ const CALL_SETUP_NS: u64 = 200;
 pub(crate) struct SelectStream<'a, D: DataSource> {
     plan: &'a Plan,
     control: Control,
+    /// Seeds the random choices of `sample()`.
     seed: u64,
     streams: CallStreams<'a, D>,
     current_series: Option<SeriesState<'a>>,
     ready_batches: VecDeque<RowBatch>,
     regrouper: Regrouper,
-    /// Early termination state per call; see [`CallState::first_outside`] and [`CallState::finish`].
+    /// For each call, whether and where InfluxDB would cut off its output. Carries over between series; see
+    /// [`CallState::first_row_outside_range`] and [`CallState::finish`].
     terminations: Vec<EarlyTermination>,
     ended: bool,
 }
@@ -48,19 +53,22 @@ pub(crate) struct SelectStream<'a, D: DataSource> {
 /// The state of the current series.
 struct SeriesState<'a> {
     series: Rc<SeriesId>,
-    skipped: bool,
+    /// True if the remaining input of the series is ignored.
+    is_limit_reached: bool,
     calls: Vec<CallState<'a>>,
+    /// The memory of `calls` that is currently counted against the query's budget.
     tracked_bytes: i64,
+    /// Rows that OFFSET must still skip.
     offset_left: u64,
     /// Rows still allowed by LIMIT, or `None` if there is no limit.
     limit_left: Option<u64>,
     /// The last value of each raw field, for `fill(previous)`.
-    previous: Vec<Option<Value>>,
+    previous_values: Vec<Option<Value>>,
 }
 
 impl<'a, D: DataSource> SelectStream<'a, D> {
-    pub(crate) fn new(plan: &'a Plan, source: &'a D, control: Control, seed: u64) -> Self {
-        let streams = CallStreams::new(plan, source, &control, seed);
+    pub(crate) fn new(plan: &'a Plan, storage: &'a D, control: Control, seed: u64) -> Self {
+        let streams = CallStreams::new(plan, storage, &control, seed);
         Self {
             plan,
             control,
@@ -74,12 +82,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
     }
 
-    /// Returns the next batch. Its columns are the plan's outputs and its tags are the outer dimensions. No
-    /// rows follow an error.
+    /// Returns the next batch. Its columns are the plan's outputs and its tags are the GROUP BY tags of the
+    /// query that reads it. No rows follow an error.
     pub(crate) fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
         Box::pin(async move {
             let control = self.control.clone();
-            let next = or(self.find_next(), async { Err(control.canceled().await) }).await;
+            let next = or(self.produce_batch(), async { Err(control.canceled().await) }).await;
             if next.is_err() {
                 // Dropping thousands of open scans at once would stall the core.
                 let _cleanup = control.begin_cleanup();
@@ -89,7 +97,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         })
     }
 
-    async fn find_next(&mut self) -> Result<Option<RowBatch>> {
+    /// Reads input until an output batch is ready or the input ends.
+    async fn produce_batch(&mut self) -> Result<Option<RowBatch>> {
         loop {
             if let Some(batch) = self.ready_batches.pop_front() {
                 return Ok(Some(batch));
@@ -120,7 +129,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             self.control.charge(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
         }
         let Some(state) = &mut self.current_series else { return Ok(()) };
-        if state.skipped {
+        if state.is_limit_reached {
             return Ok(());
         }
         let plan = self.plan;
@@ -154,7 +163,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                     if termination.is_ended || call.has_enough_results(plan) {
                         continue;
                     }
-                    match call.first_outside(plan, &batch.times, &batch.columns) {
+                    match call.first_row_outside_range(plan, &batch.times, &batch.columns) {
                         None => call.push(plan, &batch.times, &batch.columns, &plan.aux),
                         Some(row) => {
                             // A subquery's window may begin before the time range. InfluxDB ends the call's
@@ -170,12 +179,13 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 let change = used_bytes as i64 - state.tracked_bytes;
                 state.tracked_bytes = used_bytes as i64;
                 self.control.track_memory(change)?;
-                // A regrouped subquery buffers its results anyway. They stay in the call, which counts them.
+                // A regrouped subquery buffers its results anyway. Leave them in the call, so that
+                // `has_enough_results` counts them.
                 if !plan.is_regrouped()
                     && let [call] = state.calls.as_mut_slice()
                     && let Some(points) = call.take_ready()
                 {
-                    return self.emit(points.times, vec![points.values]).await;
+                    return self.emit_within_limit(points.times, vec![points.values]).await;
                 }
             }
         }
@@ -184,10 +194,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
 
     /// Skips the remaining rows of the current series once its LIMIT is reached.
     fn skip_beyond_limit(&mut self) {
-        let Some(state) = self.current_series.as_mut().filter(|state| !state.skipped) else { return };
+        let Some(state) = self.current_series.as_mut().filter(|state| !state.is_limit_reached) else {
+            return;
+        };
         let has_results = |call: &CallState<'_>| call.has_enough_results(self.plan);
         if state.limit_left == Some(0) || (!state.calls.is_empty() && state.calls.iter().all(has_results)) {
-            state.skipped = true;
+            state.is_limit_reached = true;
             // Without GROUP BY tags the measurement has only one series, so the scan can stop.
             if self.plan.dimensions.is_empty() && self.streams.can_skip_source() {
                 self.streams.skip_source();
@@ -205,12 +217,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let calls = plan.calls.iter().map(|call| CallState::new(call, plan, &aux_types, self.seed)).collect();
         self.current_series = Some(SeriesState {
             series,
-            skipped: false,
+            is_limit_reached: false,
             calls,
             tracked_bytes: 0,
             offset_left: plan.offset,
             limit_left: (plan.limit > 0).then_some(plan.limit),
-            previous: vec![None; plan.aux.len()],
+            previous_values: vec![None; plan.aux.len()],
         });
         Ok(())
     }
@@ -233,7 +245,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             Fill::Previous => {
                 if let Some(state) = &mut self.current_series {
                     for (column, previous) in
-                        aux_columns.iter_mut().zip(&mut state.previous).take(plan.selected_aux_count)
+                        aux_columns.iter_mut().zip(&mut state.previous_values).take(plan.selected_aux_count)
                     {
                         *column = carry_forward(column, previous);
                     }
@@ -241,9 +253,10 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             }
             _ => {}
         }
-        self.emit(times, aux_columns).await
+        self.emit_within_limit(times, aux_columns).await
     }
 
+    /// Computes and emits the remaining results of the current series, if there is one.
     async fn finish_series(&mut self) -> Result<()> {
         let Some(state) = &mut self.current_series else { return Ok(()) };
         let calls = std::mem::take(&mut state.calls);
@@ -254,7 +267,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         }
         let limits = self.control.limits();
         let windows_max = limits.windows_max();
-        let apply_fill = regroup::pending_fill(self.plan).is_none();
+        let apply_fill = regroup::deferred_fill(self.plan).is_none();
         let rows_needed = self.plan.rows_needed();
         let mut call_results = Vec::with_capacity(calls.len());
         for (call, termination) in calls.into_iter().zip(&mut self.terminations) {
@@ -263,9 +276,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             self.control.charge(CALL_SETUP_NS).await?;
         }
         self.control.track_memory(-tracked_bytes)?;
-        // OFFSET and LIMIT apply to each call's rows before the join adds nulls. There are two exceptions. A
-        // single transformation of a raw field has already emitted rows, so `emit` continues counting them.
-        // Regrouped series are limited after they are combined.
+        // OFFSET and LIMIT apply to each call's results before the calls are joined into rows. There are two
+        // exceptions. A single transformation of a raw field has already emitted rows, so `emit_within_limit`
+        // continues counting them. Regrouped series are limited after they are combined.
         let is_streamed = matches!(
             self.plan.calls.as_slice(),
             [CallPlan { node: CallNode::Transform { input: CallInput::Column(_), .. }, .. }]
@@ -291,16 +304,16 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             columns = columns.iter().map(|column| carry_forward(column, &mut None)).collect();
         }
         if is_streamed && !self.plan.is_regrouped() {
-            self.emit(times, columns).await?;
+            self.emit_within_limit(times, columns).await?;
         } else {
-            self.emit_unlimited(times, columns).await?;
+            self.emit_all(times, columns).await?;
         }
         self.current_series = None;
         Ok(())
     }
 
     /// Emits rows of the current series, applying OFFSET and LIMIT.
-    async fn emit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
+    async fn emit_within_limit(&mut self, mut times: Vec<i64>, mut columns: Vec<Column>) -> Result<()> {
         let Some(state) = &mut self.current_series else { return Ok(()) };
         let skip = (times.len() as u64).min(state.offset_left) as usize;
         state.offset_left -= skip as u64;
@@ -319,12 +332,12 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             times = times[skip..skip + count].to_vec();
             columns = columns.iter().map(|column| rows::slice(column, skip..skip + count)).collect();
         }
-        self.emit_unlimited(times, columns).await
+        self.emit_all(times, columns).await
     }
 
     /// Passes rows of the current series to the regrouper, or queues them in chunks. OFFSET and LIMIT are not
     /// applied here.
-    async fn emit_unlimited(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
+    async fn emit_all(&mut self, times: Vec<i64>, columns: Vec<Column>) -> Result<()> {
         let Some(series) = self.current_series.as_ref().map(|state| state.series.clone()) else {
             return Ok(());
         };
@@ -332,7 +345,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             return Ok(());
         }
         if self.plan.is_regrouped() {
-            if !self.regrouper.continues(self.plan, &series) {
+            if !self.regrouper.is_same_outer_series(self.plan, &series) {
                 self.flush_regrouped().await?;
             }
             let bytes = self.regrouper.push(&series, times, columns);
@@ -378,7 +391,8 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     }
 }
 
-/// Converts a bucket limit error to a memory error if the memory budget determined the limit.
+/// Converts a "too many windows" error to a memory error if `windows_max` comes from the memory budget rather
+/// than from `max-select-buckets`.
 fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> QueryError {
     match error {
         QueryError::TooManyBuckets { requested, max } if max == windows_max && max != limits.buckets_max => {
@@ -391,6 +405,7 @@ fn window_limit_error(error: QueryError, windows_max: u64, limits: &Limits) -> Q
     }
 }
 
+/// Replaces each null with the last value before it. `previous` carries that value between batches.
 fn carry_forward(column: &Column, previous: &mut Option<Value>) -> Column {
     let mut out = Column::empty(column.field_type());
     for row in 0..column.len() {

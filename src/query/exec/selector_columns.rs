@@ -1,10 +1,10 @@
 //! Optimizes a single selector with auxiliary columns (other fields and tags of the selected point), such as
 //! `last(x), *` or `max(x), host`.
 //!
-//! 1. The cores find the timestamp of each tag set's selected point, using only statistics and the newest
-//!    rows.
+//! 1. The cores compute the selector alone, to find the timestamp of the selected point in each GROUP BY tag
+//!    set. This can use block statistics instead of decoding every row.
 //! 2. Only rows at those timestamps are read with all columns. The result is the same as for a full scan,
-//!    because the selected row is among them and ties keep their order.
+//!    because the selected row is among them and rows with equal timestamps keep their order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -26,7 +26,7 @@ use crate::source::DataSource;
 /// Maximum number of timestamps that are read individually. Each needs a request to the cores.
 const TIMES_MAX: usize = 128;
 /// The number of sub-ranges to read if there are more than `TIMES_MAX` timestamps.
-const PARTS_MAX: usize = 8;
+const RANGES_MAX: usize = 8;
 /// Maximum number of tag sets to track. Beyond it, the whole range from the first to the last timestamp is
 /// read.
 const TAG_SETS_MAX: usize = 10_000;
@@ -58,9 +58,11 @@ pub(crate) fn read_mode(plan: &Plan) -> Option<ReadMode> {
     has_distinct_sources.then_some(ReadMode::Selected { column: *column, kind })
 }
 
-/// Splits `request`, which covers all rows, into requests that cover the selected points.
+/// Splits `request`, which covers all rows, into requests that cover the selected points. Each comes with the
+/// tag sets to keep from its result, or `None` to keep all. `column` is the selector's input, and `kind` is
+/// its function.
 pub(crate) async fn split_request<D: DataSource>(
-    source: &D,
+    storage: &D,
     scan: &MeasurementScan,
     plan: &Plan,
     control: &Control,
@@ -68,12 +70,12 @@ pub(crate) async fn split_request<D: DataSource>(
     (column, kind): (usize, PartialKind),
 ) -> Result<Vec<(ScanRequest, Option<Rc<TagSets>>)>> {
     let Some(position) = scan.positions[column] else { return Ok(Vec::new()) };
-    let probe = ScanRequest {
+    let timestamps_request = ScanRequest {
         columns: vec![request.columns[position].clone()],
         output: ScanOutput::Partials { window: None, calls: vec![PartialCall { column: 0, kind }] },
         ..request.clone()
     };
-    let streams = source.scan(&scan.measurement.policy, &probe).await?;
+    let streams = storage.scan(&scan.measurement.policy, &timestamps_request).await?;
     let mut points = MergedScan::new(streams, request.descending, vec![kind]);
     let mut by_time: BTreeMap<i64, TagSets> = BTreeMap::new();
     let (mut first, mut last, mut count) = (i64::MAX, i64::MIN, 0);
@@ -102,26 +104,26 @@ pub(crate) async fn split_request<D: DataSource>(
     })
 }
 
-/// Groups timestamps into ranges with their tag sets. Each timestamp gets its own range, unless there are too
-/// many; then the ranges are split at the widest gaps.
+/// Groups timestamps into inclusive ranges with their tag sets. Each timestamp gets its own range, unless
+/// there are too many; then the ranges are split at the widest gaps.
 fn coalesce_times(by_time: BTreeMap<i64, TagSets>) -> Vec<((i64, i64), TagSets)> {
-    let parts_max = if by_time.len() <= TIMES_MAX { TIMES_MAX } else { PARTS_MAX };
+    let ranges_max = if by_time.len() <= TIMES_MAX { TIMES_MAX } else { RANGES_MAX };
     let times: Vec<i64> = by_time.keys().copied().collect();
     let mut gaps: Vec<(u64, i64)> =
         times.windows(2).map(|pair| (pair[1].abs_diff(pair[0]), pair[1])).collect();
     gaps.sort_unstable_by(|a, b| b.cmp(a));
-    let starts: BTreeSet<i64> = gaps.into_iter().take(parts_max - 1).map(|(_, start)| start).collect();
-    let mut parts: Vec<((i64, i64), TagSets)> = Vec::new();
+    let starts: BTreeSet<i64> = gaps.into_iter().take(ranges_max - 1).map(|(_, start)| start).collect();
+    let mut sub_ranges: Vec<((i64, i64), TagSets)> = Vec::new();
     for (time, tag_sets) in by_time {
-        match parts.last_mut().filter(|_| !starts.contains(&time)) {
+        match sub_ranges.last_mut().filter(|_| !starts.contains(&time)) {
             Some((range, range_tag_sets)) => {
                 range.1 = time;
                 range_tag_sets.extend(tag_sets);
             }
-            None => parts.push(((time, time), tag_sets)),
+            None => sub_ranges.push(((time, time), tag_sets)),
         }
     }
-    parts
+    sub_ranges
 }
 
 #[cfg(test)]
@@ -139,7 +141,7 @@ mod tests {
         assert_eq!(ranges, [((5, 5), 1), ((6, 6), 1), ((1_000, 1_000), 1)]);
         // A thousand active hosts, and one that stopped reporting long ago.
         let many = coalesce_times(by_time(&mut [7].into_iter().chain(1_000_000..1_001_000)));
-        assert_eq!(many.len(), PARTS_MAX);
+        assert_eq!(many.len(), RANGES_MAX);
         assert_eq!(many[0], ((7, 7), TagSets::from([host(7)])));
         assert_eq!(many.iter().map(|(_, sets)| sets.len()).sum::<usize>(), 1_001);
     }

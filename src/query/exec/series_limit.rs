@@ -1,8 +1,9 @@
 //! Limits that InfluxDB applies per shard: SLIMIT, SOFFSET, and the input LIMIT of `top` and `bottom`.
 //!
-//! SLIMIT selects among the tag sets of a shard, whether or not they have rows in the time range. Tag sets
-//! are sorted by their tag keys first, so one with the keys `dc` and `host` precedes one with only `host`.
-//! Shard groups hold different series, so a tag set may be selected in one group and skipped in the next.
+//! A tag set is one combination of values of the GROUP BY tags. SLIMIT selects among the tag sets of a shard,
+//! whether or not they have rows in the time range. Tag sets are sorted by their tag keys first, so one with
+//! the keys `dc` and `host` precedes one with only `host`. Shard groups hold different series, so a tag set
+//! may be selected in one group and skipped in the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -34,12 +35,13 @@ pub(crate) type TagSets = BTreeSet<Vec<Vec<u8>>>;
 /// selection.
 pub(crate) struct TagSetSelection {
     pub time: TimeRange,
-    /// Values of the outermost query's dimensions.
+    /// Each entry holds the values of the outermost query's GROUP BY tags.
     pub tag_sets: Rc<TagSets>,
 }
 
 impl TagSetSelection {
-    /// Restricts `request` to this selection.
+    /// Restricts `request` to this time range and, if there are few enough tag sets, to their series. The
+    /// caller must still filter the result by `tag_sets`.
     pub(crate) fn narrowed(&self, request: &ScanRequest, plan: &Plan) -> ScanRequest {
         let mut narrowed = request.clone();
         narrowed.time =
@@ -66,11 +68,12 @@ impl TagSetSelection {
 
 /// Applies SLIMIT and SOFFSET to each shard group. Omits groups in which no tag set is selected.
 pub(crate) async fn select_tag_sets<D: DataSource>(
-    source: &D,
+    storage: &D,
     scan: &MeasurementScan,
     plan: &Plan,
     budget_bytes: u64,
 ) -> Result<Vec<TagSetSelection>> {
+    // As in InfluxDB, SOFFSET without SLIMIT selects nothing.
     if plan.slimit == 0 {
         return Ok(Vec::new());
     }
@@ -82,9 +85,9 @@ pub(crate) async fn select_tag_sets<D: DataSource>(
     let count_max = plan.soffset.saturating_add(plan.slimit);
     let mut selections: Vec<TagSetSelection> = Vec::new();
     for time in
-        source.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
+        storage.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
     {
-        let keys = fetch_series_keys(source, scan, time, kind.clone(), count_max, budget_bytes).await?;
+        let keys = fetch_series_keys(storage, scan, time, kind.clone(), count_max, budget_bytes).await?;
         let mut sorted_tag_sets: BTreeMap<Vec<u8>, Vec<Vec<u8>>> = BTreeMap::new();
         for key in &keys {
             let values = names.values(key);
@@ -106,17 +109,17 @@ pub(crate) async fn select_tag_sets<D: DataSource>(
 
 /// Returns the keys of the series that `scan` reads in `time`. `limit` applies per core; 0 means unlimited.
 pub(crate) async fn series_keys<D: DataSource>(
-    source: &D,
+    storage: &D,
     scan: &MeasurementScan,
     time: TimeRange,
     limit: u64,
     budget_bytes: u64,
 ) -> Result<Vec<Vec<u8>>> {
-    fetch_series_keys(source, scan, time, SchemaQueryKind::Series, limit, budget_bytes).await
+    fetch_series_keys(storage, scan, time, SchemaQueryKind::Series, limit, budget_bytes).await
 }
 
 async fn fetch_series_keys<D: DataSource>(
-    source: &D,
+    storage: &D,
     scan: &MeasurementScan,
     time: TimeRange,
     kind: SchemaQueryKind,
@@ -133,7 +136,7 @@ async fn fetch_series_keys<D: DataSource>(
         budget_bytes,
     };
     match merge_schema_replies(
-        source.query_schema(&scan.measurement.policy, &request).await?,
+        storage.query_schema(&scan.measurement.policy, &request).await?,
         &YieldBudget::new(),
     )
     .await
@@ -147,7 +150,7 @@ async fn fetch_series_keys<D: DataSource>(
 /// Enforces `max-select-series` per shard group. The cores cannot do so, because each sees only its own
 /// series.
 pub(crate) async fn check_series_limit<D: DataSource>(
-    source: &D,
+    storage: &D,
     scan: &MeasurementScan,
     plan: &Plan,
     limits: &Limits,
@@ -157,9 +160,9 @@ pub(crate) async fn check_series_limit<D: DataSource>(
         return Ok(());
     }
     for time in
-        source.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
+        storage.group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1))
     {
-        let keys = series_keys(source, scan, time, max.saturating_add(1), limits.budget_bytes).await?;
+        let keys = series_keys(storage, scan, time, max.saturating_add(1), limits.budget_bytes).await?;
         if keys.len() as u64 > max {
             return Err(QueryError::TooManySeries { requested: max.saturating_add(1), max });
         }
@@ -169,33 +172,35 @@ pub(crate) async fn check_series_limit<D: DataSource>(
 
 /// Limits the input of `top(f, n)` and `bottom(f, n)`. With a LIMIT, InfluxDB reads only the first LIMIT +
 /// OFFSET + 1 rows of each tag set in each shard group.
-pub(crate) struct RowCap {
+pub(crate) struct TopInputLimit {
     /// Position of the column whose values are counted.
     column: usize,
+    /// The number of rows to keep per series and shard group.
     rows_max: u64,
     /// The time ranges of the shard groups.
     ranges: Vec<TimeRange>,
+    /// The series of the last batch.
     series: Option<Rc<SeriesId>>,
     /// The current shard group's range. `values_seen` counts the values in it.
     range: Option<TimeRange>,
     values_seen: u64,
 }
 
-impl RowCap {
-    /// Returns `None` if the plan needs no cap.
-    pub(crate) fn for_plan<D: DataSource>(plan: &Plan, scan: &MeasurementScan, source: &D) -> Option<Self> {
+impl TopInputLimit {
+    /// Returns `None` if the limit does not apply to the plan.
+    pub(crate) fn for_plan<D: DataSource>(plan: &Plan, scan: &MeasurementScan, storage: &D) -> Option<Self> {
         let [call] = plan.calls.as_slice() else { return None };
         let CallNode::Reduce { function, input: CallInput::Column(column), group_by, .. } = &call.node else {
             return None;
         };
-        let is_capped = matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && group_by.is_empty();
-        if !is_capped || (plan.limit == 0 && plan.offset == 0) {
+        let is_limited = matches!(function, Reduce::Top(_) | Reduce::Bottom(_)) && group_by.is_empty();
+        if !is_limited || (plan.limit == 0 && plan.offset == 0) {
             return None;
         }
         Some(Self {
             column: *column,
             rows_max: plan.limit.saturating_add(plan.offset).saturating_add(1),
-            ranges: source
+            ranges: storage
                 .group_ranges(&scan.measurement.policy, time_range(plan.read_range.0, plan.read_range.1)),
             series: None,
             range: None,
@@ -203,7 +208,7 @@ impl RowCap {
         })
     }
 
-    /// Removes the rows that exceed the cap.
+    /// Removes the rows beyond the limit.
     pub(crate) fn apply(&mut self, batch: &mut RowBatch) {
         if self.series.as_ref() != Some(&batch.series) {
             self.series = Some(batch.series.clone());

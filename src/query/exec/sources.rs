@@ -21,8 +21,8 @@ use tidemark_influxql::ast::Fill;
 use super::first_last::FirstLastResolver;
 use super::merge::{MergedChunk, MergedScan};
 use super::read_mode::ReadMode;
-use super::scan::open;
-use super::series_limit::RowCap;
+use super::scan::open_scan;
+use super::series_limit::TopInputLimit;
 use super::{SelectStream, go_heap};
 use crate::control::Control;
 use crate::error::Result;
@@ -34,7 +34,7 @@ use crate::window::{MAX_TIME, MIN_TIME};
 
 /// Estimated cost of merging one row through the heap, in nanoseconds.
 const MERGE_ROW_NS: u64 = 100;
-/// Estimated cost per input column of a batch, in nanoseconds.
+/// Estimated cost per stream column of a batch, in nanoseconds.
 const INPUT_NS: u64 = 200;
 /// Estimated cost of closing an unfinished source, in nanoseconds.
 const CLOSE_NS: u64 = 6_000;
@@ -42,7 +42,7 @@ const CLOSE_NS: u64 = 6_000;
 /// Merges all sources of one SELECT.
 pub(crate) struct SourceMerger<'a, D: DataSource> {
     plan: &'a Plan,
-    source: &'a D,
+    storage: &'a D,
     control: Control,
     streams: VecDeque<SourceStream<'a, D>>,
     /// True if several sources may return the same series, which requires a row-by-row merge.
@@ -52,7 +52,8 @@ pub(crate) struct SourceMerger<'a, D: DataSource> {
 }
 
 impl<'a, D: DataSource> SourceMerger<'a, D> {
-    pub(crate) fn new(plan: &'a Plan, source: &'a D, control: &Control, seed: u64, mode: ReadMode) -> Self {
+    /// Creates the merger without reading anything. `seed` seeds the random choices of `sample()`.
+    pub(crate) fn new(plan: &'a Plan, storage: &'a D, control: &Control, seed: u64, mode: ReadMode) -> Self {
         let mut streams: Vec<SourceStream<'a, D>> = Vec::with_capacity(plan.sources.len());
         let mut names: HashSet<&[u8]> = HashSet::new();
         let mut interleaved = false;
@@ -61,27 +62,28 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             let state = match planned {
                 PlannedSource::Measurement(scan) => {
                     interleaved |= !names.insert(&scan.measurement.schema.measurement);
-                    let cap = RowCap::for_plan(plan, scan, source);
-                    let limit_prefix = LimitPrefix::for_plan(plan).filter(|_| mode == ReadMode::Shared);
+                    let top_input_limit = TopInputLimit::for_plan(plan, scan, storage);
+                    let leading_windows =
+                        LeadingWindows::for_plan(plan).filter(|_| mode == ReadMode::AllInputs);
                     let Some(scan) = mode.narrowed(plan, scan) else { continue };
                     let first_last = FirstLastResolver::default();
                     SourceState::Scan {
                         scan,
                         mode,
                         merged: None,
-                        reversed: None,
+                        reversed_chunks: None,
                         first_last,
-                        cap,
-                        limit_prefix,
+                        top_input_limit,
+                        leading_windows,
                     }
                 }
                 PlannedSource::Subquery(subquery) => {
                     interleaved |= plan.sources.len() > 1;
-                    let stream = SelectStream::new(&subquery.plan, source, control.clone(), seed);
-                    SourceState::Subquery { read: subquery, stream: Box::new(stream), current: None }
+                    let stream = SelectStream::new(&subquery.plan, storage, control.clone(), seed);
+                    SourceState::Subquery { subquery, stream: Box::new(stream), series_rows_left: None }
                 }
             };
-            streams.push(SourceStream { state, head: None, at: 0, ended: false });
+            streams.push(SourceStream { state, head: None, next_row: 0, ended: false });
         }
         // Series are ordered by measurement name.
         streams.sort_by(|a, b| match (&a.state, &b.state) {
@@ -91,27 +93,28 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             }
             _ => Ordering::Equal,
         });
-        Self { plan, source, control: control.clone(), streams: streams.into(), interleaved, heap: None }
+        Self { plan, storage, control: control.clone(), streams: streams.into(), interleaved, heap: None }
     }
 
-    /// Returns whether another source may have rows of the current series.
+    /// Returns whether several sources may return rows of the same series.
     pub(crate) fn is_interleaved(&self) -> bool {
         self.interleaved
     }
 
     /// Skips the remaining rows of the current source.
     pub(crate) fn skip_source(&mut self) {
-        if let Some(input) = self.streams.pop_front() {
-            input.record_peak_memory(&self.control);
+        if let Some(stream) = self.streams.pop_front() {
+            stream.record_peak_memory(&self.control);
         }
     }
 
     /// Closes all sources, yielding between them. No rows follow.
     pub(crate) async fn close(&mut self) {
         self.heap = Some(Vec::new());
-        while let Some(input) = self.streams.pop_front() {
-            drop(input);
-            // Ignore cancellation, because the cleanup must finish.
+        while let Some(stream) = self.streams.pop_front() {
+            drop(stream);
+            // `charge` yields when the time slice is used up. Ignore its cancellation error, because the
+            // cleanup must finish.
             let _ = self.control.charge(CLOSE_NS).await;
         }
     }
@@ -121,9 +124,9 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
         if self.interleaved {
             return self.next_merged().await;
         }
-        while let Some(input) = self.streams.front_mut() {
-            input.fill(self.plan, self.source, &self.control).await?;
-            if let Some(batch) = input.head.take() {
+        while let Some(stream) = self.streams.front_mut() {
+            stream.load_head(self.plan, self.storage, &self.control).await?;
+            if let Some(batch) = stream.head.take() {
                 return Ok(Some(batch));
             }
             self.streams.pop_front();
@@ -133,16 +136,16 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 
     /// Returns the next run of rows that come from a single source.
     async fn next_merged(&mut self) -> Result<Option<InputBatch>> {
-        let Self { plan, source, control, streams, heap, .. } = self;
+        let Self { plan, storage, control, streams, heap, .. } = self;
         let tie_columns: &[usize] =
             if plan.calls.is_empty() { &plan.aux[..plan.selected_aux_count] } else { &[] };
         let heap = match heap {
             Some(heap) => heap,
             None => {
                 let mut non_empty = Vec::new();
-                for (at, input) in streams.iter_mut().enumerate() {
-                    input.fill(plan, *source, control).await?;
-                    if input.head.is_some() {
+                for (at, stream) in streams.iter_mut().enumerate() {
+                    stream.load_head(plan, *storage, control).await?;
+                    if stream.head.is_some() {
                         non_empty.push(at);
                     }
                 }
@@ -156,23 +159,23 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             go_heap::pop(heap, &|a, b| precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns))
         };
         let Some(current) = pop(heap, streams) else { return Ok(None) };
-        let first = streams[current].at;
+        let first = streams[current].next_row;
         loop {
-            let input = &mut streams[current];
-            input.at += 1;
-            let rows = input.rows();
-            if input.at >= rows {
+            let stream = &mut streams[current];
+            stream.next_row += 1;
+            let rows = stream.head_len();
+            if stream.next_row >= rows {
                 control.charge(MERGE_ROW_NS * (rows - first) as u64).await?;
-                let mut head = input.head.take();
-                input.at = 0;
+                let mut head = stream.head.take();
+                stream.next_row = 0;
                 if let Some(InputBatch::Rows(batch)) = &mut head
                     && first > 0
                 {
                     batch.slice(first..rows);
                 }
                 // InfluxDB pushes a source's next row onto the heap before the next pop.
-                input.fill(plan, *source, control).await?;
-                if input.head.is_some() {
+                stream.load_head(plan, *storage, control).await?;
+                if stream.head.is_some() {
                     go_heap::push(heap, current, &|a, b| {
                         precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
                     });
@@ -183,9 +186,9 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
             });
             if heap[0] != current {
-                let (input, end) = (&streams[current], streams[current].at);
+                let (stream, end) = (&streams[current], streams[current].next_row);
                 control.charge(MERGE_ROW_NS * (end - first) as u64).await?;
-                let Some(InputBatch::Rows(batch)) = &input.head else { return Ok(None) };
+                let Some(InputBatch::Rows(batch)) = &stream.head else { return Ok(None) };
                 return Ok(Some(InputBatch::Rows(RowBatch {
                     series: batch.series.clone(),
                     times: batch.times[first..end].to_vec(),
@@ -198,7 +201,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 }
 
 /// Returns whether the next row of `a` sorts before that of `b`. Compares series, time, and then the
-/// auxiliary columns up to the first that is not a string.
+/// auxiliary columns in `tie_columns` up to the first that is not a string.
 fn precedes<D: DataSource>(
     a: &SourceStream<'_, D>,
     b: &SourceStream<'_, D>,
@@ -208,14 +211,16 @@ fn precedes<D: DataSource>(
     let (Some(a_head), Some(b_head)) = (&a.head, &b.head) else { return false };
     let directed = |ordering: Ordering| if ascending { ordering } else { ordering.reverse() };
     let by_series = directed(a_head.series().cmp(b_head.series()));
-    let by_time = || directed(a_head.time(a.at).cmp(&b_head.time(b.at)));
+    let by_time = || directed(a_head.time(a.next_row).cmp(&b_head.time(b.next_row)));
     match by_series.then_with(by_time) {
         Ordering::Less => return true,
         Ordering::Greater => return false,
         Ordering::Equal => {}
     }
     for &column in tie_columns {
-        let (Some(a), Some(b)) = (a_head.text(column, a.at), b_head.text(column, b.at)) else { return false };
+        let (Some(a), Some(b)) = (a_head.text(column, a.next_row), b_head.text(column, b.next_row)) else {
+            return false;
+        };
         match directed(a.cmp(b)) {
             Ordering::Less => return true,
             Ordering::Greater => return false,
@@ -228,9 +233,10 @@ fn precedes<D: DataSource>(
 /// The read state of one source.
 struct SourceStream<'a, D: DataSource> {
     state: SourceState<'a, D>,
+    /// The batch that has been read but not yet returned in full.
     head: Option<InputBatch>,
     /// The next row of `head`, when sources are interleaved.
-    at: usize,
+    next_row: usize,
     ended: bool,
 }
 
@@ -238,21 +244,23 @@ enum SourceState<'a, D: DataSource> {
     Scan {
         scan: Cow<'a, MeasurementScan>,
         mode: ReadMode,
+        /// The running scan. `None` before it starts and after it ends.
         merged: Option<MergedScan<D::Stream>>,
         /// Buffered rows for `first` or `last`, if the scan ran in the opposite direction to the query's
         /// ORDER BY.
-        reversed: Option<std::vec::IntoIter<MergedChunk>>,
+        reversed_chunks: Option<std::vec::IntoIter<MergedChunk>>,
         first_last: FirstLastResolver,
-        cap: Option<RowCap>,
+        /// Limits the rows that `top` and `bottom` read if the query has a LIMIT or OFFSET.
+        top_input_limit: Option<TopInputLimit>,
         /// The first windows of the time range. They are scanned first because they may satisfy the LIMIT.
-        limit_prefix: Option<LimitPrefix>,
+        leading_windows: Option<LeadingWindows>,
     },
     Subquery {
-        read: &'a SubqueryRead,
+        subquery: &'a SubqueryRead,
         stream: Box<SelectStream<'a, D>>,
-        /// Set if the subquery returns only the first rows of each series. Holds the current series and the
-        /// number of rows that it may still return.
-        current: Option<(Rc<SeriesId>, u64)>,
+        /// The current series and the number of rows that it may still return. Set only if the planner
+        /// limited the subquery to the first `subquery.prefix.rows` rows of each series.
+        series_rows_left: Option<(Rc<SeriesId>, u64)>,
     },
 }
 
@@ -264,8 +272,9 @@ pub(crate) enum InputBatch {
         windows: Vec<i64>,
         partials: Vec<PartialColumn>,
     },
-    /// The subquery stopped this series at its row limit. `windows` is the number of windows that fill()
-    /// would generate for the complete series.
+    /// The subquery stopped this series early, because filling all its windows would exceed the query's
+    /// limits. The query fails if it needs more rows. `windows` is the number of windows that fill() would
+    /// generate for the complete series.
     Truncated {
         series: Rc<SeriesId>,
         windows: u64,
@@ -300,7 +309,7 @@ impl InputBatch {
 
 impl<D: DataSource> SourceStream<'_, D> {
     /// Returns the number of rows in `head`, or 0 for partial aggregates, which are never split.
-    fn rows(&self) -> usize {
+    fn head_len(&self) -> usize {
         match &self.head {
             Some(InputBatch::Rows(batch)) => batch.times.len(),
             _ => 0,
@@ -315,36 +324,43 @@ impl<D: DataSource> SourceStream<'_, D> {
     }
 
     /// Reads the next batch into `head`, unless it is already set or the source is exhausted.
-    async fn fill(&mut self, plan: &Plan, source: &D, control: &Control) -> Result<()> {
+    async fn load_head(&mut self, plan: &Plan, storage: &D, control: &Control) -> Result<()> {
         while self.head.is_none() && !self.ended {
             self.head = match &mut self.state {
-                SourceState::Scan { scan, mode, merged, reversed, first_last, cap, limit_prefix } => {
+                SourceState::Scan {
+                    scan,
+                    mode,
+                    merged,
+                    reversed_chunks,
+                    first_last,
+                    top_input_limit,
+                    leading_windows,
+                } => {
                     if merged.is_none() {
-                        let read = limit_prefix
-                            .as_ref()
-                            .map_or(plan.read_range, |limit_prefix| limit_prefix.read_range);
-                        *merged = Some(open(scan, plan, source, control, read, *mode).await?);
+                        let range =
+                            leading_windows.as_ref().map_or(plan.read_range, |leading| leading.read_range);
+                        *merged = Some(open_scan(scan, plan, storage, control, range, *mode).await?);
                     }
                     let Some(merged_scan) = merged else { return Ok(()) };
-                    if reversed.is_none() && mode.is_descending(plan) == plan.ascending {
+                    if reversed_chunks.is_none() && mode.is_descending(plan) == plan.ascending {
                         let mut fetched = Vec::new();
                         while let Some(chunk) = merged_scan.next().await? {
                             fetched.push(chunk);
                         }
                         fetched.reverse();
-                        *reversed = Some(fetched.into_iter());
+                        *reversed_chunks = Some(fetched.into_iter());
                     }
-                    let mut fetched = match reversed {
-                        Some(reversed) => reversed.next(),
+                    let mut fetched = match reversed_chunks {
+                        Some(reversed_chunks) => reversed_chunks.next(),
                         None => merged_scan.next().await?,
                     };
                     if let Some(fetched) = &mut fetched {
-                        first_last.resolve(scan, plan, source, control, fetched).await?;
+                        first_last.resolve(scan, plan, storage, control, fetched).await?;
                     }
-                    if let Some(attempted_prefix) = limit_prefix.take()
-                        && !attempted_prefix.is_enough(fetched.as_ref())
+                    if let Some(attempted) = leading_windows.take()
+                        && !attempted.is_enough(fetched.as_ref())
                     {
-                        // The prefix was not enough. Scan the whole range.
+                        // The leading windows were not enough. Scan the whole range.
                         control.record_scan_peak(merged_scan.peak_bytes());
                         *merged = None;
                         continue;
@@ -359,16 +375,18 @@ impl<D: DataSource> SourceStream<'_, D> {
                         Some(fetched) => {
                             control.charge(INPUT_NS * plan.inputs.len() as u64).await?;
                             let mut fetched = scan_chunk_to_input(scan, plan, fetched);
-                            if let (Some(cap), InputBatch::Rows(batch)) = (cap, &mut fetched) {
-                                cap.apply(batch);
+                            if let (Some(top_input_limit), InputBatch::Rows(batch)) =
+                                (top_input_limit, &mut fetched)
+                            {
+                                top_input_limit.apply(batch);
                             }
                             Some(fetched)
                         }
                     }
                 }
-                SourceState::Subquery { read, stream, current } => {
-                    if let Some(prefix) = read.prefix
-                        && let Some((series, _)) = current.take_if(|(_, rows_left)| *rows_left == 0)
+                SourceState::Subquery { subquery, stream, series_rows_left } => {
+                    if let Some(prefix) = subquery.prefix
+                        && let Some((series, _)) = series_rows_left.take_if(|(_, rows_left)| *rows_left == 0)
                     {
                         self.head = Some(InputBatch::Truncated { series, windows: prefix.windows });
                         break;
@@ -377,16 +395,16 @@ impl<D: DataSource> SourceStream<'_, D> {
                         self.ended = true;
                         break;
                     };
-                    if let Some(prefix) = read.prefix {
-                        let same = current.take().filter(|(series, _)| *series == batch.series);
+                    if let Some(prefix) = subquery.prefix {
+                        let same = series_rows_left.take().filter(|(series, _)| *series == batch.series);
                         let rows_left = same.map_or(prefix.rows, |(_, rows_left)| rows_left);
-                        // Each function returns at most `prefix.rows` values, so later rows may lack some
-                        // columns. Drop them.
+                        // Drop the rows beyond `prefix.rows`. Each function stops there, so those rows may be
+                        // incomplete.
                         let rows = rows_left.min(batch.times.len() as u64);
                         batch.slice(0..rows as usize);
-                        *current = Some((batch.series.clone(), rows_left - rows));
+                        *series_rows_left = Some((batch.series.clone(), rows_left - rows));
                     }
-                    subquery_rows_to_input(read, plan, batch).map(InputBatch::Rows)
+                    subquery_rows_to_input(subquery, plan, batch).map(InputBatch::Rows)
                 }
             };
         }
@@ -396,20 +414,21 @@ impl<D: DataSource> SourceStream<'_, D> {
 
 /// The leading windows that may be enough to satisfy a `LIMIT`. Applies to a single series with partial
 /// aggregation, whose windows do not depend on later data.
-struct LimitPrefix {
+struct LeadingWindows {
     /// Inclusive bounds.
     read_range: (i64, i64),
-    /// The number of windows in which each call needs a value: all of them with `fill(none)`, otherwise one,
-    /// to prove that the call has data.
+    /// The minimum number of non-empty windows that each aggregate needs in `read_range`. It is LIMIT +
+    /// OFFSET with `fill(none)`. Otherwise it is 1, because the fill supplies the other rows.
     windows_min: usize,
 }
 
-impl LimitPrefix {
+impl LeadingWindows {
+    /// Returns `None` if the whole range must be scanned.
     fn for_plan(plan: &Plan) -> Option<Self> {
         let (start, end) = plan.read_range;
         let every = plan.windows.fixed_window()?.every;
         let covers_read_range = plan.windows.start == start && plan.windows.end == end;
-        // Nested calls drop windows, so they may need later ones.
+        // A nested call such as `derivative(mean(v))` returns fewer rows than it reads windows.
         let has_no_nesting = plan
             .calls
             .iter()
@@ -432,7 +451,7 @@ impl LimitPrefix {
             (end < MAX_TIME && start < last).then_some((last, end))
         };
         let windows_min = match plan.fill {
-            // Interpolating the last windows may need a value beyond the prefix.
+            // Interpolating the last windows may need a value beyond the leading windows.
             Fill::Linear => return None,
             Fill::None => usize::try_from(windows).ok()?,
             _ => 1,
@@ -440,6 +459,7 @@ impl LimitPrefix {
         Some(Self { read_range: read_range?, windows_min })
     }
 
+    /// Returns whether `chunk`, the result of scanning `read_range`, satisfies the LIMIT.
     fn is_enough(&self, chunk: Option<&MergedChunk>) -> bool {
         let Some(MergedChunk::Partials { windows, partials, .. }) = chunk else { return false };
         partials.iter().all(|partial| {
@@ -453,6 +473,7 @@ fn series_id(scan: &MeasurementScan, group: ScanGroup) -> Rc<SeriesId> {
     Rc::new(SeriesId { name: scan.measurement.schema.measurement.clone(), tags: group.values })
 }
 
+/// Rearranges the columns of a scan into the plan's inputs. An input that the measurement lacks is null.
 fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk) -> InputBatch {
     match merged {
         MergedChunk::Partials { group, windows, partials } => {

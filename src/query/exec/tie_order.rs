@@ -1,8 +1,8 @@
-//! Orders rows with equal timestamps as InfluxDB does.
+//! Orders rows with equal timestamps (ties) as InfluxDB does.
 //!
-//! InfluxDB merges the series of a tag set with Go's `container/heap`, one shard group at a time. A heap is
-//! not stable, so the order of ties depends on all earlier rows. This module performs the same heap
-//! operations over the series of all cores.
+//! InfluxDB merges the series of a tag set (one group of GROUP BY tag values) with Go's `container/heap`, one
+//! shard group at a time. A heap is not stable, so the order of ties depends on all earlier rows. This module
+//! performs the same heap operations over the series of all cores.
 //!
 //! The heap needs a series' next row as soon as its current row is popped, however much later the next row
 //! is. The cores therefore send rows ahead of time order (lookahead rows). A core's stream starts with the
@@ -39,7 +39,7 @@ pub(crate) struct TieOrder {
     /// Columns compared on equal timestamps. The comparison stops at the first value that is not a string.
     pub tie_columns: Vec<usize>,
     /// The time ranges of the shard groups, in ascending order.
-    pub ranges: Vec<TimeRange>,
+    pub shard_group_ranges: Vec<TimeRange>,
     pub descending: bool,
     /// True if only the first two rows are needed, from which InfluxDB picks `first` or `last`.
     pub is_first_last: bool,
@@ -71,10 +71,12 @@ struct ChunkCursor {
 
 struct Series {
     key: Vec<u8>,
+    /// The index of the core's stream that delivers the series.
     stream: usize,
-    /// The timestamp of the last row received. The stream sorts the series' next row by this timestamp.
+    /// The `Row::time` of the last row received, or `i64::MIN` before the first. The stream sorts the series'
+    /// next row by this timestamp.
     last_received: i64,
-    /// A received row that is not yet in `heap` or `later_groups`.
+    /// A received row that is not yet in `heap` or `later_shard_groups`.
     next: Option<Row>,
 }
 
@@ -88,13 +90,16 @@ pub(crate) struct TieMerger {
     cursors: Vec<Option<ChunkCursor>>,
     /// Whether each stream has no more rows for this tag set.
     ended: Vec<bool>,
+    /// The next row of each series in the current shard group.
     heap: Vec<Row>,
-    /// The shard group of the heap's rows.
+    /// The index of the shard group of the heap's rows, in the query's direction.
     shard_group: usize,
     /// The first rows of later shard groups, keyed by the group's index in the query's direction.
-    later_groups: BTreeMap<usize, Vec<Row>>,
+    later_shard_groups: BTreeMap<usize, Vec<Row>>,
+    /// True once the first row of every series has been received.
     has_begun: bool,
-    out: Vec<Row>,
+    /// Merged rows that `take_rows` has not yet returned.
+    output: Vec<Row>,
 }
 
 /// The action that the caller must take next.
@@ -116,9 +121,9 @@ impl TieMerger {
             ended: vec![false; streams],
             heap: Vec::new(),
             shard_group: 0,
-            later_groups: BTreeMap::new(),
+            later_shard_groups: BTreeMap::new(),
             has_begun: false,
-            out: Vec::new(),
+            output: Vec::new(),
         }
     }
 
@@ -158,19 +163,19 @@ impl TieMerger {
             }
             self.has_begun = true;
             if self.order.is_first_last {
-                self.begin_group();
+                self.begin_shard_group();
                 let first = go_heap::pop(&mut self.heap, &|a, b| Self::precedes(&self.order, a, b));
                 // The same series' next row has a different timestamp, so it cannot come between tied rows.
-                self.out.extend(first);
-                self.out.extend(self.heap.first().cloned());
+                self.output.extend(first);
+                self.output.extend(self.heap.first().cloned());
                 return MergeStep::RowsReady;
             }
         }
         if self.order.is_first_last {
             return MergeStep::RowsReady;
         }
-        while self.out.len() < CHUNK_ROWS {
-            if self.heap.is_empty() && !self.begin_group() {
+        while self.output.len() < CHUNK_ROWS {
+            if self.heap.is_empty() && !self.begin_shard_group() {
                 break;
             }
             let Row { time, series, .. } = self.heap[0];
@@ -187,37 +192,37 @@ impl TieMerger {
                     group if group == self.shard_group => {
                         go_heap::push(&mut self.heap, next, &|a, b| Self::precedes(&self.order, a, b));
                     }
-                    group => self.later_groups.entry(group).or_default().push(next),
+                    group => self.later_shard_groups.entry(group).or_default().push(next),
                 }
             }
-            self.out.push(row);
+            self.output.push(row);
         }
         MergeStep::RowsReady
     }
 
     /// Takes the rows merged since the last call, or returns `None` if there are none.
     pub(crate) fn take_rows(&mut self) -> Option<(Vec<i64>, Vec<Column>)> {
-        let out = std::mem::take(&mut self.out);
-        if out.is_empty() {
+        let output = std::mem::take(&mut self.output);
+        if output.is_empty() {
             return None;
         }
         let mut chunks: Vec<&[Column]> = Vec::new();
         let mut chunk_indexes: HashMap<*const RowChunk, u32> = HashMap::new();
-        let mut order: Vec<RowRef> = Vec::with_capacity(out.len());
-        for row in &out {
+        let mut order: Vec<RowRef> = Vec::with_capacity(output.len());
+        for row in &output {
             let chunk_index = *chunk_indexes.entry(Rc::as_ptr(&row.chunk)).or_insert_with(|| {
                 chunks.push(&row.chunk.columns);
                 chunks.len() as u32 - 1
             });
             order.push((chunk_index, row.at as u32));
         }
-        let times = out.iter().map(|row| row.chunk.times[row.at]).collect();
+        let times = output.iter().map(|row| row.chunk.times[row.at]).collect();
         let columns = gather(&chunks, &order);
         Some((times, columns))
     }
 
-    /// Consumes the stream's lookahead rows whose predecessors are at or before `time`. Returns `false` if
-    /// the stream's next chunk is needed first.
+    /// Consumes rows of the stream for as long as the previous row of their series is at or before `time`.
+    /// Returns `false` if the stream's next chunk is needed first.
     fn receive(&mut self, stream: usize, time: i64) -> bool {
         loop {
             let Some(cursor) = &mut self.cursors[stream] else { return self.ended[stream] };
@@ -233,7 +238,7 @@ impl TieMerger {
                 cursor.at += 1;
                 if std::mem::replace(&mut series.last_received, row_time) == i64::MIN {
                     let group = shard_group_index(&self.order, &row);
-                    self.later_groups.entry(group).or_default().push(row);
+                    self.later_shard_groups.entry(group).or_default().push(row);
                 } else {
                     series.next = Some(row);
                 }
@@ -243,8 +248,8 @@ impl TieMerger {
     }
 
     /// Builds the heap from the first rows of the next shard group. Returns `false` if there is none.
-    fn begin_group(&mut self) -> bool {
-        let Some((group, mut rows)) = self.later_groups.pop_first() else { return false };
+    fn begin_shard_group(&mut self) -> bool {
+        let Some((group, mut rows)) = self.later_shard_groups.pop_first() else { return false };
         self.shard_group = group;
         rows.sort_by(|a, b| {
             let by_key = self.series[a.series].key.cmp(&self.series[b.series].key);
@@ -260,6 +265,7 @@ impl TieMerger {
         shard_group_index(&self.order, row)
     }
 
+    /// Returns whether `a` sorts strictly before `b`, by time and then by the tie columns.
     #[inline]
     fn precedes(order: &TieOrder, a: &Row, b: &Row) -> bool {
         if a.time != b.time {
@@ -281,8 +287,12 @@ impl TieMerger {
 #[inline]
 fn shard_group_index(order: &TieOrder, row: &Row) -> usize {
     let time = row.chunk.times[row.at];
-    let at = order.ranges.partition_point(|range| range.end <= time);
-    if order.descending { order.ranges.len() - at.min(order.ranges.len()) } else { at }
+    let at = order.shard_group_ranges.partition_point(|range| range.end <= time);
+    if order.descending {
+        order.shard_group_ranges.len() - at.min(order.shard_group_ranges.len())
+    } else {
+        at
+    }
 }
 
 #[inline]
@@ -298,7 +308,12 @@ mod tests {
     use super::*;
 
     fn default_order(descending: bool) -> TieOrder {
-        TieOrder { tie_columns: Vec::new(), ranges: vec![TimeRange::ALL], descending, is_first_last: false }
+        TieOrder {
+            tie_columns: Vec::new(),
+            shard_group_ranges: vec![TimeRange::ALL],
+            descending,
+            is_first_last: false,
+        }
     }
 
     /// Merges `(key, times)` series from one core and returns the series key of each output row.
@@ -337,7 +352,7 @@ mod tests {
         };
         assert_eq!(ties.step(), MergeStep::NeedsChunk(0));
         ties.push_chunk(0, chunk);
-        let (mut all_times, mut out) = (Vec::new(), Vec::new());
+        let (mut all_times, mut output) = (Vec::new(), Vec::new());
         loop {
             while ties.step() == MergeStep::NeedsChunk(0) {
                 ties.end_stream(0);
@@ -345,7 +360,7 @@ mod tests {
             let Some((times, columns)) = ties.take_rows() else { break };
             assert!(times.len() <= CHUNK_ROWS, "chunk has too many rows: {}", times.len());
             all_times.extend(times);
-            out.extend((0..columns[0].len()).map(|row| match columns[0].get(row) {
+            output.extend((0..columns[0].len()).map(|row| match columns[0].get(row) {
                 Some(Value::Integer(index)) => series[index as usize].0.to_owned(),
                 _ => String::new(),
             }));
@@ -356,7 +371,7 @@ mod tests {
             pair[0] <= pair[1]
         }));
         assert_eq!(all_times.len(), series.iter().map(|entry| entry.1.len()).sum::<usize>());
-        out
+        output
     }
 
     /// Returns each series with only the timestamps that satisfy `predicate`.
@@ -389,8 +404,8 @@ mod tests {
                 ("d", times(&[2, 10, 11, 12])),
                 ("e", times(&[11, 12])),
             ];
-            let ranges = vec![TimeRange::new(0, 10), TimeRange::new(10, 20)];
-            let two_groups = order_of(&series, TieOrder { ranges, ..default_order(descending) });
+            let shard_group_ranges = vec![TimeRange::new(0, 10), TimeRange::new(10, 20)];
+            let two_groups = order_of(&series, TieOrder { shard_group_ranges, ..default_order(descending) });
             let single_group = |predicate: &dyn Fn(i64) -> bool| {
                 order_of(&filter_times(&series, predicate), default_order(descending))
             };

@@ -6,30 +6,33 @@ use crate::window::{MIN_TIME, Windows};
 /// Reproduces the way InfluxDB ends a call's output early.
 ///
 /// If a window has points but produces no result (a hole), InfluxDB's iterator reports end of stream. The
-/// iterator's consumer may still poll again: a fill polls once for every window that it generates, and
-/// InfluxDB's row emitter reads one row ahead. After a result, each of these extra polls skips one hole.
+/// iterator's consumer may still ask for the next point (poll) again: a fill polls once for every window that
+/// it generates, and InfluxDB's row emitter reads one row ahead. After a result, each of these extra polls
+/// skips one hole.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EarlyTermination {
+    /// True if the call produces no more results, in this series or a later one.
     pub is_ended: bool,
     /// The number of holes that can still be skipped before one ends the output.
     holes_allowed: u64,
     /// True if the call is the argument of another call, which does not poll again.
-    pub(super) is_inner: bool,
+    pub(super) is_argument: bool,
     /// True if the statement has other calls, which keep the output going.
-    pub(super) has_siblings: bool,
-    /// With sibling calls, the number of polls that return nothing before the next point.
+    pub(super) has_other_calls: bool,
+    /// If the statement has other calls, the number of polls that return nothing before the next point.
     pub(super) empty_polls: u64,
 }
 
 impl EarlyTermination {
-    pub(crate) fn new(has_siblings: bool) -> Self {
-        Self { has_siblings, ..Self::default() }
+    pub(crate) fn new(has_other_calls: bool) -> Self {
+        Self { has_other_calls, ..Self::default() }
     }
 
     /// Records how far holes delay this call's output relative to the statement's other calls. Each hole
     /// consumes one poll, and InfluxDB polls twice per output row: for the next timestamp and for its value.
-    /// Polls made for windows that a fill generates skip holes without causing a delay.
-    pub(super) fn delay(
+    /// Polls made for windows that a fill generates skip holes without causing a delay. The parameters are
+    /// those of [`Self::cutoff_row`].
+    pub(super) fn record_delay(
         &mut self,
         times: &[i64],
         holes: &[usize],
@@ -49,7 +52,7 @@ impl EarlyTermination {
     }
 
     /// Simulates one poll and returns whether it yields a point. If the series has no more points (`has_more`
-    /// is false), the poll reaches the next series and may absorb one of its leading holes.
+    /// is false), the poll reaches the next series and skips one hole at its start.
     pub(super) fn poll(&mut self, has_more: bool) -> bool {
         if self.empty_polls > 0 {
             self.empty_polls -= 1;
@@ -59,8 +62,9 @@ impl EarlyTermination {
         has_more
     }
 
-    /// Returns the row at which the series is cut off, if any. `holes` has one entry per hole, the index of
-    /// the row that follows it. `windows` is set if empty windows are filled.
+    /// Returns the row at which the series is cut off, if any. `times` holds the timestamps of the results.
+    /// `holes` has one entry per hole, the index of the row that follows it. `windows` is set if empty
+    /// windows are filled.
     pub(super) fn cutoff_row(
         &mut self,
         times: &[i64],
@@ -68,7 +72,7 @@ impl EarlyTermination {
         windows: Option<&Windows>,
         ascending: bool,
     ) -> Option<usize> {
-        let lookahead = u64::from(!self.is_inner);
+        let lookahead = u64::from(!self.is_argument);
         let allowed_after = |row: usize| {
             lookahead + windows.map_or(0, |windows| windows_after(windows, times[row], ascending))
         };

@@ -3,21 +3,22 @@
 use tidemark_engine::model::Column;
 use tidemark_influxql::ast::Fill;
 
-use super::{EarlyTermination, POINT_NS, STEP_POINTS};
+use super::{EarlyTermination, POINT_NS, POINTS_PER_YIELD};
 use crate::control::Control;
 use crate::error::Result;
 use crate::functions::{Points, fill};
 use crate::rows;
 
-/// Joins the results of several calls on time, producing a row for each timestamp that any of them has.
+/// Joins the results of several calls on time, producing a row for each timestamp that any of them has. A
+/// call without a result at that time gets null, or the number in `fill_with`. `terminations` has one entry
+/// per call and may delay its results, as in InfluxDB.
 pub(crate) async fn join(
-    calls: Vec<Points>,
+    mut calls: Vec<Points>,
     terminations: &mut [EarlyTermination],
     ascending: bool,
     fill_with: Fill,
     control: &Control,
 ) -> Result<(Vec<i64>, Vec<Column>)> {
-    let mut calls = calls;
     let same_times =
         calls.split_first().is_none_or(|(first, rest)| rest.iter().all(|other| other.times == first.times));
     let has_duplicates =
@@ -52,8 +53,8 @@ pub(crate) async fn join(
             continue;
         };
         times.push(time);
-        if times.len().is_multiple_of(STEP_POINTS) {
-            control.charge((STEP_POINTS * calls.len()) as u64 * POINT_NS).await?;
+        if times.len().is_multiple_of(POINTS_PER_YIELD) {
+            control.charge((POINTS_PER_YIELD * calls.len()) as u64 * POINT_NS).await?;
         }
         for (((call, at), column), termination) in
             calls.iter().zip(&mut at).zip(&mut columns).zip(terminations.iter_mut())

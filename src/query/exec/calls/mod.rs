@@ -33,20 +33,25 @@ use crate::window::Windows;
 
 /// The state of one call for one series.
 pub(crate) struct CallState<'a> {
-    plan: &'a CallPlan,
+    call: &'a CallPlan,
     ascending: bool,
     stage: Stage<'a>,
 }
 
+/// The computation behind a call. `column` is the index of the input column, or `None` if the argument is
+/// another call.
 enum Stage<'a> {
+    /// An aggregate or selector, which reduces the points of each window.
     Reduce {
         column: Option<usize>,
         /// One reducer per tag combination for `top` and `bottom` with tag arguments, otherwise a single
         /// reducer.
         reducers: BTreeMap<Vec<Vec<u8>>, Reducer>,
         aux_types: Vec<FieldType>,
+        /// Seeds the random choices of `sample()`.
         seed: u64,
     },
+    /// A function of consecutive points, such as `derivative`.
     Transform {
         column: Option<usize>,
         transformer: Transformer,
@@ -54,6 +59,7 @@ enum Stage<'a> {
     HoltWinters {
         options: HoltWinters,
     },
+    /// An inner call, and the outer function that consumes its results.
     Nested(Box<CallState<'a>>, Box<Stage<'a>>),
     /// Results that the cores computed as partial aggregates.
     Precomputed(Points),
@@ -90,34 +96,40 @@ impl<'a> CallState<'a> {
                 Stage::Nested(Box::new(CallState::new(inner, plan, aux_types, seed)), Box::new(stage))
             }
         };
-        Self { plan: call, ascending: plan.ascending, stage }
+        Self { call, ascending: plan.ascending, stage }
     }
 
-    /// Consumes rows of the series in order. `aux` holds the positions of the auxiliary inputs.
+    /// Consumes rows of the series in order. `aux` holds the indexes of the auxiliary columns in `columns`.
     pub(crate) fn push(&mut self, plan: &Plan, times: &[i64], columns: &[Column], aux: &[usize]) {
         match &mut self.stage {
             Stage::Nested(inner, _) => inner.push(plan, times, columns, aux),
             stage => {
-                let windows = node_windows(&self.plan.node);
-                // Rows outside the range occur only if the scan was extended for another call.
+                let windows = node_windows(&self.call.node);
+                // Rows outside this call's time range occur only if another call, such as `derivative`, needs
+                // an extra window.
                 let rows = match windows {
                     Some(windows) if (windows.start, windows.end) != plan.read_range => {
                         rows_in_range(times, windows, self.ascending)
                     }
                     _ => 0..times.len(),
                 };
-                push_stage(stage, self.plan, plan, times, columns, aux, rows);
+                push_stage(stage, self.call, plan, times, columns, aux, rows);
             }
         }
     }
 
     /// Returns the first non-null row that is outside the call's time range. This happens only when the call
     /// has no interval and a subquery's first window begins before the range.
-    pub(crate) fn first_outside(&self, plan: &Plan, times: &[i64], columns: &[Column]) -> Option<usize> {
+    pub(crate) fn first_row_outside_range(
+        &self,
+        plan: &Plan,
+        times: &[i64],
+        columns: &[Column],
+    ) -> Option<usize> {
         if let Stage::Nested(inner, _) = &self.stage {
-            return inner.first_outside(plan, times, columns);
+            return inner.first_row_outside_range(plan, times, columns);
         }
-        let CallNode::Reduce { input: CallInput::Column(column), windows, .. } = &self.plan.node else {
+        let CallNode::Reduce { input: CallInput::Column(column), windows, .. } = &self.call.node else {
             return None;
         };
         if windows.interval.is_some() || !plan.reads_subquery() {
@@ -139,10 +151,11 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Returns whether the call has all the results that the query's LIMIT needs, so that it can stop reading.
+    /// Returns whether the call has all the results that the query's LIMIT needs, so that it can stop
+    /// reading.
     #[inline]
     pub(crate) fn has_enough_results(&self, plan: &Plan) -> bool {
-        let results = match (&self.stage, &self.plan.node) {
+        let results = match (&self.stage, &self.call.node) {
             (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
             // Windows without a percentile affect the next series, so all must be read; see
             // `EarlyTermination`.
@@ -155,6 +168,7 @@ impl<'a> CallState<'a> {
         results.is_some_and(|results| results.times.len() as u64 >= plan.rows_needed())
     }
 
+    /// Returns the memory that the call's state holds.
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
         match &self.stage {
@@ -167,9 +181,14 @@ impl<'a> CallState<'a> {
     }
 
     /// Consumes the cores' partial aggregates for the series instead of rows.
-    pub(crate) fn push_partials(&mut self, calls: &Partials, windows: &[i64], partials: &[PartialColumn]) {
+    pub(crate) fn push_partials(
+        &mut self,
+        requested: &Partials,
+        windows: &[i64],
+        partials: &[PartialColumn],
+    ) {
         match &mut self.stage {
-            Stage::Nested(inner, _) => inner.push_partials(calls, windows, partials),
+            Stage::Nested(inner, _) => inner.push_partials(requested, windows, partials),
             stage => {
                 if let CallNode::Reduce {
                     function,
@@ -177,14 +196,14 @@ impl<'a> CallState<'a> {
                     windows: range,
                     uses_window_time,
                     ..
-                } = &self.plan.node
+                } = &self.call.node
                 {
                     *stage = Stage::Precomputed(from_partials(
                         function,
-                        self.plan.output,
+                        self.call.output,
                         *column,
                         *uses_window_time || range.interval.is_some(),
-                        calls,
+                        requested,
                         windows,
                         partials,
                     ));
@@ -194,13 +213,13 @@ impl<'a> CallState<'a> {
     }
 
     /// Finishes the series and returns its results. If `apply_fill` is set, fills empty windows, up to
-    /// `rows_needed` rows. Updates `termination` if the call must produce no results for later series. The
-    /// future is boxed because calls nest.
+    /// `rows_needed` rows. Fails if the fill needs more than `windows_max` windows. Updates `termination` if
+    /// the call must produce no results for later series. The future is boxed because calls nest.
     pub(crate) fn finish<'c>(
         self,
         apply_fill: bool,
         rows_needed: u64,
-        buckets_max: u64,
+        windows_max: u64,
         termination: &'c mut EarlyTermination,
         control: &'c Control,
     ) -> Pin<Box<dyn Future<Output = Result<Points>> + 'c>>
@@ -208,13 +227,13 @@ impl<'a> CallState<'a> {
         'a: 'c,
     {
         Box::pin(async move {
-            let (plan, ascending) = (self.plan, self.ascending);
+            let (call, ascending) = (self.call, self.ascending);
             let points =
-                self.finish_unfilled(apply_fill, rows_needed, buckets_max, termination, control).await?;
-            match &plan.node {
+                self.finish_unfilled(apply_fill, rows_needed, windows_max, termination, control).await?;
+            match &call.node {
                 CallNode::Reduce { fill: Some(fill), windows, .. } if apply_fill => {
                     let mut filler =
-                        Filler::new(points, *fill, *windows, ascending, buckets_max, rows_needed)?;
+                        Filler::new(points, *fill, *windows, ascending, windows_max, rows_needed)?;
                     filler.next(rows_needed, control).await
                 }
                 _ => Ok(points),
@@ -222,21 +241,22 @@ impl<'a> CallState<'a> {
         })
     }
 
-    /// Finishes the series of a call that is the argument of another call, which needs `rows_needed` results.
+    /// Finishes the series of a call that is the argument of another call. Returns a filler that produces the
+    /// results on demand. The outer call expects to read `rows_needed` of them.
     async fn finish_argument(
         self,
         rows_needed: u64,
-        buckets_max: u64,
+        windows_max: u64,
         termination: &mut EarlyTermination,
         control: &Control,
     ) -> Result<Filler> {
-        let (plan, ascending) = (self.plan, self.ascending);
-        termination.is_inner = true;
+        let (call, ascending) = (self.call, self.ascending);
+        termination.is_argument = true;
         let points =
-            Box::pin(self.finish_unfilled(true, u64::MAX, buckets_max, termination, control)).await?;
-        match &plan.node {
+            Box::pin(self.finish_unfilled(true, u64::MAX, windows_max, termination, control)).await?;
+        match &call.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } => {
-                Filler::without_nulls(points, *fill, *windows, ascending, buckets_max, rows_needed)
+                Filler::without_nulls(points, *fill, *windows, ascending, windows_max, rows_needed)
             }
             _ => Ok(Filler::unfilled(points)),
         }
@@ -248,17 +268,17 @@ impl<'a> CallState<'a> {
         self,
         apply_fill: bool,
         rows_needed: u64,
-        buckets_max: u64,
+        windows_max: u64,
         termination: &mut EarlyTermination,
         control: &Control,
     ) -> Result<Points> {
-        let Self { plan, ascending, stage } = self;
+        let Self { call, ascending, stage } = self;
         let (mut points, holes) =
-            finish_stage(stage, plan, ascending, rows_needed, buckets_max, termination, control).await?;
-        if let CallNode::Reduce { fill, windows, .. } = &plan.node {
+            finish_stage(stage, call, ascending, rows_needed, windows_max, termination, control).await?;
+        if let CallNode::Reduce { fill, windows, .. } = &call.node {
             let windows = (apply_fill && fill.is_some()).then_some(windows);
-            if termination.has_siblings && !termination.is_inner {
-                termination.delay(&points.times, &holes, windows, ascending);
+            if termination.has_other_calls && !termination.is_argument {
+                termination.record_delay(&points.times, &holes, windows, ascending);
             } else if let Some(row) = termination.cutoff_row(&points.times, &holes, windows, ascending) {
                 points.retain_range(0..row);
             }
@@ -267,8 +287,8 @@ impl<'a> CallState<'a> {
     }
 }
 
-/// Points passed from an inner call to the outer call between yield checks.
-const STEP_POINTS: usize = 1024;
+/// The number of points that are processed between checks whether the query must yield the core.
+const POINTS_PER_YIELD: usize = 1024;
 /// Estimated cost of one point in a function, in nanoseconds.
 const POINT_NS: u64 = 50;
 
@@ -278,8 +298,8 @@ async fn push_in_batches(
     control: &Control,
     mut push: impl FnMut(&[i64], &Column),
 ) -> Result<()> {
-    for start in (0..points.times.len()).step_by(STEP_POINTS) {
-        let end = (start + STEP_POINTS).min(points.times.len());
+    for start in (0..points.times.len()).step_by(POINTS_PER_YIELD) {
+        let end = (start + POINTS_PER_YIELD).min(points.times.len());
         push(&points.times[start..end], &points.values.slice(start, end));
         control.charge((end - start) as u64 * POINT_NS).await?;
     }
@@ -307,6 +327,7 @@ fn node_windows(node: &CallNode) -> Option<&Windows> {
     }
 }
 
+/// Returns the indexes of the sorted `times` that lie in the time range of `windows`.
 fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usize> {
     if ascending {
         times.partition_point(|time| *time < windows.start)
@@ -317,6 +338,7 @@ fn rows_in_range(times: &[i64], windows: &Windows, ascending: bool) -> Range<usi
     }
 }
 
+/// Passes the given `rows` of a batch to a function that reads an input column.
 fn push_stage(
     stage: &mut Stage<'_>,
     call: &CallPlan,
@@ -381,25 +403,27 @@ fn push_stage(
     }
 }
 
+/// Returns a call's results before the fill, and an entry for each window that had points but no result. The
+/// entry is the number of results before that window.
 async fn finish_stage(
     stage: Stage<'_>,
-    plan: &CallPlan,
+    call: &CallPlan,
     ascending: bool,
     rows_needed: u64,
-    buckets_max: u64,
+    windows_max: u64,
     termination: &mut EarlyTermination,
     control: &Control,
 ) -> Result<(Points, Vec<usize>)> {
     let points = match stage {
         Stage::Precomputed(points) => points,
         Stage::Reduce { reducers, aux_types, .. } => {
-            let CallNode::Reduce { function, windows, uses_window_time, group_by, .. } = &plan.node else {
-                return Ok((Points::empty(plan.output, &[]), Vec::new()));
+            let CallNode::Reduce { function, windows, uses_window_time, group_by, .. } = &call.node else {
+                return Ok((Points::empty(call.output, &[]), Vec::new()));
             };
             if group_by.is_empty() {
                 let mut reducers = reducers;
                 return Ok(match reducers.pop_first() {
-                    None => (Points::empty(plan.output, &aux_types), Vec::new()),
+                    None => (Points::empty(call.output, &aux_types), Vec::new()),
                     Some((_, mut reducer)) => {
                         reducer.finish();
                         (reducer.out, reducer.holes)
@@ -407,7 +431,7 @@ async fn finish_stage(
                 });
             }
             // Apply the function to the best points of all tag combinations, in time order.
-            let mut candidates = Points::empty(plan.output, &aux_types);
+            let mut candidates = Points::empty(call.output, &aux_types);
             for mut reducer in reducers.into_values() {
                 reducer.finish();
                 let rows = 0..reducer.out.times.len();
@@ -426,7 +450,7 @@ async fn finish_stage(
             let values = rows::take(&candidates.values, &order);
             let aux: Vec<Column> = candidates.aux.iter().map(|column| rows::take(column, &order)).collect();
             let mut reducer =
-                Reducer::new(function.clone(), *windows, *uses_window_time, plan.output, &aux_types, 1);
+                Reducer::new(function.clone(), *windows, *uses_window_time, call.output, &aux_types, 1);
             reducer.push(&times, &values, &aux.iter().collect::<Vec<_>>());
             reducer.finish();
             reducer.out
@@ -439,11 +463,11 @@ async fn finish_stage(
         Stage::Nested(inner, outer) => {
             if let Stage::Transform { transformer, .. } = *outer {
                 let points =
-                    transform_call(*inner, transformer, rows_needed, buckets_max, termination, control)
+                    transform_call(*inner, transformer, rows_needed, windows_max, termination, control)
                         .await?;
                 return Ok((points, Vec::new()));
             }
-            let mut argument = inner.finish_argument(u64::MAX, buckets_max, termination, control).await?;
+            let mut argument = inner.finish_argument(u64::MAX, windows_max, termination, control).await?;
             let points = argument.next(u64::MAX, control).await?;
             match *outer {
                 Stage::HoltWinters { options } => {
@@ -462,7 +486,7 @@ async fn finish_stage(
                     out
                 }
                 Stage::Reduce { .. } => {
-                    let CallNode::Reduce { function, windows, uses_window_time, .. } = &plan.node else {
+                    let CallNode::Reduce { function, windows, uses_window_time, .. } = &call.node else {
                         return Ok((points, Vec::new()));
                     };
                     let input = points.values.field_type();
@@ -475,7 +499,7 @@ async fn finish_stage(
                 }
                 other => {
                     let other =
-                        finish_stage(other, plan, ascending, rows_needed, buckets_max, termination, control);
+                        finish_stage(other, call, ascending, rows_needed, windows_max, termination, control);
                     Box::pin(other).await?.0
                 }
             }
@@ -485,17 +509,17 @@ async fn finish_stage(
 }
 
 /// Passes the results of `argument` through `outermost`, and stops when `outermost` has produced
-/// `rows_needed` rows. Directly nested transformations form one pipeline, so the limit reaches the innermost
-/// fill.
+/// `rows_needed` rows. Directly nested transformations, as in `cumulative_sum(difference(mean(v)))`, run
+/// batch by batch, so the innermost call fills only the windows that are needed.
 async fn transform_call(
     mut argument: CallState<'_>,
     mut outermost: Transformer,
     rows_needed: u64,
-    buckets_max: u64,
+    windows_max: u64,
     termination: &mut EarlyTermination,
     control: &Control,
 ) -> Result<Points> {
-    // Innermost first.
+    // The transformations between `argument` and `outermost`, innermost first.
     let mut pipeline = Vec::new();
     while let Stage::Nested(inner, outer) = argument.stage {
         let Stage::Transform { transformer, .. } = *outer else {
@@ -505,9 +529,9 @@ async fn transform_call(
         pipeline.insert(0, transformer);
         argument = *inner;
     }
-    let mut filler = argument.finish_argument(rows_needed, buckets_max, termination, control).await?;
+    let mut filler = argument.finish_argument(rows_needed, windows_max, termination, control).await?;
     while let rows_left @ 1.. = rows_needed.saturating_sub(outermost.out.times.len() as u64) {
-        let mut points = filler.next(rows_left.min(STEP_POINTS as u64), control).await?;
+        let mut points = filler.next(rows_left.min(POINTS_PER_YIELD as u64), control).await?;
         let is_end = points.times.is_empty();
         for transformer in &mut pipeline {
             push_in_batches(&points, control, |times, values| transformer.push(times, values)).await?;

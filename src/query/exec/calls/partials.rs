@@ -10,17 +10,19 @@ use crate::plan::partials::Partials;
 use crate::rows;
 use crate::window::MIN_TIME;
 
-/// Computes a function's results from the cores' partial aggregates.
+/// Computes a function's results from the cores' partial aggregates. `requested` describes the columns of
+/// `partials`, and `windows` holds the start time of each of their rows. If `uses_window_time` is false, a
+/// selector's result keeps the timestamp of the selected point.
 pub(super) fn from_partials(
     function: &Reduce,
     output: FieldType,
     column: usize,
     uses_window_time: bool,
-    calls: &Partials,
+    requested: &Partials,
     windows: &[i64],
     partials: &[PartialColumn],
 ) -> Points {
-    let find = |kind: PartialKind| calls.position(column, kind).and_then(|index| partials.get(index));
+    let find = |kind: PartialKind| requested.position(column, kind).and_then(|index| partials.get(index));
     let window_time = |start: i64| if start <= MIN_TIME { 0 } else { start };
     let mut out = Points::empty(output, &[]);
     match function {
