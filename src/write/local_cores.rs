@@ -11,7 +11,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, Command, MetaError};
 
 use super::replicas::LocalReplica;
-use super::{Backend, Consistency, RoutedBatch, WriteError};
+use super::{Backend, Consistency, RoutedBatch, WriteError, WriteVersion};
 use crate::cluster::Nodes;
 use crate::cluster::replication::field_types;
 use crate::cores::{Cores, InFlightWrites};
@@ -87,8 +87,9 @@ impl Backend for LocalCores {
         self.create_group(database, policy, timestamp, Vec::new()).await
     }
 
-    fn version(&self) -> (u64, u64) {
-        self.cores.version()
+    fn next_write_version(&self) -> WriteVersion {
+        let (timestamp, issuer) = self.cores.version();
+        WriteVersion { timestamp, issuer }
     }
 
     /// Sends one request to each core that owns any of the shards.

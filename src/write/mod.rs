@@ -48,13 +48,13 @@ pub use late_points::LateTracker;
 pub use local_cores::LocalCores;
 pub use rejects::RejectCollector;
 pub(crate) use rejects::Senders;
-pub use replicas::Replicas;
+pub use replicas::WriteCoordinator;
 pub use router::RoutedBatch;
 pub(crate) use streaming::StreamingWrite;
 pub use subscription_tap::Taps;
 
 /// The server's write backend.
-pub type WriteBackend = Replicas<LocalCores>;
+pub type WriteBackend = WriteCoordinator<LocalCores>;
 
 /// Bytes parsed before yielding. This takes well under a millisecond, even on the parser's slow path.
 const BYTES_PER_YIELD: usize = 64 << 10;
@@ -62,6 +62,15 @@ const BYTES_PER_YIELD: usize = 64 << 10;
 const POINTS_PER_YIELD: usize = 1_000;
 /// Sets of write buffers that each core retains for reuse.
 const POOLED_BUFFERS_MAX: usize = 4;
+
+/// The version of a write. If two writes set the same field of a point, the higher version wins.
+#[derive(Debug, Clone, Copy)]
+pub struct WriteVersion {
+    /// The hybrid logical clock (HLC) timestamp, in nanoseconds.
+    pub timestamp: u64,
+    /// Identifies the node and core that issued the version. It orders writes with equal timestamps.
+    pub issuer: u64,
+}
 
 /// The node services that the write path depends on.
 pub trait Backend {
@@ -73,8 +82,8 @@ pub trait Backend {
     async fn create_shard_group(&self, database: &str, policy: &str, timestamp: i64)
     -> Result<(), MetaError>;
 
-    /// Returns the version for a new batch: a hybrid logical clock (HLC) timestamp and this node's id.
-    fn version(&self) -> (u64, u64);
+    /// Advances this core's clock and returns the version for a new write.
+    fn next_write_version(&self) -> WriteVersion;
 
     /// Writes each batch to the owners of its shard, and returns one result per batch, in order. A successful
     /// batch is durable on as many replicas as `consistency` requires.
@@ -373,8 +382,8 @@ impl<B: Backend> Writer<B> {
 
     /// Sends the router's batches to their owners concurrently.
     async fn send(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
-        let (timestamp, node) = self.backend.version();
-        let (batches, lines) = router.take_batches(timestamp, node);
+        let WriteVersion { timestamp, issuer } = self.backend.next_write_version();
+        let (batches, lines) = router.take_batches(timestamp, issuer);
         // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers
         // it later.
         router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);

@@ -102,8 +102,8 @@ impl Backend for FakeBackend {
         Ok(())
     }
 
-    fn version(&self) -> (u64, u64) {
-        (7, 1)
+    fn next_write_version(&self) -> WriteVersion {
+        WriteVersion { timestamp: 7, issuer: 1 }
     }
 
     async fn write(

@@ -400,7 +400,7 @@ impl<D: Disk> Hints for HintQueues<D> {
     fn statistics(&self) -> Vec<TaggedStats> {
         let queues = self.0.queues.borrow();
         let queue_stats = |queue: &Rc<Queue<D>>| TaggedStats {
-            name: PROCESSOR,
+            name: HH_PROCESSOR_STATISTIC,
             tags: vec![("node", queue.node.to_string()), ("path", format!("{}/{}", queue::DIR, queue.node))],
             values: queue.statistics(),
         };
@@ -422,4 +422,4 @@ impl<D: Disk> Hints for HintQueues<D> {
 }
 
 /// The name of the per-queue statistic.
-pub(crate) const PROCESSOR: &str = "hh_processor";
+pub(crate) const HH_PROCESSOR_STATISTIC: &str = "hh_processor";

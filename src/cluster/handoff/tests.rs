@@ -230,7 +230,8 @@ fn run<F: Future<Output = ()> + 'static>(nodes: u64, test: impl FnOnce(Fixture) 
 
 fn sum_statistic(queues: &HintQueues<SimDisk>, name: &str) -> u64 {
     let stats = queues.statistics();
-    let values = stats.iter().filter(|stats| stats.name == PROCESSOR).flat_map(|stats| &stats.values);
+    let values =
+        stats.iter().filter(|stats| stats.name == HH_PROCESSOR_STATISTIC).flat_map(|stats| &stats.values);
     values.filter(|(key, _)| *key == name).map(|(_, value)| value).sum()
 }
 

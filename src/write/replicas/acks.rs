@@ -11,6 +11,7 @@ use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// The in-flight batches of a write and their acknowledgments.
 pub(crate) struct AckTracker {
+    /// The methods identify a batch by its index in this list.
     pub batches: Vec<RoutedBatch>,
     pub consistency: Consistency,
     batch_acks: RefCell<Vec<BatchAcks>>,
@@ -22,11 +23,14 @@ pub(crate) struct AckTracker {
 /// The state of one batch. Only owners that count toward the consistency level are included.
 struct BatchAcks {
     required_acks: usize,
+    /// The number of owners that stored the batch or, at levels that count hints, have a hint for it.
     acked: usize,
+    /// The number of owners that have not responded yet.
     outstanding: usize,
     /// The number of owners that have not rejected the batch as too large.
     eligible_owners: usize,
-    /// The first error from an eligible owner, or the size error that left too few owners eligible.
+    /// The first error other than "too large". A "too large" error replaces it once `eligible_owners` is
+    /// below `required_acks`, because a retry can then never succeed.
     rejection: Option<WriteError>,
     /// The shard was dropped, so any acknowledgment came from an owner with stale metadata.
     is_dropped: bool,
@@ -50,6 +54,7 @@ impl BatchAcks {
         self.is_dropped || self.acked + self.outstanding < self.required_acks
     }
 
+    /// Returns the client's error for a batch that has failed.
     fn error(&self) -> WriteError {
         match &self.rejection {
             _ if self.is_dropped => WriteError::shard_dropped(),
@@ -108,7 +113,7 @@ impl AckTracker {
     }
 
     /// Returns the indexes of the batches for each owner.
-    pub(crate) fn by_node(&self) -> BTreeMap<NodeId, Vec<usize>> {
+    pub(crate) fn batches_by_owner(&self) -> BTreeMap<NodeId, Vec<usize>> {
         let mut by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, routed) in self.batches.iter().enumerate() {
             for owner in &routed.shard().owners {
@@ -135,6 +140,7 @@ impl AckTracker {
         });
     }
 
+    /// Fails a batch because its shard was dropped.
     pub(crate) fn mark_dropped(&self, batch_index: usize) {
         self.batch_acks.borrow_mut()[batch_index].is_dropped = true;
         self.changed.raise();
@@ -146,6 +152,7 @@ impl AckTracker {
         dropped.for_each(|(at, _)| self.mark_dropped(at));
     }
 
+    /// Applies `update` if `node` counts toward the consistency level, and wakes the waiting tasks.
     fn record_response(&self, batch_index: usize, node: NodeId, update: impl FnOnce(&mut BatchAcks)) {
         if self.batches[batch_index].shard().serving().any(|serving| serving == node) {
             let mut batch_acks = self.batch_acks.borrow_mut();
@@ -155,6 +162,8 @@ impl AckTracker {
         self.changed.raise();
     }
 
+    /// Returns whether the client can get its response: all batches meet the level, or one cannot. At
+    /// [`Consistency::Reachable`], success also needs a response or a hint for every owner.
     pub(crate) fn is_decided(&self) -> bool {
         let batch_acks = self.batch_acks.borrow();
         let waits_for_all = self.consistency == Consistency::Reachable;
@@ -163,8 +172,8 @@ impl AckTracker {
         batch_acks.iter().all(is_complete) || batch_acks.iter().any(BatchAcks::has_failed)
     }
 
-    /// Returns an error for each batch that has not met the level. If one batch has failed, those still in
-    /// flight get its error instead of a timeout.
+    /// Returns each batch's error, or `None` if it has met the level. If one batch has failed, the batches
+    /// still in flight get its error instead of a timeout.
     pub(crate) fn errors(&self) -> Vec<Option<WriteError>> {
         let batch_acks = self.batch_acks.borrow();
         let first_error = batch_acks.iter().find(|batch_acks| batch_acks.has_failed()).map(BatchAcks::error);

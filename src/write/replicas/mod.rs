@@ -1,8 +1,11 @@
 //! Replicates batches to all owners of their shards, and decides when to acknowledge the client.
 //!
+//! A batch holds the rows of a write that belong to one shard. A shard's owners are the nodes that store it.
+//!
 //! 1. In a single-node cluster, batches go directly to the local cores.
-//! 2. Rows with conflicting field types are dropped ([`field_types`]). A client's retry is rejected early
-//!    while too few owners are reachable for its consistency level ([`retry_filter`]).
+//! 2. Rows with conflicting field types are dropped ([`field_types`]). One node per shard group, its type
+//!    authority, assigns the types of new fields. A client's retry is rejected early while too few owners are
+//!    reachable for its consistency level ([`retry_filter`]).
 //! 3. The batches get a version and are tracked as in flight to each owner (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others.
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
@@ -10,16 +13,19 @@
 //! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
 //!    owners that accepted a batch keep it, and the others receive it later. The exception is a batch that
 //!    every owner rejects as too large: each keeps the rows that fit it, and no hint is stored.
+//! 7. If the hint cannot be stored, the task records a gap: a range of write timestamps that the owner must
+//!    fetch from the shard's other owners.
 //!
 //! A request that is too large for an owner is [split](crate::cluster::replication::split). A single row that
 //! exceeds the owner's limit counts as a failure at every consistency level, because a hint does not
 //! guarantee that the owner will accept it.
 //!
-//! Joining and leaving owners receive every write but do not count toward the consistency level. A batch
-//! whose shard was dropped is not acknowledged, because this node's metadata may have been stale and the
-//! client may be writing to a recreated database.
+//! While a shard moves between nodes, its new (joining) and old (leaving) owners all receive every write, but
+//! only those that serve queries count toward the consistency level. A shard's epoch is the metadata index at
+//! which its owners last changed. It is sent with each batch, so that an owner can detect stale routing.
 //!
-//! A shard group's type authority is the node that decides the types of its new fields.
+//! A batch whose shard was dropped is not acknowledged, because this node's metadata may have been stale and
+//! the client may be writing to a recreated database.
 
 mod acks;
 mod retry_filter;
@@ -41,8 +47,8 @@ use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_net::pool::Pool;
 use tidemark_runtime::{Priority, Runtime};
 
-use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, field_types};
-use crate::cluster::handoff::{Hints, PROCESSOR};
+use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, WriteVersion, field_types};
+use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
 use crate::cluster::replication::gap::Gap;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
@@ -54,7 +60,7 @@ use type_authority::AuthorityClient;
 
 /// Limit on the bytes in flight to one node, the same as between two cores. Further writes become hints
 /// immediately.
-const NODE_BYTES_MAX: u64 = 32 << 20;
+const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 
 /// A node that is unreachable for this long gets no shards in new shard groups. This is longer than a restart
 /// takes.
@@ -69,10 +75,11 @@ const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const HINT_DELAY_MIN: Duration = Duration::from_millis(50);
 const HINT_DELAY_FACTOR: u64 = 8;
 
-/// At [`Consistency::Reachable`], the delay before a hint is stored for an owner that is not already slow.
+/// At [`Consistency::Reachable`], the delay before a hint is stored for an owner that is `Up`. Other
+/// owners use `HINT_DELAY_MIN`.
 const REACHABLE_HINT_DELAY: Duration = Duration::from_millis(500);
 
-/// The local node's role in a replicated write.
+/// The services of the local node that a replicated write depends on.
 pub trait LocalReplica: Backend + Clone + 'static {
     /// Returns the tracker of writes that are being replicated.
     fn in_flight(&self) -> &InFlightWrites;
@@ -96,7 +103,8 @@ pub trait LocalReplica: Backend + Clone + 'static {
         unreachable: Vec<NodeId>,
     ) -> Result<(), MetaError>;
 
-    /// Registers fields on this node, as the shard group's type authority.
+    /// Registers fields on this node, as the shard group's type authority. Returns the fields with the types
+    /// that they were assigned, which may differ from the requested types.
     async fn register_fields(
         &self,
         nodes: &dyn Nodes,
@@ -107,8 +115,9 @@ pub trait LocalReplica: Backend + Clone + 'static {
 
 /// One core's write coordinator. Cheap to clone. Acts as a single-node cluster until [`join`](Self::join).
 #[derive(Clone)]
-pub struct Replicas<L> {
+pub struct WriteCoordinator<L> {
     local: L,
+    /// Set by [`join`](Self::join).
     peers: Rc<OnceCell<PeerContext>>,
     retry_filter: Rc<RetryFilter>,
 }
@@ -120,24 +129,24 @@ pub(crate) struct PeerContext {
     pub runtime: Runtime,
     /// How long to wait for owners.
     pub write_timeout: Duration,
-    /// Limits the bytes in flight to each node.
+    /// Limits the bytes in flight to each node to `IN_FLIGHT_BYTES_MAX`.
     pub send_credits: RefCell<BTreeMap<NodeId, Pool>>,
 }
 
 impl PeerContext {
     fn credit_for(&self, node: NodeId) -> Pool {
-        self.send_credits.borrow_mut().entry(node).or_insert_with(|| Pool::new(NODE_BYTES_MAX)).clone()
+        self.send_credits.borrow_mut().entry(node).or_insert_with(|| Pool::new(IN_FLIGHT_BYTES_MAX)).clone()
     }
 }
 
-impl Replicas<LocalCores> {
+impl WriteCoordinator<LocalCores> {
     /// Creates a coordinator that writes only locally until [`join`](Self::join).
     pub fn new(cores: Cores, shards_per_node: u32) -> Self {
         Self::standalone(LocalCores::new(cores, shards_per_node))
     }
 }
 
-impl<L: LocalReplica> Replicas<L> {
+impl<L: LocalReplica> WriteCoordinator<L> {
     pub(crate) fn standalone(local: L) -> Self {
         Self { local, peers: Rc::default(), retry_filter: Rc::default() }
     }
@@ -164,12 +173,13 @@ impl<L: LocalReplica> Replicas<L> {
         nodes.filter(|node| predicate(*node)).collect()
     }
 
-    /// Returns the oldest HLC timestamp among the hints for each node, or `None` if that is not known yet.
+    /// Returns the write timestamp of the oldest hint for each node. Returns `None` during startup, until the
+    /// hint queues have been recovered.
     pub fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>> {
         self.peers.get()?.hints.oldest()
     }
 
-    /// Returns the writes that nodes are missing and that no longer have hints.
+    /// Returns the timestamps of writes that nodes are missing and must fetch, because no hints exist.
     pub fn gaps(&self) -> GapTimestamps {
         self.peers.get().map_or_else(GapTimestamps::default, |peers| peers.hints.gaps())
     }
@@ -203,7 +213,9 @@ impl<L: LocalReplica> Replicas<L> {
 
     /// Adds the hinted handoff statistics to the core's counters.
     pub fn add_hint_counters(&self, counters: &mut CounterValues) {
-        for statistic in self.statistics().into_iter().filter(|statistic| statistic.name == PROCESSOR) {
+        for statistic in
+            self.statistics().into_iter().filter(|statistic| statistic.name == HH_PROCESSOR_STATISTIC)
+        {
             for (name, value) in statistic.values {
                 match name {
                     "writeShardReq" => counters.hints_queued += value,
@@ -216,6 +228,7 @@ impl<L: LocalReplica> Replicas<L> {
         }
     }
 
+    /// Runs steps 2 to 5 of the module documentation. Returns one result per batch, in order.
     async fn replicate(
         &self,
         peers: &PeerContext,
@@ -226,35 +239,38 @@ impl<L: LocalReplica> Replicas<L> {
             return batches.iter().map(|_| Err(tidemark_engine::Error::Closed.into())).collect();
         };
         let mut results = Vec::with_capacity(batches.len());
-        let (mut to_send, mut positions) = (Vec::new(), Vec::new());
+        // `result_indexes[i]` is the position in `results` of `to_send[i]`.
+        let (mut to_send, mut result_indexes) = (Vec::new(), Vec::new());
         let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
-        let authority = AuthorityClient { replicas: self, peers, deadline_ns };
-        for (at, mut routed) in batches.into_iter().enumerate() {
+        let authority = AuthorityClient { coordinator: self, peers, deadline_ns };
+        for (index, mut routed) in batches.into_iter().enumerate() {
             let check_result = field_types::check(&mut routed, &types, &authority).await;
             let check_result = check_result.and_then(|outcome| {
                 self.retry_filter.check(&mut routed, consistency, &*peers.nodes).map(|()| outcome)
             });
             if check_result.is_ok() && routed.write.batch.row_count() > 0 {
                 to_send.push(routed);
-                positions.push(at);
+                result_indexes.push(index);
             }
             results.push(check_result);
         }
+        // Slow the client down if hints arrive faster than the disk can store them.
         let _ = peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await;
-        let (version, meta) = (self.local.version(), self.local.metadata());
+        let WriteVersion { timestamp, issuer } = self.local.next_write_version();
+        let (version, meta) = ((timestamp, issuer), self.local.metadata());
         let mut all_shards_exist = true;
         for routed in &mut to_send {
-            // The shards may have changed owners while the body was arriving.
+            // The shards may have changed owners while the request body was arriving.
             all_shards_exist &= routed.refresh_owners(&meta);
             routed.write.batch.set_version(version);
         }
         let acks = Rc::new(AckTracker::new(to_send, consistency));
-        for (node, batches) in acks.by_node() {
-            let (replicas, acks) = (self.clone(), Rc::clone(&acks));
+        for (node, batches) in acks.batches_by_owner() {
+            let (coordinator, acks) = (self.clone(), Rc::clone(&acks));
             let in_flight_guard = self.local.in_flight().begin(node, version);
             peers.runtime.spawn(Priority::Ingest, async move {
-                if let Some(peers) = replicas.peers.get() {
-                    replicas.deliver(peers, &acks, node, batches).await;
+                if let Some(peers) = coordinator.peers.get() {
+                    coordinator.deliver(peers, &acks, node, batches).await;
                 }
                 drop(in_flight_guard);
             });
@@ -265,15 +281,16 @@ impl<L: LocalReplica> Replicas<L> {
         if !all_shards_exist || latest_meta.index != meta.index {
             acks.fail_dropped_shards(&latest_meta);
         }
-        for (at, error) in positions.into_iter().zip(acks.errors()) {
+        for (index, error) in result_indexes.into_iter().zip(acks.errors()) {
             if let Some(error) = error {
-                results[at] = Err(error);
+                results[index] = Err(error);
             }
         }
         results
     }
 
-    /// Delivers batches to one owner, and stores hints for those that it does not accept.
+    /// Delivers batches to one owner, and stores hints for those that it does not accept. Here and in the
+    /// functions below, a batch is identified by its index in `acks.batches`.
     async fn deliver(&self, peers: &PeerContext, acks: &AckTracker, node: NodeId, batches: Vec<usize>) {
         let is_local = node == peers.nodes.local_id();
         let rejected = match is_local {
@@ -281,31 +298,33 @@ impl<L: LocalReplica> Replicas<L> {
             false => self.write_remote(peers, acks, node, &batches).await,
         };
         let too_large = rejected.iter().filter(|(_, error)| matches!(error, WriteError::TooLarge(_)));
-        let too_large: Vec<usize> = too_large.map(|(at, _)| *at).collect();
+        let too_large: Vec<usize> = too_large.map(|(index, _)| *index).collect();
         acks.record_sizes(&batches, &too_large);
         // A batch that the local node rejected needs no hint if the shard has no other owner. The client gets
         // the error instead.
-        let needs_hint = |at: &usize| !is_local || acks.batches[*at].shard().owners.len() > 1;
-        let mut to_hint: Vec<usize> = rejected.iter().map(|(at, _)| *at).filter(needs_hint).collect();
+        let needs_hint = |index: &usize| !is_local || acks.batches[*index].shard().owners.len() > 1;
+        let mut to_hint: Vec<usize> = rejected.iter().map(|(index, _)| *index).filter(needs_hint).collect();
         let (awaiting_hint, failed): (Vec<_>, Vec<_>) = rejected.into_iter().partition(|(_, error)| {
             acks.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
         });
-        failed.into_iter().for_each(|(at, error)| acks.record_rejection(at, node, error));
-        for at in too_large {
-            if acks.is_too_large_for_all(at).await {
-                to_hint.retain(|other| *other != at);
+        failed.into_iter().for_each(|(index, error)| acks.record_rejection(index, node, error));
+        for index in too_large {
+            if acks.is_too_large_for_all(index).await {
+                to_hint.retain(|other| *other != index);
             }
         }
         let hint_result = store_hints(peers, acks, node, &to_hint).await;
-        for (at, error) in awaiting_hint {
-            match hint_result.is_ok() && to_hint.contains(&at) {
-                true => acks.record_ack(at, node),
-                false => acks.record_rejection(at, node, error),
+        for (index, error) in awaiting_hint {
+            match hint_result.is_ok() && to_hint.contains(&index) {
+                true => acks.record_ack(index, node),
+                false => acks.record_rejection(index, node, error),
             }
         }
         if hint_result.is_err() {
-            let gaps =
-                to_hint.iter().map(|at| &acks.batches[*at]).filter(|routed| routed.shard().owners.len() > 1);
+            let gaps = to_hint
+                .iter()
+                .map(|index| &acks.batches[*index])
+                .filter(|routed| routed.shard().owners.len() > 1);
             let gaps = gaps.map(|RoutedBatch { write: ShardWrite { shard, group, batch }, .. }| Gap {
                 shard: *shard,
                 group: *group,
@@ -325,32 +344,33 @@ impl<L: LocalReplica> Replicas<L> {
         node: NodeId,
         batches: &[usize],
     ) -> Vec<(usize, WriteError)> {
-        let batch_epochs = batches.iter().map(|at| (*at, acks.batches[*at].shard().epoch)).collect();
+        let batch_epochs = batches.iter().map(|index| (*index, acks.batches[*index].shard().epoch)).collect();
         let mut rejected = try_write_remote(peers, acks, node, batch_epochs).await;
-        let Some(required_index) =
-            rejected.iter().filter_map(|(_, rejection)| rejection.owners_changed_at()).max()
+        let Some(newest_epoch) = rejected.iter().filter_map(|(_, rejection)| rejection.new_epoch()).max()
         else {
-            return rejected.into_iter().map(|(at, rejection)| (at, rejection.into())).collect();
+            return rejected.into_iter().map(|(index, rejection)| (index, rejection.into())).collect();
         };
         let runtime = &peers.runtime;
         let deadline_ns = runtime.monotonic_ns() + METADATA_WAIT_MAX.as_nanos() as u64;
-        while self.local.metadata().index < required_index && runtime.monotonic_ns() < deadline_ns {
+        while self.local.metadata().index < newest_epoch && runtime.monotonic_ns() < deadline_ns {
             runtime.sleep(METADATA_POLL_INTERVAL).await;
         }
         let meta = self.local.metadata();
-        let epoch = |at: usize| {
-            let ShardWrite { shard, group, .. } = &acks.batches[at].write;
+        let current_epoch = |index: usize| {
+            let ShardWrite { shard, group, .. } = &acks.batches[index].write;
             let shard = meta.live_group(*group)?.shard(*shard)?;
             shard.has_replica_on(node).then_some(shard.epoch)
         };
         let retries: Vec<(usize, u64)> = rejected
-            .extract_if(.., |(at, rejection)| rejection.owners_changed_at().is_some() && epoch(*at).is_some())
-            .filter_map(|(at, _)| Some((at, epoch(at)?)))
+            .extract_if(.., |(index, rejection)| {
+                rejection.new_epoch().is_some() && current_epoch(*index).is_some()
+            })
+            .filter_map(|(index, _)| Some((index, current_epoch(index)?)))
             .collect();
         if !retries.is_empty() {
             rejected.extend(try_write_remote(peers, acks, node, retries).await);
         }
-        rejected.into_iter().map(|(at, rejection)| (at, rejection.into())).collect()
+        rejected.into_iter().map(|(index, rejection)| (index, rejection.into())).collect()
     }
 
     /// Writes batches to the local cores and returns those that were rejected.
@@ -361,16 +381,18 @@ impl<L: LocalReplica> Replicas<L> {
         batches: &[usize],
     ) -> Vec<(usize, WriteError)> {
         let write = async |parts: &[Part<'_>]| {
-            let local_batches =
-                parts.iter().map(|(at, part)| acks.batches[batches[*at]].with_batch(part.as_ref().clone()));
+            let local_batches = parts
+                .iter()
+                .map(|(index, part)| acks.batches[batches[*index]].with_batch(part.as_ref().clone()));
             Ok::<_, Infallible>(self.local.write(local_batches.collect(), Consistency::One).await)
         };
-        let Ok(results) = send_in_parts(batches.iter().map(|at| &acks.batches[*at].write.batch), write).await;
+        let Ok(results) =
+            send_in_parts(batches.iter().map(|index| &acks.batches[*index].write.batch), write).await;
         let mut rejected = Vec::new();
-        for (at, result) in batches.iter().zip(results) {
+        for (index, result) in batches.iter().zip(results) {
             match result {
-                Ok(_) => acks.record_ack(*at, node),
-                Err(error) => rejected.push((*at, error)),
+                Ok(_) => acks.record_ack(*index, node),
+                Err(error) => rejected.push((*index, error)),
             }
         }
         rejected
@@ -389,7 +411,7 @@ impl Response for Result<WriteOutcome, WriteError> {
 
 /// The reason that another node rejected a batch.
 enum Rejection {
-    /// The shard's owners changed at this metadata index.
+    /// The shard's owners have changed. Holds the shard's new epoch.
     OwnersChanged(u64),
     /// A single row exceeds one of the node's memory pools.
     TooLarge(String),
@@ -397,7 +419,7 @@ enum Rejection {
 }
 
 impl Rejection {
-    fn owners_changed_at(&self) -> Option<u64> {
+    fn new_epoch(&self) -> Option<u64> {
         match self {
             Self::OwnersChanged(epoch) => Some(*epoch),
             Self::TooLarge(_) | Self::Other(_) => None,
@@ -418,23 +440,26 @@ impl From<Rejection> for WriteError {
 }
 
 /// Sends batches to another node, each with its shard's epoch, and returns those that it rejected.
+///
+/// At the levels that count hints as acknowledgments, the batches are also hinted if the node is slow to
+/// respond. None of them is then returned as rejected.
 async fn try_write_remote(
     peers: &PeerContext,
     acks: &AckTracker,
     node: NodeId,
     batch_epochs: Vec<(usize, u64)>,
 ) -> Vec<(usize, Rejection)> {
-    let batches: Vec<usize> = batch_epochs.iter().map(|(at, _)| *at).collect();
+    let batches: Vec<usize> = batch_epochs.iter().map(|(index, _)| *index).collect();
     let reject_all = |reason: String| -> Vec<(usize, Rejection)> {
-        batches.iter().map(|at| (*at, Rejection::Other(reason.clone()))).collect()
+        batches.iter().map(|index| (*index, Rejection::Other(reason.clone()))).collect()
     };
     let state = peers.nodes.state(node);
     if state == NodeState::Unreachable {
         return reject_all(format!("node {node} is unreachable"));
     }
-    let bytes: usize = batches.iter().map(|at| acks.batches[*at].bytes()).sum();
+    let bytes: usize = batches.iter().map(|index| acks.batches[*index].bytes()).sum();
     // Cap the reservation, so that a write larger than the limit can still be sent alone.
-    let Ok(_credit) = peers.credit_for(node).try_reserve(NODE_BYTES_MAX.min(bytes as u64)) else {
+    let Ok(_credit) = peers.credit_for(node).try_reserve(IN_FLIGHT_BYTES_MAX.min(bytes as u64)) else {
         return reject_all(format!("too many writes are in flight to node {node}"));
     };
     let mut call = pin!(send(peers, acks, node, &batch_epochs));
@@ -454,7 +479,7 @@ async fn try_write_remote(
     if response.is_none() {
         let is_hinted = store_hints(peers, acks, node, &batches).await.is_ok();
         if is_hinted {
-            batches.iter().for_each(|at| acks.record_ack(*at, node));
+            batches.iter().for_each(|index| acks.record_ack(*index, node));
         }
         let late_response = call.await;
         if is_hinted {
@@ -463,21 +488,23 @@ async fn try_write_remote(
         }
         response = Some(late_response);
     }
-    let outcome = match response {
-        Some(Ok(outcome)) => outcome,
+    let results = match response {
+        Some(Ok(results)) => results,
         Some(Err(reason)) => return reject_all(reason),
         None => Vec::new(),
     };
     let mut rejected = Vec::new();
-    for (at, outcome) in batches.iter().copied().zip(outcome) {
-        match outcome {
-            ReplicaWriteResult::Stored => acks.record_ack(at, node),
-            ReplicaWriteResult::ShardDropped => acks.mark_dropped(at),
-            ReplicaWriteResult::OwnersChanged(epoch) => rejected.push((at, Rejection::OwnersChanged(epoch))),
-            ReplicaWriteResult::Rejected(reason) => rejected.push((at, Rejection::Other(reason))),
+    for (index, result) in batches.iter().copied().zip(results) {
+        match result {
+            ReplicaWriteResult::Stored => acks.record_ack(index, node),
+            ReplicaWriteResult::ShardDropped => acks.mark_dropped(index),
+            ReplicaWriteResult::OwnersChanged(epoch) => {
+                rejected.push((index, Rejection::OwnersChanged(epoch)))
+            }
+            ReplicaWriteResult::Rejected(reason) => rejected.push((index, Rejection::Other(reason))),
             ReplicaWriteResult::TooLarge(reason) => {
                 rejected.push((
-                    at,
+                    index,
                     Rejection::TooLarge(format!("a point is too large for node {node}: {reason}")),
                 ));
             }
@@ -501,8 +528,8 @@ async fn send(
         }
         let mut body = Vec::with_capacity(parts.iter().map(|(_, part)| part.as_bytes().len() + 32).sum());
         for (position, part) in parts {
-            let (at, epoch) = batch_epochs[*position];
-            let ShardWrite { shard, group, .. } = &acks.batches[at].write;
+            let (index, epoch) = batch_epochs[*position];
+            let ShardWrite { shard, group, .. } = &acks.batches[index].write;
             encode_batch(&mut body, *shard, *group, epoch, part.as_bytes());
         }
         write_results_from_rpc(
@@ -510,7 +537,7 @@ async fn send(
             parts.len(),
         )
     };
-    send_in_parts(batch_epochs.iter().map(|(at, _)| &acks.batches[*at].write.batch), call).await
+    send_in_parts(batch_epochs.iter().map(|(index, _)| &acks.batches[*index].write.batch), call).await
 }
 
 /// Stores batches as hints for a node. They are durable on success.
@@ -523,15 +550,15 @@ async fn store_hints(
     if batches.is_empty() {
         return Ok(());
     }
-    let entry = |at: &usize| {
-        let ShardWrite { shard, group, batch } = &acks.batches[*at].write;
+    let entry = |index: &usize| {
+        let ShardWrite { shard, group, batch } = &acks.batches[*index].write;
         Entry::Write { shard: *shard, group: *group, batch: batch.as_bytes() }
     };
     let entries: Vec<_> = batches.iter().map(entry).collect();
     peers.hints.enqueue(node, &entries).await
 }
 
-impl<L: LocalReplica> Backend for Replicas<L> {
+impl<L: LocalReplica> Backend for WriteCoordinator<L> {
     fn metadata(&self) -> Arc<ClusterMeta> {
         self.local.metadata()
     }
@@ -545,8 +572,8 @@ impl<L: LocalReplica> Backend for Replicas<L> {
         self.local.create_group(database, policy, timestamp, self.unreachable_nodes()).await
     }
 
-    fn version(&self) -> (u64, u64) {
-        self.local.version()
+    fn next_write_version(&self) -> WriteVersion {
+        self.local.next_write_version()
     }
 
     async fn write(
@@ -555,8 +582,8 @@ impl<L: LocalReplica> Backend for Replicas<L> {
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
         match self.peers.get() {
-            // Use this path even for shards that only this node owns, because other nodes may write to them
-            // too.
+            // Use this path even for shards that only this node owns. Other nodes may write to them too, so
+            // field types must go through the type authority.
             Some(peers) if self.local.metadata().nodes.len() > 1 => {
                 self.replicate(peers, batches, consistency).await
             }

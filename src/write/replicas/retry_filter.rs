@@ -1,4 +1,4 @@
-//! Filters client retries that cannot succeed.
+//! Rejects a client's retry early while too few owners are reachable for its consistency level.
 //!
 //! A client that gets a 503 resends the same batch. While too many owners are down for its consistency level,
 //! every retry would be stored and hinted again, which would prolong recovery. A repeated batch is therefore
@@ -42,11 +42,11 @@ impl RetryFilter {
         }
         routed.write.batch.set_version((0, 0));
         let hash = xxh3_64_with_seed(routed.write.batch.as_bytes(), routed.write.shard.0);
-        let mut seen = self.0.borrow_mut();
-        if seen.len() == HASHES_MAX {
-            seen.clear();
+        let mut seen_hashes = self.0.borrow_mut();
+        if seen_hashes.len() == HASHES_MAX {
+            seen_hashes.clear();
         }
-        if seen.insert(hash) {
+        if seen_hashes.insert(hash) {
             return Ok(());
         }
         Err(match reachable {

@@ -206,8 +206,8 @@ impl Backend for Node {
         Err(MetaError::NodeNotFound)
     }
 
-    fn version(&self) -> (u64, u64) {
-        (1, 1)
+    fn next_write_version(&self) -> WriteVersion {
+        WriteVersion { timestamp: 1, issuer: 1 }
     }
 
     async fn write(
@@ -333,15 +333,15 @@ fn write_to(
     });
     simulation.block_on(async move {
         let node = Node(Rc::clone(&cluster), Rc::default());
-        let replicas = Replicas::standalone(node.clone());
-        replicas.join(PeerContext {
+        let coordinator = WriteCoordinator::standalone(node.clone());
+        coordinator.join(PeerContext {
             nodes: Rc::new(node.clone()),
             hints: Rc::new(node),
             runtime: runtime.clone(),
             write_timeout: TIMEOUT,
             send_credits: RefCell::default(),
         });
-        let writer = Writer::new(replicas);
+        let writer = Writer::new(coordinator);
         let request = WriteRequest {
             database: "db",
             retention_policy: "",

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 
-use super::{LocalReplica, PeerContext, Replicas};
+use super::{LocalReplica, PeerContext, WriteCoordinator};
 use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
 use crate::cluster::{NodeState, RpcMethod};
 use crate::write::field_types::TypeAuthority;
@@ -23,9 +23,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A client for a shard group's type authority, which may be local or remote.
 pub(crate) struct AuthorityClient<'a, L> {
-    pub replicas: &'a Replicas<L>,
+    pub coordinator: &'a WriteCoordinator<L>,
     pub peers: &'a PeerContext,
-    /// When the write stops retrying.
+    /// The monotonic time after which failed requests are no longer retried.
     pub deadline_ns: u64,
 }
 
@@ -36,18 +36,20 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
         let runtime = &self.peers.runtime;
-        // The authority being tried, and since when. It may be reachable but have a full or stalled disk.
-        let mut attempt = (self.current_authority(routed), runtime.monotonic_ns());
+        // Track how long the same authority has been failing. It may be reachable but have a full or stalled
+        // disk.
+        let (mut tried_authority, mut tried_since_ns) =
+            (self.current_authority(routed), runtime.monotonic_ns());
         loop {
-            if routed.is_dropped_in(&self.replicas.metadata()) {
+            if routed.is_dropped_in(&self.coordinator.metadata()) {
                 return Err(WriteError::shard_dropped());
             }
             let (authority, now_ns) = (self.current_authority(routed), runtime.monotonic_ns());
-            if authority != attempt.0 {
-                attempt = (authority, now_ns);
+            if authority != tried_authority {
+                (tried_authority, tried_since_ns) = (authority, now_ns);
             }
             let failing_authority =
-                (now_ns - attempt.1 >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64).then_some(authority);
+                (now_ns - tried_since_ns >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64).then_some(authority);
             match self.try_resolve(routed, requested.clone(), failing_authority).await {
                 Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.deadline_ns => {
                     runtime.sleep(RETRY_DELAY).await;
@@ -60,33 +62,35 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
 
 impl<L: LocalReplica> AuthorityClient<'_, L> {
     fn current_authority(&self, routed: &RoutedBatch) -> NodeId {
-        let meta = self.replicas.metadata();
+        let meta = self.coordinator.metadata();
         meta.live_group(routed.group.id).map_or(routed.group.type_authority, |group| group.type_authority)
     }
 
+    /// Sends one request to the authority. First replaces the authority if it is down or is
+    /// `failing_authority`, provided that another owner can take over.
     async fn try_resolve(
         &self,
         routed: &RoutedBatch,
         requested: Vec<FieldDefinition>,
         failing_authority: Option<NodeId>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
-        let Self { replicas, peers, .. } = self;
+        let Self { coordinator, peers, .. } = self;
         let group = routed.group.id;
         let mut authority = self.current_authority(routed);
         let local_id = peers.nodes.local_id();
         let is_down = |node| {
             peers.nodes.has_stopped(node) || peers.nodes.unreachable_for(node) >= AUTHORITY_FAILOVER_DELAY
         };
-        let mut excluded = replicas.peers_matching(peers, is_down);
+        let mut excluded = coordinator.peers_matching(peers, is_down);
         excluded.extend(failing_authority);
         let mut owners = routed.group.shards.iter().flat_map(|shard| &shard.owners);
         if excluded.contains(&authority) && owners.any(|owner| !excluded.contains(&owner.node)) {
             // The node that needs the types initiates the failover.
-            replicas.local.move_type_authority(group, excluded).await?;
+            coordinator.local.move_type_authority(group, excluded).await?;
             authority = self.current_authority(routed);
         }
         if authority == local_id {
-            let resolved = replicas.local.register_fields(&*peers.nodes, group, requested).await;
+            let resolved = coordinator.local.register_fields(&*peers.nodes, group, requested).await;
             let local_error = |reason| {
                 WriteError::Busy(format!("failed to register new field types on this node: {reason}"))
             };
