@@ -211,3 +211,29 @@ fn replicas_agree_on_a_point_with_a_small_and_an_oversized_line() {
     small.client().query_until("db", "SELECT v, w FROM m", "[[1,2,1],[2,3,3],[3,29,4]]");
     small.client().query_until("db", "SELECT count(s29) FROM m", "[0,2]");
 }
+
+#[test]
+fn replicas_converge_after_a_batch_that_is_too_large_for_both() {
+    let start = |join_address: &str, write_pool: &str| {
+        let configuration = SMALL_WRITE_POOL.replace("1m", write_pool);
+        Node::start_member_at("127.0.0.1", free_port(), join_address, &configuration, |_| {})
+    };
+    let mut larger = start("", "4m");
+    let smaller = start(&larger.bind_address, "1m");
+    let client = larger.client();
+    client.query("", "CREATE DATABASE db WITH REPLICATION 2");
+    // Anti-entropy skips the current shard group, so it cannot hide a missing repair.
+    let now = std::time::UNIX_EPOCH.elapsed().expect("the clock is before 1970").as_nanos() as usize;
+    wait_until("both nodes accept writes", || {
+        client.write("db=db&consistency=all", &wide_line(1, now)).status == 204
+    });
+    // The first line fits both nodes, the second only the larger one, and the third neither.
+    let body = [wide_line(1, now + 1), wide_line(30, now + 2), wide_line(100, now + 3)].concat();
+    let reply = client.write("db=db", &body);
+    assert_eq!(reply.status, 413, "{}", reply.body);
+    wait_until("the replica has fetched the line", || smaller.log().contains("fetched missing writes"));
+    assert_eq!(hint_statistic(&larger, "writeShardReq").unwrap_or(0), 0);
+    client.query_until("db", "SELECT count(s) FROM m", ",3]]");
+    larger.stop();
+    smaller.client().query_until("db", "SELECT count(s) FROM m", ",3]]");
+}

@@ -1,11 +1,14 @@
 //! Tests of rebalancing and of the automatic repair of corrupt or divergent replicas.
 
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark::cluster::{Responder, RpcError, RpcMethod};
 use tidemark::write::Consistency;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::SeriesKey;
+use tidemark_engine::model::binary::encode;
+use tidemark_engine::model::{NodeId, SeriesKey};
 use tidemark_engine::store::ShardWrite;
 
 use crate::cluster::{NODES, World, with_large_stack};
@@ -140,5 +143,70 @@ fn anti_entropy_repairs_divergent_replicas() {
         }
         wait_for_rows(&world, "v", ROWS + 1, Duration::from_secs(600)).await;
         wait_for_rows(&world, "w", 1, Duration::from_secs(60)).await;
+    });
+}
+
+/// Checks that a node acknowledges a gap report.
+struct GapReportResponder;
+
+impl Responder for GapReportResponder {
+    fn send(&mut self, chunk: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), RpcError>> + '_>> {
+        assert_eq!(chunk, [0], "the node failed to record the gap");
+        Box::pin(async { Ok(()) })
+    }
+
+    fn unsupported(&mut self) {
+        panic!("the node failed to decode the gap report");
+    }
+}
+
+#[test]
+fn mutual_gaps_are_repaired_while_queries_keep_working() {
+    simulate_cluster(async |world| {
+        start_with_data(&world, 2).await;
+        world.wait_for_replication().await.expect("replication did not finish");
+        let nodes: Vec<_> = (0..NODES)
+            .map(|node_index| world.running(node_index).expect("node is not running").node)
+            .collect();
+        let (key, meta) = (SeriesKey::build(b"m", &[]), nodes[0].cores().view().current());
+        let policy = meta.retention_policy("db", "").expect("no default retention policy");
+        let group = policy.group_at(2).expect("no shard group for the timestamp");
+        let shard = group.shard_for(key.hash());
+        // Each replica stores a different part of one write. The gaps end in the future, so that both
+        // replicas are behind for a few seconds.
+        let version = nodes[0].cores().version();
+        let gap = ((shard.id, group.id), (version.0, version.0 + 3_000_000_000));
+        let owners = nodes.iter().filter(|node| shard.has_replica_on(NodeId(node.cores().node())));
+        for (node, field) in owners.clone().zip(["a", "b"]) {
+            let mut batch = row(&key, field, 2);
+            batch.set_version(version);
+            let write = ShardWrite { shard: shard.id, group: group.id, batch };
+            node.cores().write(0, vec![write]).await.expect("write failed");
+        }
+        for node in owners.clone() {
+            let id = NodeId(node.cores().node());
+            let body = encode(&(id, vec![gap]));
+            node.dispatcher(0).dispatch(id, RpcMethod::ReportGaps, body, &mut GapReportResponder).await;
+        }
+        let runtime = world.simulation.runtime();
+        let deadline_ns = runtime.monotonic_ns() + 10_000_000_000;
+        let are_both_behind = || {
+            nodes
+                .iter()
+                .all(|node| shard.serving().all(|id| node.cores().cluster_progress().behind.contains(&id)))
+        };
+        while !are_both_behind() {
+            assert!(runtime.monotonic_ns() < deadline_ns, "the replicas were never behind at the same time");
+            runtime.sleep(Duration::from_millis(50)).await;
+        }
+        // With a zero timeout, the first query on each node must succeed. The replicas have already exchanged
+        // their rows, long before anti-entropy could have merged them.
+        for (field, rows) in [("v", ROWS), ("a", 1), ("b", 1)] {
+            wait_for_rows(&world, field, rows, Duration::ZERO).await;
+        }
+        world.wait_for_replication().await.expect("the gaps were not closed");
+        for field in ["a", "b"] {
+            wait_for_rows(&world, field, 1, Duration::ZERO).await;
+        }
     });
 }

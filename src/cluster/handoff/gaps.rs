@@ -247,7 +247,7 @@ impl<D: Disk> HintQueues<D> {
     }
 
     /// Records gaps for `node` on the local disk or, if that fails, on any other node.
-    pub(super) async fn record_with_fallback(&self, node: NodeId, mut gaps: Vec<Gap>) {
+    pub(super) async fn record_with_fallback(&self, node: NodeId, mut gaps: Vec<Gap>, reason: &str) {
         let inner = &*self.0;
         let _guard = inner.gaps.unhinted_lock.lock().await;
         gaps.retain(|gap| {
@@ -271,7 +271,8 @@ impl<D: Disk> HintQueues<D> {
         tracing::warn!(
             %node,
             is_durable,
-            "failed to store hints for a node; it will fetch the writes from other replicas"
+            reason,
+            "a node is missing writes that have no hints; it will fetch them from other replicas"
         );
         let mut unhinted = inner.gaps.unhinted.borrow_mut();
         unhinted.retain(|_, gap| gap.until >= now);
@@ -288,7 +289,7 @@ impl<D: Disk> HintQueues<D> {
         let since = oldest.saturating_sub(self.0.limits.age_max.as_nanos() as u64);
         let replicated = meta.shards_on(node).filter(|(_, shard, _)| shard.owners.len() > 1);
         let gaps = replicated.map(|(group, shard, _)| Gap { shard: shard.id, group: group.id, since, until });
-        self.record_with_fallback(node, gaps.collect()).await;
+        self.record_with_fallback(node, gaps.collect(), "its hint queue is corrupt").await;
     }
 
     /// Reports the gaps of `lagging_node` to `node`. Returns true if `node` has persisted them.

@@ -54,8 +54,9 @@ pub(crate) trait Hints {
     /// Queues writes for `node`. They are durable when the future completes.
     fn enqueue(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>>;
 
-    /// Records gaps for writes that could not be queued, so that `node` fetches them from other replicas.
-    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()>;
+    /// Records gaps for writes that have no hints, so that `node` fetches them from other replicas. `reason`
+    /// is logged.
+    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>, reason: String) -> LocalFuture<()>;
 
     /// Waits until pending appends are below their limits. Writers call this first, so that a slow disk
     /// causes backpressure and not lost hints.
@@ -263,8 +264,9 @@ impl<D: Disk> HintQueues<D> {
                 }
             }
             for (owner, entries) in by_owner {
-                if self.enqueue(owner, &entries).await.is_err() {
-                    self.record_with_fallback(owner, queue::gaps_of(&entries)).await;
+                if let Err(error) = self.enqueue(owner, &entries).await {
+                    let reason = format!("failed to store hints: {error}");
+                    self.record_with_fallback(owner, queue::gaps_of(&entries), &reason).await;
                 }
             }
         }
@@ -370,9 +372,9 @@ impl<D: Disk> Hints for HintQueues<D> {
         })
     }
 
-    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>) -> LocalFuture<()> {
+    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>, reason: String) -> LocalFuture<()> {
         let queues = self.clone();
-        Box::pin(async move { queues.record_with_fallback(node, gaps).await })
+        Box::pin(async move { queues.record_with_fallback(node, gaps, &reason).await })
     }
 
     fn wait_for_capacity(&self) -> LocalFuture<()> {

@@ -7,6 +7,7 @@ use tidemark_engine::model::NodeId;
 use tidemark_engine::task::notify::Signal;
 use tidemark_meta::ClusterMeta;
 
+use super::oversized::OversizedRows;
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// The in-flight batches of a write and their acknowledgments.
@@ -15,7 +16,7 @@ pub(crate) struct AckTracker {
     pub batches: Vec<RoutedBatch>,
     pub consistency: Consistency,
     batch_acks: RefCell<Vec<BatchAcks>>,
-    size_checks: RefCell<Vec<SizeCheck>>,
+    pub(super) oversized: OversizedRows,
     /// Raised on every response.
     pub changed: Signal,
 }
@@ -34,15 +35,6 @@ struct BatchAcks {
     rejection: Option<WriteError>,
     /// The shard was dropped, so any acknowledgment came from an owner with stale metadata.
     is_dropped: bool,
-}
-
-/// Whether a batch is too large for all of its owners, including those that are still joining.
-#[derive(Clone, Copy)]
-enum SizeCheck {
-    /// Every owner that has responded found it too large, and this many have not responded.
-    TooLargeSoFar { outstanding: usize },
-    /// Some owner has stored the batch, or may store it later.
-    MayFit,
 }
 
 impl BatchAcks {
@@ -86,30 +78,8 @@ impl AckTracker {
             }
         });
         let batch_acks = RefCell::new(batch_acks.collect());
-        let size_checks = batches
-            .iter()
-            .map(|routed| SizeCheck::TooLargeSoFar { outstanding: routed.shard().owners.len() });
-        let size_checks = RefCell::new(size_checks.collect());
-        Self { batches, consistency, batch_acks, size_checks, changed: Signal::new() }
-    }
-
-    /// Records which of the batches sent to one owner were too large for it. Call it once for each owner.
-    pub fn record_sizes(&self, sent: &[usize], too_large: &[usize]) {
-        for at in sent {
-            let check = &mut self.size_checks.borrow_mut()[*at];
-            match check {
-                SizeCheck::TooLargeSoFar { outstanding } if too_large.contains(at) => *outstanding -= 1,
-                _ => *check = SizeCheck::MayFit,
-            }
-        }
-        self.changed.raise();
-    }
-
-    /// Returns whether every owner rejects the batch as too large. Waits for their responses if necessary.
-    pub async fn is_too_large_for_all(&self, at: usize) -> bool {
-        let check = || self.size_checks.borrow()[at];
-        self.changed.until(|| !matches!(check(), SizeCheck::TooLargeSoFar { outstanding: 1.. })).await;
-        matches!(check(), SizeCheck::TooLargeSoFar { .. })
+        let oversized = OversizedRows::new(&batches);
+        Self { batches, consistency, batch_acks, oversized, changed: Signal::new() }
     }
 
     /// Returns the indexes of the batches for each owner.

@@ -11,14 +11,15 @@
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running.
 //! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
-//!    owners that accepted a batch keep it, and the others receive it later. The exception is a batch that
-//!    every owner rejects as too large: each keeps the rows that fit it, and no hint is stored.
+//!    owners that accepted a batch keep it, and the others receive it later.
 //! 7. If the hint cannot be stored, the task records a gap: a range of write timestamps that the owner must
 //!    fetch from the shard's other owners.
 //!
 //! A request that is too large for an owner is [split](crate::cluster::replication::split). A single row that
 //! exceeds the owner's limit counts as a failure at every consistency level, because a hint does not
-//! guarantee that the owner will accept it.
+//! guarantee that the owner will accept it. A batch that is too large for every owner gets no hints. Each
+//! owner keeps the rows that fit it, and gets a gap if another owner stored a row that it lacks
+//! ([`oversized`]).
 //!
 //! While a shard moves between nodes, its new (joining) and old (leaving) owners all receive every write, but
 //! only those that serve queries count toward the consistency level. A shard's epoch is the metadata index at
@@ -28,6 +29,7 @@
 //! the client may be writing to a recreated database.
 
 mod acks;
+mod oversized;
 mod retry_filter;
 mod type_authority;
 
@@ -55,6 +57,7 @@ use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{Cores, CounterValues, GapTimestamps, InFlightWrites, TaggedStats};
 use acks::AckTracker;
+use oversized::Repair;
 use retry_filter::RetryFilter;
 use type_authority::AuthorityClient;
 
@@ -289,8 +292,8 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         results
     }
 
-    /// Delivers batches to one owner, and stores hints for those that it does not accept. Here and in the
-    /// functions below, a batch is identified by its index in `acks.batches`.
+    /// Delivers batches to one owner, and stores hints or gaps for those that it does not accept. Here and in
+    /// the functions below, a batch is identified by its index in `acks.batches`.
     async fn deliver(&self, peers: &PeerContext, acks: &AckTracker, node: NodeId, batches: Vec<usize>) {
         let is_local = node == peers.nodes.local_id();
         let rejected = match is_local {
@@ -299,19 +302,24 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         };
         let too_large = rejected.iter().filter(|(_, error)| matches!(error, WriteError::TooLarge(_)));
         let too_large: Vec<usize> = too_large.map(|(index, _)| *index).collect();
-        acks.record_sizes(&batches, &too_large);
+        acks.oversized.record_finished(&batches, &too_large);
         // A batch that the local node rejected needs no hint if the shard has no other owner. The client gets
         // the error instead.
         let needs_hint = |index: &usize| !is_local || acks.batches[*index].shard().owners.len() > 1;
         let mut to_hint: Vec<usize> = rejected.iter().map(|(index, _)| *index).filter(needs_hint).collect();
+        // At levels that count hints, a rejection is final only if the hint cannot be stored.
         let (awaiting_hint, failed): (Vec<_>, Vec<_>) = rejected.into_iter().partition(|(_, error)| {
             acks.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
         });
         failed.into_iter().for_each(|(index, error)| acks.record_rejection(index, node, error));
+        let mut to_fetch = Vec::new();
         for index in too_large {
-            if acks.is_too_large_for_all(index).await {
-                to_hint.retain(|other| *other != index);
+            match acks.oversized.repair_for(index, node).await {
+                Repair::Hint => continue,
+                Repair::Fetch => to_fetch.push(index),
+                Repair::Nothing => {}
             }
+            to_hint.retain(|other| *other != index);
         }
         let hint_result = store_hints(peers, acks, node, &to_hint).await;
         for (index, error) in awaiting_hint {
@@ -320,18 +328,12 @@ impl<L: LocalReplica> WriteCoordinator<L> {
                 false => acks.record_rejection(index, node, error),
             }
         }
-        if hint_result.is_err() {
-            let gaps = to_hint
-                .iter()
-                .map(|index| &acks.batches[*index])
-                .filter(|routed| routed.shard().owners.len() > 1);
-            let gaps = gaps.map(|RoutedBatch { write: ShardWrite { shard, group, batch }, .. }| Gap {
-                shard: *shard,
-                group: *group,
-                since: batch.version().0,
-                until: batch.version().0,
-            });
-            peers.hints.record_unhinted(node, gaps.collect()).await;
+        if let Err(error) = hint_result {
+            record_gaps(peers, acks, node, &to_hint, format!("failed to store hints: {error}")).await;
+        }
+        if !to_fetch.is_empty() {
+            let reason = "some points of a rejected write fit only in the memory of another replica";
+            record_gaps(peers, acks, node, &to_fetch, reason.to_owned()).await;
         }
     }
 
@@ -383,8 +385,10 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         let write = async |parts: &[Part<'_>]| {
             let local_batches = parts
                 .iter()
-                .map(|(index, part)| acks.batches[batches[*index]].with_batch(part.as_ref().clone()));
-            Ok::<_, Infallible>(self.local.write(local_batches.collect(), Consistency::One).await)
+                .map(|(position, part)| acks.batches[batches[*position]].with_batch(part.as_ref().clone()));
+            let results = self.local.write(local_batches.collect(), Consistency::One).await;
+            acks.oversized.record_responses(node, parts, &results, |position| batches[position]);
+            Ok::<_, Infallible>(results)
         };
         let Ok(results) =
             send_in_parts(batches.iter().map(|index| &acks.batches[*index].write.batch), write).await;
@@ -532,10 +536,10 @@ async fn send(
             let ShardWrite { shard, group, .. } = &acks.batches[index].write;
             encode_batch(&mut body, *shard, *group, epoch, part.as_bytes());
         }
-        write_results_from_rpc(
-            peers.nodes.call(node, RpcMethod::Write, body, peers.write_timeout).await,
-            parts.len(),
-        )
+        let response = peers.nodes.call(node, RpcMethod::Write, body, peers.write_timeout).await;
+        let results = write_results_from_rpc(response, parts.len())?;
+        acks.oversized.record_responses(node, parts, &results, |position| batch_epochs[position].0);
+        Ok(results)
     };
     send_in_parts(batch_epochs.iter().map(|(index, _)| &acks.batches[*index].write.batch), call).await
 }
@@ -556,6 +560,23 @@ async fn store_hints(
     };
     let entries: Vec<_> = batches.iter().map(entry).collect();
     peers.hints.enqueue(node, &entries).await
+}
+
+/// Records that a node must fetch these batches from the other owners of their shards, if there are any.
+async fn record_gaps(
+    peers: &PeerContext,
+    acks: &AckTracker,
+    node: NodeId,
+    batches: &[usize],
+    reason: String,
+) {
+    let batches = batches.iter().map(|index| &acks.batches[*index]);
+    let gaps = batches.filter(|routed| routed.shard().owners.len() > 1).map(|routed| {
+        let ShardWrite { shard, group, batch } = &routed.write;
+        let (timestamp, _) = batch.version();
+        Gap { shard: *shard, group: *group, since: timestamp, until: timestamp }
+    });
+    peers.hints.record_unhinted(node, gaps.collect(), reason).await;
 }
 
 impl<L: LocalReplica> Backend for WriteCoordinator<L> {

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldTypes;
-use tidemark_engine::model::FieldType;
 use tidemark_engine::model::binary::{self, BinaryCodec};
+use tidemark_engine::model::{Batch, FieldType};
 use tidemark_engine::wal::Entry;
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{
@@ -36,6 +36,17 @@ enum Condition {
     Full,
     /// Rejects every write as too large.
     RejectsAsTooLarge,
+    /// Rejects a write as too large if it has a row with one of these timestamps.
+    RejectsRows(&'static [i64]),
+}
+
+impl Condition {
+    fn is_too_large(self, batch: &Batch) -> bool {
+        match self {
+            Self::RejectsRows(timestamps) => batch.rows().any(|row| timestamps.contains(&row.timestamp)),
+            _ => self == Self::RejectsAsTooLarge,
+        }
+    }
 }
 
 /// A cluster of nodes 1 to 3. Node 1 is the coordinator.
@@ -46,6 +57,8 @@ struct Cluster {
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
     /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
+    /// The node that each recorded gap is for.
+    gaps: RefCell<Vec<u64>>,
     registered_types: RefCell<FieldTypes>,
     meta: RefCell<Arc<ClusterMeta>>,
     in_flight: InFlightWrites,
@@ -59,7 +72,7 @@ impl Cluster {
         self.conditions.borrow().get(&node).copied().unwrap_or(Condition::Up)
     }
 
-    fn store(&self, node: u64, batch: &tidemark_engine::model::Batch) {
+    fn store(&self, node: u64, batch: &Batch) {
         assert!(batch.are_types_checked(), "batches must be type-checked before they are sent");
         let rows = batch
             .rows()
@@ -126,10 +139,11 @@ impl Nodes for Node {
                 resolved.put(&mut response);
                 return Ok(response);
             }
-            if condition == Condition::RejectsAsTooLarge {
+            let requests = decode_batches(&body).expect("failed to decode the batches");
+            if requests.iter().any(|request| condition.is_too_large(&request.write.batch)) {
                 return Err(RpcError::TooLarge);
             }
-            for request in decode_batches(&body).expect("failed to decode the batches") {
+            for request in requests {
                 match condition {
                     Condition::Full => {
                         ReplicaWriteResult::Rejected("write pool is full".to_owned()).put(&mut response)
@@ -176,8 +190,9 @@ impl Hints for Node {
         })
     }
 
-    fn record_unhinted(&self, _: NodeId, _: Vec<Gap>) -> LocalFuture<()> {
-        unreachable!("storing a hint never fails in these tests")
+    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>, _: String) -> LocalFuture<()> {
+        self.0.gaps.borrow_mut().extend(gaps.iter().map(|_| node.0));
+        Box::pin(async {})
     }
 
     fn wait_for_capacity(&self) -> LocalFuture<()> {
@@ -218,7 +233,7 @@ impl Backend for Node {
         if self.0.condition(1) == Condition::Full {
             return batches.iter().map(|_| Err(Error::Full { what: "write pool".into() }.into())).collect();
         }
-        if self.0.condition(1) == Condition::RejectsAsTooLarge {
+        if batches.iter().any(|routed| self.0.condition(1).is_too_large(&routed.write.batch)) {
             return batches.iter().map(|_| Err(WriteError::TooLarge("write pool".into()))).collect();
         }
         batches.iter().for_each(|routed| self.0.store(1, &routed.write.batch));
@@ -327,6 +342,7 @@ fn write_to(
         conditions: RefCell::new(conditions.iter().copied().collect()),
         stored: RefCell::default(),
         hinted: RefCell::default(),
+        gaps: RefCell::default(),
         registered_types: RefCell::default(),
         meta: RefCell::new(meta),
         in_flight: InFlightWrites::default(),
@@ -471,6 +487,27 @@ fn oversized_point_returns_413_only_if_level_cannot_be_met() {
     check(&[1, 2], &[(1, Condition::RejectsAsTooLarge), (2, Condition::Full)], [204, 503, 413, 413], &[1, 2]);
     check(&[2, 3], &[(2, Condition::RejectsAsTooLarge), (3, Condition::RejectsAsTooLarge)], [413; 4], &[]);
     check(&[3], &[(3, Condition::RejectsAsTooLarge)], [413; 4], &[]);
+}
+
+/// Each case lists the rows that are too large for nodes 1, 2 and 3, and the nodes that must get a gap.
+#[test]
+fn batch_too_large_for_all_owners_leaves_gaps_only_where_they_differ() {
+    let check = |rejected: [&'static [i64]; 3], expected: &[u64]| {
+        let conditions: Vec<_> = (1..).zip(rejected.map(Condition::RejectsRows)).collect();
+        for level in LEVELS {
+            let meta = metadata_with_serving_owners(&[1, 2, 3]);
+            let report = write_to(meta, &conditions, level, "m v=1 1\nm v=2 2\nm v=3 3");
+            assert_eq!(report.status, 413, "{level:?} with {rejected:?}");
+            assert!(report.cluster.hinted.borrow().is_empty(), "such a hint could never be delivered");
+            report.cluster.gaps.borrow_mut().sort_unstable();
+            assert_eq!(*report.cluster.gaps.borrow(), expected, "{level:?} with {rejected:?}");
+        }
+    };
+    check([&[3], &[3], &[3]], &[]);
+    check([&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]], &[]);
+    check([&[3], &[2, 3], &[3]], &[2]);
+    check([&[1, 2, 3], &[2, 3], &[3]], &[1, 2]);
+    check([&[1], &[2], &[3]], &[1, 2, 3]);
 }
 
 #[test]
