@@ -117,6 +117,28 @@ fn opentsdb_http_put_is_durable_when_acknowledged() {
 }
 
 #[test]
+fn opentsdb_http_put_says_why_it_rejects_a_body() {
+    let port = free_port();
+    let node = Node::start(&format!("[[opentsdb]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\n"));
+    node.client().query_until("", "SHOW DATABASES", "[\"opentsdb\"]");
+    let http = Client { address: format!("127.0.0.1:{port}") };
+    let check = |headers: &[(&str, &str)], body: &str, status: u16, expected: &str| {
+        let reply = http.request("POST", "/api/put", headers, body.as_bytes());
+        assert!(reply.status == status && reply.body.starts_with(expected), "{reply:?}");
+    };
+    let point = r#"{"metric":"a","timestamp":1500000000,"value":1}"#;
+    check(
+        &[("Content-Encoding", "gzip")],
+        point,
+        400,
+        "failed to read the request body: gzip: invalid header",
+    );
+    check(&[], &format!("[{point},]"), 400, "json array decode error");
+    check(&[], &format!(r#"[{point},"{}"]"#, "x".repeat(300_000)), 413, "a data point exceeds 262144 bytes");
+    assert!(!node.client().query("opentsdb", "SELECT value FROM a").contains("values"));
+}
+
+#[test]
 fn collectd_accepts_only_validly_signed_packets() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = |name: &str, text: &str| {

@@ -5,6 +5,7 @@
 //! and also logged if `log-point-errors` is set. Telnet lines are not acknowledged; [`put`] responds once its
 //! points are durable.
 
+mod json_items;
 mod put;
 
 use std::cell::Cell;
@@ -192,7 +193,8 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
     }
 }
 
-fn text_response(status: StatusCode, text: &'static str) -> Response<ResponseBody> {
+fn text_response(status: StatusCode, text: impl Into<String>) -> Response<ResponseBody> {
+    let text = text.into();
     let mut response =
         Response::new(if text.is_empty() { ResponseBody::empty() } else { ResponseBody::full(text) });
     *response.status_mut() = status;

@@ -6,11 +6,11 @@
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderValue, Request, Response, StatusCode};
 use serde_json::{Value as Json, json};
-use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::Points;
 use tidemark_net::http1::{Encoding, RequestBody, ResponseBody, is_length_missing};
 use tidemark_net::socket::Peer;
 
+use super::json_items::{BodyError, ITEM_BYTES_MAX, for_each_item};
 use super::{DataPoint, OpenTsdbInput, add};
 use crate::write::rejects::classify::RejectedLine;
 use crate::write::{Backend, Senders, WriteError};
@@ -21,11 +21,12 @@ const BODY_BYTES_MAX: u64 = 25_000_000;
 /// The maximum number of errors to report, which bounds the response size.
 const ERRORS_MAX: usize = 1_000;
 
-/// The approximate CPU time to convert one JSON point, in nanoseconds.
-const POINT_NS: u64 = 1_000;
+/// No more errors are reported once the data points that they quote total this many bytes. This bounds the
+/// time to build the response, which does not yield.
+const QUOTED_BYTES_MAX: usize = 256 << 10;
 
 /// The status and message that reject an entire request.
-type RequestError = (StatusCode, &'static str);
+type RequestError = (StatusCode, String);
 
 /// The counts of stored and failed points in a request, and their errors.
 #[derive(Default)]
@@ -33,6 +34,8 @@ struct PutResult {
     stored: u64,
     failed: u64,
     errors: Vec<Json>,
+    /// The total size of the invalid data points' JSON text.
+    quoted_bytes: usize,
 }
 
 impl<B: Backend> OpenTsdbInput<B> {
@@ -62,46 +65,25 @@ impl<B: Backend> OpenTsdbInput<B> {
     ) -> Result<(Points, PutResult), RequestError> {
         let (parts, body) = request.into_parts();
         if is_length_missing(&parts) {
-            return Err((StatusCode::LENGTH_REQUIRED, "Length Required\n"));
+            return Err((StatusCode::LENGTH_REQUIRED, "Length Required\n".to_owned()));
         }
         let collected = async {
             let initial_bytes = RequestBody::initial_reservation(&parts.headers, BODY_BYTES_MAX)?;
             let reservation = self.body_pool.try_reserve(initial_bytes)?;
             body.collect(Encoding::from_headers(&parts.headers), BODY_BYTES_MAX, reservation).await
         };
-        let body = collected.await.map_err(|error| match error {
-            tidemark_net::Error::PoolFull { .. } => {
-                (StatusCode::SERVICE_UNAVAILABLE, "request buffer pool is full, try again\n")
+        let body = collected.await.map_err(read_error)?;
+        let text = body.strip_prefix(tidemark_line_protocol::BYTE_ORDER_MARK).unwrap_or(&body);
+        let (mut points, mut put_result) = (Points::default(), PutResult::default());
+        let parsed = for_each_item(text, |item, bytes| match DataPoint::from_json(&item) {
+            Ok(point) => point.add_to(&mut points),
+            Err(reason) => {
+                put_result.record_failures(1, || json!({ "datapoint": item, "error": reason }));
+                put_result.quoted_bytes += bytes;
             }
-            tidemark_net::Error::TooLarge { .. } => {
-                (StatusCode::PAYLOAD_TOO_LARGE, "Request Entity Too Large\n")
-            }
-            _ => (StatusCode::BAD_REQUEST, "could not read the body\n"),
-        })?;
-        let text =
-            body.strip_prefix(tidemark_line_protocol::BYTE_ORDER_MARK).unwrap_or(&body).trim_ascii_start();
-        let decode_error = match text.first() {
-            Some(b'[') => "json array decode error\n",
-            Some(b'{') => "json object decode error\n",
-            _ => return Err((StatusCode::BAD_REQUEST, "expected JSON array or hash\n")),
-        };
-        let items = match serde_json::from_slice(text) {
-            Ok(Json::Array(items)) => items,
-            Ok(item) => vec![item],
-            Err(_) => return Err((StatusCode::BAD_REQUEST, decode_error)),
-        };
-        let (mut points, mut put_result, yield_budget) =
-            (Points::default(), PutResult::default(), YieldBudget::new());
-        for point in items {
-            match DataPoint::from_json(&point) {
-                Ok(put) => put.add_to(&mut points),
-                Err(reason) => {
-                    add(&self.counters.points_invalid, 1);
-                    put_result.record_failures(1, || json!({ "datapoint": point, "error": reason }));
-                }
-            }
-            yield_budget.consume(POINT_NS).await;
-        }
+        });
+        parsed.await.map_err(parse_error)?;
+        add(&self.counters.points_invalid, put_result.failed);
         let rejected = put_result.errors.iter().map(|entry| {
             let reason = entry["error"].as_str().unwrap_or_default().to_owned();
             RejectedLine::new(0, entry["datapoint"].to_string().as_bytes(), reason)
@@ -135,7 +117,7 @@ impl<B: Backend> OpenTsdbInput<B> {
 impl PutResult {
     fn record_failures(&mut self, count: u64, reason: impl FnOnce() -> Json) {
         self.failed += count;
-        if self.errors.len() < ERRORS_MAX {
+        if self.errors.len() < ERRORS_MAX && self.quoted_bytes < QUOTED_BYTES_MAX {
             self.errors.push(reason());
         }
     }
@@ -144,7 +126,7 @@ impl PutResult {
     fn into_response(self, summary: bool, details: bool) -> Response<ResponseBody> {
         let status = if self.failed == 0 { StatusCode::OK } else { StatusCode::BAD_REQUEST };
         if details {
-            let Self { stored, failed, errors } = self;
+            let Self { stored, failed, errors, .. } = self;
             return json_response(status, &json!({ "success": stored, "failed": failed, "errors": errors }));
         }
         if summary {
@@ -158,6 +140,30 @@ impl PutResult {
                 let error = json!({ "code": 400, "message": message, "details": first["error"] });
                 json_response(status, &json!({ "error": error }))
             }
+        }
+    }
+}
+
+fn read_error(error: tidemark_net::Error) -> RequestError {
+    match error {
+        tidemark_net::Error::PoolFull { .. } => {
+            (StatusCode::SERVICE_UNAVAILABLE, "request buffer pool is full, try again\n".to_owned())
+        }
+        tidemark_net::Error::TooLarge { .. } => {
+            (StatusCode::PAYLOAD_TOO_LARGE, "Request Entity Too Large\n".to_owned())
+        }
+        error => (StatusCode::BAD_REQUEST, format!("failed to read the request body: {error}\n")),
+    }
+}
+
+fn parse_error(error: BodyError) -> RequestError {
+    let bad_request = |message: &str| (StatusCode::BAD_REQUEST, format!("{message}\n"));
+    match error {
+        BodyError::NotArrayOrObject => bad_request("expected JSON array or hash"),
+        BodyError::MalformedArray => bad_request("json array decode error"),
+        BodyError::MalformedObject => bad_request("json object decode error"),
+        BodyError::ItemTooLarge => {
+            (StatusCode::PAYLOAD_TOO_LARGE, format!("a data point exceeds {ITEM_BYTES_MAX} bytes\n"))
         }
     }
 }
