@@ -302,3 +302,29 @@ fn graceful_shutdown_writes_what_every_listener_received() {
     let stored = ports.map(|port| node.client().query(&format!("d{port}"), "SELECT * FROM /.*/"));
     assert!(stored.iter().all(|rows| rows.contains(",1.5]]") && !rows.contains("],[")), "{stored:#?}");
 }
+
+/// The point has no shard group yet, so the node needs Raft, and therefore its RPC server, while it stops.
+#[test]
+fn graceful_shutdown_of_a_cluster_node_writes_what_its_listeners_received() {
+    let start = |join_address: &str| {
+        let port = free_port();
+        let configuration = format!(
+            "[engine]\ncores = 1\n[[graphite]]\nenabled = true\nbind-address = \"127.0.0.1:{port}\"\n\
+             database = \"db\"\nbatch-timeout = \"1h\"\n"
+        );
+        (Node::start_member_at("127.0.0.1", free_port(), join_address, &configuration, |_| {}), port)
+    };
+    let first = start("");
+    let second = start(&first.0.bind_address);
+    let mut nodes = [second, first];
+    for (index, (node, port)) in nodes.iter_mut().enumerate() {
+        node.client().query_until("", "SHOW RETENTION POLICIES ON db", "autogen");
+        // The points are years apart, so that each needs a new shard group. They stay in the listener's
+        // batch after the connection closes.
+        send(*port, &format!("m 1 {}\n", 1_500_000_000 + index * 100_000_000));
+        node.stop();
+        assert!(!node.log().contains("timed out"), "{}", node.log());
+        node.restart();
+        node.client().query_until("db", "SELECT count(value) FROM m", &format!("[0,{}]", index + 1));
+    }
+}
