@@ -13,6 +13,7 @@
 //!
 //! Each core has a single-record journal in `hints/gaps/<number>/`. After a restart with fewer cores, another
 //! core takes it over. A gap costs a few dozen bytes per shard and node, however many hints were dropped.
+//! If the record is corrupt, any node may be missing any write, so every replica gets a gap over all time.
 //!
 //! [`fetch_newer`]: crate::cluster::repair::shard_copy::fetch_newer
 
@@ -21,7 +22,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::journal::{Journal, JournalOptions, remove_journal};
+use tidemark_engine::journal::{Journal, JournalOptions, ReplayReport, remove_journal};
 use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::task::notify::{LocalMutex, Signal};
@@ -59,6 +60,15 @@ impl GapSet {
     fn add(&mut self, node: NodeId, gap: Gap) {
         let existing = self.unreported.entry((node, gap.shard)).or_insert(gap);
         *existing = existing.merge(gap);
+    }
+
+    /// Adds a gap over all time for every replica that has another replica to fetch from. Repair narrows the
+    /// range: it skips the writes that the replica's files are known to hold, and ends at the current time.
+    fn add_all_replicas(&mut self, meta: &ClusterMeta) {
+        for (group, shard) in meta.live_shards().filter(|(_, shard)| shard.owners.len() > 1) {
+            let gap = Gap { shard: shard.id, group: group.id, since: 0, until: OPEN_ENDED };
+            shard.owners.iter().for_each(|owner| self.add(owner.node, gap));
+        }
     }
 
     fn add_local(&mut self, gap: Gap) {
@@ -103,7 +113,13 @@ pub(crate) struct GapStore<D: Disk> {
 
 impl<D: Disk> GapStore<D> {
     /// Loads the gaps of core `number`, and takes over those of former cores for which `is_assigned` is true.
-    pub(crate) async fn open(disk: &D, number: u64, is_assigned: impl Fn(u64) -> bool) -> Result<Self> {
+    /// A corrupt record is replaced with gaps for all replicas in `meta`.
+    pub(crate) async fn open(
+        disk: &D,
+        number: u64,
+        is_assigned: impl Fn(u64) -> bool,
+        meta: &ClusterMeta,
+    ) -> Result<Self> {
         let root = format!("{DIR}/gaps");
         let entries = disk.list(&root).await?.into_iter().filter(|entry| entry.is_dir);
         let mut numbers: Vec<u64> = entries.filter_map(|entry| entry.name.parse().ok()).collect();
@@ -112,9 +128,20 @@ impl<D: Disk> GapStore<D> {
         numbers.sort_by_key(|other| *other != number);
         let (mut recorded, core_journal, mut obsolete_paths) =
             (GapSet::default(), OnceCell::new(), Vec::new());
+        let mut is_corrupt = false;
         for other in numbers {
             let path = format!("{root}/{other}");
-            let (journal, loaded) = open_journal(disk, &path).await?;
+            let (journal, loaded, report) = open_journal(disk, &path).await?;
+            for corruption in &report.corruptions {
+                is_corrupt = true;
+                tracing::error!(
+                    file = corruption.file,
+                    offset = corruption.offset,
+                    reason = corruption.reason,
+                    "the record of missing writes is corrupt; all replicas will fetch from each other to \
+                     recover them; check this node's disk"
+                );
+            }
             if other == number {
                 recorded = loaded;
                 let _ = core_journal.set(journal);
@@ -124,6 +151,9 @@ impl<D: Disk> GapStore<D> {
             loaded.unreported.into_iter().for_each(|((node, _), gap)| recorded.add(node, gap));
             loaded.local.into_values().for_each(|local| recorded.add_local(local.gap));
             obsolete_paths.push(path);
+        }
+        if is_corrupt {
+            recorded.add_all_replicas(meta);
         }
         let gaps = Self {
             disk: disk.clone(),
@@ -140,6 +170,9 @@ impl<D: Disk> GapStore<D> {
         };
         if !obsolete_paths.is_empty() {
             gaps.save().await?;
+        } else if is_corrupt && let Err(error) = gaps.save().await {
+            // The corrupt record stays until a save succeeds, so the next startup would detect it again.
+            tracing::warn!(%error, "failed to replace the corrupt record of missing writes");
         }
         for path in obsolete_paths {
             if let Err(error) = remove_journal(disk, &path).await {
@@ -160,7 +193,7 @@ impl<D: Disk> GapStore<D> {
         let journal = match self.journal.get() {
             Some(journal) => journal,
             None => {
-                let (journal, _) = open_journal(&self.disk, &self.dir).await?;
+                let (journal, ..) = open_journal(&self.disk, &self.dir).await?;
                 self.journal.get_or_init(|| journal)
             }
         };
@@ -200,7 +233,7 @@ impl<D: Disk> GapStore<D> {
     }
 }
 
-async fn open_journal<D: Disk>(disk: &D, dir: &str) -> Result<(Journal<D>, GapSet)> {
+async fn open_journal<D: Disk>(disk: &D, dir: &str) -> Result<(Journal<D>, GapSet, ReplayReport)> {
     let mut recorded = GapSet::default();
     let on_record = |offset, body: &[u8]| {
         let malformed =
@@ -208,8 +241,8 @@ async fn open_journal<D: Disk>(disk: &D, dir: &str) -> Result<(Journal<D>, GapSe
         recorded = binary::decode_exact(body).map_err(malformed)?;
         Ok(())
     };
-    let (journal, _) = Journal::open(disk.clone(), dir, JournalOptions::growing(), on_record).await?;
-    Ok((journal, recorded))
+    let (journal, report) = Journal::open(disk.clone(), dir, JournalOptions::growing(), on_record).await?;
+    Ok((journal, recorded, report))
 }
 
 fn find_shard(meta: &ClusterMeta, gap: Gap) -> Option<&ShardInfo> {

@@ -203,7 +203,8 @@ impl<D: Disk> HintQueues<D> {
     /// Recovery runs in the background, because the queues may be large.
     pub(crate) async fn open(disk: D, context: HintContext, limits: HintLimits) -> Result<Self> {
         let (core, cores) = context.core;
-        let gaps = GapStore::open(&disk, core as u64, |number| number % cores as u64 == core as u64).await?;
+        let is_assigned = |number| number % cores as u64 == core as u64;
+        let gaps = GapStore::open(&disk, core as u64, is_assigned, &context.view.current()).await?;
         let queues = Self(Rc::new(Inner {
             disk,
             context,

@@ -10,6 +10,7 @@ use tidemark_meta::apply::apply;
 use tidemark_meta::{ClusterMeta, Command};
 use tidemark_runtime::sim::Simulation;
 
+use super::super::replication::gap::OPEN_ENDED;
 use super::super::replication::remote_write::{ReplicaWrite, ReplicaWriteResult, decode_batches};
 use super::super::{NodeState, ResponseStream, RpcError, RpcMethod};
 use super::*;
@@ -197,7 +198,7 @@ impl Fixture {
             fetch: Rc::new(move |_, node, (since, until)| {
                 fetch_cluster.fetched.borrow_mut().push((
                     node.0,
-                    since - BASE_TIMESTAMP,
+                    since.saturating_sub(BASE_TIMESTAMP),
                     until - BASE_TIMESTAMP,
                 ));
                 let received_until = fetch_cluster.received_until.get();
@@ -485,4 +486,43 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
         assert_eq!(fixture.cluster.fetched.take(), [(2, 5, 9), (3, 5, 9)]);
         assert_eq!(Hints::gaps(&queues), GapTimestamps::default());
     });
+}
+
+#[test]
+fn corrupt_gap_record_makes_every_replica_fetch_everything() {
+    // With one core, core 0 takes over the record of core 1.
+    for core_after_restart in [(1, 2), (0, 1)] {
+        run(2, |mut fixture| async move {
+            let queues = fixture.queues((1, 2), LIMITS).await;
+            let (since, until) = (BASE_TIMESTAMP + 5, BASE_TIMESTAMP + 9);
+            let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since, until };
+            queues.gap_recorder()(NodeId(2), vec![gap]).await.expect("failed to record the gap");
+            queues.close().await.expect("failed to close the hint queues");
+            fixture.disk = fixture.disk.crash();
+            for (path, _) in fixture.disk.files().iter().filter(|(path, _)| path.starts_with("hints/gaps/")) {
+                fixture.disk.flip_bits(path, 50, 1);
+            }
+
+            // The replacement gaps must also survive a restart.
+            let queues = fixture.queues(core_after_restart, LIMITS).await;
+            let expected =
+                GapTimestamps { since: vec![(NodeId(1), 0), (NodeId(2), 0)], versions_from: Some(0) };
+            assert_eq!(Hints::gaps(&queues), expected);
+            queues.close().await.expect("failed to close the hint queues");
+            fixture.disk = fixture.disk.crash();
+            let queues = fixture.queues(core_after_restart, LIMITS).await;
+            assert_eq!(Hints::gaps(&queues), expected);
+
+            fixture.cluster.received_until.set(u64::MAX);
+            fixture.cluster.up_nodes.borrow_mut().push(2);
+            fixture.runtime.sleep(Duration::from_secs(5)).await;
+            let meta = fixture.view.current();
+            let all_shards = meta
+                .live_shards()
+                .map(|(_, shard)| (2, Gap { shard: shard.id, since: 0, until: OPEN_ENDED, ..gap }));
+            assert_eq!(*fixture.cluster.reported.borrow(), all_shards.collect::<Vec<_>>());
+            assert_eq!(fixture.cluster.fetched.borrow().len(), meta.live_shards().count());
+            assert_eq!(Hints::gaps(&queues), GapTimestamps::default());
+        });
+    }
 }
