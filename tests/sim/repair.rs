@@ -210,3 +210,44 @@ fn mutual_gaps_are_repaired_while_queries_keep_working() {
         }
     });
 }
+
+#[test]
+fn gap_is_repaired_even_if_its_record_is_corrupt() {
+    simulate_cluster(async |world| {
+        start_with_data(&world, NODES).await;
+        world.wait_for_replication().await.expect("replication did not finish");
+        let node = |node_index| world.running(node_index).expect("node is not running").node;
+        let (key, meta) = (SeriesKey::build(b"m", &[]), node(0).cores().view().current());
+        let policy = meta.retention_policy("db", "").expect("no default retention policy");
+        let group = policy.group_at(2).expect("no shard group for the timestamp");
+        let shard = group.shard_for(key.hash());
+        // The last node misses a write, and only the first node has a record of that.
+        let (lagging, version) = (NodeId(node(2).cores().node()), node(0).cores().version());
+        for node_index in [0, 1] {
+            let mut batch = row(&key, "a", 2);
+            batch.set_version(version);
+            let write = ShardWrite { shard: shard.id, group: group.id, batch };
+            node(node_index).cores().write(0, vec![write]).await.expect("write failed");
+        }
+        world.kill(2, false);
+        let body = encode(&(lagging, vec![((shard.id, group.id), (version.0, version.0))]));
+        node(0).dispatcher(0).dispatch(lagging, RpcMethod::ReportGaps, body, &mut GapReportResponder).await;
+        world.kill(0, false);
+        let disk = world.disk(0);
+        let (path, _) = disk
+            .files()
+            .into_iter()
+            .find(|(path, _)| path.starts_with("hints/gaps/"))
+            .expect("no gap record");
+        disk.flip_bits(&path, 50, 1);
+        for node_index in [0, 2] {
+            world.start(node_index, 1).await.expect("failed to start the node");
+        }
+        let gaps = node(0).cores().pending_replication(0).await.ok().flatten().map(|pending| pending.gaps);
+        assert_eq!(gaps.and_then(|gaps| gaps.versions_from), Some(0), "the corruption was not detected");
+        world.wait_for_replication().await.expect("the gaps were not closed");
+        for (field, rows) in [("v", ROWS), ("a", 1)] {
+            wait_for_rows(&world, field, rows, Duration::ZERO).await;
+        }
+    });
+}
