@@ -14,8 +14,8 @@ use tidemark_query::Reject;
 use tidemark_runtime::host;
 
 use super::{
-    CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LateRanges, LateWatch, NodeHistory,
-    PendingReplication, QueryInfo, SenderCount, StatementStats, TaggedStats, placement,
+    CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LateExchange, LateReport,
+    NodeHistory, PendingReplication, QueryInfo, SenderCount, StatementStats, TaggedStats, placement,
 };
 
 /// A core that does not respond within this time is reported as unhealthy.
@@ -139,16 +139,15 @@ impl Cores {
         }
     }
 
-    /// Sets the time ranges in which a core watches for late writes, which are points in intervals that a
-    /// continuous query has already processed. Returns the ranges that received such writes since the last
-    /// call.
+    /// Sets the time ranges in which a core watches for late points: writes to windows that a continuous
+    /// query has already computed. Returns the core's unacknowledged report of such points, if it has one.
     pub(crate) async fn exchange_late_watches(
         &self,
         core: usize,
-        watches: Vec<LateWatch>,
-    ) -> Result<Vec<LateRanges>> {
-        match self.call(core, CoreRequest::ExchangeLate(watches)).await? {
-            CoreReply::Late(ranges) => Ok(ranges),
+        request: LateExchange,
+    ) -> Result<Option<LateReport>> {
+        match self.call(core, CoreRequest::ExchangeLate(request)).await? {
+            CoreReply::Late(report) => Ok(report),
             _ => Err(unexpected_reply()),
         }
     }

@@ -33,8 +33,8 @@ pub use handle::Cores;
 pub use in_flight::{ClusterProgress, GapTimestamps, InFlightWrites, PendingReplication};
 pub use mesh::MeshEndpoint;
 pub use request::{
-    CoreReply, CoreRequest, KillOutcome, LateRanges, LateWatch, NodeHistory, QueryInfo, SenderCount,
-    StatementExample, StatementStats, TaggedStats, Warning,
+    CoreReply, CoreRequest, KillOutcome, LateExchange, LateRanges, LateReport, LateWatch, NodeHistory,
+    QueryInfo, SenderCount, StatementExample, StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
 pub(crate) use scans::{PulledScan, ScanBatch};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef, TimeRange};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef, TimeRange, Version};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
@@ -77,9 +77,9 @@ pub enum CoreRequest {
     KillQuery {
         id: u64,
     },
-    /// Sets the time ranges in which a core watches for late writes (see [`LateWatch`]). Returns the ranges
-    /// that received late writes since the previous request.
-    ExchangeLate(Vec<LateWatch>),
+    /// Sets the time ranges in which a core watches for late points: writes to windows that a continuous
+    /// query has already computed. Returns the core's unacknowledged report of such points, if it has one.
+    ExchangeLate(LateExchange),
     /// Runs the matching continuous queries as if the current time were `time`. An empty `database` or `name`
     /// matches everything. Core 0 only.
     RunContinuousQueries {
@@ -129,7 +129,24 @@ pub struct LateWatch {
     pub granularity_ns: i64,
 }
 
-/// The time ranges that received late points.
+/// The leader's periodic request to a core that tracks late points.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LateExchange {
+    /// Replaces the core's watches.
+    pub watches: Vec<LateWatch>,
+    /// The ids of the reports whose ranges the leader has recomputed or persisted.
+    pub acknowledged: Vec<Version>,
+}
+
+/// The late points that a core has recorded. The core repeats the report until the leader acknowledges it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LateReport {
+    /// A reading of the core's clock, which makes the id unique across cores, nodes and restarts.
+    pub id: Version,
+    pub by_watch: Vec<LateRanges>,
+}
+
+/// The time ranges in which one watch saw late points.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LateRanges {
     /// The id of the watch.
@@ -234,7 +251,7 @@ pub enum CoreReply {
     Stats(Box<CoreStats>),
     Queries(Vec<QueryInfo>),
     Killed(KillOutcome),
-    Late(Vec<LateRanges>),
+    Late(Option<LateReport>),
     ContinuousQueriesRun(Result<(), String>),
     Senders(Vec<SenderCount>),
     Tagged(Vec<TaggedStats>),

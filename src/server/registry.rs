@@ -18,7 +18,7 @@ use crate::cluster::{Nodes, Peers};
 use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
-    CoreStats, GapTimestamps, KillOutcome, LateRanges, LateWatch, NodeHistory, QueryInfo, SenderCount,
+    CoreStats, GapTimestamps, KillOutcome, LateExchange, LateReport, NodeHistory, QueryInfo, SenderCount,
     StatementStats, TaggedStats,
 };
 use crate::http::Http;
@@ -74,8 +74,9 @@ impl NodeServices for ServiceRegistry {
         })
     }
 
-    fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateRanges> {
-        self.services.get().map_or_else(Vec::new, |services| services.writer.late_tracker.exchange(watches))
+    fn exchange_late(&self, request: LateExchange) -> Option<LateReport> {
+        let services = self.services.get()?;
+        services.writer.late_tracker.exchange(request, services.cores.version())
     }
 
     fn observe_write(&self, group: ShardGroupId, time: i64) -> Option<Box<dyn WriteObserver + '_>> {

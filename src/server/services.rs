@@ -142,7 +142,8 @@ impl Services {
             loop {
                 or(wait_for_leadership(true), continuous_query::reject_requests(requests.clone())).await;
                 let (cores, executor, writer) = (cores.clone(), executor.clone(), Rc::clone(&writer));
-                // Progress is stored in the cluster metadata, so a new leader can resume.
+                // Resume from the progress that the former leader stored in the cluster metadata.
+                cores.catch_up().await;
                 let service = continuous_query::Service::new(cores, executor, writer, settings.clone());
                 or(wait_for_leadership(false), service.run(requests.clone())).await;
             }

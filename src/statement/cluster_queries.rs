@@ -18,7 +18,7 @@ use tidemark_query::show::meta::{RunningNode, RunningQuery};
 
 use super::node_status::{self, Topic};
 use crate::cluster::RpcMethod;
-use crate::cores::{Cores, KillOutcome, LateWatch, QueryInfo};
+use crate::cores::{Cores, KillOutcome, LateExchange, QueryInfo};
 use crate::read::remote::Peers;
 use crate::write::late_points;
 
@@ -36,9 +36,9 @@ pub(crate) enum NodeRequest {
     Report(Topic),
     /// Lists rejected lines for a database, or for all databases if the name is empty.
     Rejects(String),
-    /// Sets the time ranges that continuous queries have already computed, so that the node can detect points
-    /// that arrive late for them. Returns the ranges that received such points since the previous request.
-    ExchangeLate(Vec<LateWatch>),
+    /// Sets the time ranges in which the node watches for late points: writes to windows that a continuous
+    /// query has already computed. Returns its cores' unacknowledged reports of such points.
+    ExchangeLate(LateExchange),
 }
 
 impl BinaryCodec for NodeRequest {
@@ -57,9 +57,9 @@ impl BinaryCodec for NodeRequest {
                 out.push(4);
                 database.put(out);
             }
-            Self::ExchangeLate(watches) => {
+            Self::ExchangeLate(request) => {
                 out.push(5);
-                watches.put(out);
+                request.put(out);
             }
         }
     }
@@ -106,8 +106,8 @@ pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     Some(match decode_exact(body).ok()? {
         NodeRequest::List => encode(&local_queries(cores).await.ok()),
         NodeRequest::Kill(id) => encode(&kill_local(cores, id).await.ok()),
-        NodeRequest::ExchangeLate(watches) => {
-            encode(&late_points::exchange_on_all_cores(cores, &watches).await)
+        NodeRequest::ExchangeLate(request) => {
+            encode(&late_points::exchange_on_all_cores(cores, &request).await)
         }
         NodeRequest::Report(topic) => node_status::local_report(cores, topic).await.into_bytes(),
         NodeRequest::Rejects(database) => encode(&cores.rejected_lines(database).await.ok()),

@@ -1,28 +1,32 @@
 //! Tracks late points: writes to windows that a continuous query has already computed.
 //!
 //! A [`LateWatch`] identifies a query's source and the time up to which it has been computed. Each core
-//! records the earlier time ranges that receive writes, and returns them as [`LateRanges`] when it receives
-//! new watches. A write is checked only after it is stored, so if a query advances its watch before reading,
-//! each point is either visible to the query or recorded as late.
+//! records the earlier time ranges that receive writes. A write is checked only after it is stored, so if a
+//! query advances its watch before reading, each point is either visible to the query or recorded as late.
+//!
+//! When the leader sends new watches, the core responds with a [`LateReport`] of its ranges. It keeps the
+//! report in memory and repeats it unchanged until the leader acknowledges it. Ranges that are recorded in
+//! the meantime wait for the next report.
 //!
 //! A query reads one replica of each shard, which may get a point long after it was acknowledged. In a
 //! cluster, every replica therefore also checks the rows that it stores, whether they come from a write, a
-//! hint or a gap repair ([`ReplicaRecorder`]). The last replica to get a point causes the final
-//! recomputation.
+//! hint or a repair ([`ReplicaRecorder`]). The last replica to get a point causes the final recomputation.
+//! A row that a replica receives for the second time changes nothing, and is not checked.
 //!
 //! A node that the leader cannot reach keeps outdated watches while the leader computes more windows. A point
 //! therefore also counts as late if its window had already ended when it was received. The leader ignores
 //! reported windows that it is not due to compute yet.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::{Batch, ShardGroupId, TimeRange};
+use tidemark_engine::model::{Batch, ShardGroupId, TimeRange, Version};
 use tidemark_line_protocol::{Flow, Point, Rejection, Sink};
 use tidemark_meta::ClusterMeta;
 
 use crate::cores::Cores;
-use crate::cores::request::{LateRanges, LateWatch};
+use crate::cores::request::{LateExchange, LateRanges, LateReport, LateWatch};
 use crate::cores::serve::observer::WriteObserver;
 
 /// Beyond this many ranges, the two closest are merged. This bounds memory at the cost of extra
@@ -91,9 +95,12 @@ impl TimeRangeSet {
 
 binary_struct!(LateWatch { id, database, retention_policy, measurement, before, granularity_ns });
 binary_struct!(LateRanges { watch_id, ranges });
+binary_struct!(LateExchange { watches, acknowledged });
+binary_struct!(LateReport { id, by_watch });
 
 impl LateWatch {
-    /// Returns the start of the time bucket that contains `time`. Buckets are aligned to the query's windows.
+    /// Returns the start of the bucket that contains `time`. Late points are recorded in buckets of
+    /// `granularity_ns`, which are aligned to the query's windows.
     fn bucket_start(&self, time: i64) -> i64 {
         // Guard against a non-positive bucket length, because the watch may come from another node.
         let granularity = i128::from(self.granularity_ns.max(1));
@@ -116,29 +123,53 @@ impl LateWatch {
     }
 }
 
-/// Installs new watches on every core of this node, and returns the late ranges recorded for the old ones.
-pub(crate) async fn exchange_on_all_cores(cores: &Cores, watches: &[LateWatch]) -> Vec<LateRanges> {
-    let mut late_ranges = Vec::new();
+/// Sends `request` to every core of this node, and returns their unacknowledged reports.
+pub(crate) async fn exchange_on_all_cores(cores: &Cores, request: &LateExchange) -> Vec<LateReport> {
+    let mut reports = Vec::new();
     for core in 0..cores.count() {
-        match cores.exchange_late_watches(core, watches.to_vec()).await {
-            Ok(recorded) => late_ranges.extend(recorded),
+        match cores.exchange_late_watches(core, request.clone()).await {
+            Ok(report) => reports.extend(report),
             Err(error) => tracing::warn!(core, %error, "failed to collect the late points of a core"),
         }
     }
-    late_ranges
+    reports
 }
 
-/// One core's watches and the ranges recorded for each.
+/// One core's watches, and the late ranges that the leader has not acknowledged.
 #[derive(Default)]
 pub struct LateTracker {
+    /// Each watch with the ranges recorded since it was installed.
     watches: RefCell<Vec<(LateWatch, TimeRangeSet)>>,
-    /// Incremented by every exchange.
+    /// Incremented whenever the watches are replaced, which invalidates indexes into `watches`.
     generation: Cell<u64>,
+    /// The report that awaits the leader's acknowledgment.
+    report: RefCell<Option<LateReport>>,
+    /// The ranges of replaced watches that wait for the next report, by watch id.
+    unreported: RefCell<BTreeMap<u32, TimeRangeSet>>,
 }
 
 impl LateTracker {
+    /// Installs the request's watches and returns the unacknowledged report. If there is none, the ranges
+    /// recorded since the last report become a new one with the id `new_report_id`.
+    pub(crate) fn exchange(&self, request: LateExchange, new_report_id: Version) -> Option<LateReport> {
+        let (mut report, mut unreported) = (self.report.borrow_mut(), self.unreported.borrow_mut());
+        report.take_if(|report| request.acknowledged.contains(&report.id));
+        for LateRanges { watch_id, ranges } in self.replace_watches(request.watches) {
+            let waiting = unreported.entry(watch_id).or_default();
+            ranges.into_iter().for_each(|range| waiting.add(range));
+        }
+        if report.is_none() && !unreported.is_empty() {
+            let by_watch = std::mem::take(&mut *unreported).into_iter();
+            let by_watch = by_watch.map(|(watch_id, set)| LateRanges { watch_id, ranges: set.0 }).collect();
+            *report = Some(LateReport { id: new_report_id, by_watch });
+        }
+        // Forget the ranges of dropped queries, so that memory stays bounded without acknowledgments.
+        unreported.retain(|id, _| self.watches.borrow().iter().any(|(watch, _)| watch.id == *id));
+        report.clone()
+    }
+
     /// Replaces the watches and returns the late ranges recorded for the previous ones.
-    pub(crate) fn exchange(&self, watches: Vec<LateWatch>) -> Vec<LateRanges> {
+    pub(super) fn replace_watches(&self, watches: Vec<LateWatch>) -> Vec<LateRanges> {
         self.generation.set(self.generation.get() + 1);
         let watches = watches.into_iter().map(|watch| (watch, TimeRangeSet::default())).collect();
         let previous = self.watches.replace(watches).into_iter();
@@ -148,6 +179,7 @@ impl LateTracker {
             .collect()
     }
 
+    /// Returns whether there are no watches.
     pub(crate) fn is_empty(&self) -> bool {
         self.watches.borrow().is_empty()
     }
@@ -167,7 +199,8 @@ impl LateTracker {
         })
     }
 
-    /// Returns a sink that records the late points of a body when it is parsed again.
+    /// Returns a sink that records the late points of a write request. The coordinator parses the request
+    /// into it after storing the points.
     pub(crate) fn recorder<'a>(
         &'a self,
         database: &'a str,
@@ -202,13 +235,13 @@ impl LateTracker {
         let watched = self.watches.borrow();
         let watches = watched.iter().map(|(watch, _)| watch).filter(|watch| reads_group(watch));
         let written: Vec<_> = watches.map(|watch| (watch.clone(), TimeRangeSet::default())).collect();
-        (!written.is_empty()).then_some(ReplicaRecorder { late: self, written })
+        (!written.is_empty()).then_some(ReplicaRecorder { tracker: self, written })
     }
 }
 
 /// Records the late points among the rows that a replica stores.
 pub struct ReplicaRecorder<'a> {
-    late: &'a LateTracker,
+    tracker: &'a LateTracker,
     /// Each watch with all the time buckets that the write touches. Which of them are late is decided once
     /// the rows are stored, because the watch may advance in the meantime.
     written: Vec<(LateWatch, TimeRangeSet)>,
@@ -253,8 +286,8 @@ impl WriteObserver for ReplicaRecorder<'_> {
         }
     }
 
-    fn stored(&mut self, now: i64) {
-        let mut watched = self.late.watches.borrow_mut();
+    fn on_stored(&mut self, now: i64) {
+        let mut watched = self.tracker.watches.borrow_mut();
         for (initial_watch, buckets) in &self.written {
             // The watches of one query differ only in their source, so any of them can hold the ranges.
             let current = watched.iter_mut().find(|(watch, _)| watch.id == initial_watch.id);
@@ -265,16 +298,17 @@ impl WriteObserver for ReplicaRecorder<'_> {
     }
 }
 
-/// Records the late points of one body.
+/// Records the late points of one write request, on its coordinator.
 pub(crate) struct LateRecorder<'a> {
     tracker: &'a LateTracker,
     database: &'a str,
     retention_policy: &'a str,
     /// The time when the request was received, in nanoseconds.
     now: i64,
+    /// The tracker's generation when `watches_by_shape` was filled.
     generation: u64,
-    /// For each shape (a measurement with its field names and types), by id: the watches that match its
-    /// measurement, each with the last range seen.
+    /// For each shape (a measurement with its field names and types), by id: the index of each watch
+    /// that matches the measurement, with the bucket of the previous point.
     watches_by_shape: Vec<Option<Vec<(usize, TimeRange)>>>,
 }
 
@@ -297,14 +331,14 @@ impl LateRecorder<'_> {
             });
             matching.map(|(at, _)| (at, TimeRange::new(0, 0))).collect()
         });
-        for (at, last_range) in shape_watches {
+        for (at, last_bucket) in shape_watches {
             let (watch, recorded) = &mut watched[*at];
-            if last_range.contains(point.timestamp) {
+            if last_bucket.contains(point.timestamp) {
                 continue;
             }
-            *last_range = watch.bucket(point.timestamp);
+            *last_bucket = watch.bucket(point.timestamp);
             if point.timestamp < watch.late_before(self.now) {
-                recorded.add(*last_range);
+                recorded.add(*last_bucket);
             }
         }
     }
@@ -320,7 +354,7 @@ impl Sink for LateRecorder<'_> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use tidemark_line_protocol::{Options, Parser, Precision, Scratch};
 
     use super::*;
@@ -352,7 +386,19 @@ mod tests {
         assert!((0..10_000).all(|at| set.0.iter().any(|range| range.contains(at * 10))));
     }
 
-    fn write(tracker: &LateTracker, body: &str, now: i64) {
+    /// Returns a watch on measurement `m` with buckets of 10 ns.
+    pub(crate) fn watch(before: i64) -> LateWatch {
+        LateWatch {
+            id: 0,
+            database: "db".into(),
+            retention_policy: "rp".into(),
+            measurement: Some("m".into()),
+            before,
+            granularity_ns: 10,
+        }
+    }
+
+    pub(crate) fn write(tracker: &LateTracker, body: &str, now: i64) {
         let options =
             Options { precision: Precision::Nanosecond, now: 0, unsigned: false, validate_keys: false };
         let mut parser = Parser::new(options, Scratch::default());
@@ -370,12 +416,12 @@ mod tests {
             granularity_ns: 10,
         };
         let tracker = LateTracker::default();
-        assert_eq!(tracker.exchange(vec![watch(0, Some("m")), watch(1, None)]), vec![]);
+        assert_eq!(tracker.replace_watches(vec![watch(0, Some("m")), watch(1, None)]), vec![]);
         assert!(tracker.may_be_late("db", "rp", 99, 0));
         assert!(!tracker.may_be_late("db", "rp", 100, 0) && !tracker.may_be_late("db", "other", 0, 0));
         write(&tracker, "m v=1 5\nm v=1 7\nm v=1 42\nm v=1 100\nother v=1 61\n", 0);
-        let mut late_ranges = tracker.exchange(vec![]);
-        late_ranges.sort_by_key(|mark| mark.watch_id);
+        let mut late_ranges = tracker.replace_watches(vec![]);
+        late_ranges.sort_by_key(|late| late.watch_id);
         assert_eq!(
             late_ranges,
             vec![
@@ -384,29 +430,21 @@ mod tests {
             ]
         );
         write(&tracker, "m v=1 5\n", 0);
-        assert_eq!(tracker.exchange(vec![]), vec![]);
+        assert_eq!(tracker.replace_watches(vec![]), vec![]);
     }
 
     #[test]
     fn replica_checks_rows_against_the_watch_at_the_time_they_are_stored() {
-        let watch = |before| LateWatch {
-            id: 0,
-            database: "db".into(),
-            retention_policy: "rp".into(),
-            measurement: Some("m".into()),
-            before,
-            granularity_ns: 10,
-        };
-        let late = LateTracker::default();
-        late.exchange(vec![watch(100)]);
+        let tracker = LateTracker::default();
+        tracker.replace_watches(vec![watch(100)]);
         let mut recorder =
-            ReplicaRecorder { late: &late, written: vec![(watch(100), TimeRangeSet::default())] };
+            ReplicaRecorder { tracker: &tracker, written: vec![(watch(100), TimeRangeSet::default())] };
         recorder.add_rows(b"m", &[5, 7, 105, 115]);
         recorder.add_rows(b"other", &[50]);
-        assert_eq!(late.exchange(vec![watch(110)]), []);
-        recorder.stored(0);
+        assert_eq!(tracker.replace_watches(vec![watch(110)]), []);
+        recorder.on_stored(0);
         assert_eq!(
-            late.exchange(vec![]),
+            tracker.replace_watches(vec![]),
             [LateRanges { watch_id: 0, ranges: ranges(&[(0, 10), (100, 110)]) }]
         );
     }
@@ -415,7 +453,7 @@ mod tests {
     fn outdated_watch_records_points_of_ended_windows() {
         let (database, retention_policy) = ("db".into(), "rp".into());
         let tracker = LateTracker::default();
-        tracker.exchange(vec![LateWatch {
+        tracker.replace_watches(vec![LateWatch {
             id: 0,
             database,
             retention_policy,
@@ -426,7 +464,7 @@ mod tests {
         assert!(tracker.may_be_late("db", "rp", 152, 155) && !tracker.may_be_late("db", "rp", 153, 155));
         write(&tracker, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
         assert_eq!(
-            tracker.exchange(vec![]),
+            tracker.replace_watches(vec![]),
             [LateRanges { watch_id: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
         );
     }

@@ -406,7 +406,7 @@ fn subscribers_get_points_that_a_failed_write_stored() {
 fn structured_points_are_routed_and_published_like_lines() {
     let writer = Writer::new(fake_backend(24 * HOUR));
     let receiver = subscribe(&writer);
-    writer.late_tracker.exchange(vec![crate::cores::request::LateWatch {
+    writer.late_tracker.replace_watches(vec![crate::cores::request::LateWatch {
         id: 0,
         database: "db".to_owned(),
         retention_policy: "autogen".to_owned(),
@@ -429,5 +429,5 @@ fn structured_points_are_routed_and_published_like_lines() {
         .map(|(value, time)| format!("{key} v={value}i {time}\n"))
         .concat();
     assert_eq!(String::from_utf8_lossy(&copied), lines);
-    assert_eq!(writer.late_tracker.exchange(Vec::new()).len(), 1);
+    assert_eq!(writer.late_tracker.replace_watches(Vec::new()).len(), 1);
 }

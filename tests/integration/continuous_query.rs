@@ -211,36 +211,71 @@ fn create_sum(client: &Client, dimensions: &str) {
     });
 }
 
-#[test]
-fn node_restart_does_not_recompute_unchanged_windows() {
+/// Writes a late point through `coordinator`, and runs the query at `run_minute` until it covers that point.
+fn write_late_point(leader: &Node, coordinator: &Node, minute: i64, run_minute: i64) {
+    wait_until("the late point's window is computed", || {
+        coordinator.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
+        run_query_at(&leader.client(), "cq", run_minute * MINUTE);
+        windows(&leader.client(), "n").contains(&(minute, 7.0))
+    });
+}
+
+/// Returns whether the node's hint queues are empty and it has no missing writes left to fetch or report.
+fn has_finished_handoff(node: &Node) -> bool {
+    let response = node.client().query("", "SHOW STATS");
+    let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
+    json["results"][0]["series"].as_array().expect("no statistics").iter().all(|series| {
+        let columns = series["columns"].as_array().into_iter().flatten().enumerate();
+        columns
+            .filter(|(_, name)| *name == "queueBytes" || *name == "gaps")
+            .all(|(index, _)| series["values"][0][index] == 0)
+    })
+}
+
+/// Stores two points on both replicas, stops the follower, computes their window and deletes one of them.
+/// `restart` must start the follower, which then sends the points again. The result must not change.
+fn check_redelivery(restart: impl Fn(&mut Node, &mut Node)) {
     let start = |join_address: &str| {
         Node::start_member_at("127.0.0.1", free_port(), join_address, MANUAL_RUNS, |_| {})
     };
-    let leader = start("");
-    let client = leader.client();
-    client.query("", "CREATE DATABASE db WITH REPLICATION 1");
-    create_sum(&client, "time(1m)");
-    let points = format!("m v=1 {}\nm v=2 {}", 20 * MINUTE, 20 * MINUTE + 1);
-    assert_eq!(client.write("db=db", &points).status, 204);
-    // The follower joins after the write, so it owns no replica of these points. An owner re-replicates its
-    // recent writes after a restart, and they would count as late points.
+    let mut leader = start("");
     let mut follower = start(&leader.bind_address);
-    let write_late = |follower: &Node, minute: i64, run_minute: i64| {
-        wait_until("the follower's late point is computed", || {
-            follower.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
-            run_query_at(&client, "cq", run_minute * MINUTE);
-            windows(&client, "n").contains(&(minute, 7.0))
-        });
-    };
-    write_late(&follower, 5, 10);
-
+    leader.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
+    create_sum(&leader.client(), "time(1m)");
+    write_late_point(&leader, &follower, 5, 10);
+    // A restarted node always re-replicates the last writes that it coordinated.
+    let points = format!("m v=1 {}\nm v=2 {}", 20 * MINUTE, 20 * MINUTE + 1);
+    assert_eq!(follower.client().write("db=db&consistency=all", &points).status, 204);
     follower.stop();
-    run_query_at(&client, "cq", 21 * MINUTE);
-    client.query("db", &format!("DELETE FROM m WHERE time = {}", 20 * MINUTE));
-    follower.restart();
-    write_late(&follower, 6, 30);
-    assert_eq!(windows(&client, "m"), [(5, 7.0), (6, 7.0), (20, 2.0)]);
-    assert_eq!(windows(&client, "n"), [(5, 7.0), (6, 7.0), (20, 3.0)]);
+    run_query_at(&leader.client(), "cq", 21 * MINUTE);
+    leader.client().query("db", &format!("DELETE FROM m WHERE time = {}", 20 * MINUTE));
+
+    restart(&mut leader, &mut follower);
+    wait_until("the follower re-replicates", || follower.log().contains("queued hints to re-replicate"));
+    wait_until("the points are delivered again", || {
+        has_finished_handoff(&follower) && has_finished_handoff(&leader)
+    });
+    write_late_point(&leader, &follower, 6, 30);
+    assert_eq!(windows(&leader.client(), "m"), [(5, 7.0), (6, 7.0), (20, 2.0)]);
+    assert_eq!(windows(&leader.client(), "n"), [(5, 7.0), (6, 7.0), (20, 3.0)]);
+}
+
+#[test]
+fn node_restart_does_not_recompute_unchanged_windows() {
+    check_redelivery(|_, follower| follower.restart());
+}
+
+#[test]
+fn restart_of_both_replicas_does_not_recompute_unchanged_windows() {
+    check_redelivery(|leader, follower| {
+        leader.kill();
+        leader.restart();
+        wait_until("the leader tracks late points", || {
+            let path = format!("/data/process_continuous_queries?db=db&time={}", 22 * MINUTE);
+            leader.client().request("POST", &path, &[], b"").status == 204
+        });
+        follower.restart();
+    });
 }
 
 #[test]

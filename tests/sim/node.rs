@@ -12,7 +12,7 @@ use tidemark::cluster::{Handshaker, Nodes, Peers, RpcAuth};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{Core, CoreSetup, MetadataExchange, ReplayGauges, StoreSetup, startup_barriers};
 use tidemark::cores::{
-    CoreReply, CoreRequest, CoreStats, Cores, GapTimestamps, KillOutcome, LateRanges, LateWatch,
+    CoreReply, CoreRequest, CoreStats, Cores, GapTimestamps, KillOutcome, LateExchange, LateReport,
     MeshEndpoint, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
 };
 use tidemark::server::bootstrap::identity::Identity;
@@ -124,8 +124,8 @@ impl NodeServices for CoreServices {
         self.writer.get()?.backend().oldest_hints()
     }
 
-    fn exchange_late(&self, _: Vec<LateWatch>) -> Vec<LateRanges> {
-        Vec::new()
+    fn exchange_late(&self, _: LateExchange) -> Option<LateReport> {
+        None
     }
 
     fn run_continuous_queries(&self, _: String, _: String, _: i64) -> LocalFuture<Result<(), String>> {

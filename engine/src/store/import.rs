@@ -22,10 +22,10 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::index::fields::FieldDefinition;
 use crate::model::versions::is_version;
-use crate::model::{ShardRef, TimeRange, series_key};
+use crate::model::{ShardRef, TimeRange};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::footer::FOOTER_BYTES;
-use crate::tsm::{BlockCache, ColumnSelection, Scrub, TsmReader};
+use crate::tsm::{BlockCache, Scrub, TsmReader};
 use crate::wal::Wal;
 
 impl<D: Disk> Store<D> {
@@ -76,28 +76,6 @@ impl<D: Disk> Store<D> {
             field_type: field.field_type,
         });
         Ok(definitions.collect())
-    }
-
-    /// Calls `visit` with the measurement and the timestamps of each block of an incoming file.
-    pub async fn visit_incoming(
-        &self,
-        shard: ShardRef,
-        upload_id: u64,
-        mut visit: impl FnMut(&[u8], &[i64]),
-    ) -> Result<()> {
-        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
-        let reader =
-            TsmReader::open(&inner.disk, &shard.incoming_path(upload_id), BlockCache::new(0)).await?;
-        let mut cursor = reader.uncached_cursor();
-        while let Some(series) = cursor.next().await? {
-            let measurement = series_key::measurement(&series.key);
-            for block in &series.blocks {
-                let rows = reader.read_block(block, ColumnSelection::All).await?;
-                visit(&measurement, &rows.times);
-                inner.yield_budget.consume((rows.times.len() * rows.columns.len()) as u64).await;
-            }
-        }
-        Ok(())
     }
 
     /// Durably adds a verified incoming file as the shard's oldest file. Discards it if the shard already has

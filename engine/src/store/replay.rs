@@ -9,6 +9,7 @@
 //! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].
 
 use super::state::backlog::UnflushedEntries;
+use super::state::received::Delivery;
 use super::state::replay::OrphanWal;
 use super::{Placement, RemovalNotice, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
@@ -145,6 +146,11 @@ impl<D: Disk> Store<D> {
                 if let Entry::Write { batch, .. } = entry {
                     let hlc = Batch::peek_version(batch).map_or(0, |(hlc, _)| hlc);
                     inner.max_replayed_hlc.set(inner.max_replayed_hlc.get().max(hlc));
+                    if self.has_peers()
+                        && let Some(delivery) = Delivery::of_batch(shard.shard, batch)
+                    {
+                        inner.received.borrow_mut().insert(delivery);
+                    }
                     if self.has_peers() && wal_id != inner.options.wal_id {
                         inner.orphan_writes.borrow_mut().insert(shard, batch);
                     }

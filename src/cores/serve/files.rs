@@ -47,12 +47,15 @@ impl<D: Disk> Server<D> {
             self.verify_and_register_fields(shard, file.id).await?;
             if let Some(mut observer) = self.services.observe_write(shard.group, file.time_min) {
                 let visit = |measurement: &[u8], times: &[i64]| observer.add_rows(measurement, times);
-                self.store.visit_incoming(shard, file.id, visit).await?;
-                observers.push(observer);
+                let rows = self.store.visit_new_rows(shard, file.id, visit).await?;
+                observers.push((observer, rows));
             }
         }
         self.store.import_versions(shard, &manifest).await?;
-        observers.iter_mut().for_each(|observer| observer.stored(self.cores.runtime().wall_ns()));
+        for (mut observer, rows) in observers {
+            observer.on_stored(self.cores.runtime().wall_ns());
+            self.store.record_repair(shard.shard, rows);
+        }
         Ok(())
     }
 

@@ -1,12 +1,15 @@
-//! Lets a higher layer see the rows that a core stores as a replica, whichever way they arrive.
+//! Lets the continuous query code see the rows that a core stores, whether they come from a write, a hint or
+//! a repair. Rows that the core has already stored are not shown again.
 
 use tidemark_engine::model::Batch;
 
 /// Observes one write to one shard group. The store consumes the rows, so they are passed in beforehand.
 pub trait WriteObserver {
+    /// Adds the rows of a batch that is about to be stored.
     fn add_batch(&mut self, batch: &Batch);
+    /// Adds the timestamps of rows that a repair is about to import.
     fn add_rows(&mut self, measurement: &[u8], times: &[i64]);
     /// Called once queries can see the rows, and not at all if the write fails. `now` is the wall clock time
     /// in nanoseconds.
-    fn stored(&mut self, now: i64);
+    fn on_stored(&mut self, now: i64);
 }

@@ -148,7 +148,7 @@ impl<D: Disk> Server<D> {
             CoreRequest::CheckWritable => CoreReply::Done(self.store.check_writable().await),
             CoreRequest::Queries => CoreReply::Queries(self.services.queries()),
             CoreRequest::KillQuery { id } => CoreReply::Killed(self.services.kill_query(id)),
-            CoreRequest::ExchangeLate(watches) => CoreReply::Late(self.services.exchange_late(watches)),
+            CoreRequest::ExchangeLate(request) => CoreReply::Late(self.services.exchange_late(request)),
             CoreRequest::RunContinuousQueries { database, name, time } => CoreReply::ContinuousQueriesRun(
                 self.services.run_continuous_queries(database, name, time).await,
             ),
@@ -203,13 +203,15 @@ impl<D: Disk> Server<D> {
         self.cores.runtime().timeout(self.cores.write_timeout(), self.store.wait_for_capacity(&writes)).await;
         let mut observers = Vec::new();
         for write in &writes {
-            if let Some(mut observer) = self.services.observe_write(write.group, write.batch.times().0) {
+            if let Some(mut observer) = self.services.observe_write(write.group, write.batch.times().0)
+                && !self.store.has_received(write).await?
+            {
                 observer.add_batch(&write.batch);
                 observers.push(observer);
             }
         }
         let outcomes = self.store.write(writes, self.now_ns()).await?;
-        observers.iter_mut().for_each(|observer| observer.stored(self.cores.runtime().wall_ns()));
+        observers.iter_mut().for_each(|observer| observer.on_stored(self.cores.runtime().wall_ns()));
         Ok(outcomes)
     }
 

@@ -9,7 +9,7 @@ use super::observer::WriteObserver;
 use crate::cores::CoreStats;
 use crate::cores::in_flight::GapTimestamps;
 use crate::cores::request::{
-    KillOutcome, LateRanges, LateWatch, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
+    KillOutcome, LateExchange, LateReport, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
 };
 
 /// Operations of the higher layers that other cores can request.
@@ -21,9 +21,9 @@ pub trait NodeServices: 'static {
     fn kill_query(&self, id: u64) -> KillOutcome;
     /// Called after this core installs newer metadata.
     fn metadata_changed(&self);
-    /// Sets the time ranges to watch for late writes, which make continuous queries recompute past windows.
-    /// Returns the ranges that received late writes since the last call.
-    fn exchange_late(&self, watches: Vec<LateWatch>) -> Vec<LateRanges>;
+    /// Sets the time ranges to watch for late points, which make continuous queries recompute past windows.
+    /// Returns the core's unacknowledged report of such points, if it has one.
+    fn exchange_late(&self, request: LateExchange) -> Option<LateReport>;
     /// Returns an observer for a write to `group`, or `None` if no continuous query reads that group.
     /// `time` is any timestamp of the write.
     fn observe_write(&self, _group: ShardGroupId, _time: i64) -> Option<Box<dyn WriteObserver + '_>> {

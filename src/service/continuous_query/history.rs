@@ -43,16 +43,16 @@ impl History {
         if fields.warm_up > 0 && !matches!(select.fill, Fill::Null | Fill::None) {
             return None;
         }
-        let mut sources = 0;
+        let mut subquery_windows = 0;
         for source in &select.sources {
             let Source::Subquery(inner) = source else { continue };
             let inner_interval = inner.group_by_interval().ok()?.unwrap_or(interval);
             // The outer query would aggregate the incomplete results of a warm-up.
             let history = Self::of(inner, inner_interval).filter(|history| history.warm_up == 0)?;
             let span_ns = history.windows.saturating_mul(inner_interval.unsigned_abs());
-            sources = span_ns.div_ceil(interval.unsigned_abs()).max(sources);
+            subquery_windows = span_ns.div_ceil(interval.unsigned_abs()).max(subquery_windows);
         }
-        let windows = fields.windows.saturating_add(sources);
+        let windows = fields.windows.saturating_add(subquery_windows);
         (windows <= WINDOWS_MAX).then_some(Self { windows, ..fields })
     }
 

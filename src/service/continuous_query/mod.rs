@@ -7,27 +7,28 @@
 //!
 //! 1. Determine which queries are due, and for which windows ([`schedule`]).
 //! 2. Send new watches (the source and progress of each query) to every core of every node, and collect the
-//!    time ranges that received late points since the previous round ([`other_nodes`]).
+//!    time ranges that received late points since the previous round ([`late_reports`]).
 //! 3. Run the due queries, newest windows first, in bounded batches. A due query also covers its windows with
 //!    late points and those that failed earlier.
-//! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart.
+//! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart. The next
+//!    round then acknowledges the collected ranges, and the cores discard them.
 //!
 //! Recomputing a window overwrites its result using only the source points that still exist. A window is
 //! therefore recomputed outside the schedule only if a late point affects it ([`history`]), and never if part
 //! of its source data may have expired or was in a deleted shard group.
 //!
-//! A crash can miss late points that were not persisted yet, and those that arrive before the first round
-//! after startup. It never skips a scheduled window.
+//! A node that stops loses the ranges that the leader has not collected, and records none until its first
+//! round after startup. A scheduled window is never lost this way.
 
 mod cycles;
 mod history;
-mod other_nodes;
+mod late_reports;
 pub(crate) mod schedule;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidemark_engine::model::{DatabaseId, TimeRange};
+use tidemark_engine::model::{DatabaseId, NodeId, TimeRange};
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun};
 use tidemark_query::result::{Cell, CollectingSink};
@@ -35,9 +36,9 @@ use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, LateWatch, counters};
 use crate::statement::executor::{Executor, RequestContext};
-use crate::write::late_points::{self, TimeRangeSet};
+use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
-use other_nodes::OtherNodes;
+use late_reports::ReportCollector;
 use schedule::Definition;
 
 /// Limit on the windows per statement, so that a long catch-up neither exhausts query memory nor delays other
@@ -83,17 +84,21 @@ pub(crate) async fn reject_requests(requests: flume::Receiver<RunRequest>) {
     }
 }
 
+/// A continuous query's database and name.
 type QueryKey = (DatabaseId, String);
 
 /// The progress of one continuous query.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Progress {
+    /// The scheduled time of the most recent run, in nanoseconds.
     last_run: Option<i64>,
+    /// The windows still to compute: those that are due, received late points or failed earlier.
     pending_ranges: TimeRangeSet,
     /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
     /// data has expired, because otherwise a window as long as the retention period would never be computed.
     /// Not persisted.
     scheduled_ranges: TimeRangeSet,
+    /// The error of the last statement, or empty if it succeeded.
     error: String,
     /// Whether the last round left work unfinished.
     has_backlog: bool,
@@ -104,21 +109,25 @@ struct Job {
     key: QueryKey,
     database: String,
     definition: Definition,
+    /// Whether the schedule calls for a run in this round.
     is_due: bool,
 }
 
+/// The continuous query service. A node creates a new one each time it becomes the leader.
 pub(crate) struct Service {
     pub cores: Cores,
     pub executor: Executor,
     pub writer: std::rc::Rc<Writer<WriteBackend>>,
     pub settings: Settings,
     progress: BTreeMap<QueryKey, Progress>,
+    /// The value of `progress` when it was last persisted.
+    persisted_progress: BTreeMap<QueryKey, Progress>,
     /// Each query's text and its parsed definition.
     definitions: BTreeMap<QueryKey, (String, Definition)>,
     /// Whether any core may have watches installed, including those of a former leader.
     is_watching: bool,
-    other_nodes: OtherNodes,
-    /// The time of the last scheduled round. Any query that is new now was created after it.
+    late_reports: ReportCollector,
+    /// The time of the last scheduled round. A query without progress was created after that time.
     last_round_at: Option<i64>,
 }
 
@@ -140,15 +149,17 @@ impl Service {
             };
             ((run.database, run.name.clone()), progress)
         });
+        let progress: BTreeMap<_, _> = progress.collect();
         Self {
-            progress: progress.collect(),
+            persisted_progress: progress.clone(),
+            progress,
             definitions: BTreeMap::new(),
             cores,
             executor,
             writer,
             settings,
             is_watching: true,
-            other_nodes: OtherNodes::default(),
+            late_reports: ReportCollector::default(),
             last_round_at: None,
         }
     }
@@ -223,7 +234,6 @@ impl Service {
         Ok(())
     }
 
-    /// Runs a scheduled round.
     async fn run_scheduled_round(&mut self, now: i64) {
         self.run_round(now).await;
         self.last_round_at = Some(now);
@@ -232,7 +242,6 @@ impl Service {
     /// Performs steps 1 to 4 of a round.
     async fn run_round(&mut self, now: i64) {
         let meta = self.cores.view().current();
-        let previous_progress = self.progress.clone();
         let jobs = self.plan_jobs(&meta, now);
         if jobs.is_empty() && !self.is_watching {
             return;
@@ -243,7 +252,10 @@ impl Service {
                 self.run_job(job, now).await;
             }
         }
-        self.persist_progress(&previous_progress).await;
+        // A new leader may not have seen what a deposed one persisted, so it needs the cores' reports.
+        if self.persist_progress().await && self.cores.leader().await == Some(NodeId(self.cores.node())) {
+            self.late_reports.acknowledge();
+        }
     }
 
     /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
@@ -317,11 +329,12 @@ impl Service {
             }
         }
         self.is_watching = !watches.is_empty();
-        let mut late_ranges = late_points::exchange_on_all_cores(&self.cores, &watches).await;
+        let mut late_ranges = self.late_reports.collect_local(&self.cores, &watches).await;
         if let Some(nodes) = self.executor.nodes() {
             let members: Vec<_> = meta.nodes.iter().map(|node| node.id).collect();
+            let runtime = self.cores.runtime();
             late_ranges
-                .extend(self.other_nodes.exchange(&**nodes, self.cores.runtime(), &members, &watches).await);
+                .extend(self.late_reports.collect_from_peers(&**nodes, runtime, &members, &watches).await);
         }
         for job in jobs {
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
@@ -344,14 +357,13 @@ impl Service {
         progress.pending_ranges = TimeRangeSet::new(&widened);
         progress.has_backlog = false;
         for _ in 0..STATEMENTS_MAX {
-            let Some(range) = self.next_range(job, now) else { break };
+            let Some(range) = self.prune_and_pick_range(job, now) else { break };
             let part = job.definition.newest_part(range, WINDOWS_MAX);
-            // Overlap consecutive statements, because the first windows of a statement (its warm-up) get no
-            // result.
+            // Overlap consecutive statements, because a function such as `moving_average` produces no result
+            // for the first windows of a statement (its warm-up).
             let start = job.definition.warm_up_start(part.start).max(range.start);
-            match self.execute(job, TimeRange::new(start, part.end), now).await {
-                Ok(()) => {}
-                Err(error) => return self.record_failure(&job.key, &job.database, error),
+            if let Err(error) = self.execute(job, TimeRange::new(start, part.end), now).await {
+                return self.record_failure(&job.key, &job.database, error);
             }
             if let Some(progress) = self.progress.get_mut(&job.key) {
                 progress.pending_ranges.remove(part);
@@ -364,9 +376,9 @@ impl Service {
         }
     }
 
-    /// Returns the newest range that is still to be computed. Expiry is checked before each statement,
-    /// because a late point may have waited long for its run.
-    fn next_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
+    /// Removes the expired windows from the pending ranges, and returns the newest range that remains. Expiry
+    /// is checked before each statement, because a late point may have waited long for its run.
+    fn prune_and_pick_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
         let progress = self.progress.get_mut(&job.key)?;
         // Retention uses the wall clock, even if a run request specifies an earlier time.
         let now = now.max(self.cores.runtime().wall_ns());
@@ -375,6 +387,7 @@ impl Service {
         progress.pending_ranges.as_slice().last().copied()
     }
 
+    /// Runs the query's `SELECT INTO` over `range`.
     async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<(), String> {
         let statement = job.definition.select_over(range, now)?;
         let context = RequestContext { database: job.database.clone(), ..RequestContext::default() };
@@ -443,10 +456,12 @@ impl Service {
         }
     }
 
-    /// Persists the progress that differs from `previous_progress` (step 4).
-    async fn persist_progress(&self, previous_progress: &BTreeMap<QueryKey, Progress>) {
-        let changed =
-            self.progress.iter().filter(|(key, progress)| previous_progress.get(*key) != Some(progress));
+    /// Persists the progress that has changed (step 4). Returns false on failure; the next round retries.
+    async fn persist_progress(&mut self) -> bool {
+        let changed = self
+            .progress
+            .iter()
+            .filter(|(key, progress)| self.persisted_progress.get(*key) != Some(progress));
         let runs: Vec<_> = changed
             .map(|(key, progress)| ContinuousQueryRun {
                 database: key.0,
@@ -456,12 +471,14 @@ impl Service {
                 error: progress.error.clone(),
             })
             .collect();
-        if runs.is_empty() {
-            return;
-        }
-        if let Err(error) = self.cores.propose(Command::RecordContinuousQueryRuns { runs }).await {
+        if !runs.is_empty()
+            && let Err(error) = self.cores.propose(Command::RecordContinuousQueryRuns { runs }).await
+        {
             tracing::warn!(%error, "failed to persist continuous query progress");
+            return false;
         }
+        self.persisted_progress.clone_from(&self.progress);
+        true
     }
 }
 

@@ -32,9 +32,11 @@ pub(crate) struct Definition {
     select: SelectStatement,
     /// The `GROUP BY time` windows.
     windows: Windows,
+    /// The window length. Like all times and durations in this file, it is in nanoseconds.
     interval: i64,
     /// The run schedule: `RESAMPLE EVERY`, or the window interval by default.
     run_schedule: Windows,
+    /// The time between two runs.
     run_interval: i64,
     /// `RESAMPLE FOR`, or by default the longer of the window interval and the run interval.
     look_back: i64,
@@ -106,7 +108,7 @@ impl Definition {
         created_after.clamp(now.saturating_sub(self.interval), now)
     }
 
-    /// Returns the time range that a run computes, which may be empty.
+    /// Returns the time range to compute for the run that was due at `run`. It may be empty.
     pub(crate) fn range(&self, run: i64, now: i64) -> TimeRange {
         let end = now.saturating_add(self.interval - self.run_interval.min(self.interval));
         TimeRange::new(self.range_start(run), self.windows.start_of(end))
@@ -122,10 +124,12 @@ impl Definition {
         self.range_start(self.run_after(last_run))
     }
 
+    /// Returns the time of the scheduled run that follows `last_run`.
     fn run_after(&self, last_run: i64) -> i64 {
         self.run_schedule.bounds(last_run).1
     }
 
+    /// Returns the start of the oldest window that a run at time `run` computes.
     fn range_start(&self, run: i64) -> i64 {
         self.windows.start_of(run.saturating_add(self.interval - self.look_back - 1))
     }
@@ -161,7 +165,9 @@ impl Definition {
         TimeRange::new(self.warm_up_start(late.start), end)
     }
 
-    /// Returns where a statement must start to produce a result for the window that starts at `start`.
+    /// Returns where a statement must start to produce a result for the window that starts at `start`. This
+    /// is earlier than `start` for a function such as `moving_average`, whose first windows (the warm-up) get
+    /// no result.
     pub fn warm_up_start(&self, start: i64) -> i64 {
         let warm_up = self.history.map_or(0, |history| history.warm_up);
         (0..warm_up).fold(start, |start, _| self.windows.start_of(start.saturating_sub(1)))
@@ -228,6 +234,7 @@ impl Definition {
     }
 }
 
+/// Returns windows of length `every` that cover all of time.
 fn unbounded_windows(every: i64, offset: i64, zone: Option<Zone>) -> Windows {
     Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME }
 }
