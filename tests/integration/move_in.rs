@@ -379,3 +379,38 @@ fn finish_completes_a_migration_that_the_previous_release_began() {
     check(true, true, "0s");
     check(false, false, "0s");
 }
+
+#[test]
+fn import_distinguishes_wal_corruption_from_a_torn_tail() {
+    let node = Node::start("[engine]\ncores = 1");
+    let source = node.data_root().join("source");
+    create_weekly_source(&source, 1);
+    let wal = source.join("wal/d/autogen/1");
+    fs::create_dir_all(&wal).expect("failed to create the directory");
+    // An entry that deletes keys that do not exist. It is longer than a disk sector.
+    let keys: String = (0..500).map(|key| format!("{}#!~#v\n", key * 7919)).collect();
+    let block = snap::raw::Encoder::new().compress_vec(keys.as_bytes()).expect("failed to compress");
+    let entry = [&[2][..], &(block.len() as u32).to_be_bytes(), &block].concat();
+    let with_byte = |at: usize, byte: u8| [&entry[..at], &[byte], &entry[at + 1..]].concat();
+    let zeros = vec![0; entry.len()];
+    let cases: [(&str, &[&[u8]], bool); 9] = [
+        ("truncated header", &[&entry, &entry[..3]], false),
+        ("truncated block", &[&entry, &entry[..entry.len() - 1]], false),
+        ("zero-filled tail", &[&entry, &zeros], false),
+        ("zero-filled block", &[&entry[..512], &zeros], false),
+        ("invalid block", &[&entry, &with_byte(6, 1), &entry], true),
+        ("invalid last block", &[&entry, &with_byte(6, 1)], true),
+        ("length beyond the end", &[&entry, &with_byte(1, 1), &entry], true),
+        ("zeros in the middle", &[&entry, &zeros, &entry], true),
+        ("overwritten header", &[&entry, &[0xff; 16], &entry], true),
+    ];
+    for (at, (name, parts, is_corrupt)) in cases.into_iter().enumerate() {
+        fs::write(wal.join("_00001.wal"), parts.concat()).expect("failed to write the segment");
+        let (address, work) = (node.client().address, format!("work{at}"));
+        let output = tidemarkd(&node, &["import-influxdb", "-host", &address, "-work", &work, "source"]);
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert_eq!(output.status.code(), Some(i32::from(is_corrupt)), "{name}: {text}");
+        let location = format!("_00001.wal at byte {}", entry.len());
+        assert!(text.contains(if is_corrupt { &location } else { "is truncated" }), "{name}: {text}");
+    }
+}

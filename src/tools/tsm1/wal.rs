@@ -8,7 +8,7 @@
 //! 3 delete  i64 from · i64 to · by key: u32 length · key
 //! ```
 //! Entries have no checksum. A crash may truncate the last entry, in which case influxd continues with the
-//! next segment.
+//! next segment. Any other unreadable entry is corruption, because it may have been acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,9 @@ use super::{ByteReader, Result};
 
 /// Approximate memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 160;
+
+/// The smallest unit that a disk writes. After a power loss, unwritten sectors may read as zeros.
+const SECTOR_BYTES: usize = 512;
 
 /// Timestamps and values of one type, in write order. The last value for a timestamp wins.
 #[derive(Debug, Clone, PartialEq)]
@@ -53,8 +56,8 @@ pub(crate) enum SegmentEnd {
 pub(crate) type Delete<'a> = (&'a [u8], i64, i64);
 
 impl Cache {
-    /// Applies a segment and calls `on_delete` for each delete. If an entry is complete but invalid, returns
-    /// its offset and the error.
+    /// Applies a segment and calls `on_delete` for each delete. Stops at a corrupt entry, and returns its
+    /// offset and the error.
     pub(crate) fn add(
         &mut self,
         segment: &[u8],
@@ -69,7 +72,11 @@ impl Cache {
                 decompress(rest.bytes(length)?, &mut decompressed)?;
                 Ok(kind)
             });
-            let Ok(kind) = entry else { return Ok(SegmentEnd::Torn { offset }) };
+            let kind = match entry {
+                Ok(kind) => kind,
+                Err(_) if is_torn(segment, offset) => return Ok(SegmentEnd::Torn { offset }),
+                Err(error) => return Err((offset, error)),
+            };
             self.entry(kind, &decompressed, &mut on_delete).map_err(|error| (offset, error))?;
         }
         self.decompressed = decompressed;
@@ -146,6 +153,44 @@ impl Cache {
             self.keys.remove(key);
         }
     }
+}
+
+/// Returns whether the segment ends with an unfinished entry at `offset`, optionally followed by zeros.
+fn is_torn(segment: &[u8], offset: usize) -> bool {
+    let Some(last) = segment[offset..].iter().rposition(|&byte| byte != 0) else { return true };
+    let written_end = (offset + last + 1).next_multiple_of(SECTOR_BYTES).min(segment.len());
+    let mut entry = ByteReader(&segment[offset..written_end]);
+    if !matches!(entry.u8(), Ok(1..=3)) {
+        return false;
+    }
+    let Ok(length) = entry.u32() else { return true };
+    // A corrupt length may also point beyond the end of the segment, but then the block is complete.
+    length as usize > entry.0.len() && skip_snappy_block(&mut entry).is_err()
+}
+
+/// Advances past one Snappy block without decoding it. Fails if the input ends first. See
+/// `format_description.txt` in the Snappy repository.
+fn skip_snappy_block(bytes: &mut ByteReader<'_>) -> Result<()> {
+    let mut remaining = bytes.varint()?;
+    while remaining > 0 {
+        let tag = bytes.u8()?;
+        let size = usize::from(tag >> 2);
+        // The lengths of the element's output and of its remaining input.
+        let (output, input) = match tag & 3 {
+            0 if size < 60 => (size + 1, size + 1),
+            0 => {
+                let size =
+                    bytes.bytes(size - 59)?.iter().rfold(0, |size, &byte| (size << 8) | usize::from(byte));
+                (size + 1, size + 1)
+            }
+            1 => ((size & 7) + 4, 1),
+            2 => (size + 1, 2),
+            _ => (size + 1, 4),
+        };
+        bytes.bytes(input)?;
+        remaining = remaining.saturating_sub(output as u64);
+    }
+    Ok(())
 }
 
 impl TimedValues {
