@@ -249,3 +249,23 @@ fn restore_keeps_the_progress_of_an_existing_continuous_query() {
     stdout_of_success(&tidemarkd(&node, &["restore", "-host", &client.address, "backup"]));
     assert_eq!(progress(), before);
 }
+
+#[test]
+fn restore_skips_a_subscription_that_points_at_the_target() {
+    let [source, target] = [(); 2].map(|()| Node::start("[engine]\ncores = 1"));
+    let [source_address, target_address] = [&source, &target].map(|node| node.client().address);
+    source.client().query("", "CREATE DATABASE d");
+    for (name, address) in [("to_source", &source_address), ("to_target", &target_address)] {
+        let statement =
+            format!("CREATE SUBSCRIPTION {name} ON d.autogen DESTINATIONS ALL 'http://{address}'");
+        source.client().query("", &statement);
+    }
+    let path = source.data_root().join("backup");
+    let path = path.to_str().expect("invalid UTF-8");
+    stdout_of_success(&tidemarkd(&source, &["backup", "-host", &source_address, path]));
+    let output = tidemarkd(&target, &["restore", "-host", &target_address, path]);
+    stdout_of_success(&output);
+    let subscriptions = target.client().query("", "SHOW SUBSCRIPTIONS");
+    assert!(subscriptions.contains("to_source") && !subscriptions.contains("to_target"), "{subscriptions}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("skipped subscription to_target"));
+}

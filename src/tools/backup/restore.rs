@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_cli::outln;
 use tidemark_cli::server::{RestoreArgs, config_file};
+use tidemark_cli::{errln, outln};
 use tidemark_config::EffectiveConfig;
 use tidemark_engine::compact::offline::compact_to_single_file;
 use tidemark_engine::disk::blocking::BlockingDisk;
@@ -24,6 +24,7 @@ use crate::common::login::connect;
 use crate::common::offline_server::OfflineServer;
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use crate::common::shard_writer::ShardWriters;
+use crate::common::subscriptions::is_target_url;
 use crate::common::work_dir::WorkDir;
 use crate::tsm1::wal::select_values;
 use crate::{Result, with_path};
@@ -274,15 +275,26 @@ impl Restore<'_> {
                     let exists = target_policy.is_some_and(|info| {
                         info.subscriptions.iter().any(|existing| existing.name == subscription.name)
                     });
-                    if !exists {
-                        self.target.propose(&Command::CreateSubscription {
-                            database: database.name.clone(),
-                            retention_policy: policy.name.clone(),
-                            name: subscription.name.clone(),
-                            mode: subscription.mode,
-                            destinations: subscription.destinations.clone(),
-                        })?;
+                    if exists {
+                        continue;
                     }
+                    let is_target = |url: &String| is_target_url(url, &self.target, &target_meta);
+                    if subscription.destinations.iter().any(is_target) {
+                        errln!(
+                            "note: skipped subscription {} of {}.{} because its destination is this server",
+                            subscription.name,
+                            database.name,
+                            policy.name
+                        );
+                        continue;
+                    }
+                    self.target.propose(&Command::CreateSubscription {
+                        database: database.name.clone(),
+                        retention_policy: policy.name.clone(),
+                        name: subscription.name.clone(),
+                        mode: subscription.mode,
+                        destinations: subscription.destinations.clone(),
+                    })?;
                 }
             }
         }

@@ -9,6 +9,7 @@ pub(crate) mod offline_server;
 pub(crate) mod owned_dir;
 pub(crate) mod shard_groups;
 pub(crate) mod shard_writer;
+pub(crate) mod subscriptions;
 mod tsm1_files;
 pub(crate) mod units;
 pub(crate) mod work_dir;

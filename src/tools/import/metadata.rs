@@ -1,8 +1,6 @@
 //! Imports InfluxDB's databases, retention policies, users, continuous queries and subscriptions. Objects
 //! that already exist are left unchanged, so every step can be repeated.
 
-use std::net::{ToSocketAddrs, UdpSocket};
-
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{
@@ -13,6 +11,7 @@ use tidemark_meta::{
 use super::source::Source;
 use crate::Result;
 use crate::common::admin_client::Target;
+use crate::common::subscriptions::is_target_url;
 use crate::common::work_dir::{PausedPolicy, WorkDir};
 use crate::tsm1::meta::{Database, InfluxMeta, Policy, User};
 
@@ -222,7 +221,7 @@ pub(crate) fn finish(
                 if target_policy.subscriptions.iter().any(|existing| existing.name == subscription.name) {
                     continue;
                 }
-                if subscription.destinations.iter().any(|url| is_target_url(url, target)) {
+                if subscription.destinations.iter().any(|url| is_target_url(url, target, &meta)) {
                     outcome.notes.push(format!("skipped {name} because its destination is this server"));
                     continue;
                 }
@@ -279,55 +278,4 @@ fn resume_retention(
         work.update_paused_policies(|policies| policies.retain(|paused| *paused != id))?;
     }
     Ok(())
-}
-
-/// Returns whether a subscription destination is the target itself, which would forward points in a loop.
-fn is_target_url(url: &str, target: &Target) -> bool {
-    let Ok(mut addresses) = host_and_port(url).to_socket_addrs() else { return false };
-    let server = &target.connection.target().address;
-    match target.connection.target().unix {
-        // The target is local and listens on the configured port.
-        Some(_) => addresses.any(|address| {
-            u32::from(address.port()) == server.port && UdpSocket::bind((address.ip(), 0)).is_ok()
-        }),
-        None => {
-            let target_addresses: Vec<_> = (server.host.as_str(), server.port as u16)
-                .to_socket_addrs()
-                .map(Iterator::collect)
-                .unwrap_or_default();
-            addresses.any(|address| target_addresses.contains(&address))
-        }
-    }
-}
-
-/// Returns the `host:port` of a URL, without its scheme, credentials, path, query or fragment. Must split the
-/// URL in the same way as the subscriber's `Destination::parse`.
-fn host_and_port(url: &str) -> &str {
-    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    authority.rsplit_once('@').map_or(authority, |(_, address)| address)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::host_and_port;
-
-    #[test]
-    fn host_and_port_ignores_credentials_and_path() {
-        for (url, expected) in [
-            ("http://db:8086", "db:8086"),
-            ("http://db:8086/", "db:8086"),
-            ("http://db:8086/prefix/", "db:8086"),
-            ("http://db:8086?db=a", "db:8086"),
-            ("http://db:8086#fragment", "db:8086"),
-            ("http://user:secret@db:8086", "db:8086"),
-            ("https://user:p@ss@db:8086/prefix", "db:8086"),
-            ("http://db:8086/a@other:9000", "db:8086"),
-            ("http://user:secret@[::1]:8086/prefix", "[::1]:8086"),
-            ("db:8086", "db:8086"),
-            ("", ""),
-        ] {
-            assert_eq!(host_and_port(url), expected, "wrong address for {url:?}");
-        }
-    }
 }

@@ -1,0 +1,58 @@
+//! Detects subscriptions that would make the target of an import or restore forward points to itself.
+
+use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+
+use tidemark_meta::ClusterMeta;
+
+use super::admin_client::Target;
+
+/// Returns whether a subscription destination is the target or another node of its cluster.
+pub(crate) fn is_target_url(url: &str, target: &Target, target_meta: &ClusterMeta) -> bool {
+    let destinations = resolve(host_and_port(url));
+    let is_destination = |addresses: Vec<SocketAddr>| addresses.iter().any(|it| destinations.contains(it));
+    let server = &target.connection.target().address;
+    let is_server = match target.connection.target().unix {
+        // The target is local and listens on the configured port.
+        Some(_) => destinations.iter().any(|address| {
+            u32::from(address.port()) == server.port && UdpSocket::bind((address.ip(), 0)).is_ok()
+        }),
+        None => is_destination(resolve((server.host.as_str(), server.port as u16))),
+    };
+    is_server || target_meta.nodes.iter().any(|node| is_destination(resolve(node.http_address.as_str())))
+}
+
+fn resolve(address: impl ToSocketAddrs) -> Vec<SocketAddr> {
+    address.to_socket_addrs().map(Iterator::collect).unwrap_or_default()
+}
+
+/// Returns the `host:port` of a URL, without its scheme, credentials, path, query or fragment. Must split the
+/// URL in the same way as the subscriber's `Destination::parse`.
+fn host_and_port(url: &str) -> &str {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    authority.rsplit_once('@').map_or(authority, |(_, address)| address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::host_and_port;
+
+    #[test]
+    fn host_and_port_ignores_credentials_and_path() {
+        for (url, expected) in [
+            ("http://db:8086", "db:8086"),
+            ("http://db:8086/", "db:8086"),
+            ("http://db:8086/prefix/", "db:8086"),
+            ("http://db:8086?db=a", "db:8086"),
+            ("http://db:8086#fragment", "db:8086"),
+            ("http://user:secret@db:8086", "db:8086"),
+            ("https://user:p@ss@db:8086/prefix", "db:8086"),
+            ("http://db:8086/a@other:9000", "db:8086"),
+            ("http://user:secret@[::1]:8086/prefix", "[::1]:8086"),
+            ("db:8086", "db:8086"),
+            ("", ""),
+        ] {
+            assert_eq!(host_and_port(url), expected, "wrong address for {url:?}");
+        }
+    }
+}
