@@ -213,7 +213,15 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         }
         false => (dir.clone(), backup_layout()),
     };
-    let previous = read_metadata(&native_dir).ok();
+    let previous = match read_metadata(&native_dir) {
+        // Without the metadata, nothing shows that this is a backup of the same server and selection.
+        Err(error) if dir.join(MARKER).exists() && !is_portable && dir.join(METADATA_FILE).exists() => {
+            return Err(format!(
+                "{error}; choose another directory, or remove the file to replace the backup"
+            ));
+        }
+        previous => previous.ok(),
+    };
     if let Some(previous) = &previous {
         reject_other_cluster(&native_dir, previous, &meta)?;
         // A staging directory holds only temporary files.
@@ -223,6 +231,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     }
     reject_foreign_shards(&native_dir)?;
     let directory = OwnedDirectory::claim(&native_dir, &layout)?;
+    let _lock = directory.lock()?;
     let shards = native_dir.join("data");
     if !create_private_directory(&shards).map_err(with_path(&shards))? && !shards.is_symlink() {
         // Restrict an existing `data` directory, which earlier releases created with the default mode. Ignore
@@ -318,7 +327,9 @@ impl BackupFilter {
             let has_aged_out = selects_data && group.range().start < self.time.start;
             is_other_policy || !(group.range().overlaps(&self.time) || has_aged_out)
         });
-        match database.map(|database| format!("database {}", database.name)).or(group.map(describe_group)) {
+        let users = (!self.database.is_empty() && !previous.users.is_empty()).then(|| "users".to_owned());
+        let database = database.map(|database| format!("database {}", database.name));
+        match database.or(group.map(describe_group)).or(users) {
             None => Ok(()),
             Some(excluded) => Err(format!(
                 "the backup in {} contains data that this run's filters exclude ({excluded}); use the same \

@@ -7,7 +7,7 @@
 //!   is empty, so files that a user adds later survive.
 //! - Symbolic links inside the directory are not followed, except for [`Layout::link`].
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -90,6 +90,21 @@ impl OwnedDirectory {
         let mut file = File::create_new(&marker).map_err(with_path(&marker))?;
         file.write_all(content.as_bytes()).and_then(|()| sync_dir(path)).map_err(with_path(&marker))?;
         Ok(directory)
+    }
+
+    /// Locks the directory until the returned file is dropped. Fails if another process holds the lock.
+    pub(crate) fn lock(&self) -> Result<File> {
+        let path = self.path.join(self.marker);
+        // NFS needs write access for an exclusive lock, but the marker may belong to another user.
+        let marker = private_file().open(&path).or_else(|_| File::open(&path)).map_err(with_path(&path))?;
+        match marker.try_lock() {
+            Err(TryLockError::WouldBlock) => Err(format!(
+                "{} is in use by another process; wait for it to finish or choose another directory",
+                self.path.display()
+            )),
+            // Some network file systems have no locks.
+            Ok(()) | Err(TryLockError::Error(_)) => Ok(marker),
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
