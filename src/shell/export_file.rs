@@ -3,17 +3,27 @@
 //!
 //! Devices, pipes and open descriptors such as `/dev/stdout` are written in place, and so is a file in a
 //! directory where the user cannot create another.
+//!
+//! A killed export leaves its temporary file, and the next export to the same target removes it. That needs
+//! two pieces of evidence: the name has a checksum that only this module writes, and no process has the file
+//! locked. A temporary file that must be kept is renamed, so that it has no checksum.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, Seek, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
+
+use flate2::Crc;
 
 use super::output_file::{OutputKind, read_head};
 
 /// Linux follows at most this many symbolic links in one path.
 const LINKS_MAX: usize = 40;
+
+/// The beginning of a temporary file's name.
+const PREFIX: &str = "tidemark-export-";
 
 /// An export in progress. Dropping it before [`commit`](Self::commit) removes the temporary file.
 pub enum ExportFile {
@@ -26,6 +36,8 @@ pub struct Staged {
     file: File,
     path: PathBuf,
     target: PathBuf,
+    /// The random part of the file's name.
+    id: u64,
     /// True if the file must not be removed on drop.
     keep_on_drop: bool,
 }
@@ -43,18 +55,21 @@ impl ExportFile {
             true => Some(OutputKind::Export.append(&target)?.file.metadata()?),
             false => None,
         };
-        let name = format!("tidemark-export-{:016x}.partial", RandomState::new().hash_one(0));
-        let path = target.with_file_name(name);
+        remove_abandoned_files(&target);
+        let id = RandomState::new().hash_one(0);
+        let path = temporary_path(&target, id);
         let file = match File::options().read(true).write(true).create_new(true).mode(0o600).open(&path) {
             Ok(file) => file,
             Err(error) if is_forbidden(&error) => return in_place(),
             Err(error) => return Err(error),
         };
+        // Best effort: if the file system has no locks, no export removes this file.
+        let _ = file.try_lock();
         if let Some(previous) = previous {
             // Best effort: only root can give a file to another user.
             let _ = fchown(&file, Some(previous.uid()), Some(previous.gid()));
         }
-        Ok(Self::Staged(Staged { file, path, target, keep_on_drop: false }))
+        Ok(Self::Staged(Staged { file, path, target, id, keep_on_drop: false }))
     }
 
     /// Moves the export to its destination. A regular file is durable when this returns.
@@ -77,13 +92,13 @@ impl ExportFile {
     }
 
     /// Commits an export that is missing data. If that would replace an earlier export, the new one is left
-    /// at its temporary path instead, and that path is returned.
+    /// next to it instead, and that path is returned.
     pub fn commit_incomplete(mut self) -> io::Result<Option<PathBuf>> {
         match &mut self {
             Self::Staged(staged) if fs::metadata(&staged.target).is_ok_and(|target| target.len() > 0) => {
                 staged.file.sync_all()?;
-                staged.keep_on_drop = true;
-                staged.sync_directory().map(|()| Some(staged.path.clone()))
+                staged.keep()?;
+                Ok(Some(staged.path.clone()))
             }
             _ => self.commit().map(|()| None),
         }
@@ -115,12 +130,23 @@ impl Staged {
         Ok(())
     }
 
+    /// Protects the temporary file from removal, by this export and by later ones.
+    fn keep(&mut self) -> io::Result<()> {
+        self.keep_on_drop = true;
+        let path = self.path.with_file_name(format!("{PREFIX}{:016x}.partial", self.id));
+        fs::rename(&self.path, &path)?;
+        self.path = path;
+        self.sync_directory()
+    }
+
     /// Overwrites the target in place. If that fails, the temporary file is retained, because it is the only
     /// remaining export.
     fn copy_to_target(&mut self) -> io::Result<()> {
         self.file.rewind()?;
-        let mut target = OutputKind::Export.create(&self.target)?;
-        let copied = io::copy(&mut self.file, &mut target).and_then(|_| target.file.sync_all());
+        self.keep()?;
+        let copied = OutputKind::Export.create(&self.target).and_then(|mut target| {
+            io::copy(&mut self.file, &mut target).and_then(|_| target.file.sync_all())
+        });
         self.keep_on_drop = copied.is_err();
         copied.map_err(|error| {
             io::Error::other(format!(
@@ -143,6 +169,28 @@ impl Drop for Staged {
     fn drop(&mut self) {
         if !self.keep_on_drop {
             let _ = fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Returns `tidemark-export-<id>-<checksum of the id and the target's name>.partial`, next to the target.
+fn temporary_path(target: &Path, id: u64) -> PathBuf {
+    let mut crc = Crc::new();
+    crc.update(&id.to_be_bytes());
+    crc.update(target.file_name().unwrap_or_default().as_bytes());
+    target.with_file_name(format!("{PREFIX}{id:016x}-{:08x}.partial", crc.sum()))
+}
+
+/// Removes the temporary files of killed exports to `target`. Ignores errors, which only waste space.
+fn remove_abandoned_files(target: &Path) {
+    for entry in fs::read_dir(target.with_file_name(".")).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let id = name.to_str().and_then(|name| name.strip_prefix(PREFIX)?.get(..16));
+        let Some(id) = id.and_then(|id| u64::from_str_radix(id, 16).ok()) else { continue };
+        let path = temporary_path(target, id);
+        let is_ours = path.file_name() == Some(&name) && entry.file_type().is_ok_and(|kind| kind.is_file());
+        if is_ours && File::options().write(true).open(&path).is_ok_and(|file| file.try_lock().is_ok()) {
+            let _ = fs::remove_file(&path);
         }
     }
 }
