@@ -3,21 +3,24 @@
 //!
 //! Earlier output is recognized by an extended attribute. Earlier releases did not set it, and some file
 //! systems do not support it, so a file is also accepted if its content begins like the shell's output.
+//! A user's own data may look like results, and users correct a rejects file in place. These two kinds are
+//! therefore copied to a numbered file first, unless the attribute proves that every byte is our output.
 //!
 //! A heading is a comment such as `# DDL` or `# DML` that describes the following lines of an import file.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Seek, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use flate2::Crc;
 use flate2::read::MultiGzDecoder;
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
+use tidemark_cli::errln;
 
 /// The extended attribute that marks output files. It holds the output kind, and the length and checksum of
-/// the file's first bytes. The checksum detects a file that another program has overwritten, which keeps its
-/// attributes.
+/// the bytes written, which for an export are only its first bytes. The checksum detects a file that another
+/// program has overwritten, which keeps its attributes.
 const ATTRIBUTE: &str = "user.tidemark.output";
 
 /// Number of bytes to inspect. This covers the first lines of an export or a rejects file, even with names of
@@ -35,18 +38,49 @@ pub(crate) enum OutputKind {
     Results,
 }
 
-/// An open output file. The first write to an empty file sets [`ATTRIBUTE`].
+/// The length and checksum of a file's first bytes.
+#[derive(Default)]
+struct Digest {
+    length: u64,
+    crc: Crc,
+}
+
+impl Digest {
+    fn update(&mut self, bytes: &[u8]) {
+        self.length += bytes.len() as u64;
+        self.crc.update(bytes);
+    }
+}
+
+impl Write for Digest {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// An open output file. Writes keep [`ATTRIBUTE`] up to date.
 pub(crate) struct OutputFile {
     pub file: File,
-    /// The kind to mark the file with on the first write. `None` unless it is an empty regular file.
-    unmarked: Option<OutputKind>,
+    kind: OutputKind,
+    /// The digest of the whole file. `None` unless it is a regular file that holds only our output.
+    digest: Option<Digest>,
 }
 
 impl Write for OutputFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
-        if let Some(kind) = self.unmarked.take_if(|_| written > 0) {
-            kind.mark(&self.file, &bytes[..written.min(HEAD_BYTES as usize)]);
+        if let Some(digest) = self.digest.as_mut().filter(|_| written > 0) {
+            digest.update(&bytes[..written]);
+            self.kind.set_attribute(&self.file, digest);
+            // Checking an export must not require reading all of it.
+            if self.kind == OutputKind::Export {
+                self.digest = None;
+            }
         }
         Ok(written)
     }
@@ -61,8 +95,18 @@ impl OutputKind {
     pub(crate) fn create(self, path: &Path) -> io::Result<OutputFile> {
         let mut output = self.append(path)?;
         if output.file.metadata()?.is_file() {
+            if self != Self::Export && output.digest.is_none() {
+                let copy = save_numbered_copy(path).map_err(|error| {
+                    let advice = "remove the file or choose another path";
+                    io::Error::new(
+                        error.kind(),
+                        format!("failed to copy the existing file: {error}; {advice}"),
+                    )
+                })?;
+                errln!("note: the previous content of {} is now in {}", path.display(), copy.display());
+            }
             output.file.set_len(0)?;
-            output.unmarked = Some(self);
+            output.digest = Some(Digest::default());
         }
         Ok(output)
     }
@@ -77,7 +121,12 @@ impl OutputKind {
             // Best effort, because some file systems have no modes.
             let _ = file.set_permissions(Permissions::from_mode(mode));
         }
-        Ok(OutputFile { file, unmarked: (metadata.is_file() && metadata.len() == 0).then_some(self) })
+        let digest = match metadata.len() {
+            _ if !metadata.is_file() => None,
+            0 => Some(Digest::default()),
+            length => self.verify_attribute(&File::open(path)?).filter(|digest| digest.length == length),
+        };
+        Ok(OutputFile { file, kind: self, digest })
     }
 
     /// Fails if `path` is a file that this kind of output must not replace.
@@ -94,29 +143,36 @@ impl OutputKind {
 
     /// Records that a file, which begins with `head`, is output of this kind.
     pub(crate) fn mark(self, file: &File, head: &[u8]) {
+        let mut digest = Digest::default();
+        digest.update(head);
+        self.set_attribute(file, &digest);
+    }
+
+    fn set_attribute(self, file: &File, digest: &Digest) {
         // Best effort, because some file systems have no extended attributes.
-        let _ = fsetxattr(file, ATTRIBUTE, self.attribute_value(head).as_bytes(), XattrFlags::empty());
+        let _ = fsetxattr(file, ATTRIBUTE, self.attribute_value(digest).as_bytes(), XattrFlags::empty());
     }
 
-    fn attribute_value(self, head: &[u8]) -> String {
-        let mut crc = Crc::new();
-        crc.update(head);
-        format!("{self:?} {} {:08x}", head.len(), crc.sum())
+    fn attribute_value(self, digest: &Digest) -> String {
+        format!("{self:?} {} {:08x}", digest.length, digest.crc.sum())
     }
 
-    fn is_marked(self, file: &File, head: &[u8]) -> bool {
+    /// Reads the bytes that the attribute covers. Returns their digest if they are output of this kind.
+    fn verify_attribute(self, file: &File) -> Option<Digest> {
         let mut value = [0u8; 64];
-        let Ok(length) = fgetxattr(file, ATTRIBUTE, &mut value[..]) else { return false };
+        let length = fgetxattr(file, ATTRIBUTE, &mut value[..]).ok()?;
         let value = String::from_utf8_lossy(&value[..length]);
-        let marked = value.split(' ').nth(1).and_then(|length| head.get(..length.parse::<usize>().ok()?));
-        marked.is_some_and(|marked| self.attribute_value(marked) == value)
+        let mut digest = Digest::default();
+        io::copy(&mut file.take(value.split(' ').nth(1)?.parse().ok()?), &mut digest).ok()?;
+        (self.attribute_value(&digest) == value).then_some(digest)
     }
 
-    fn is_earlier_output(self, file: &File) -> io::Result<bool> {
-        let head = read_head(file)?;
-        if self.is_marked(file, &head) {
+    fn is_earlier_output(self, mut file: &File) -> io::Result<bool> {
+        if self.verify_attribute(file).is_some() {
             return Ok(true);
         }
+        file.rewind()?;
+        let head = read_head(file)?;
         let text = String::from_utf8_lossy(&head);
         Ok(match self {
             Self::Export => is_export(decompress(head.as_slice().chain(file)).as_deref().unwrap_or(&text)),
@@ -124,6 +180,28 @@ impl OutputKind {
             Self::Results => is_results(&text),
         })
     }
+}
+
+/// Copies a file durably to the first of `FILE.1`, `FILE.2` and so on that does not exist, and returns that
+/// path. Renaming the file instead would break its links and lose its owner.
+fn save_numbered_copy(path: &Path) -> io::Result<PathBuf> {
+    let path = fs::canonicalize(path)?;
+    let mut original = File::open(&path)?;
+    let mode = original.metadata()?.permissions().mode() & 0o666;
+    let mut number = 1u64;
+    let (mut copy, copy_path) = loop {
+        let candidate = path.with_added_extension(number.to_string());
+        match File::options().write(true).create_new(true).mode(mode).open(&candidate) {
+            Ok(copy) => break (copy, candidate),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
+            Err(error) => return Err(error),
+        }
+    };
+    let copied = io::copy(&mut original, &mut copy).and_then(|_| copy.sync_all());
+    copied.inspect_err(|_| _ = fs::remove_file(&copy_path))?;
+    // Best effort: a directory may be write-only, and some network file systems cannot sync one.
+    let _ = File::open(path.with_file_name(".")).and_then(|directory| directory.sync_all());
+    Ok(copy_path)
 }
 
 /// Returns whether `head` begins like one of the formats of query results.

@@ -138,7 +138,7 @@ fn import_keeps_other_files_among_unpacked_archives() {
     assert_unchanged(&user_file);
 }
 
-fn backup(node: &Node, flags: &[&str], directory: &Path) -> Output {
+pub fn backup(node: &Node, flags: &[&str], directory: &Path) -> Output {
     tidemarkd(node, &[&["backup", "-host", &node.client().address], flags, &[path_str(directory)]].concat())
 }
 
@@ -432,7 +432,12 @@ fn shell_output_redirection_replaces_only_query_results() {
             &node,
             &["-format", "csv", "-execute", &format!("\\o {}\nSHOW DATABASES", path_str(&path))],
         );
-        assert_eq!(run.err.is_empty(), is_replaced, "{content:?}: {}", run.err);
+        assert_eq!(
+            run.err.starts_with("note: the previous content"),
+            is_replaced,
+            "{content:?}: {}",
+            run.err
+        );
         assert_eq!(fs::read(&path).expect("failed to read the file") != content, is_replaced, "{content:?}");
     };
     check(b"name,time,v\nm,1,1\n", true);
@@ -450,7 +455,7 @@ fn shell_output_redirection_replaces_only_query_results() {
 
 /// Returns the command lines of `tidemark -export` and `tidemarkd inspect export`. Each ends with `-path`,
 /// and the caller appends the value.
-fn export_commands(node: &Node) -> [String; 2] {
+pub fn export_commands(node: &Node) -> [String; 2] {
     let directory = node.data_root().join("backup");
     stdout_of_success(&backup(node, &[], &directory));
     let address = node.client().address.replace(':', " -port ");
@@ -460,7 +465,7 @@ fn export_commands(node: &Node) -> [String; 2] {
     ]
 }
 
-fn run_script(directory: &Path, script: &str) -> Output {
+pub fn run_script(directory: &Path, script: &str) -> Output {
     fs::create_dir_all(directory).expect("failed to create the directory");
     Command::new("sh")
         .args(["-ec", script])
@@ -525,7 +530,8 @@ fn redirection_replaces_unmarked_results_in_every_format() {
             let results = run(query).out;
             assert!(!results.is_empty(), "{format}");
             fs::write(&path, results).expect("failed to write the file");
-            assert_eq!(run(&format!("\\o {}\n{query}", path_str(&path))).err, "", "{format}: {query}");
+            let rerun = run(&format!("\\o {}\n{query}", path_str(&path)));
+            assert!(rerun.status == 0 && rerun.err.starts_with("note: "), "{format}: {query}: {}", rerun.err);
             fs::remove_file(&path).expect("failed to remove the file");
         }
     }
