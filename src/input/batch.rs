@@ -135,7 +135,8 @@ impl Batcher {
         }
     }
 
-    /// Records input that failed to parse, verbatim. Its timestamps are in seconds; `now` is in nanoseconds.
+    /// Records lines that failed to parse, verbatim. Timestamps in the lines are in seconds; `now` is in
+    /// nanoseconds.
     pub(crate) fn record_rejects(&self, from: Peer, now: i64, lines: Vec<RejectedLine>) {
         let request = WriteRequest { precision: Precision::Second, ..self.settings.request(now) };
         self.rejects.record_unparsable(&request, lines, || Senders::single("", from));

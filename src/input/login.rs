@@ -44,6 +44,7 @@ pub(crate) async fn login(
     Err(io::Error::new(io::ErrorKind::PermissionDenied, error))
 }
 
+/// Returns the first line and the bytes that were read after it.
 async fn read_first_line(stream: &mut BoxStream) -> io::Result<(Vec<u8>, Vec<u8>)> {
     let mut bytes = Vec::new();
     let mut chunk = [0; 512];

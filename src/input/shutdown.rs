@@ -33,6 +33,7 @@ pub struct Shutdown {
     triggered: flume::Receiver<()>,
     /// The monotonic time at which reading ends. Set when shutdown begins.
     deadline_ns: Cell<Option<u64>>,
+    /// The number of live [`ShutdownGuard`]s.
     readers: Cell<usize>,
     batchers: RefCell<Vec<Rc<Batcher>>>,
 }

@@ -45,6 +45,7 @@ pub(crate) struct Settings {
     /// The maximum number of lines in a batch.
     pub batch_size: usize,
     pub batch_timeout: Duration,
+    /// Whether unsigned integer fields are accepted.
     pub unsigned: bool,
     pub validate_keys: bool,
 }

@@ -45,6 +45,7 @@ pub(crate) struct Settings {
     /// The maximum number of queued batches.
     pub batch_pending: usize,
     pub batch_timeout: Duration,
+    /// Whether unsigned integer fields are accepted.
     pub unsigned: bool,
     pub validate_keys: bool,
 }
@@ -209,8 +210,8 @@ impl<B: Backend + 'static> UdpInput<B> {
         add(&self.counters.datagrams, 1);
         add(&self.counters.bytes, datagram.len() as u64);
         if !current_batch.add(from, datagram) {
-            // Write this datagram as its own batch, so that it cannot affect others. Its complete lines are
-            // stored, and the last one is rejected.
+            // Write this datagram as its own batch, so that it cannot affect others. The write path reports
+            // its invalid lines.
             let senders = Senders::single("", from);
             let mut isolated_batch = LineBatch { bytes: datagram.to_vec(), lines: 1, senders };
             self.flush(&mut isolated_batch, queue);

@@ -1,13 +1,14 @@
 //! Gap repair: a node whose hints were dropped fetches the missing writes from the shard's other replicas.
 //!
-//! 1. Before hints are dropped, a gap is recorded: the node, the shard, and the range of HLC timestamps.
+//! 1. Before hints are dropped, a gap is recorded: the node, the shard, and the range of write timestamps.
+//!    These come from the hybrid logical clock (HLC) and order the versions of a row.
 //! 2. The gap is reported to that node as soon as it is reachable ([`RpcMethod::ReportGaps`]), and the node
 //!    persists it.
 //! 3. The node fetches all writes in that range from every other owner ([`fetch_newer`]). Higher versions
 //!    win, so fetching too much or twice is harmless. Meanwhile, all nodes retain row versions from the start
 //!    of the gap.
-//! 4. The source may itself still be waiting for hints. In that case the node fetches again once the source
-//!    reports that it has received them.
+//! 4. The other owner may itself still be waiting for hints. In that case the node fetches again once that
+//!    owner reports that it has received them.
 //!
 //! If the local disk accepts neither the hint nor the gap, another node records the gap.
 //!
@@ -53,6 +54,7 @@ const GAP_LEAD_NS: u64 = 1_000_000_000;
 struct GapSet {
     /// Gaps that have not been reported to the affected node yet.
     unreported: BTreeMap<(NodeId, ShardId), Gap>,
+    /// Gaps in this node's own replicas, with the progress of their repair.
     local: BTreeMap<ShardId, LocalGap>,
 }
 
@@ -71,6 +73,7 @@ impl GapSet {
         }
     }
 
+    /// Adds a gap in a local replica. Repair of that shard starts over, because the range may have grown.
     fn add_local(&mut self, gap: Gap) {
         let existing = self.local.entry(gap.shard).or_insert(LocalGap { gap, progress: Vec::new() });
         *existing = LocalGap { gap: existing.gap.merge(gap), progress: Vec::new() };
@@ -102,11 +105,13 @@ pub(crate) struct GapStore<D: Disk> {
     recorded: RefCell<GapSet>,
     /// Gaps that were just reported: the node, the start of the gap, and the monotonic expiry time in ns.
     recently_reported: RefCell<Vec<(NodeId, u64, u64)>>,
-    /// The monotonic time, in ns, at which to retry each source whose fetch failed.
+    /// The monotonic time, in ns, at which to retry a failed fetch, by shard and the node to fetch from.
     retry_at_ns: RefCell<BTreeMap<(ShardId, NodeId), u64>>,
-    /// The latest durable gaps for writes that could not be stored as hints.
+    /// The latest durable gaps for writes that could not be stored as hints. A later write within one of
+    /// these ranges needs no new record.
     unhinted: RefCell<BTreeMap<(NodeId, ShardId), Gap>>,
     unhinted_lock: LocalMutex,
+    /// Wakes the repair task when the gaps change or the store closes.
     changed: Signal,
     is_closed: Cell<bool>,
 }
@@ -201,7 +206,8 @@ impl<D: Disk> GapStore<D> {
         journal.rewrite(&[&bytes]).await
     }
 
-    /// Records that `node` is missing writes for which no hints exist. They are durable when this returns.
+    /// Records that `node` is missing writes for which no hints exist. The gaps are durable when this
+    /// returns.
     pub(crate) async fn record(&self, node: NodeId, gaps: &[Gap]) -> Result<()> {
         gaps.iter().for_each(|gap| self.recorded.borrow_mut().add(node, *gap));
         self.save().await
@@ -250,7 +256,8 @@ fn find_shard(meta: &ClusterMeta, gap: Gap) -> Option<&ShardInfo> {
 }
 
 impl<D: Disk> HintQueues<D> {
-    /// Summarizes this core's gaps for the replication status. See [`super::Hints::gaps`].
+    /// Returns the start timestamps of this core's gaps, which the node reports to its peers. Also expires
+    /// entries of `recently_reported`.
     pub(super) fn gap_timestamps(&self) -> GapTimestamps {
         let (inner, mut summary) = (&*self.0, GapTimestamps::default());
         let (recorded, now_ns) = (inner.gaps.recorded.borrow(), inner.context.runtime.monotonic_ns());
@@ -354,6 +361,7 @@ impl<D: Disk> HintQueues<D> {
         }
     }
 
+    /// Sends each unreported gap to the affected node, and forgets it once that node has persisted it.
     async fn report_gaps(&self) -> Result<()> {
         let (inner, mut by_node) = (&*self.0, BTreeMap::<NodeId, Vec<Gap>>::new());
         for ((node, _), gap) in &inner.gaps.recorded.borrow().unreported {
@@ -404,6 +412,7 @@ impl<D: Disk> HintQueues<D> {
         gaps.save().await
     }
 
+    /// Runs one repair round. A gap is removed once no other owner has any more writes in its range.
     async fn repair_local_gaps(&self) -> Result<()> {
         let (inner, gaps) = (&*self.0, &self.0.gaps);
         let local_gaps: Vec<LocalGap> = gaps.recorded.borrow().local.values().cloned().collect();
@@ -428,6 +437,8 @@ impl<D: Disk> HintQueues<D> {
                 gaps.save().await?;
                 continue;
             }
+            // Give an open-ended gap an end once every node knows the shard's current owners, because all
+            // later writes are sent to this node.
             if local.gap.until == OPEN_ENDED
                 && shard.is_some_and(|shard| shard.epoch <= (inner.context.common_index)())
             {

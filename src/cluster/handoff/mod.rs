@@ -14,8 +14,9 @@
 //! 5. Beyond `max-size` or `max-age`, the oldest segment is dropped and counted. The missing writes are
 //!    recorded as [`gaps`], which the target fetches from other replicas. Gaps also cover corrupt queues and
 //!    hints that could not be written.
-//! 6. An RPC that is too large for the target is [split](super::replication::split). A hint with a point that
-//!    still does not fit becomes a gap if another replica stores it. Otherwise it is kept: see [`replay`].
+//! 6. An RPC that is too large for the target is [split](super::replication::split). If a single point is
+//!    still too large and another replica stores the write, the hint is replaced with a gap. Otherwise the
+//!    hint is kept: see [`replay`].
 
 pub(crate) mod gaps;
 mod queue;
@@ -62,8 +63,8 @@ pub(crate) trait Hints {
     /// causes backpressure and not lost hints.
     fn wait_for_capacity(&self) -> LocalFuture<()>;
 
-    /// Returns the lowest HLC timestamp of each queue, with its target node. Returns `None` while queues are
-    /// still being recovered.
+    /// Returns the target node and the oldest write timestamp of each non-empty queue. Returns `None` while
+    /// queues are still being recovered.
     fn oldest(&self) -> Option<Vec<(NodeId, u64)>>;
 
     /// Summarizes the missing writes that this core knows of and has no hints for.
@@ -124,11 +125,12 @@ pub(crate) struct HintContext {
     /// Handles [`RpcMethod::Write`](super::RpcMethod::Write) locally. A node can have hints for itself,
     /// because its own cores may reject a write.
     pub write_locally: LocalWriteFn,
-    /// See [`fetch_newer`].
+    /// Fetches a shard's writes in a range of write timestamps from another node; see [`fetch_newer`].
     pub fetch: FetchFn,
-    /// Returns the timestamp below which a node last reported having received all writes pushed to it.
+    /// Returns the write timestamp below which a node has received all direct writes and hints, according to
+    /// its last status report.
     pub received_until: Rc<dyn Fn(NodeId) -> u64>,
-    /// Returns the current HLC timestamp.
+    /// Returns the current time of the hybrid logical clock (HLC), which issues write timestamps.
     pub hlc_now: Rc<dyn Fn() -> u64>,
     /// Returns the metadata index that every node has applied, including unreachable ones.
     pub common_index: Rc<dyn Fn() -> u64>,
@@ -177,6 +179,7 @@ struct Inner<D: Disk> {
     disk: D,
     context: HintContext,
     limits: HintLimits,
+    /// The open queues, by target node and queue number.
     queues: RefCell<BTreeMap<(NodeId, u64), Rc<Queue<D>>>>,
     open_lock: LocalMutex,
     /// The number of queues found at startup that are not recovered yet.
@@ -189,6 +192,7 @@ struct Inner<D: Disk> {
     written: Signal,
     active_replays: Cell<usize>,
     gaps: GapStore<D>,
+    /// Held while a segment is dropped for `max-size` or `max-age`.
     drop_lock: LocalMutex,
 }
 
@@ -249,7 +253,8 @@ impl<D: Disk> HintQueues<D> {
     /// only in this queue, so the newest hints are also queued for all other owners.
     async fn recover_queue(&self, node: NodeId, number: u64) -> Result<bool> {
         let queue = self.queue(node, number).await?;
-        // Oversized hints are sent to the other owners at every retry. Copies would multiply at each restart.
+        // Do not copy oversized hints. Every retry already sends them to the other owners, and the copies
+        // would multiply at each restart.
         let tail = queue.recovered_tail.filter(|_| !queue.is_oversized());
         let Some(((first, last), since)) = tail else { return Ok(queue.was_intact) };
         let mut records = queue.read((first, last)).await?;

@@ -21,21 +21,24 @@ use crate::cluster::replication::status::REPLICATION_WINDOW_NS;
 /// The parent directory of all queues.
 pub(crate) const DIR: &str = "hints";
 
-/// A core's queue of oversized hints is numbered `OVERSIZED_BASE` plus the core's index. Older releases do
-/// not know this range, and replay such a queue as if it belonged to a core that no longer exists.
+/// A hint is oversized if it has a point too large for its target's memory. Such hints have a separate queue,
+/// numbered `OVERSIZED_BASE` plus the core's index. Older releases do not know this range, and replay such a
+/// queue as if it belonged to a core that no longer exists.
 pub const OVERSIZED_BASE: u64 = 1_000_000;
 
 /// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
 const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::growing() };
 
 pub(crate) struct Queue<D: Disk> {
+    /// The node that the hints are for.
     pub node: NodeId,
+    /// The index of the core that created the queue, plus `OVERSIZED_BASE` if it holds oversized hints.
     pub number: u64,
     pub dir: String,
     /// True if no corruption was found when the queue was opened.
     pub was_intact: bool,
-    /// The range of records written shortly before the last shutdown or crash, and the HLC timestamp at which
-    /// that period began.
+    /// The hints written shortly before the last shutdown or crash, as `((first, last), since)`: an inclusive
+    /// range of sequence numbers, and the write timestamp at which that period began.
     pub recovered_tail: Option<((u64, u64), u64)>,
     disk: D,
     journal: Journal<D>,
@@ -94,7 +97,7 @@ impl HintSummary {
         other.gaps.into_values().for_each(|gap| self.add_gap(gap));
     }
 
-    /// Returns the lowest HLC timestamp of the writes.
+    /// Returns the lowest write timestamp. Write timestamps come from the hybrid logical clock (HLC).
     fn oldest(&self) -> Option<u64> {
         self.gaps.values().map(|gap| gap.since).min()
     }
@@ -251,6 +254,7 @@ impl<D: Disk> Queue<D> {
         self.release().await
     }
 
+    /// Deletes the segments whose records have all been acknowledged or dropped.
     async fn release(&self) -> Result<()> {
         let next = self.next_unacknowledged.get();
         match self.journal.release(next).await {

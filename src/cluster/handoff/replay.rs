@@ -1,14 +1,12 @@
 //! Replays a hint queue to its target node.
 //!
 //! A hint is oversized if it has a point too large for its target. It may be the only copy of an acknowledged
-//! write. Unless another replica stores it, it moves to a separate queue, where it blocks no other hints and
-//! is retried without being rewritten. That queue is subject to `max-size` and `max-age`. Like any other
-//! queue, it holds back the watermark, because the target would ignore a write below the watermark as a
-//! duplicate.
+//! write. If another replica stores the write, the hint is replaced with a gap: a range of writes that the
+//! target must fetch from other replicas. Otherwise the hint moves to a separate queue, where it blocks no
+//! other hints and is retried without being rewritten. That queue is subject to `max-size` and `max-age`.
 //!
-//! The replication watermark is the timestamp below which all writes are on all their replicas. A gap is a
-//! range of writes that a replica is missing and must fetch from other replicas, because no hints exist for
-//! it.
+//! Like any other queue, it holds back the replication watermark, the timestamp below which all writes are on
+//! all their replicas. The target would ignore a write below the watermark as a duplicate.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -221,8 +219,8 @@ impl<D: Disk> HintQueues<D> {
         })
     }
 
-    /// Sends hints to the queue's node, or queues them for the current owners of their shards. Returns those
-    /// that must be kept, or `None` if all must be sent again.
+    /// Sends hints to the queue's node. If that node no longer owns a hint's shard, queues the hint for the
+    /// current owners instead. Returns the hints that must be kept, or `None` if all must be sent again.
     async fn deliver<'a>(
         &self,
         queue: &Queue<D>,
@@ -275,7 +273,8 @@ impl<D: Disk> HintQueues<D> {
         Ok(Some(undelivered))
     }
 
-    /// Sends `node` hints from `queue` with the epochs of their shards, in parts if necessary.
+    /// Sends hints from `queue` to `node`, split into several RPCs if necessary. Each hint is paired with its
+    /// shard's epoch, the metadata index at which the shard's owners last changed.
     async fn write_to(
         &self,
         queue: &Queue<D>,

@@ -1,4 +1,7 @@
 //! Hinted handoff tests with a simulated disk and mock peers.
+//!
+//! Write number n has the version timestamp `BASE_TIMESTAMP + n`. A gap is a range of writes that a node must
+//! fetch from other replicas, because no hints exist for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +24,7 @@ struct Cluster {
     up_nodes: RefCell<Vec<u64>>,
     /// A shard whose writes every node rejects.
     rejected_shard: Cell<u64>,
-    /// Every call with a write of this shard exceeds the request pool.
+    /// Any RPC with a write to this shard is rejected as too large for the node's request memory pool.
     oversized_shard: Cell<u64>,
     /// The nodes whose pools are large enough for that shard.
     large_pool_nodes: RefCell<Vec<u64>>,
@@ -29,7 +32,7 @@ struct Cluster {
     accepted: RefCell<BTreeMap<u64, Vec<u64>>>,
     /// The gaps reported to peers, with the affected node.
     reported: RefCell<Vec<(u64, Gap)>>,
-    /// This node's fetches: the source node and the timestamp range.
+    /// This node's fetches, as `(source node, first write number, last write number)`.
     fetched: RefCell<Vec<(u64, u64, u64)>>,
     /// The timestamp below which the peers have received all writes.
     received_until: Cell<u64>,
@@ -147,7 +150,8 @@ fn cluster_meta(nodes: u64) -> ClusterMeta {
     meta
 }
 
-/// The timestamp of write 0. It is realistic because hints expire by their version.
+/// The version timestamp of write 0. It is close to the simulated clock, because `max-age` is measured from
+/// it.
 const BASE_TIMESTAMP: u64 = 1_704_067_200_000_000_000;
 
 fn batch(number: u64, bytes: usize) -> Batch {
@@ -180,6 +184,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Opens the queues of one core. `core` is its index and the number of cores.
     async fn queues(&self, core: (usize, usize), limits: HintLimits) -> HintQueues<SimDisk> {
         let (local, fetch_cluster, progress_cluster) =
             (Rc::clone(&self.cluster), Rc::clone(&self.cluster), Rc::clone(&self.cluster));
@@ -473,7 +478,7 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
         assert_eq!(
             (gap_timestamps.since, gap_timestamps.versions_from),
             (vec![], Some(BASE_TIMESTAMP + 5)),
-            "the node is as current as all reachable replicas"
+            "the node must not be reported as behind after fetching from all reachable replicas"
         );
 
         // After a restart with fewer cores, another core takes over the gap.

@@ -1,4 +1,4 @@
-//! CREATE, ALTER, DROP, DELETE, GRANT, REVOKE, SET PASSWORD.
+//! Parses CREATE, ALTER, DROP, DELETE, GRANT, REVOKE and SET PASSWORD statements.
 
 use super::*;
 use crate::duration::format_duration;
@@ -69,6 +69,7 @@ impl Parser<'_> {
         }
     }
 
+    /// Parses `name ON db`.
     fn parse_name_on_database(&mut self) -> Result<(String, String)> {
         let name = self.parse_ident()?;
         self.expect(Token::On)?;

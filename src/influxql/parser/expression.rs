@@ -10,6 +10,7 @@ impl Parser<'_> {
         Ok(self.parse_operands()?.0)
     }
 
+    /// Parses a whole expression and returns it with the height of its tree.
     fn parse_operands(&mut self) -> Result<Operand> {
         let mut operands = vec![self.parse_operand()?];
         let mut operators = Vec::new();
@@ -25,8 +26,8 @@ impl Parser<'_> {
                 }
             } else {
                 let (expr, height) = self.parse_operand()?;
-                // `a * -b` is `a * (-1 * b)`. Without the parentheses, its text would parse to a different
-                // tree.
+                // Precedence 5 is that of `*` and `/`. `a * -b` is stored as `a * (-1 * b)`; without the
+                // parentheses, the formatted expression would parse to a different tree.
                 if operator.precedence() == 5 && matches!(expr, Expr::Binary(_)) {
                     (Expr::Paren(Box::new(expr)), height + 1)
                 } else {
@@ -215,7 +216,9 @@ fn join(op: BinaryOp, left: Operand, right: Operand) -> Result<Operand> {
     check_depth(Expr::binary(op, left.0, right.0), left.1.max(right.1) + 1)
 }
 
-/// Builds a tree from a sequence of operands, by descending precedence and left to right.
+/// Builds a tree from a sequence of operands. Arithmetic and comparison operators (precedence 5 to 3) group
+/// left to right. Chains of AND and OR become balanced trees, so that long conditions stay within
+/// `DEPTH_MAX`.
 fn group_by_precedence(mut operands: Vec<Operand>, mut operators: Vec<BinaryOp>) -> Result<Operand> {
     for precedence in (3..=5).rev() {
         if !operators.iter().any(|op| op.precedence() == precedence) {

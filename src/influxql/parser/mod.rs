@@ -50,7 +50,9 @@ struct Parser<'a> {
     recent: Vec<Lexeme>,
     /// Number of tokens in `recent` that have been unread.
     unread_count: usize,
+    /// The current nesting depth, limited to `DEPTH_MAX`.
     depth: usize,
+    /// The number of syntax nodes in the query so far, limited to `NODES_MAX`.
     nodes: usize,
     /// Whether the statement so far contains `SET`, `PASSWORD` or `DESTINATIONS`.
     is_in_secret_clause: bool,
@@ -419,6 +421,7 @@ fn too_deep() -> ParseError {
     ParseError::new(format!("query is nested too deeply: {DEPTH_MAX} levels are allowed"))
 }
 
+/// Returns the range error of Go's `strconv` function with this name, as InfluxDB reports it.
 fn out_of_range(function: &str, lexeme: &Lexeme) -> ParseError {
     let message = format!("strconv.{function}: parsing \"{}\": value out of range", lexeme.text);
     ParseError::at(lexeme.position, &message)

@@ -1,4 +1,4 @@
-//! SELECT, EXPLAIN, and the clauses other statements share with them.
+//! Parses SELECT, EXPLAIN, and the clauses that other statements share with them.
 
 use std::sync::Arc;
 
@@ -239,6 +239,7 @@ impl Parser<'_> {
     }
 }
 
+/// Builds a measurement from its name and `qualifiers`, which is `[]`, `[policy]` or `[database, policy]`.
 fn qualified(mut qualifiers: Vec<String>, name: MeasurementName) -> Measurement {
     let retention_policy = qualifiers.pop().and_then(non_empty);
     let database = qualifiers.pop().and_then(non_empty);

@@ -104,6 +104,7 @@ impl Parser<'_> {
         }))
     }
 
+    /// Parses the optional `ON db[.rp]` of SHOW MEASUREMENTS, where either name may be `*`.
     fn parse_show_on(&mut self) -> Result<Option<ShowOn>> {
         if !self.consume_if(Token::On) {
             return Ok(None);

@@ -10,8 +10,8 @@ use super::protection::Users;
 /// The minimum interval between checks of the file.
 const CHECK_INTERVAL_NS: u64 = 1_000_000_000;
 
-/// How long datagrams wait for a check. The helper thread may be busy verifying passwords; after a timeout,
-/// the next check picks up the change.
+/// How long datagrams wait for a check. Checks run on a thread for blocking work, which may be busy verifying
+/// passwords. After a timeout, the next check picks up the change.
 const CHECK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A file's modification time and length, or `None` if its metadata is unavailable.

@@ -213,19 +213,23 @@ impl DecodedPoint {
 /// The decoding state for one datagram.
 #[derive(Default)]
 struct Decoder {
+    /// The receive time in nanoseconds, used for values that no time part precedes.
     now: i64,
     identifier: Rc<Identifier>,
+    /// The value of the last time part, in nanoseconds.
     time: Option<i64>,
     points: Vec<DecodedPoint>,
     /// The approximate size of `points` as line protocol.
     bytes: usize,
+    /// Dropped values and points: not finite, out of the time range, or below the required security level.
     invalid_count: u64,
     /// The first type seen with more values than data source names.
     unknown_type: Option<ByteString>,
 }
 
 impl Decoder {
-    /// Decodes the parts of a datagram, or of a signed or encrypted section.
+    /// Decodes the parts of a datagram, or of a signed or encrypted section. `level` is the protection that
+    /// `bytes` had.
     ///
     /// Returns `None` if the input is truncated, malformed or fails authentication, or if its points exceed
     /// [`POINTS_BYTES_MAX`]. The caller must then discard the whole datagram.
@@ -344,7 +348,7 @@ fn parse_values(body: &[u8]) -> Option<Vec<f64>> {
     let values = kinds.iter().zip(rest.chunks_exact(8)).map(|(kind, bytes)| {
         let bytes: [u8; 8] = bytes.try_into().ok()?;
         Some(match kind {
-            // COUNTER and ABSOLUTE.
+            // The types are 0 COUNTER, 1 GAUGE (little-endian), 2 DERIVE and 3 ABSOLUTE.
             0 | 3 => u64::from_be_bytes(bytes) as f64,
             1 => f64::from_le_bytes(bytes),
             2 => i64::from_be_bytes(bytes) as f64,

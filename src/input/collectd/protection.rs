@@ -90,7 +90,7 @@ impl Users {
     }
 
     /// Returns true if `signature`, the body of a signature part, is a known user's valid signature of
-    /// `rest`.
+    /// `rest`, the remainder of the datagram.
     pub(crate) fn verify_signature(&self, signature: &[u8], rest: &[u8]) -> bool {
         let Some((mac, user)) = signature.split_first_chunk::<32>() else { return false };
         let Some(keys) = self.0.get(user) else { return false };

@@ -26,8 +26,8 @@ pub(super) enum BodyError {
     ItemTooLarge,
 }
 
-/// Calls `on_item` with each element of a JSON array, or once with a JSON object. It also gets the item's
-/// size in bytes. If this returns an error, the caller must discard the items that it has received.
+/// Calls `on_item(item, size_in_bytes)` for each element of a JSON array, or once for a JSON object. If this
+/// function returns an error, the caller must discard the items that it has received.
 pub(super) async fn for_each_item(
     text: &[u8],
     mut on_item: impl FnMut(Json, usize),

@@ -46,6 +46,7 @@ pub(crate) struct OpenTsdbCounters {
     pub telnet_bad_times: Cell<u64>,
     pub telnet_bad_tags: Cell<u64>,
     pub telnet_bad_floats: Cell<u64>,
+    /// Telnet points whose value is NaN or infinite, plus invalid data points in HTTP requests.
     pub points_invalid: Cell<u64>,
 }
 
@@ -55,7 +56,9 @@ pub(crate) struct OpenTsdbInput<B> {
     pub runtime: Runtime,
     pub shutdown: Rc<Shutdown>,
     pub batcher: Rc<Batcher>,
+    /// Serves the HTTP connections.
     pub connections: Connections,
+    /// Limits the memory of HTTP request bodies.
     pub body_pool: Pool,
     pub log_errors: bool,
     pub counters: OpenTsdbCounters,
@@ -66,6 +69,7 @@ pub(crate) struct OpenTsdbInput<B> {
 struct DataPoint {
     /// Raw bytes, not necessarily UTF-8.
     metric: Vec<u8>,
+    /// In seconds or milliseconds; `add_to` infers the unit from the magnitude.
     timestamp: i64,
     value: f64,
     tags: Vec<(Vec<u8>, Vec<u8>)>,
@@ -96,7 +100,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
         let count = guard.read(&mut stream, &mut prefix).await?;
         prefix.truncate(count);
         if is_http(&prefix) {
-            // HTTP connections are drained with those of the main API.
+            // The HTTP server waits for this connection at shutdown, as it does for those of the main API.
             drop(guard);
             add(&self.counters.http_connections, 1);
             let stream: BoxStream = Box::new(Peeked::new(prefix, stream));

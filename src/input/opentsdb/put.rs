@@ -21,8 +21,8 @@ const BODY_BYTES_MAX: u64 = 25_000_000;
 /// The maximum number of errors to report, which bounds the response size.
 const ERRORS_MAX: usize = 1_000;
 
-/// No more errors are reported once the data points that they quote total this many bytes. This bounds the
-/// time to build the response, which does not yield.
+/// Each error includes the JSON of its data point. No more errors are reported once that JSON totals this
+/// many bytes. This bounds the time to build the response, which does not yield.
 const QUOTED_BYTES_MAX: usize = 256 << 10;
 
 /// The status and message that reject an entire request.

@@ -43,7 +43,7 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
 
     /// Returns whether [`skip_source`](Self::skip_source) would drop only rows of the last batch's
     /// measurement. That is not guaranteed with several streams, because one may already be reading the next
-    /// measurement. Nor is it for a subquery that returns several measurements.
+    /// measurement. It is also not guaranteed if a subquery returns several measurements.
     pub(crate) fn can_skip_source(&self) -> bool {
         matches!(self.streams.as_slice(), [stream] if !stream.sources.is_interleaved())
             && (!self.plan.reads_subquery() || self.plan.reads_one_measurement())

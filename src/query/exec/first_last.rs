@@ -1,9 +1,9 @@
 //! Chooses the result of `first` and `last` when several series have a point at the selected timestamp (a
 //! tie). Applies to queries without `GROUP BY time` whose aggregation is pushed down to the cores.
 //!
-//! The cores prefer the larger value among all tied rows. InfluxDB builds a heap of each series' first row
-//! and prefers the larger value among the top two only (see [`super::read_mode`]). Those rows are read, in a
-//! second scan, only if the cores report a tie.
+//! The cores choose the largest value among all tied rows. InfluxDB builds a heap of each series' first row
+//! and compares only the top two (see [`super::read_mode`]). If the cores report a tie, a second scan reads
+//! each series' first row to reproduce that choice.
 
 use hashbrown::HashMap;
 use tidemark_engine::model::Column;

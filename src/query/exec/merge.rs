@@ -40,8 +40,8 @@ pub(crate) struct MergedScan<S> {
 /// The read position in one core's stream.
 struct StreamCursor<S> {
     stream: S,
-    /// The tag sets to return, matched against the group's first tag values, because a subquery may group by
-    /// further tags. `None` returns all.
+    /// The tag sets to return, or `None` for all. Only the leading tag values of a group are compared,
+    /// because a subquery may group by more tags than the outer query.
     allowed_tag_sets: Option<Rc<TagSets>>,
     chunk: Option<ScanChunk>,
     /// The number of rows consumed from `chunk`.
@@ -57,7 +57,8 @@ pub(crate) enum MergedChunk {
 }
 
 impl<S: ChunkStream> StreamCursor<S> {
-    /// Reads the next non-empty chunk of an allowed tag set, unless a chunk is already loaded.
+    /// Reads the next non-empty chunk of an allowed tag set, unless a chunk is already loaded. If
+    /// `reverses_ties` is set, reverses the order of rows with equal timestamps.
     async fn load_chunk(&mut self, reverses_ties: bool) -> Result<()> {
         while self.chunk.is_none() && !self.ended {
             match self.stream.next().await? {
@@ -120,7 +121,7 @@ impl<S: ChunkStream> MergedScan<S> {
     }
 
     /// Creates a merge of streams that each cover part of the time range and may be restricted to some tag
-    /// sets. `single_window_start` is the start of the range if the query has no interval.
+    /// sets. `single_window_start` is the start of the range if the query has no GROUP BY time().
     pub(crate) fn for_sub_ranges(
         streams: Vec<(S, Option<Rc<TagSets>>)>,
         descending: bool,

@@ -1,8 +1,9 @@
 //! Executes a plan, turning the sources' rows or partial aggregates into result rows, one series at a time.
 //!
 //! A [`SelectStream`] is pull-based. It buffers one chunk per core and the state of the current series, with
-//! two exceptions that count against the query's memory budget. A subquery that groups by more tags than its
-//! outer query buffers each outer series to sort it by time, and functions buffer the windows that they need.
+//! two exceptions that count against the query's memory budget. If a subquery groups by more tags than its
+//! outer query, it buffers all rows of one series of the outer query to sort them by time. Functions buffer
+//! the windows that they need.
 //!
 //! A partial aggregate is one core's result for a window, such as its sum and count for a mean. A source is a
 //! measurement or subquery in the FROM clause. A call is a function call in the select list.

@@ -17,8 +17,8 @@ fn nulls_to_empty_strings(column: &Column) -> Column {
     out
 }
 
-/// Builds the output columns from the calls' results and the auxiliary columns. `columns` holds the results
-/// first. `tag(dimension, row)` returns a row's value of the GROUP BY tag with that index.
+/// Builds the output columns. `columns` holds one column per function call, followed by the auxiliary
+/// columns. `tag(dimension, row)` returns a row's value of the GROUP BY tag with that index.
 pub(crate) fn project<'a>(
     plan: &Plan,
     tag: &dyn Fn(usize, usize) -> &'a [u8],

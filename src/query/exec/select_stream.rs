@@ -44,8 +44,9 @@ pub(crate) struct SelectStream<'a, D: DataSource> {
     current_series: Option<SeriesState<'a>>,
     ready_batches: VecDeque<RowBatch>,
     regrouper: Regrouper,
-    /// For each call, whether and where InfluxDB would cut off its output. Carries over between series; see
-    /// [`CallState::first_row_outside_range`] and [`CallState::finish`].
+    /// For each call, whether and where InfluxDB would cut off its output, for example after windows with too
+    /// few points for a percentile. Carries over between series; see [`CallState::first_row_outside_range`]
+    /// and [`CallState::finish`].
     terminations: Vec<EarlyTermination>,
     ended: bool,
 }
@@ -377,7 +378,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         Ok(())
     }
 
-    /// Queues the outer series that was combined from its inner series.
+    /// Merges the buffered inner series into one outer series and queues it for output.
     async fn flush_regrouped(&mut self) -> Result<()> {
         let regrouper = std::mem::take(&mut self.regrouper);
         let (buffered_bytes, sort_bytes) = (regrouper.bytes() as i64, regrouper.sort_bytes() as i64);

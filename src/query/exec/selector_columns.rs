@@ -27,8 +27,8 @@ use crate::source::DataSource;
 const TIMES_MAX: usize = 128;
 /// The number of sub-ranges to read if there are more than `TIMES_MAX` timestamps.
 const RANGES_MAX: usize = 8;
-/// Maximum number of tag sets to track. Beyond it, the whole range from the first to the last timestamp is
-/// read.
+/// Maximum number of tag sets to track. With more, the scan reads everything between the earliest and the
+/// latest selected timestamp.
 const TAG_SETS_MAX: usize = 10_000;
 
 /// Returns the optimized read mode if the plan is a single selector with auxiliary columns.

@@ -24,8 +24,8 @@ use crate::rows::{RowBatch, SeriesId};
 use crate::source::DataSource;
 use crate::source::merge_schema::merge_schema_replies;
 
-/// Maximum number of tag sets that are pushed down as a filter. The cores compare every series with each of
-/// them.
+/// Maximum number of tag sets that are pushed down as a filter. It is small because the cores compare every
+/// series with every tag set in the filter.
 const PUSHDOWN_TAG_SETS_MAX: usize = 64;
 
 /// A set of tag sets, each given as the values of the GROUP BY dimensions.
@@ -181,8 +181,9 @@ pub(crate) struct TopInputLimit {
     ranges: Vec<TimeRange>,
     /// The series of the last batch.
     series: Option<Rc<SeriesId>>,
-    /// The current shard group's range. `values_seen` counts the values in it.
+    /// The time range of the current shard group.
     range: Option<TimeRange>,
+    /// The number of non-null values seen in the current series and shard group.
     values_seen: u64,
 }
 

@@ -34,7 +34,7 @@ use crate::window::{MAX_TIME, MIN_TIME};
 
 /// Estimated cost of merging one row through the heap, in nanoseconds.
 const MERGE_ROW_NS: u64 = 100;
-/// Estimated cost per stream column of a batch, in nanoseconds.
+/// Estimated cost of converting one column of a scanned batch, in nanoseconds.
 const INPUT_NS: u64 = 200;
 /// Estimated cost of closing an unfinished source, in nanoseconds.
 const CLOSE_NS: u64 = 6_000;
@@ -258,8 +258,9 @@ enum SourceState<'a, D: DataSource> {
     Subquery {
         subquery: &'a SubqueryRead,
         stream: Box<SelectStream<'a, D>>,
-        /// The current series and the number of rows that it may still return. Set only if the planner
-        /// limited the subquery to the first `subquery.prefix.rows` rows of each series.
+        /// The current series and the number of rows that it may still return. Set only if the planner pushed
+        /// a LIMIT down, which restricts the subquery to the first `subquery.prefix.rows` rows of each
+        /// series.
         series_rows_left: Option<(Rc<SeriesId>, u64)>,
     },
 }
@@ -412,8 +413,8 @@ impl<D: DataSource> SourceStream<'_, D> {
     }
 }
 
-/// The leading windows that may be enough to satisfy a `LIMIT`. Applies to a single series with partial
-/// aggregation, whose windows do not depend on later data.
+/// The first GROUP BY time() windows of the range, which may be enough to satisfy a `LIMIT`. Used only for
+/// queries with partial aggregation and no GROUP BY tags, whose windows do not depend on later data.
 struct LeadingWindows {
     /// Inclusive bounds.
     read_range: (i64, i64),
@@ -428,7 +429,7 @@ impl LeadingWindows {
         let (start, end) = plan.read_range;
         let every = plan.windows.fixed_window()?.every;
         let covers_read_range = plan.windows.start == start && plan.windows.end == end;
-        // A nested call such as `derivative(mean(v))` returns fewer rows than it reads windows.
+        // A nested call such as `derivative(mean(v))` needs more windows than it returns rows.
         let has_no_nesting = plan
             .calls
             .iter()
@@ -496,7 +497,8 @@ fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk)
     }
 }
 
-/// Converts a subquery's rows to inputs. Returns `None` if no row matches the condition.
+/// Converts a subquery's rows to the outer query's input columns. Returns `None` if no row matches the outer
+/// WHERE clause.
 fn subquery_rows_to_input(subquery: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
     if let Some(filter) = &subquery.filter {
         let selected = filter.select(&batch.times, &batch.columns);

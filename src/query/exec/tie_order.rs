@@ -56,6 +56,7 @@ struct RowChunk {
 struct Row {
     /// The timestamp, bitwise inverted for descending queries so that it always ascends.
     time: i64,
+    /// The index of the row's series in `TieMerger::series`.
     series: usize,
     chunk: Rc<RowChunk>,
     at: usize,
@@ -221,7 +222,8 @@ impl TieMerger {
         Some((times, columns))
     }
 
-    /// Consumes rows of the stream for as long as the previous row of their series is at or before `time`.
+    /// Consumes lookahead rows from the stream until it reaches a row whose predecessor in the same series is
+    /// later than `time`. Afterwards, every row of this stream up to `time` has its successor buffered.
     /// Returns `false` if the stream's next chunk is needed first.
     fn receive(&mut self, stream: usize, time: i64) -> bool {
         loop {

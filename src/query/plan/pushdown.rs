@@ -3,9 +3,9 @@
 //! The pushed-down limit never changes a result. There are two cases:
 //!
 //! - A query that returns each row of a subquery unchanged needs exactly OFFSET + LIMIT rows of each series.
-//! - A query with a condition or a function call needs an unknown number of rows. If the subquery would fill
-//!   more windows than a query may, it produces only the first rows of each series (a [`Prefix`]). The query
-//!   then fails only if it needs more rows.
+//! - A query with a condition or a function call needs an unknown number of rows. If the subquery's `fill()`
+//!   would exceed the limit on windows, the subquery produces only the first rows of each series (a
+//!   [`Prefix`]). The query then fails only if it needs more rows.
 //!
 //! A subquery is regrouped if it groups by more tags than its outer query. Several of its series (inner
 //! series) are then merged into one series of the outer query.
@@ -16,13 +16,14 @@ use super::tree::{CallInput, CallNode, Plan, PlannedSource, Prefix};
 use crate::functions::reduce::Reduce;
 use crate::window::{MAX_TIME, MIN_TIME};
 
-/// The rows in a prefix beyond OFFSET + LIMIT. This covers a day of one-second windows and takes milliseconds
-/// to produce.
+/// The number of rows that a prefix has in addition to OFFSET + LIMIT. This covers a day of one-second
+/// windows and takes milliseconds to produce.
 const SPARE_ROWS: u64 = 128 << 10;
 /// Replaces `SPARE_ROWS` for a regrouped subquery. It is smaller because such a subquery buffers the prefixes
 /// of all its inner series at once.
 const REGROUPED_SPARE_ROWS: u64 = 1 << 10;
-/// A prefix has at most `windows_max / PREFIX_DIVISOR` rows, to leave memory for the copies of its rows.
+/// A prefix has at most `windows_max / PREFIX_DIVISOR` rows. This leaves memory for the copies that the outer
+/// query makes of them.
 const PREFIX_DIVISOR: u64 = 8;
 
 /// Limits the subqueries of `plan` at every depth. `windows_max` is the maximum number of windows in a fill.
@@ -81,8 +82,9 @@ fn can_limit_each_series(plan: &Plan) -> bool {
         CallNode::Reduce { function: Reduce::Top(_) | Reduce::Bottom(_), .. } => {
             subqueries(plan).count() == plan.sources.len()
         }
-        // As in InfluxDB, windows with too few points for a percentile shift its results in the next series
-        // relative to those of other calls; see `EarlyTermination`.
+        // In InfluxDB, windows with too few points for a percentile move its results in the next series to
+        // later rows than those of the other calls. All windows must be read to reproduce that; see
+        // `EarlyTermination`.
         CallNode::Reduce { function: Reduce::Percentile(_), .. } => {
             plan.calls.len() == 1 || plan.has_one_series()
         }

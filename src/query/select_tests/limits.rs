@@ -17,7 +17,7 @@ fn call_with_values_only_beyond_the_limit_is_filled() {
 
 #[test]
 fn limit_and_offset_span_the_chunks_of_each_series() {
-    // Chunks have seven rows.
+    // The in-memory source returns seven rows per chunk.
     let line = |at: i64| format!("m,h=a v={at} {at}\nm,h=b v={} {at}\n", 100 + at);
     let source = source(&(0..40).map(line).collect::<String>(), "");
     let rows = |query: &str| {

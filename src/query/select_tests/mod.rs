@@ -19,6 +19,7 @@ use crate::{Context, Control, Limits, select};
 
 const SECOND: i64 = 1_000_000_000;
 
+/// Returns a database `db` with the given line protocol in the default and `other` retention policies.
 fn source(default: &str, other: &str) -> MemorySource {
     let mut source = MemorySource::default();
     source.create_database("db");

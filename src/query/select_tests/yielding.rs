@@ -1,4 +1,4 @@
-//! Tests that planning, output and cleanup run in bounded steps.
+//! Tests that planning, output and cleanup yield regularly, so that a query does not block its core.
 
 use std::pin::{Pin, pin};
 

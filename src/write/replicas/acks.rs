@@ -24,7 +24,7 @@ pub(crate) struct AckTracker {
 /// The state of one batch. Only owners that count toward the consistency level are included.
 struct BatchAcks {
     required_acks: usize,
-    /// The number of owners that stored the batch or, at levels that count hints, have a hint for it.
+    /// The number of owners that stored the batch. At `any` and `reachable`, a stored hint also counts.
     acked: usize,
     /// The number of owners that have not responded yet.
     outstanding: usize,

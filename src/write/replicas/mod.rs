@@ -15,11 +15,11 @@
 //! 7. If the hint cannot be stored, the task records a gap: a range of write timestamps that the owner must
 //!    fetch from the shard's other owners.
 //!
-//! A request that is too large for an owner is [split](crate::cluster::replication::split). A single row that
-//! exceeds the owner's limit counts as a failure at every consistency level, because a hint does not
-//! guarantee that the owner will accept it. A batch that is too large for every owner gets no hints. Each
-//! owner keeps the rows that fit it, and gets a gap if another owner stored a row that it lacks
-//! ([`oversized`]).
+//! A request that is too large for an owner is [split](crate::cluster::replication::split). If a single row
+//! exceeds the owner's limit, that owner counts as failed at every consistency level, because a hint does not
+//! guarantee that the owner will accept the row. A batch that is too large for every owner gets no hints.
+//! Each owner keeps the rows that it accepted. If it rejected a row that another owner stored, a gap is
+//! recorded for it ([`oversized`]).
 //!
 //! While a shard moves between nodes, its new (joining) and old (leaving) owners all receive every write, but
 //! only those that serve queries count toward the consistency level. A shard's epoch is the metadata index at
@@ -65,8 +65,8 @@ use type_authority::AuthorityClient;
 /// immediately.
 const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 
-/// A node that is unreachable for this long gets no shards in new shard groups. This is longer than a restart
-/// takes.
+/// A node that is unreachable for this long gets no shards in new shard groups. The delay is longer than a
+/// typical restart, so that restarts do not affect placement.
 const PLACEMENT_DOWNTIME_MAX: Duration = Duration::from_secs(30);
 
 /// How long to wait for the local metadata to catch up with an owner's.

@@ -5,7 +5,8 @@
 //! still have rejected different rows, so each owner that lacks a row that another one stored must fetch it.
 //! Fetched rows arrive in a file, so the limits on writes do not apply to them.
 //!
-//! A fetch is requested only when it is needed, because the owner counts as behind until it is done.
+//! A fetch is requested only when it is needed, because the owner is reported as missing writes until the
+//! fetch is done.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +31,7 @@ pub(super) enum Repair {
 /// The rows of a write that each owner rejected as too large. Batches are identified by their index.
 pub(super) struct OversizedRows {
     batches: RefCell<Vec<BatchRejections>>,
-    /// Raised when an owner has finished.
+    /// Raised when an owner has responded to all of its requests, or they have failed.
     changed: Signal,
 }
 
@@ -53,7 +54,9 @@ impl OversizedRows {
         Self { batches: RefCell::new(batches.collect()), changed: Signal::new() }
     }
 
-    /// Records `node`'s responses to one request. `batch_index` maps a part's position to its batch.
+    /// Records `node`'s responses to one request. A batch may be split across requests; `parts` holds the
+    /// slices of batches in this one. `batch_index` maps the position stored in a part to the index of its
+    /// batch.
     ///
     /// Only the rejection of a request with a single row is final, because larger requests are split and sent
     /// again. That row is encoded identically for every owner, so its hash identifies it.

@@ -15,7 +15,7 @@ use crate::write::{Consistency, RoutedBatch, WriteError};
 /// Limit on the batch hashes per core. The set is cleared when it is full.
 const HASHES_MAX: usize = 1 << 16;
 
-/// The hashes of batches whose consistency level could not be met on arrival.
+/// The hashes of batches that arrived while too few owners were reachable for their consistency level.
 #[derive(Default)]
 pub(crate) struct RetryFilter(RefCell<HashSet<u64>>);
 

@@ -33,6 +33,7 @@ enum Condition {
     Stopped,
     /// Accepts RPCs but never responds.
     Hung,
+    /// Rejects every write because its memory pool for writes is full.
     Full,
     /// Rejects every write as too large.
     RejectsAsTooLarge,
@@ -57,13 +58,14 @@ struct Cluster {
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
     /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
-    /// The node that each recorded gap is for.
+    /// The node of each recorded gap, a range of writes that the node must fetch from other replicas.
     gaps: RefCell<Vec<u64>>,
     registered_types: RefCell<FieldTypes>,
     meta: RefCell<Arc<ClusterMeta>>,
     in_flight: InFlightWrites,
 }
 
+/// The coordinator's mock dependencies: the shared cluster, and its own field type cache.
 #[derive(Clone)]
 struct Node(Rc<Cluster>, Rc<RefCell<FieldTypes>>);
 
@@ -277,7 +279,8 @@ impl LocalReplica for Node {
     }
 }
 
-/// Returns metadata with one shard that covers all time, with the given owners and type authority.
+/// Returns metadata with one shard that covers all time. `authority` is the node that assigns the types of
+/// new fields (the type authority).
 fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMeta> {
     let owner =
         |(node, state): &(u64, OwnerState)| ShardOwner { node: NodeId(*node), slot: 0, state: *state };

@@ -13,8 +13,8 @@ use crate::cluster::{NodeState, RpcMethod};
 use crate::write::field_types::TypeAuthority;
 use crate::write::{Backend, RoutedBatch, WriteError};
 
-/// The authority is replaced after it has been unreachable or failing for this long, or immediately if it has
-/// stopped.
+/// The authority is replaced after it has been unreachable or failing for this long, or immediately if its
+/// process has exited.
 const AUTHORITY_FAILOVER_DELAY: Duration = Duration::from_secs(3);
 
 /// The timeout of one request to the authority.

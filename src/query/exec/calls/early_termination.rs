@@ -5,10 +5,10 @@ use crate::window::{MIN_TIME, Windows};
 
 /// Reproduces the way InfluxDB ends a call's output early.
 ///
-/// If a window has points but produces no result (a hole), InfluxDB's iterator reports end of stream. The
-/// iterator's consumer may still ask for the next point (poll) again: a fill polls once for every window that
-/// it generates, and InfluxDB's row emitter reads one row ahead. After a result, each of these extra polls
-/// skips one hole.
+/// A hole is a window that has points but produces no result. At a hole, InfluxDB's iterator reports end of
+/// stream. A poll is a request for the iterator's next point, and the consumer may poll again after the end:
+/// `fill()` polls once for every window that it generates, and InfluxDB's row emitter reads one row ahead.
+/// After a result, each of these extra polls skips one hole.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EarlyTermination {
     /// True if the call produces no more results, in this series or a later one.

@@ -11,7 +11,8 @@ use crate::rows;
 
 /// Joins the results of several calls on time, producing a row for each timestamp that any of them has. A
 /// call without a result at that time gets null, or the number in `fill_with`. `terminations` has one entry
-/// per call and may delay its results, as in InfluxDB.
+/// per call. It reproduces an InfluxDB quirk: after windows with too few points for a percentile, that call's
+/// results appear in later rows (are delayed).
 pub(crate) async fn join(
     mut calls: Vec<Points>,
     terminations: &mut [EarlyTermination],

@@ -157,8 +157,8 @@ impl<'a> CallState<'a> {
     pub(crate) fn has_enough_results(&self, plan: &Plan) -> bool {
         let results = match (&self.stage, &self.call.node) {
             (Stage::Transform { transformer, .. }, _) => Some(&transformer.out),
-            // Windows without a percentile affect the next series, so all must be read; see
-            // `EarlyTermination`.
+            // In InfluxDB, windows with too few points for a percentile can cut off the next series, so all
+            // windows must be read; see `EarlyTermination`.
             (_, CallNode::Reduce { function: Reduce::Percentile(_), .. }) if !plan.has_one_series() => None,
             (Stage::Reduce { reducers, .. }, CallNode::Reduce { group_by, .. }) if group_by.is_empty() => {
                 reducers.values().next().map(|reducer| &reducer.out)

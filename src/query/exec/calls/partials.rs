@@ -10,9 +10,10 @@ use crate::plan::partials::Partials;
 use crate::rows;
 use crate::window::MIN_TIME;
 
-/// Computes a function's results from the cores' partial aggregates. `requested` describes the columns of
-/// `partials`, and `windows` holds the start time of each of their rows. If `uses_window_time` is false, a
-/// selector's result keeps the timestamp of the selected point.
+/// Computes the results of `function` on the input `column` from the cores' partial aggregates. `output` is
+/// the result type. `requested` describes the columns of `partials`, and `windows` holds the start time of
+/// each row of `partials`. If `uses_window_time` is false, a selector's result keeps the timestamp of the
+/// selected point.
 pub(super) fn from_partials(
     function: &Reduce,
     output: FieldType,
