@@ -63,7 +63,9 @@ pub(crate) struct Catalog(Arc<Mutex<State>>);
 struct State {
     /// If `None`, lookups return only cached lists.
     connection: Option<Connection>,
+    /// The session's current database.
     database: String,
+    /// For each cached list: when it was fetched, how long it stays valid, and its names.
     lists: HashMap<NameList, (Instant, Duration, Arc<[Name]>)>,
 }
 
@@ -152,6 +154,7 @@ fn statement(list: &NameList) -> (String, &str, usize) {
     }
 }
 
+/// Queries the server for a list, sorted by name. Returns `None` if the query fails or times out.
 fn fetch(connection: &Connection, list: &NameList) -> Option<Vec<Name>> {
     let is_database_missing = *list != NameList::Databases && statement(list).1.is_empty();
     if is_database_missing {

@@ -21,6 +21,7 @@ const LINES_MAX: usize = 12;
 const COLORS: [Color; 6] = [Color::Cyan, Color::Yellow, Color::Green, Color::Purple, Color::Red, Color::Blue];
 
 pub(crate) struct Chart {
+    /// The terminal's columns and rows.
     size: (usize, usize),
     is_terminal: bool,
     lines: Vec<Line>,
@@ -197,6 +198,7 @@ impl Bounds {
         }
     }
 
+    /// Maps a point to `(x, y)` dot coordinates, with the origin at the top left of the canvas.
     fn to_dot(&self, time: i64, value: f64, canvas: &Canvas) -> (i64, i64) {
         let span = (i128::from(self.time_last) - i128::from(self.time_first)).max(1) as f64;
         let x_fraction = (i128::from(time) - i128::from(self.time_first)) as f64 / span;
@@ -220,6 +222,7 @@ impl Bounds {
     }
 }
 
+/// A grid of Braille characters. `width` and `height` count characters, not dots.
 struct Canvas {
     width: usize,
     height: usize,

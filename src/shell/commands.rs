@@ -54,7 +54,8 @@ pub(crate) fn run(session: &mut Session, line: &str) -> Result {
     }
 }
 
-/// Extracts the argument of a command the way `influx` does.
+/// Extracts the argument from a lowercased input line. Like `influx`, removes every occurrence of `command`,
+/// not only the first.
 fn argument(lower: &str, command: &str) -> String {
     lower.replace(command, "").trim().trim_end_matches(';').trim().to_owned()
 }

@@ -1,4 +1,7 @@
 //! Tab completion. The tokens around the cursor determine which keywords and schema names to offer.
+//!
+//! A source is an item of a `FROM` or `INTO` clause: a measurement, optionally qualified as
+//! `db.rp.measurement`.
 
 use std::ops::Range;
 
@@ -114,6 +117,7 @@ const AFTER_DROP: [&str; 8] = [
     "SHARD",
     "SUBSCRIPTION",
 ];
+/// Keywords that can follow the measurement in a `FROM` clause.
 const AFTER_SOURCE: [&str; 9] =
     ["WHERE", "GROUP BY", "ORDER BY time DESC", "LIMIT", "OFFSET", "SLIMIT", "SOFFSET", "WITH KEY =", "INTO"];
 const PRECISIONS: [&str; 7] = ["rfc3339", "h", "m", "s", "ms", "u", "ns"];
@@ -193,6 +197,7 @@ fn is_unfinished(token: &Token) -> bool {
     }
 }
 
+/// Returns the offset after the last semicolon in `before`, the text that precedes the cursor.
 fn statement_start(before: &str) -> usize {
     spans(before).iter().rfind(|span| span.kind == SpanKind::Semicolon).map_or(0, |span| span.range.end)
 }
@@ -409,7 +414,7 @@ impl CursorContext<'_> {
             self.tokens.iter().position(|token| token.is("FROM")).map_or(self.tokens.len(), |at| at + 1);
         let path: Vec<&Token> =
             self.tokens[after..].iter().take_while(|token| token.is_name() || token.is(".")).collect();
-        // Two names without a dot between them end the source.
+        // Stop at a name that does not follow a dot, because it is not part of the source.
         let mut segments: Vec<String> = Vec::new();
         let mut was_name = false;
         for token in path {
@@ -532,7 +537,7 @@ fn function_candidates(include: impl Fn(&str) -> bool) -> Vec<Candidate> {
 /// are lowercased if the prefix starts with a lowercase letter.
 fn matching(prefix: &str, candidates: Vec<Candidate>) -> Vec<Candidate> {
     let needle = prefix.trim_start_matches(['"', '\'']).to_lowercase();
-    let is_lower = prefix.starts_with(|matches: char| matches.is_lowercase());
+    let is_lower = prefix.starts_with(|first: char| first.is_lowercase());
     let (mut matches, mut substring_matches) = (Vec::new(), Vec::new());
     for mut candidate in candidates {
         let text = candidate.text.trim_start_matches(['"', '\'']).to_lowercase();

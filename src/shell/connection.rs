@@ -91,7 +91,9 @@ pub(crate) fn reject_embedded_password(address: &str) -> Result<(), String> {
 #[derive(Debug, Clone)]
 pub struct Target {
     pub address: Address,
+    /// The path of a Unix socket to connect to instead of `address`.
     pub unix: Option<PathBuf>,
+    /// True if the server's TLS certificate is not verified (`-unsafeSsl`).
     pub unsafe_ssl: bool,
     pub username: String,
     pub password: String,
@@ -126,7 +128,9 @@ pub struct QueryRequest {
     /// The timestamp precision, such as `ns`. Empty selects RFC 3339.
     pub epoch: String,
     pub chunked: bool,
+    /// Rows per chunk, or 0 for the server's default.
     pub chunk_size: u64,
+    /// The id of the node to query, or 0 for all nodes.
     pub node: i64,
     pub timeout: Option<Duration>,
 }
@@ -336,6 +340,7 @@ pub(crate) struct ResponseStream {
     is_json: bool,
     is_chunked: bool,
     is_finished: bool,
+    /// True once a chunk has contained an error, so that an error status need not be reported separately.
     has_error: bool,
     interrupt: Interrupt,
 }
@@ -396,7 +401,8 @@ impl Iterator for ResponseStream {
             Some(Err(error)) => {
                 self.is_finished = true;
                 Some(Err(match error.io_error_kind() {
-                    // Check the flag, because intermediate layers may have changed the error kind.
+                    // Test the Ctrl-C flag instead of the error kind, which the TLS and HTTP layers may have
+                    // changed.
                     _ if self.interrupt.is_set() => RequestError::Interrupted,
                     Some(_) => RequestError::Unreachable(format!("connection lost: {error}")),
                     None => RequestError::Unreachable(format!("invalid response from server: {error}")),

@@ -56,7 +56,8 @@ struct PolicyRef {
     name: String,
 }
 
-/// Writes everything up to the `# DML` heading, and returns the retention policies to export.
+/// Writes the file's DDL section and the `# DML` line that ends it, and returns the retention policies to
+/// export. An empty `database` selects all databases.
 fn export_statements(connection: &Connection, database: &str, out: &mut dyn Write) -> Result<Vec<PolicyRef>> {
     let format_error = |error: io::Error| error.to_string();
     let databases = match database {
@@ -105,7 +106,8 @@ pub fn policy_statement(
     )
 }
 
-/// Writes the headings that select the database and retention policy for the following lines.
+/// Writes the `# CONTEXT-…` comments that tell an import which database and retention policy the following
+/// lines belong to.
 pub fn write_context(out: &mut dyn Write, database: &str, policy: &str) -> io::Result<()> {
     writeln!(out, "# CONTEXT-DATABASE:{database}\n# CONTEXT-RETENTION-POLICY:{policy}")
 }
@@ -150,7 +152,8 @@ fn export_policy(connection: &Connection, policy: &PolicyRef, out: &mut dyn Writ
     Ok(())
 }
 
-/// Writes all rows of `source`, which may include a `WHERE` clause.
+/// Writes all rows of `source` as line protocol. `source` is the query text after `FROM`, and may include a
+/// `WHERE` clause. `schema` creates the callback that looks up tag keys and integer fields.
 fn export_rows(
     connection: &Connection,
     policy: &PolicyRef,

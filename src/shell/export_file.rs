@@ -1,12 +1,12 @@
 //! The destination of an export. A regular file is written under a temporary name in the same directory,
 //! synced and renamed, so an export that fails leaves the previous one intact.
 //!
-//! Devices, pipes and open descriptors such as `/dev/stdout` are written in place, and so is a file in a
-//! directory where the user cannot create another.
+//! Devices, pipes and open descriptors such as `/dev/stdout` are written in place. So is a regular file if
+//! the user may not create a temporary file in its directory.
 //!
-//! A killed export leaves its temporary file, and the next export to the same target removes it. That needs
-//! two pieces of evidence: the name has a checksum that only this module writes, and no process has the file
-//! locked. A temporary file that must be kept is renamed, so that it has no checksum.
+//! A killed export leaves its temporary file behind. The next export to the same target removes that file
+//! only if its name contains the checksum that `temporary_path` computes and no process has it locked. To
+//! protect a temporary file from this cleanup, it is renamed to a name without the checksum.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -63,7 +63,8 @@ impl ExportFile {
             Err(error) if is_forbidden(&error) => return in_place(),
             Err(error) => return Err(error),
         };
-        // Best effort: if the file system has no locks, no export removes this file.
+        // The lock tells other exports that this file is in use. If the file system has no locks, they cannot
+        // lock the file either, so they never remove it.
         let _ = file.try_lock();
         if let Some(previous) = previous {
             // Best effort: only root can give a file to another user.
@@ -91,8 +92,8 @@ impl ExportFile {
         staged.sync_directory()
     }
 
-    /// Commits an export that is missing data. If that would replace an earlier export, the new one is left
-    /// next to it instead, and that path is returned.
+    /// Commits an export that is missing data, unless it would replace an earlier export. In that case, keeps
+    /// the incomplete export in a separate file in the same directory and returns that file's path.
     pub fn commit_incomplete(mut self) -> io::Result<Option<PathBuf>> {
         match &mut self {
             Self::Staged(staged) if fs::metadata(&staged.target).is_ok_and(|target| target.len() > 0) => {
@@ -123,7 +124,8 @@ impl Write for ExportFile {
 }
 
 impl Staged {
-    /// Marks the file as an export, so that the next export may replace it.
+    /// Sets the extended attribute that identifies the file as an export, so that the next export may replace
+    /// it.
     fn mark(&mut self) -> io::Result<()> {
         self.file.rewind()?;
         OutputKind::Export.mark(&self.file, &read_head(&self.file)?);

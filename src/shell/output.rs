@@ -43,7 +43,8 @@ impl Output {
         Some((usize::from(columns.max(20)), usize::from(lines.max(5))))
     }
 
-    /// Returns a writer for one response.
+    /// Returns a writer for one response. If `may_page` is true, output that exceeds the screen goes to the
+    /// pager.
     pub(crate) fn begin(&mut self, may_page: bool) -> ResultWriter<'_> {
         let lines = self.size().filter(|_| may_page && self.pager).map(|(_, lines)| lines);
         match &mut self.file {

@@ -1,10 +1,12 @@
 //! User-specified output files. An existing file is replaced only if it is empty or is earlier output of the
 //! same kind. This guards against a mistyped path, but still allows a command to be repeated.
 //!
-//! Earlier output is recognized by an extended attribute. Earlier releases did not set it, and some file
+//! Earlier output is recognized by an extended attribute. Older releases did not set it, and some file
 //! systems do not support it, so a file is also accepted if its content begins like the shell's output.
-//! A user's own data may look like results, and users correct a rejects file in place. These two kinds are
-//! therefore copied to a numbered file first, unless the attribute proves that every byte is our output.
+//!
+//! That check can be wrong: a user's own data may look like query results, and users edit rejects files in
+//! place. Before a results or rejects file is replaced, it is therefore copied to `FILE.1`, `FILE.2` and so
+//! on, unless the attribute proves that the shell wrote every byte.
 //!
 //! A heading is a comment such as `# DDL` or `# DML` that describes the following lines of an import file.
 
@@ -18,9 +20,9 @@ use flate2::read::MultiGzDecoder;
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 use tidemark_cli::errln;
 
-/// The extended attribute that marks output files. It holds the output kind, and the length and checksum of
-/// the bytes written, which for an export are only its first bytes. The checksum detects a file that another
-/// program has overwritten, which keeps its attributes.
+/// The extended attribute that marks output files. It holds the output kind and the length and checksum of
+/// the bytes written. For an export, these cover only the start of the file. The checksum is needed because
+/// the attribute survives when another program overwrites the file.
 const ATTRIBUTE: &str = "user.tidemark.output";
 
 /// Number of bytes to inspect. This covers the first lines of an export or a rejects file, even with names of
@@ -77,7 +79,8 @@ impl Write for OutputFile {
         if let Some(digest) = self.digest.as_mut().filter(|_| written > 0) {
             digest.update(&bytes[..written]);
             self.kind.set_attribute(&self.file, digest);
-            // Checking an export must not require reading all of it.
+            // Record only the first write of an export, so that verifying the attribute does not read the
+            // entire file.
             if self.kind == OutputKind::Export {
                 self.digest = None;
             }
@@ -285,8 +288,9 @@ fn is_rejects(head: &str) -> bool {
         && next("# ").is_some_and(|reason| REASONS.iter().any(|start| reason.starts_with(start)))
 }
 
-/// Returns whether a file that begins with `head` is an export. A hand-written import file has the same
-/// headings, but only an export is sure to define its retention policies, with all options, before any point.
+/// Returns whether a file that begins with `head` is an export. A hand-written import file may also start
+/// with `# DDL`, so this also requires that the first statement after `CREATE DATABASE` defines a retention
+/// policy with `REPLICATION` and `SHARD DURATION`, as an export's does. An empty export is also accepted.
 fn is_export(head: &str) -> bool {
     let Some(statements) = head.strip_prefix("# DDL\n") else { return head.is_empty() };
     let mut lines = statements.lines().skip_while(|line| line.starts_with("CREATE DATABASE "));
@@ -298,7 +302,7 @@ fn is_export(head: &str) -> bool {
     }
 }
 
-/// Reads the bytes that identify a file.
+/// Reads up to [`HEAD_BYTES`] from the file's current position.
 pub(crate) fn read_head(file: &File) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     file.take(HEAD_BYTES).read_to_end(&mut head)?;

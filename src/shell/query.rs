@@ -210,6 +210,7 @@ pub(crate) fn schema_source(connection: &Connection, request: &QueryRequest) -> 
     })
 }
 
+/// Returns the first database that a `SELECT` names in its `FROM` clause, ignoring subqueries.
 fn explicit_database(text: &str) -> Option<String> {
     let query = parse_query(text, &Parameters::new()).ok()?;
     query.statements.iter().find_map(|statement| match statement {

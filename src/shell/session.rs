@@ -45,7 +45,9 @@ pub(crate) struct Settings {
     pub chunk_size: u64,
     /// The node to query, or 0 for all nodes.
     pub node: i64,
+    /// True if each query's elapsed time is printed (`\timing`).
     pub timing: bool,
+    /// True if results are drawn as charts on a terminal (`\chart`).
     pub chart: bool,
     /// The format to restore when `\x` is toggled off.
     pub previous_format: Option<Format>,
@@ -64,6 +66,7 @@ pub(crate) struct Session {
     /// The entries that `history` prints.
     pub history: Vec<String>,
     pub server_version: Option<String>,
+    /// The `-ssl` flag, which `connect` applies to addresses without a scheme.
     ssl: bool,
     /// The current nesting depth of `\i`.
     pub script_depth: usize,

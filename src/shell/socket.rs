@@ -44,6 +44,7 @@ impl WaitHooks {
         }
     }
 
+    /// Fails if the user pressed Ctrl-C. Otherwise runs the progress callback.
     fn poll(&self) -> io::Result<()> {
         if self.interrupt.is_set() {
             return Err(io::Error::new(INTERRUPTED, "interrupted"));

@@ -1,5 +1,5 @@
-//! Client-side analysis of InfluxQL: detects incomplete statements, splits scripts, qualifies sources and
-//! locates errors.
+//! Client-side analysis of InfluxQL: detects incomplete statements, splits scripts, adds the session's
+//! database and retention policy to `FROM` clauses, and locates errors.
 
 use tidemark_influxql::spans::{SpanKind, spans};
 use tidemark_influxql::{Parameters, SelectStatement, Source, Statement, parse_query};

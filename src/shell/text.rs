@@ -54,6 +54,7 @@ pub(crate) struct Utf16Reader<R> {
     order: Utf16,
     /// The bytes of an incomplete character at the end of the previous chunk.
     rest: Vec<u8>,
+    /// The current chunk, transcoded to UTF-8.
     text: Vec<u8>,
     /// Number of bytes of `text` already returned.
     consumed: usize,

@@ -8,6 +8,7 @@ use crate::response::{QueryResponse, Series, StatementResult, value_to_string};
 
 #[derive(Default)]
 pub(crate) struct Csv {
+    /// The last series header printed. A chunk that continues this series does not repeat it.
     previous: Series,
 }
 

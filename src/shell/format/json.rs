@@ -134,6 +134,7 @@ impl Writer {
 /// Writes the brackets, commas and line breaks of an object or array.
 #[derive(Default)]
 struct Container {
+    /// Number of elements or keys written so far.
     count: usize,
 }
 

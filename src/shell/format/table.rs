@@ -33,6 +33,7 @@ struct CurrentTable {
     name: String,
     columns: Vec<String>,
     widths: Vec<usize>,
+    /// For each column, whether every cell so far is numeric or empty. Such columns are aligned right.
     is_number: Vec<bool>,
     has_header: bool,
     /// Rows that have not been written yet.

@@ -16,6 +16,7 @@ const COLUMNS_MAX: usize = 1_000;
 #[derive(Default)]
 pub(crate) struct Tabwriter {
     lines: Vec<Vec<Cell>>,
+    /// The text of the cell that no tab or line feed has terminated yet.
     cell: String,
 }
 
@@ -68,6 +69,8 @@ impl Tabwriter {
     }
 }
 
+/// Writes `lines` aligned. `widths` holds the widths of the columns to the left. Each recursive call adds the
+/// width of one column block.
 fn format(lines: &[Vec<Cell>], widths: &mut Vec<usize>, out: &mut dyn Write) -> io::Result<()> {
     let column = widths.len();
     let mut start = 0;

@@ -119,7 +119,8 @@ impl Lines {
     }
 }
 
-/// Returns `false` if the first unescaped quote cannot close a string field because no delimiter follows it.
+/// Returns whether `line` can continue an open string field. It cannot if its first unescaped quote is
+/// followed by anything other than a comma, a space or the end of the line.
 fn may_close_string(line: &[u8]) -> bool {
     let mut at = 0;
     while let Some(found) = memchr::memchr2(b'"', b'\\', &line[at..]) {
@@ -137,8 +138,8 @@ pub(crate) fn is_point(line: &[u8]) -> bool {
     check_point(line).is_ok()
 }
 
-/// Explains why a line is neither a point nor a statement. The message omits the line, which may contain a
-/// password.
+/// Explains why a line is neither a point nor a statement. The caller prefixes the message with "line N". The
+/// message does not quote the line, which may contain a password.
 pub(crate) fn explain_unknown_format(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line);
     let format = match text.trim_start() {

@@ -56,7 +56,7 @@ struct Import<'a> {
     target: WriteTarget,
     points_per_second: u64,
     rejects: Option<Rejects>,
-    /// The progress that the server has acknowledged.
+    /// The import's offset and counters, which are saved to the resume file.
     position: Position,
     resume_path: Option<std::path::PathBuf>,
     batch: Batch,
@@ -66,6 +66,7 @@ struct Import<'a> {
     /// True if lines that are not valid UTF-8 are accepted (`-raw`).
     is_raw: bool,
     started: Instant,
+    /// When the last batch finished, or when the import started. Used to enforce `-pps`.
     last_write: Instant,
     bar: Option<ProgressBar>,
     /// Number of points processed when the position was last saved.
@@ -264,7 +265,8 @@ impl Import<'_> {
         self.write_batch()
     }
 
-    /// Records that the server has acknowledged every line read so far.
+    /// Records that the server has acknowledged every line read so far, and updates the progress bar. With
+    /// `-resume`, also saves the position.
     fn checkpoint(&mut self, lines: &Lines, is_resumable: bool) -> Result {
         self.position.offset = lines.offset();
         self.position.acknowledged_lines = self.position.lines;
@@ -404,6 +406,7 @@ impl Import<'_> {
         self.wait(batch_interval.saturating_sub(self.last_write.elapsed()))
     }
 
+    /// Sleeps for `duration`. Fails early if the user presses Ctrl-C.
     fn wait(&self, duration: Duration) -> Result {
         let started = Instant::now();
         while started.elapsed() < duration {

@@ -17,10 +17,11 @@ pub(crate) struct Identity {
     modified_ns: i64,
 }
 
+/// The progress of an import, as stored in the resume file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub identity: Identity,
-    /// Number of acknowledged bytes of decoded text.
+    /// The offset, in decompressed UTF-8 text, up to which the server has acknowledged every line.
     pub offset: u64,
     /// Number of lines before `offset`.
     pub acknowledged_lines: u64,
@@ -31,10 +32,13 @@ pub(crate) struct Position {
     pub is_dml: bool,
     pub database: String,
     pub retention_policy: String,
+    /// Number of lines of InfluxQL statements that were run.
     pub commands: u64,
     #[serde(default)]
     pub failed_commands: u64,
+    /// Number of points that the server accepted.
     pub inserted: u64,
+    /// Number of points that the server rejected. Without `-rejects`, a rejected batch counts in full.
     pub failed: u64,
 }
 
@@ -70,7 +74,7 @@ pub(crate) fn load(path: &Path, identity: &Identity) -> Result<Position, String>
     Ok(position)
 }
 
-/// Replaces the saved position. Fails if `path` is another kind of file.
+/// Replaces the saved position. Fails if `path` exists and is not a resume file.
 pub(crate) fn save(path: &Path, position: &Position) -> io::Result<()> {
     match File::open(path).map(|file| serde_json::from_reader::<_, Position>(BufReader::new(file))) {
         Ok(Ok(_)) => {}

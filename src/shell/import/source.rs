@@ -26,7 +26,9 @@ pub(crate) struct Source {
 }
 
 enum Reader {
+    /// An uncompressed UTF-8 file, which supports seeking.
     Plain(BufReader<CountingReader<File>>),
+    /// Standard input, gzip or UTF-16, which can only be read sequentially.
     Other(Box<dyn BufRead>),
 }
 

@@ -1,7 +1,8 @@
-//! The statements of an import file.
+//! Runs the InfluxQL statements of an import file.
 //!
-//! An export sets the duration and the default of its retention policies. Applied to a database that already
-//! exists, that would expire or hide the target's own data, so those changes are skipped.
+//! An export contains statements that set the duration of each retention policy and choose the default
+//! policy. In a database that already exists, a shorter duration would expire existing data, and a new
+//! default would hide it from queries. Those changes are therefore skipped.
 
 use std::collections::HashMap;
 
@@ -21,6 +22,7 @@ pub(crate) enum Outcome {
 /// Runs statements, and remembers the retention policies that each database had before the import.
 #[derive(Default)]
 pub(crate) struct Statements {
+    /// For each database, the names of its policies before the import, or the error from listing them.
     existing_policies: HashMap<String, Result<Vec<String>, String>>,
 }
 
@@ -132,6 +134,8 @@ fn first_column(response: &QueryResponse) -> Vec<String> {
     rows.filter_map(|row| row.first().map(value_to_string)).collect()
 }
 
+/// Returns the retention policy names of a database, or none if the database does not exist. The inner error
+/// means that the server rejected the statement, and the outer error that the request failed.
 fn list_policies(
     connection: &Connection,
     database: &str,
