@@ -54,8 +54,30 @@ pub fn has_secret_clause(text: &str) -> bool {
 /// Returns the offset after the first word that may introduce a secret.
 fn first_secret_clause(lower: &str) -> Option<usize> {
     let clauses = ["password", "destinations"].map(|word| Some(lower.find(word)? + word.len()));
+    let misspelled = password_words(lower).find(|word| follows_with_or_set(lower, word.start));
     let create_user = word_end(lower, "create").and_then(|end| Some(end + word_end(&lower[end..], "user")?));
-    clauses.into_iter().chain([create_user, word_end(lower, "set")]).flatten().min()
+    clauses
+        .into_iter()
+        .chain([misspelled.map(|word| word.end), create_user, word_end(lower, "set")])
+        .flatten()
+        .min()
+}
+
+/// Finds the word `password` and its likely misspellings: short words that start with `pas` and end with `d`.
+fn password_words(lower: &str) -> impl Iterator<Item = Range<usize>> {
+    const LENGTH_MAX: usize = 10;
+    lower.match_indices("pas").filter_map(|(start, _)| {
+        let letters = lower[start..].chars().take(LENGTH_MAX + 1).take_while(|char| is_name_char(*char));
+        let word = start..start + letters.map(char::len_utf8).sum::<usize>();
+        (word.len() <= LENGTH_MAX && lower[word.clone()].ends_with('d')).then_some(word)
+    })
+}
+
+/// Returns whether the word before offset `at` is `with` or `set`.
+fn follows_with_or_set(lower: &str, at: usize) -> bool {
+    let before = lower[..at].trim_end();
+    let before_keyword = before.strip_suffix("with").or_else(|| before.strip_suffix("set"));
+    before_keyword.is_some_and(|text| !text.ends_with(is_name_char))
 }
 
 /// Returns the offset after the first occurrence of `word` that is not part of a longer name.
@@ -187,22 +209,18 @@ fn user_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     secrets
 }
 
-/// Finds the values after the keyword `PASSWORD`. After `WITH` or `SET`, the word also counts inside a
-/// comment or a string, because a stray quote may have opened that string.
+/// Finds the values after the keyword `PASSWORD`. After `WITH` or `SET`, the word also counts if it is
+/// misspelled, or inside a comment or a string, because a stray quote may have opened that string.
 fn user_passwords(text: &str, lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     let mut secrets: Vec<Range<usize>> = Vec::new();
-    for (start, word) in lower.match_indices("password") {
-        let end = start + word.len();
+    for Range { start, end } in password_words(lower) {
         if secrets.last().is_some_and(|last| start < last.end) {
             continue;
         }
         let is_keyword = spans
             .binary_search_by_key(&start, |span| span.range.start)
             .is_ok_and(|at| spans[at].kind == SpanKind::Keyword);
-        let before = lower[..start].trim_end();
-        let previous_word = &before[before.trim_end_matches(is_name_char).len()..];
-        let is_clause = matches!(previous_word, "with" | "set") && !lower[end..].starts_with(is_name_char);
-        if is_keyword || is_clause {
+        if is_keyword || follows_with_or_set(lower, start) {
             let secret = password_at(&text[end..]);
             secrets.push(end + secret.start..end + secret.end);
         }
@@ -289,6 +307,8 @@ mod tests {
             ("create user a with pasword ", "x;y z", ""),
             ("create user a with ", "pssword x", ""),
             ("create user a ", "x", ""),
+            ("creat user a with pasword ", "x", ""),
+            ("create usr a with passwrod ", "'x'", ""),
             ("set passwd for a = ", "x", ""),
             ("CREATE USER a WITH PASWORD ", "'x'", " WITH ALL PRIVILEGES"),
             ("create user \"a\" identified by ", "'x'", "; SELECT v FROM m WHERE a = 'b'"),
