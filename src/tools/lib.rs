@@ -32,7 +32,10 @@ pub use inspect::inspect;
 /// Errors are messages for the operator.
 type Result<T, E = String> = std::result::Result<T, E>;
 
-/// Returns a function that prefixes an error with `path`.
-fn with_path<E: std::fmt::Display>(path: &std::path::Path) -> impl Fn(E) -> String + '_ {
-    move |error| format!("{}: {error}", path.display())
+/// Returns a function that formats an error as `failed to {operation} {path}: {error}`.
+fn failed_to<E: std::fmt::Display>(
+    operation: &'static str,
+    path: &std::path::Path,
+) -> impl Fn(E) -> String + '_ {
+    move |error| format!("failed to {operation} {}: {error}", path.display())
 }

@@ -35,7 +35,7 @@ use crate::common::owned_dir::{
     Layout, Listing, OwnedDirectory, create_private_directory, private_file, write_private,
 };
 use crate::common::units::format_size;
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// Bytes downloaded per request.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -46,9 +46,11 @@ const MAX_ATTEMPTS: usize = 5;
 /// Size of the TSM footer, whose checksums cover the rest of the file.
 const FOOTER_LENGTH: u64 = FOOTER_BYTES as u64;
 
-/// The subdirectory that holds a native backup while a portable one is made from it.
+/// The subdirectory that holds a backup in Tidemark's own (native) format while it is converted to InfluxDB's
+/// portable format.
 const STAGING: &str = "tidemark-staging";
 
+/// Regular expressions for the relative paths that a backup creates.
 const BACKUP_FILES: &str = r"catalogue(\.new)?|data/[0-9]+/[0-9]+/(manifest(\.new)?|[0-9]{9,}\.(tsm|part))";
 const BACKUP_DIRECTORIES: &str = "data(/[0-9]+){0,2}";
 
@@ -92,7 +94,7 @@ fn can_adopt(path: &Path, listing: &Listing) -> bool {
 /// Resolves the symbolic links in a path whose last components need not exist.
 fn resolve(path: &Path) -> Result<PathBuf> {
     let mut resolved = PathBuf::new();
-    for component in std::path::absolute(path).map_err(with_path(path))?.components() {
+    for component in std::path::absolute(path).map_err(failed_to("resolve", path))?.components() {
         match component {
             Component::ParentDir => _ = resolved.pop(),
             other => resolved.push(other),
@@ -102,7 +104,8 @@ fn resolve(path: &Path) -> Result<PathBuf> {
     Ok(resolved)
 }
 
-/// Returns whether a directory has a log segment or snapshot, named `<16 digits>-<16 digits>.<extension>`.
+/// Returns whether a directory has a WAL or Raft log segment or a snapshot, named `<16 digits>-<16
+/// digits>.<extension>`.
 fn has_log_files(dir: &Path) -> bool {
     fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| {
         let name = entry.file_name();
@@ -139,8 +142,8 @@ fn reject_foreign_shards(path: &Path) -> Result<()> {
     if !link.is_symlink() {
         return Ok(());
     }
-    let canonical_path = fs::canonicalize(path).map_err(with_path(path))?;
-    let shards = fs::canonicalize(&link).map_err(with_path(&link))?;
+    let canonical_path = fs::canonicalize(path).map_err(failed_to("resolve", path))?;
+    let shards = fs::canonicalize(&link).map_err(failed_to("resolve", &link))?;
     let mut roots =
         shards.ancestors().filter(|root| *root != canonical_path && shards.starts_with(root.join("data")));
     match roots.find(|root| is_data_directory(root) || is_backup(root)) {
@@ -161,7 +164,8 @@ struct Backup<'a> {
     /// The hybrid logical clock timestamp of the backup. A replica must have all earlier writes before it
     /// serves a shard.
     hlc_timestamp: u64,
-    /// Unreachable nodes. A shard stored only on these is requested once, in case they have recovered.
+    /// Nodes that were unreachable at the start or have failed to serve a shard since. A shard stored only on
+    /// these nodes is requested without retries, in case they have recovered.
     unreachable: HashSet<NodeId>,
     started: Instant,
     downloaded_bytes: u64,
@@ -208,7 +212,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let is_portable = args.portable;
     let (native_dir, layout) = match is_portable {
         true => {
-            create_private_directory(dir).map_err(with_path(dir))?;
+            create_private_directory(dir).map_err(failed_to("create directory", dir))?;
             (dir.join(STAGING), staging_layout())
         }
         false => (dir.clone(), backup_layout()),
@@ -233,7 +237,9 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let directory = OwnedDirectory::claim(&native_dir, &layout)?;
     let _lock = directory.lock()?;
     let shards = native_dir.join("data");
-    if !create_private_directory(&shards).map_err(with_path(&shards))? && !shards.is_symlink() {
+    if !create_private_directory(&shards).map_err(failed_to("create directory", &shards))?
+        && !shards.is_symlink()
+    {
         // Restrict an existing `data` directory, which earlier releases created with the default mode. Ignore
         // errors, because some network file systems have no modes. A symbolic link is skipped, because its
         // target may be shared.
@@ -318,7 +324,8 @@ impl BackupFilter {
     }
 
     /// Fails if the filter excludes a part of the previous backup in `dir`, which this run would lose.
-    /// A later `-start` that still selects some data is allowed, because scripts use it for a rolling window.
+    /// `selected` is the server's metadata after filtering. A later `-start` that still selects some data is
+    /// allowed, because scripts use it for a rolling window.
     fn check_covers(&self, dir: &Path, previous: &ClusterMeta, selected: &ClusterMeta) -> Result<()> {
         let selects_data = live_groups(selected).next().is_some();
         let database = previous.databases.iter().find(|database| !self.selects_database(&database.name));
@@ -454,7 +461,7 @@ impl Backup<'_> {
     /// Downloads the files listed in a manifest, saves the manifest, and deletes obsolete files.
     fn fetch_files(&mut self, replica: ShardReplica, bytes: &[u8], dir: &str) -> Result<(), ShardError> {
         let shard_path = self.directory.path().join(dir);
-        fs::create_dir_all(&shard_path).map_err(with_path(&shard_path))?;
+        fs::create_dir_all(&shard_path).map_err(failed_to("create directory", &shard_path))?;
         let manifest = Manifest::from_bytes(bytes);
         let manifest = manifest
             .map_err(|(_, reason)| ShardError::Unavailable(format!("invalid shard manifest: {reason}")))?;
@@ -467,7 +474,7 @@ impl Backup<'_> {
                 // This file came from another replica that used the same number. The shard is invalid until
                 // all of its files come from one replica, so remove the manifest first.
                 let _ = fs::remove_file(shard_path.join(MANIFEST));
-                fs::remove_file(&path).map_err(with_path(&path))?;
+                fs::remove_file(&path).map_err(failed_to("delete", &path))?;
             }
             self.fetch_file(replica, (file.id, file.bytes), &path)?;
             self.verify_file(&format!("{dir}/{}", file_name(file.id))).map_err(ShardError::Unavailable)?;
@@ -496,6 +503,8 @@ impl Backup<'_> {
         Ok(self.target.read_range(replica, id, at, length - at).map_err(ShardError::Unavailable)? == footer)
     }
 
+    /// Downloads the file with this id and length in bytes to a `.part` file, and renames it to `path` when
+    /// it is complete.
     fn fetch_file(
         &mut self,
         replica: ShardReplica,
@@ -503,9 +512,9 @@ impl Backup<'_> {
         path: &Path,
     ) -> Result<(), ShardError> {
         let temp_path = path.with_extension("part");
-        let file = private_file().create(true).open(&temp_path).map_err(with_path(&temp_path))?;
+        let file = private_file().create(true).open(&temp_path).map_err(failed_to("open", &temp_path))?;
         // Resume a partial download. If it came from another replica, checksum verification will fail.
-        let downloaded = file.metadata().map_err(with_path(&temp_path))?.len().min(length);
+        let downloaded = file.metadata().map_err(failed_to("stat", &temp_path))?.len().min(length);
         let mut at = downloaded - downloaded % CHUNK_BYTES;
         while at < length {
             let chunk = self
@@ -518,13 +527,13 @@ impl Backup<'_> {
                     "{path}: the file on the server is shorter than its manifest says"
                 )));
             }
-            file.write_all_at(&chunk, at).map_err(with_path(&temp_path))?;
+            file.write_all_at(&chunk, at).map_err(failed_to("write", &temp_path))?;
             at += chunk.len() as u64;
             self.downloaded_bytes += chunk.len() as u64;
             self.throttle();
         }
-        file.set_len(length).and_then(|()| file.sync_all()).map_err(with_path(&temp_path))?;
-        Ok(fs::rename(&temp_path, path).map_err(with_path(path))?)
+        file.set_len(length).and_then(|()| file.sync_all()).map_err(failed_to("write", &temp_path))?;
+        Ok(fs::rename(&temp_path, path).map_err(failed_to("rename a temporary file to", path))?)
     }
 
     /// Verifies all checksums of a file, and deletes the file if verification fails.
@@ -538,6 +547,7 @@ impl Backup<'_> {
         })
     }
 
+    /// Sleeps until the average download rate since the start is within the limit.
     fn throttle(&self) {
         if self.rate > 0 {
             let due = Duration::from_secs_f64(self.downloaded_bytes as f64 / self.rate as f64);
@@ -566,10 +576,12 @@ fn shard_dirs(meta: &ClusterMeta) -> impl Iterator<Item = String> {
 /// Replaces a file atomically and durably.
 fn save(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let (path, temp_path) = (dir.join(name), dir.join(format!("{name}.new")));
-    // An interrupted run may have left it.
+    // An interrupted run may have left the temporary file behind.
     let _ = fs::remove_file(&temp_path);
     write_private(&temp_path, bytes)?;
-    fs::rename(&temp_path, &path).and_then(|()| sync_dir(dir)).map_err(with_path(&path))
+    fs::rename(&temp_path, &path)
+        .and_then(|()| sync_dir(dir))
+        .map_err(failed_to("rename a temporary file to", &path))
 }
 
 /// Parses a size such as `500k`, `50m`, `1g`, or a plain number of bytes.

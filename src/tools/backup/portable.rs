@@ -14,7 +14,7 @@ use tidemark_meta::ClusterMeta;
 use crate::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
 use crate::common::owned_dir::{private_file, write_private};
 use crate::tsm1::meta::PortableMeta;
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// Converts a native backup to a portable one in `dir`. Returns the users whose passwords influxd cannot
 /// verify.
@@ -29,11 +29,11 @@ pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result
                 let prefix = format!("{}/{}/{}", database.name, policy.name, group.id);
                 let (shard_dir, file_name) =
                     (unpacked.join("data").join(&prefix), format!("{time}.s{}.tar.gz", group.id));
-                if fs::read_dir(&shard_dir).map_err(with_path(&shard_dir))?.next().is_none() {
+                if fs::read_dir(&shard_dir).map_err(failed_to("list", &shard_dir))?.next().is_none() {
                     continue;
                 }
                 let path = dir.join(&file_name);
-                let size = archive(&shard_dir, &prefix, &path).map_err(with_path(&path))?;
+                let size = archive(&shard_dir, &prefix, &path).map_err(failed_to("write", &path))?;
                 files.push(json!({
                     "database": database.name,
                     "policy": policy.name,
@@ -61,7 +61,7 @@ pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result
 /// Returns the prefix for the backup's file names: the current time, or the next second that no other backup
 /// in the directory uses.
 fn unused_file_prefix(dir: &Path) -> Result<String> {
-    let entries = fs::read_dir(dir).map_err(with_path(dir))?.flatten();
+    let entries = fs::read_dir(dir).map_err(failed_to("list", dir))?.flatten();
     let names: Vec<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     let mut time = chrono::Utc::now();
     loop {
@@ -73,7 +73,8 @@ fn unused_file_prefix(dir: &Path) -> Result<String> {
     }
 }
 
-/// Archives a shard's files under `prefix`. Returns the uncompressed size.
+/// Writes the files in the directory `shard` to a new `.tar.gz` file at `path`, with `prefix` as their
+/// directory in the archive. Returns the uncompressed size.
 fn archive(shard: &Path, prefix: &str, path: &Path) -> io::Result<u64> {
     let file = private_file().create_new(true).open(path)?;
     let encoder = GzEncoder::new(BufWriter::new(file), Compression::fast());

@@ -27,7 +27,7 @@ use crate::common::shard_writer::ShardWriters;
 use crate::common::subscriptions::is_target_url;
 use crate::common::work_dir::WorkDir;
 use crate::tsm1::wal::select_values;
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// The database and retention policy to restore (empty for all), and their new names (empty to keep them).
 struct NameMapping {
@@ -108,7 +108,9 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
 }
 
 struct Restore<'a> {
+    /// The backup's metadata, reduced to the selected database and retention policy.
     source: &'a ClusterMeta,
+    /// The backup directory.
     dir: &'a Path,
     names: NameMapping,
     target: Target,
@@ -190,6 +192,7 @@ impl Restore<'_> {
         Ok(())
     }
 
+    /// Uploads the rows of `source_group` that fall within the time range of `target_group`.
     fn restore_group(&self, source_group: &ShardGroupInfo, target_group: &Arc<ShardGroupInfo>) -> Result<()> {
         let disk = BlockingDisk::new(self.dir);
         // With the same time range and hash partitioning, files can be uploaded unchanged.
@@ -203,7 +206,8 @@ impl Restore<'_> {
             }
             // Use an absolute path so that the merged file is written outside the backup.
             let merged = std::path::absolute(self.work.path().join(format!("whole-{}.tsm", shard.id)));
-            let merged = merged.map_err(with_path(self.work.path()))?.to_string_lossy().into_owned();
+            let merged =
+                merged.map_err(failed_to("resolve", self.work.path()))?.to_string_lossy().into_owned();
             let file = block_on(compact_to_single_file(&disk, &shard_path, &merged))
                 .map_err(|error| error.to_string())?;
             let Some(file) = file else { continue };
@@ -214,7 +218,7 @@ impl Restore<'_> {
                 }
             };
             if file == merged {
-                fs::remove_file(&merged).map_err(with_path(Path::new(&merged)))?;
+                fs::remove_file(&merged).map_err(failed_to("delete", Path::new(&merged)))?;
             }
             upload_result?;
         }
@@ -226,7 +230,8 @@ impl Restore<'_> {
         self.target.send(target_group, &target_group.shards[shard], upload_id, path)
     }
 
-    /// Repartitions a file's rows across the shards of `target_group` and uploads them.
+    /// Repartitions a file's rows across the shards of `target_group` and uploads them. `name` is the prefix
+    /// of the temporary files.
     fn repartition(
         &self,
         disk: &BlockingDisk,
@@ -240,7 +245,7 @@ impl Restore<'_> {
         for output in block_on(writers.finish())? {
             let path = self.work.path().join(&output.name);
             self.send(target_group, output.shard, &path)?;
-            fs::remove_file(&path).map_err(with_path(&path))?;
+            fs::remove_file(&path).map_err(failed_to("delete", &path))?;
         }
         Ok(())
     }
@@ -258,7 +263,8 @@ impl Restore<'_> {
             for query in database.continuous_queries.iter().filter(|query| is_new(&query.name)) {
                 self.target.execute(&query.query)?;
             }
-            // An existing query keeps its progress. Otherwise it would overwrite its results for old windows.
+            // Restore the last run time only for the continuous queries just created. Resetting an existing
+            // query to an earlier time would make it overwrite its results for old windows.
             let runs: Vec<_> = self
                 .source
                 .continuous_query_runs

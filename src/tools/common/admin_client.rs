@@ -14,7 +14,7 @@ use tidemark_meta::codec::{decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// Bytes uploaded per request.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -26,6 +26,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Fields per request, limited because their names may be long.
 const MAX_FIELDS_PER_REQUEST: usize = 1024;
 
+/// A client for the server that the tool reads from or writes to.
 #[derive(Clone)]
 pub(crate) struct Target {
     pub connection: Connection,
@@ -71,7 +72,8 @@ impl Target {
             group.shards.iter().flat_map(|shard| shard.owners.iter().map(move |owner| (owner.node, shard)));
         let owners: BTreeMap<NodeId, &ShardInfo> = owner_shards.collect();
         let mut owners: Vec<_> = owners.into_iter().collect();
-        // Contact the node that decides field types first.
+        // Contact the group's type authority first: it is the node that decides the types of new fields, and
+        // the other owners must receive its decision.
         owners.sort_by_key(|(owner, _)| *owner != group.type_authority);
         let mut accepted = proposed.to_vec();
         for (owner, shard) in owners {
@@ -97,14 +99,14 @@ impl Target {
         upload_id: u64,
         path: &Path,
     ) -> Result<()> {
-        let file = File::open(path).map_err(with_path(path))?;
-        let length = file.metadata().map_err(with_path(path))?.len();
+        let file = File::open(path).map_err(failed_to("open", path))?;
+        let length = file.metadata().map_err(failed_to("stat", path))?.len();
         let mut chunk = Vec::new();
         for owner in &shard.owners {
             let replica = ShardReplica::new(group, shard, owner.node);
             for offset in (0..length).step_by(CHUNK_BYTES) {
                 chunk.resize((length - offset).min(CHUNK_BYTES as u64) as usize, 0);
-                file.read_exact_at(&mut chunk, offset).map_err(with_path(path))?;
+                file.read_exact_at(&mut chunk, offset).map_err(failed_to("read", path))?;
                 let parameters = [("name", upload_id), ("offset", offset)];
                 replica.request(&self.connection, "POST", "file", &parameters, Some(&chunk))?;
             }
@@ -113,8 +115,8 @@ impl Target {
         Ok(())
     }
 
-    /// Snapshots a shard on a replica that has all writes before `hlc_timestamp`. Returns that replica and
-    /// its manifest.
+    /// Snapshots a shard on a replica that has all writes before `hlc_timestamp`, a hybrid logical clock
+    /// timestamp. Returns that replica's node and its encoded manifest (the list of the shard's files).
     pub(crate) fn snapshot_shard(
         &self,
         group: &ShardGroupInfo,
@@ -126,7 +128,7 @@ impl Target {
         decode_response(&request_with(retry, &self.connection, "GET", "files", &replica, None)?)
     }
 
-    /// Downloads a byte range of a file in a replica's manifest.
+    /// Downloads a byte range of a TSM file. `file` is the file's id in the replica's manifest.
     pub(crate) fn read_range(
         &self,
         replica: ShardReplica,

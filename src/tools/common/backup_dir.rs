@@ -16,19 +16,21 @@ pub(crate) use tidemark_meta::directory_kind::{
 };
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 pub(crate) const MANIFEST: &str = "manifest";
 
 /// Reads the metadata of a backup.
 pub(crate) fn read_metadata(dir: &Path) -> Result<ClusterMeta> {
     let path = dir.join(METADATA_FILE);
-    let bytes = fs::read(&path).map_err(with_path(&path))?;
+    let bytes = fs::read(&path).map_err(failed_to("read", &path))?;
     decode_meta(&bytes).map_err(|error| format!("failed to decode {}: {}", path.display(), error.0))
 }
 
+/// A shard group with its database and retention policy.
 pub(crate) type Group<'a> = (&'a DatabaseInfo, &'a RetentionPolicyInfo, &'a ShardGroupInfo);
 
+/// Returns all shard groups that are not deleted.
 pub(crate) fn live_groups(meta: &ClusterMeta) -> impl Iterator<Item = Group<'_>> {
     let policies = meta
         .databases

@@ -12,8 +12,9 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    /// Returns the owner for new files in a directory, which need not exist yet. Returns `None` if they
-    /// should belong to the current user.
+    /// Returns the owner that new files in `dir` should get: the owner of `dir` or, if `dir` does not exist
+    /// yet, of its nearest existing ancestor. Returns `None` if no change of owner is needed, because the
+    /// process is not root or the directory belongs to root.
     pub(crate) fn for_dir(dir: &Path) -> Option<Self> {
         let is_root = fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0);
         let dir = std::path::absolute(dir).ok()?;
@@ -36,7 +37,8 @@ impl Owner {
     }
 }
 
-/// Works like [`fs::create_dir_all`], but gives new directories the owner of their nearest existing ancestor.
+/// Works like [`fs::create_dir_all`], but when run as root, gives new directories the owner of their nearest
+/// existing ancestor. Returns the result of [`Owner::for_dir`].
 pub(crate) fn create_owned_dir(dir: &Path) -> io::Result<Option<Owner>> {
     let owner = Owner::for_dir(dir);
     let new_dirs: Vec<&Path> = dir.ancestors().take_while(|path| !path.exists()).collect();

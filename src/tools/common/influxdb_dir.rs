@@ -10,7 +10,7 @@ use tidemark_meta::{ClusterMeta, Privilege, SubscriptionMode};
 
 use super::tsm1_files;
 use crate::tsm1::meta as influxdb;
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// The bcrypt cost that influxd uses.
 const BCRYPT_COST: u32 = 10;
@@ -24,9 +24,9 @@ fn directory_name(name: &str) -> Result<&str> {
     }
 }
 
-/// Writes InfluxDB TSM files for each shard group and returns the value count of each retention policy.
-/// `root` has the layout of a data directory. Temporary files go in `scratch`, which is absolute or relative
-/// to `root`.
+/// Writes InfluxDB TSM files for each shard group under `dir`. Returns (database, retention policy, number of
+/// values) for each policy. The input, `root`, has the layout of a Tidemark data directory. Temporary files
+/// go in `scratch`, which is absolute or relative to `root`.
 pub(crate) fn write_tsm_files(
     meta: &ClusterMeta,
     root: &Path,
@@ -52,10 +52,10 @@ pub(crate) fn write_tsm_files(
                     .join(directory_name(&database.name)?)
                     .join(directory_name(&policy.name)?)
                     .join(group.id.0.to_string());
-                fs::create_dir_all(&output_dir).map_err(with_path(&output_dir))?;
+                fs::create_dir_all(&output_dir).map_err(failed_to("create directory", &output_dir))?;
                 value_count += block_on(tsm1_files::write(&disk, &files, &output_dir))?;
                 for merged in files.iter().filter(|file| !file.starts_with("data/")) {
-                    fs::remove_file(root.join(merged)).map_err(with_path(root))?;
+                    fs::remove_file(root.join(merged)).map_err(failed_to("delete", &root.join(merged)))?;
                 }
             }
             value_counts.push((database.name.clone(), policy.name.clone(), value_count));

@@ -17,7 +17,7 @@ use tidemark_config::Config;
 use tidemark_shell::connection::{Address, Connection, Target};
 
 use super::file_owner::Owner;
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -26,6 +26,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time to wait for the directory lock, which the server of a recently killed run may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Part of the error that a server logs when another process has locked its data directory.
 const LOCKED_MESSAGE: &str = "in use by another process";
 
 /// Number of log lines shown if the server fails to start.
@@ -41,8 +42,8 @@ pub(crate) struct OfflineServer {
 }
 
 impl OfflineServer {
-    /// Starts the server and waits until it responds. `config` must have been loaded from `path`. The server
-    /// logs to a file in `work`.
+    /// Starts the server and waits until it responds. `config` must have been loaded from `config_path`. The
+    /// server logs to a file in the directory `work`.
     pub(crate) fn start(
         config_path: Option<&Path>,
         config: &Config,
@@ -63,23 +64,26 @@ impl OfflineServer {
         let (dir, log) = (work.join("server"), work.join("server.log"));
         // Clean up after a killed run.
         remove_socket_directory(&dir);
-        DirBuilder::new().mode(0o700).create(&dir).map_err(with_path(&dir))?;
-        let socket_dir = File::open(&dir).map_err(with_path(&dir))?;
-        let file = File::create(&log).map_err(with_path(&log))?;
+        DirBuilder::new().mode(0o700).create(&dir).map_err(failed_to("create directory", &dir))?;
+        let socket_dir = File::open(&dir).map_err(failed_to("open", &dir))?;
+        let file = File::create(&log).map_err(failed_to("create", &log))?;
         let program = std::env::current_exe()
             .map_err(|error| format!("failed to locate the tidemarkd executable: {error}"))?;
         let mut command = Command::new(program);
         if let Some(owner) = Owner::for_dir(&config.data.dir) {
-            owner.chown(&dir).and_then(|()| owner.chown(&log)).map_err(with_path(work))?;
+            owner
+                .chown(&dir)
+                .and_then(|()| owner.chown(&log))
+                .map_err(failed_to("change the owner of", work))?;
             command.uid(owner.user).gid(owner.group);
         }
         command.arg("run").arg("-offline-socket").arg(socket_in(0));
         if let Some(config_path) = config_path {
             command.arg("-config").arg(config_path);
         }
-        let stderr_file = file.try_clone().map_err(with_path(&log))?;
+        let stderr_file = file.try_clone().map_err(failed_to("duplicate the handle of", &log))?;
         // Pass the socket directory as file descriptor 0.
-        let dir_handle = socket_dir.try_clone().map_err(with_path(&dir))?;
+        let dir_handle = socket_dir.try_clone().map_err(failed_to("duplicate the handle of", &dir))?;
         command.stdin(dir_handle).stdout(file).stderr(stderr_file);
         kill_on_parent_exit(&mut command);
         let child =

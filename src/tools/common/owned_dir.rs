@@ -15,10 +15,11 @@ use std::path::{Path, PathBuf};
 use regex::Regex;
 use tidemark_engine::disk::file_system::sync_dir;
 
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// The marker's content if the tool also created the directory, and may therefore remove it.
 const CREATED: &str = "tidemarkd created this directory.\n";
+/// The marker's content if the directory already existed. The tool never removes such a directory.
 const ADOPTED: &str = "tidemarkd uses this directory.\n";
 
 /// The root of a new file system has this entry and still counts as empty.
@@ -43,8 +44,9 @@ pub(crate) struct Layout {
 /// The contents of a directory, as paths relative to it.
 #[derive(Default)]
 pub(crate) struct Listing {
+    /// Files that match the layout.
     pub files: Vec<String>,
-    /// A directory comes after its subdirectories.
+    /// Directories that match the layout. Each comes after its subdirectories.
     pub directories: Vec<String>,
     /// Entries that the layout does not name.
     pub foreign: Vec<String>,
@@ -72,7 +74,7 @@ impl OwnedDirectory {
             files: anchored(&layout.files),
             directories: anchored(&layout.directories),
         };
-        let is_new = create_private_directory(path).map_err(with_path(path))?;
+        let is_new = create_private_directory(path).map_err(failed_to("create directory", path))?;
         let listing = directory.list("")?;
         let marker = path.join(layout.marker);
         if fs::symlink_metadata(&marker).is_ok_and(|metadata| metadata.is_file()) {
@@ -87,8 +89,10 @@ impl OwnedDirectory {
             ));
         }
         let content = if is_new { CREATED } else { ADOPTED };
-        let mut file = File::create_new(&marker).map_err(with_path(&marker))?;
-        file.write_all(content.as_bytes()).and_then(|()| sync_dir(path)).map_err(with_path(&marker))?;
+        let mut file = File::create_new(&marker).map_err(failed_to("create", &marker))?;
+        file.write_all(content.as_bytes())
+            .and_then(|()| sync_dir(path))
+            .map_err(failed_to("write", &marker))?;
         Ok(directory)
     }
 
@@ -96,7 +100,8 @@ impl OwnedDirectory {
     pub(crate) fn lock(&self) -> Result<File> {
         let path = self.path.join(self.marker);
         // NFS needs write access for an exclusive lock, but the marker may belong to another user.
-        let marker = private_file().open(&path).or_else(|_| File::open(&path)).map_err(with_path(&path))?;
+        let marker =
+            private_file().open(&path).or_else(|_| File::open(&path)).map_err(failed_to("open", &path))?;
         match marker.try_lock() {
             Err(TryLockError::WouldBlock) => Err(format!(
                 "{} is in use by another process; wait for it to finish or choose another directory",
@@ -121,9 +126,9 @@ impl OwnedDirectory {
 
     fn walk(&self, subdir: &str, listing: &mut Listing) -> Result<()> {
         let path = self.path.join(subdir);
-        for entry in fs::read_dir(&path).map_err(with_path(&path))? {
-            let entry = entry.map_err(with_path(&path))?;
-            let kind = entry.file_type().map_err(with_path(&path))?;
+        for entry in fs::read_dir(&path).map_err(failed_to("list", &path))? {
+            let entry = entry.map_err(failed_to("list", &path))?;
+            let kind = entry.file_type().map_err(failed_to("stat", &path))?;
             let name = Path::new(subdir).join(entry.file_name()).to_string_lossy().into_owned();
             let (is_file, is_directory) = (self.files.is_match(&name), self.directories.is_match(&name));
             if kind.is_symlink() && self.link == Some(name.as_str()) {
@@ -151,7 +156,7 @@ impl OwnedDirectory {
         let listing = self.list(subdir)?;
         for name in listing.files.iter().filter(|name| is_obsolete(name)) {
             let path = self.path.join(name);
-            fs::remove_file(&path).map_err(with_path(&path))?;
+            fs::remove_file(&path).map_err(failed_to("delete", &path))?;
         }
         let mut directories = listing.directories.iter().filter(|name| is_obsolete(name));
         directories.try_for_each(|name| remove_if_empty(&self.path.join(name)))
@@ -176,14 +181,14 @@ impl OwnedDirectory {
         }
         let marker = self.path.join(self.marker);
         let was_created = fs::read(&marker).is_ok_and(|content| content == CREATED.as_bytes());
-        fs::remove_file(&marker).map_err(with_path(&marker))?;
+        fs::remove_file(&marker).map_err(failed_to("delete", &marker))?;
         if was_created { remove_if_empty(&self.path) } else { Ok(()) }
     }
 }
 
 fn remove_if_empty(path: &Path) -> Result<()> {
     match fs::remove_dir(path) {
-        Err(error) if error.kind() != ErrorKind::DirectoryNotEmpty => Err(with_path(path)(error)),
+        Err(error) if error.kind() != ErrorKind::DirectoryNotEmpty => Err(failed_to("delete", path)(error)),
         _ => Ok(()),
     }
 }
@@ -207,6 +212,6 @@ pub(crate) fn private_file() -> OpenOptions {
 
 /// Writes a new file durably with mode 0600. Fails if it exists.
 pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<()> {
-    let mut file = private_file().create_new(true).open(path).map_err(with_path(path))?;
-    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(with_path(path))
+    let mut file = private_file().create_new(true).open(path).map_err(failed_to("create", path))?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).map_err(failed_to("write", path))
 }

@@ -15,7 +15,8 @@ use crate::Result;
 /// Rows with up to this many fields need no heap allocation.
 pub(crate) const INLINE_FIELDS: usize = 8;
 
-/// Maximum open files per shard. If a series fits none of them, the first is finished and replaced.
+/// Maximum open files per shard. If a series sorts before the last key of every open file, the first file is
+/// finished and replaced.
 const MAX_OPEN_FILES: usize = 4;
 
 /// A file is finished once its writer uses more memory than this, mostly for series tags.
@@ -25,6 +26,7 @@ pub(crate) struct ShardWriters {
     disk: BlockingDisk,
     /// Prefix of the file names.
     name: String,
+    /// The open files of each shard, indexed by the shard's position in the shard group.
     shards: Vec<Vec<OpenFile>>,
     /// Indexes of the shard and the open file for the current series.
     current: (usize, usize),
@@ -57,7 +59,7 @@ impl ShardWriters {
         Self { disk, name: name.to_owned(), shards, current: (0, 0), files: Vec::new(), files_created: 0 }
     }
 
-    /// Starts a new series.
+    /// Starts a new series in a file of the shard that `hash`, the hash of the series key, selects.
     pub(crate) async fn begin(&mut self, key: &[u8], hash: u64) -> Result<()> {
         let shard = shard_position(hash, self.shards.len());
         let candidate = self.shards[shard].iter().position(|open_file| open_file.last_key.as_slice() < key);

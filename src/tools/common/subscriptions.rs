@@ -12,7 +12,8 @@ pub(crate) fn is_target_url(url: &str, target: &Target, target_meta: &ClusterMet
     let is_destination = |addresses: Vec<SocketAddr>| addresses.iter().any(|it| destinations.contains(it));
     let server = &target.connection.target().address;
     let is_server = match target.connection.target().unix {
-        // The target is local and listens on the configured port.
+        // The target is a temporary server on this machine. A destination matches if it has the configured
+        // HTTP port and a local IP address; binding succeeds only for a local address.
         Some(_) => destinations.iter().any(|address| {
             u32::from(address.port()) == server.port && UdpSocket::bind((address.ip(), 0)).is_ok()
         }),

@@ -15,7 +15,7 @@ use tidemark_engine::tsm::{
 use crate::tsm1::key;
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{TimedValues, select_values};
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// Maximum values held in memory, which determines how many fields are read together.
 const VALUES_MAX: u64 = 4 << 20;
@@ -108,8 +108,8 @@ struct Tsm1Writers {
 }
 
 impl Tsm1Writers {
-    /// Returns the index of a file that can accept a series starting at `first_key`. Starts a new file if
-    /// that one is full or none fits.
+    /// Returns the index of an open file whose last key sorts before `first_key`. Starts a new file if there
+    /// is no such file or if it is full.
     fn find(&mut self, first_key: &[u8]) -> Result<usize> {
         let candidate = self.open.iter().position(|(_, last)| last.as_slice() < first_key);
         match candidate {
@@ -130,20 +130,28 @@ impl Tsm1Writers {
     fn create_file(&mut self) -> Result<TsmWriter> {
         self.files_created += 1;
         let path = self.dir.join(format!("{:09}-000000001.tsm", self.files_created));
-        TsmWriter::create(&path).map_err(with_path(&path))
+        TsmWriter::create(&path).map_err(failed_to("create", &path))
     }
 
+    /// Finishes the open file at index `at` and starts a new file in its place.
     fn replace(&mut self, at: usize) -> Result<()> {
         let next = self.create_file()?;
         let (full, _) = std::mem::replace(&mut self.open[at], (next, Vec::new()));
-        full.finish().map_err(with_path(&self.dir))
+        full.finish().map_err(failed_to("write a TSM file in", &self.dir))
     }
 
     fn add(&mut self, at: usize, key: &[u8], decoded: &TimedValues) -> Result<()> {
-        if !self.open[at].0.add(key, &decoded.times, &decoded.values).map_err(with_path(&self.dir))? {
+        if !self.open[at]
+            .0
+            .add(key, &decoded.times, &decoded.values)
+            .map_err(failed_to("write a TSM file in", &self.dir))?
+        {
             // The file has reached its block limit for this key, so continue in a new one.
             self.replace(at)?;
-            self.open[at].0.add(key, &decoded.times, &decoded.values).map_err(with_path(&self.dir))?;
+            self.open[at]
+                .0
+                .add(key, &decoded.times, &decoded.values)
+                .map_err(failed_to("write a TSM file in", &self.dir))?;
         }
         self.open[at].1.clear();
         self.open[at].1.extend_from_slice(key);
@@ -152,7 +160,7 @@ impl Tsm1Writers {
 
     fn finish(self) -> Result<()> {
         for (writer, _) in self.open {
-            writer.finish().map_err(with_path(&self.dir))?;
+            writer.finish().map_err(failed_to("write a TSM file in", &self.dir))?;
         }
         Ok(())
     }
@@ -202,8 +210,8 @@ pub(crate) async fn write(disk: &BlockingDisk, files: &[String], dir: &Path) -> 
     Ok(written)
 }
 
-/// Reads `fields` from `blocks`, and returns the columns and the number of blocks read. A single field may
-/// stop early to bound memory; several fields are always read completely.
+/// Reads `fields` from `blocks`, and returns the columns and the number of blocks read. With one field,
+/// reading stops after about `VALUES_MAX` rows to bound memory. With several fields, all blocks are read.
 async fn read(
     reader: &TsmReader<BlockingDisk>,
     blocks: &[BlockEntry],

@@ -1,5 +1,6 @@
-//! A tool's work directory, which holds temporary files and a record of each completed task. An interrupted
-//! import resumes with the tasks that have no record.
+//! A tool's work directory, which holds temporary files and a record of each completed import task. A task
+//! imports the data of one source shard group into one target shard group. An interrupted import resumes with
+//! the tasks that have no record.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{ErrorKind, Write};
@@ -11,7 +12,7 @@ use tidemark_engine::model::binary::{self, BinaryCodec};
 
 use super::file_owner::{Owner, create_owned_dir};
 use super::owned_dir::{Layout, Listing, OwnedDirectory, private_file};
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// The number and checksum of a measurement's imported values, and the number skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,7 +26,8 @@ pub(crate) struct MeasurementTotals {
 /// The result of a completed import task.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct TaskRecord {
-    /// Fingerprint of the source files. The task runs again if it changes.
+    /// Hash of the source files' paths, sizes and modification times. The task runs again if the hash
+    /// changes.
     pub fingerprint: u64,
     pub measurements: Vec<MeasurementTotals>,
     /// Messages about data that could not be read.
@@ -71,15 +73,18 @@ impl Drop for WorkDir {
 
 const MARKER: &str = ".tidemark-work";
 const LOCK: &str = "lock";
+/// The file that holds the id of the cluster being imported into.
 const TARGET: &str = "target";
+/// The file that holds the list of [`PausedPolicy`] entries.
 const PAUSED: &str = "paused";
 
 /// Every file that `import-influxdb`, `export-influxdb` and `restore` create in a work directory must be
 /// listed here.
 fn layout() -> Layout {
     const ID: &str = "(0|[1-9][0-9]*)";
-    // See `ImportTask::name`. Its last part is a time in nanoseconds, so a date such as 2024-10-15 does not
-    // match.
+    // Matches `ImportTask::name`: the source group id, the target group id, and the start time in hexadecimal
+    // nanoseconds. The time is 0 or has at least 8 digits, so a user's file named after a date such as
+    // 2024-10-15 does not match.
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
         r"lock|(target|paused)(\.tmp)?|server\.log|server/socket".to_owned(),
@@ -110,13 +115,15 @@ fn target_cluster(path: &Path) -> Option<u64> {
 impl WorkDir {
     /// Opens and locks a work directory. Fails if it is in use, or is a non-empty directory of another kind.
     pub(crate) fn open(dir: &Path) -> Result<Self> {
-        dir.parent().map_or(Ok(None), create_owned_dir).map_err(with_path(dir))?;
+        dir.parent().map_or(Ok(None), create_owned_dir).map_err(failed_to("create directory", dir))?;
         let owner = Owner::for_dir(dir);
         let directory = OwnedDirectory::claim(dir, &layout())?;
         let path = dir.join(LOCK);
-        let lock = private_file().create(true).open(&path).map_err(with_path(&path))?;
+        let lock = private_file().create(true).open(&path).map_err(failed_to("open", &path))?;
         for path in [dir, &dir.join(MARKER), &path] {
-            owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(with_path(path))?;
+            owner
+                .map_or(Ok(()), |owner| owner.chown(path))
+                .map_err(failed_to("change the owner of", path))?;
         }
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory, owner, _lock: lock }),
@@ -124,7 +131,7 @@ impl WorkDir {
                 "work directory {} is in use by another import, export or restore",
                 dir.display()
             )),
-            Err(TryLockError::Error(error)) => Err(with_path(&path)(error)),
+            Err(TryLockError::Error(error)) => Err(failed_to("lock", &path)(error)),
         }
     }
 
@@ -141,7 +148,7 @@ impl WorkDir {
             is_task_file && !(is_same_cluster && is_progress)
         })?;
         // Create the list of paused policies before the target file, so that `has_legacy_migration` does not
-        // mistake this run for an old one.
+        // mistake this run for a run of an earlier release.
         self.update_paused_policies(|_| {})?;
         self.save(TARGET, &cluster)
     }
@@ -160,6 +167,7 @@ impl WorkDir {
         self.directory.remove_subdirectory(name)
     }
 
+    /// Loads the record of the named task. Returns `None` if it is missing or unreadable.
     pub(crate) fn record(&self, name: &str) -> Option<TaskRecord> {
         binary::decode_exact(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
     }
@@ -172,9 +180,9 @@ impl WorkDir {
     pub(crate) fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
         let path = self.path().join(PAUSED);
         match fs::read(&path) {
-            Ok(bytes) => binary::decode_exact(&bytes).map_err(|error| with_path(&path)(error.0)),
+            Ok(bytes) => binary::decode_exact(&bytes).map_err(|error| failed_to("decode", &path)(error.0)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(with_path(&path)(error)),
+            Err(error) => Err(failed_to("read", &path)(error)),
         }
     }
 
@@ -187,11 +195,13 @@ impl WorkDir {
 
     fn save(&self, name: &str, value: &impl BinaryCodec) -> Result<()> {
         let (path, temp_path) = (self.path().join(name), self.path().join(format!("{name}.tmp")));
-        let mut file = File::create(&temp_path).map_err(with_path(&temp_path))?;
+        let mut file = File::create(&temp_path).map_err(failed_to("create", &temp_path))?;
         file.write_all(&binary::encode(value))
             .and_then(|()| file.sync_all())
-            .map_err(with_path(&temp_path))?;
-        fs::rename(&temp_path, &path).and_then(|()| sync_dir(self.path())).map_err(with_path(&path))
+            .map_err(failed_to("write", &temp_path))?;
+        fs::rename(&temp_path, &path)
+            .and_then(|()| sync_dir(self.path()))
+            .map_err(failed_to("rename a temporary file to", &path))
     }
 
     /// Concatenates the tasks' skipped values into a new file at or next to `path`, and returns its path.
@@ -203,18 +213,21 @@ impl WorkDir {
             return Ok(None);
         }
         let (mut output, path) = create_numbered(path)?;
-        self.owner.map_or(Ok(()), |owner| owner.chown(&path)).map_err(with_path(&path))?;
+        self.owner
+            .map_or(Ok(()), |owner| owner.chown(&path))
+            .map_err(failed_to("change the owner of", &path))?;
         for part in parts {
-            let mut part = File::open(&part).map_err(with_path(&part))?;
-            std::io::copy(&mut part, &mut output).map_err(with_path(&path))?;
+            let mut part = File::open(&part).map_err(failed_to("open", &part))?;
+            std::io::copy(&mut part, &mut output).map_err(failed_to("write", &path))?;
         }
-        output.sync_all().map_err(with_path(&path))?;
+        output.sync_all().map_err(failed_to("write", &path))?;
         Ok(Some(path))
     }
 
     /// Deletes the work files after a successful run. The list of paused policies stays until it is empty.
     pub(crate) fn remove(self) -> Result<()> {
-        // Delete the target file first, so that an interrupted removal does not look like a legacy migration.
+        // Delete the target file first. If it outlived the list of paused policies, `has_legacy_migration`
+        // would mistake the directory for that of an earlier release.
         self.directory.delete("", |name| name == TARGET)?;
         match self.paused_policies()?.is_empty() {
             true => self.directory.remove(),
@@ -231,7 +244,7 @@ fn create_numbered(path: &Path) -> Result<(File, PathBuf)> {
         match private_file().create_new(true).open(&candidate) {
             Ok(file) => return Ok((file, candidate)),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
-            Err(error) => return Err(with_path(&candidate)(error)),
+            Err(error) => return Err(failed_to("create", &candidate)(error)),
         }
         candidate = path.with_extension(format!("{number}.txt"));
     }

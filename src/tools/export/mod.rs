@@ -20,7 +20,7 @@ use super::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
 use super::common::offline_server::OfflineServer;
 use super::common::owned_dir::{create_private_directory, write_private};
 use super::common::work_dir::WorkDir;
-use super::{Result, with_path};
+use super::{Result, failed_to};
 
 /// Runs the export and returns whether it is complete.
 pub fn export_influxdb(args: &ExportArgs) -> Result<bool> {
@@ -76,25 +76,27 @@ fn require_empty(dir: &Path) -> Result<()> {
     let is_empty = match fs::read_dir(dir) {
         Ok(mut entries) => entries.next().is_none(),
         Err(error) if error.kind() == ErrorKind::NotFound => true,
-        Err(error) => return Err(with_path(dir)(error)),
+        Err(error) => return Err(failed_to("list", dir)(error)),
     };
     if is_empty { Ok(()) } else { Err(format!("cannot export: {} is not empty", dir.display())) }
 }
 
 /// Creates the output directory with private `meta` and `data` subdirectories. Returns their intended owner.
 fn create_output(dir: &Path) -> Result<Option<Owner>> {
-    dir.parent().map_or(Ok(None), create_owned_dir).map_err(with_path(dir))?;
+    dir.parent().map_or(Ok(None), create_owned_dir).map_err(failed_to("create directory", dir))?;
     let owner = Owner::for_dir(dir);
     for path in [dir, &dir.join("meta"), &dir.join("data")] {
-        create_private_directory(path).map_err(with_path(path))?;
-        owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(with_path(path))?;
+        create_private_directory(path).map_err(failed_to("create directory", path))?;
+        owner.map_or(Ok(()), |owner| owner.chown(path)).map_err(failed_to("change the owner of", path))?;
     }
     Ok(owner)
 }
 
+/// Converts the data directory or backup at `root` to an InfluxDB directory at `dir`. Temporary files go in
+/// `scratch`.
 fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<()> {
     let owner = create_output(dir)?;
-    let scratch = std::path::absolute(scratch).map_err(with_path(scratch))?;
+    let scratch = std::path::absolute(scratch).map_err(failed_to("resolve", scratch))?;
     let written = write_tsm_files(meta, root, &scratch.to_string_lossy(), dir)?;
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");
@@ -104,5 +106,5 @@ fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<
     if !locked_out.is_empty() {
         outln!("influxd cannot verify the passwords of these users; set new ones: {}", locked_out.join(", "));
     }
-    owner.map_or(Ok(()), |owner| owner.chown_recursive(dir)).map_err(with_path(dir))
+    owner.map_or(Ok(()), |owner| owner.chown_recursive(dir)).map_err(failed_to("change the owner of", dir))
 }

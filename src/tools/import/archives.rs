@@ -18,7 +18,7 @@ use super::merged_input::Diagnostics;
 use super::source::ShardFiles;
 use crate::common::work_dir::WorkDir;
 use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// The combined contents of the backups in a directory.
 pub(crate) struct Backups {
@@ -26,6 +26,7 @@ pub(crate) struct Backups {
     /// The archives of each shard, oldest first.
     pub shards: BTreeMap<u64, Vec<PathBuf>>,
     pub notes: Vec<String>,
+    /// Messages about archives that a manifest lists but that do not exist.
     pub missing_files: Vec<String>,
 }
 
@@ -33,6 +34,7 @@ pub(crate) struct Backups {
 #[serde(rename_all = "camelCase")]
 struct Manifest {
     meta: MetaFile,
+    /// Whether the backup covers only a selected database, retention policy or shard.
     #[serde(default)]
     limited: bool,
     #[serde(default)]
@@ -56,7 +58,7 @@ struct ShardFile {
 /// Reads the backups in a directory. Returns `None` if there are none.
 pub(crate) fn find(dir: &Path) -> Result<Option<Backups>> {
     let mut names: Vec<String> = fs::read_dir(dir)
-        .map_err(with_path(dir))?
+        .map_err(failed_to("list", dir))?
         .flatten()
         .filter_map(|entry| entry.file_name().into_string().ok())
         .collect();
@@ -82,8 +84,8 @@ fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
     let mut metadata = None;
     for name in manifests {
         let path = dir.join(name);
-        let text = fs::read(&path).map_err(with_path(&path))?;
-        let manifest: Manifest = serde_json::from_slice(&text).map_err(with_path(&path))?;
+        let text = fs::read(&path).map_err(failed_to("read", &path))?;
+        let manifest: Manifest = serde_json::from_slice(&text).map_err(failed_to("parse", &path))?;
         if manifest.limited {
             notes.push(format!("{name} is a partial backup; data that it excludes is not imported"));
         }
@@ -96,7 +98,7 @@ fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
             }
         }
         let path = dir.join(&manifest.meta.file_name);
-        let bytes = fs::read(&path).map_err(with_path(&path))?;
+        let bytes = fs::read(&path).map_err(failed_to("read", &path))?;
         let decoded = PortableMeta::read(&bytes);
         metadata =
             Some(decoded.map_err(|error| format!("failed to decode {}: {}", path.display(), error.0))?);
@@ -107,7 +109,7 @@ fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
 
 fn legacy(dir: &Path, meta: &str, names: &[String]) -> Result<Backups> {
     let path = dir.join(meta);
-    let bytes = fs::read(&path).map_err(with_path(&path))?;
+    let bytes = fs::read(&path).map_err(failed_to("read", &path))?;
     let metadata = read_legacy_meta(&bytes)
         .map_err(|error| format!("failed to decode {}: {}", path.display(), error.0))?;
     let mut shards = BTreeMap::<u64, Vec<PathBuf>>::new();
@@ -167,7 +169,7 @@ pub(crate) fn unpack<'a>(
             continue;
         }
         let dir = work.path().join(&unpacked.name).join(at.to_string());
-        fs::create_dir_all(&dir).map_err(with_path(&dir))?;
+        fs::create_dir_all(&dir).map_err(failed_to("create directory", &dir))?;
         for archive in std::mem::take(&mut shard.archives) {
             if let Err(error) = unpack_archive(&archive, &dir) {
                 diagnostics
@@ -175,8 +177,11 @@ pub(crate) fn unpack<'a>(
                     .push(format!("{}: archive is truncated or corrupt: {error}", archive.display()));
             }
         }
-        let mut files: Vec<PathBuf> =
-            fs::read_dir(&dir).map_err(with_path(&dir))?.flatten().map(|entry| entry.path()).collect();
+        let mut files: Vec<PathBuf> = fs::read_dir(&dir)
+            .map_err(failed_to("list", &dir))?
+            .flatten()
+            .map(|entry| entry.path())
+            .collect();
         files.retain(|path| path.extension().is_some_and(|extension| extension == "tsm"));
         files.sort();
         shard.tsm = files;

@@ -26,7 +26,7 @@ use crate::common::admin_client::Target;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
 use crate::common::work_dir::{MeasurementTotals, TaskRecord, WorkDir};
 use crate::tsm1::tsm_file::ReadAheadBuffer;
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// Maximum number of diagnostics of one kind that are reported individually.
 const MAX_REPORTED: usize = 100;
@@ -34,6 +34,7 @@ const MAX_REPORTED: usize = 100;
 pub(crate) struct ImportTask {
     pub group: SourceGroup,
     pub target: Arc<ShardGroupInfo>,
+    /// The time range to import, which lies within the target shard group's range.
     pub time: TimeRange,
 }
 
@@ -65,14 +66,14 @@ pub(crate) fn convert(
     let skipped_path = work.path().join(format!("{name}.txt"));
     let mut skipped = SkippedWriter::new(&skipped_path);
     block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
-    skipped.finish().map_err(with_path(&skipped_path))?;
+    skipped.finish().map_err(failed_to("write", &skipped_path))?;
     let files = block_on(writers.finish())?;
     block_on(verify(&disk, &files, &fields))?;
 
     let mut bytes = 0;
     for file in &files {
         let path = work.path().join(&file.name);
-        bytes += std::fs::metadata(&path).map_err(with_path(&path))?.len();
+        bytes += std::fs::metadata(&path).map_err(failed_to("stat", &path))?.len();
         let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
         target.send(&task.target, &task.target.shards[file.shard], id, &path)?;
     }
@@ -118,7 +119,8 @@ fn measurement_totals(fields: &Fields) -> Vec<MeasurementTotals> {
     fields.measurements.iter().map(totals).collect()
 }
 
-/// Collects the fields within `time`. Also returns whether any value is outside its shard group's time range.
+/// Collects the fields that have values within `time`. Also returns whether any value is outside
+/// `group_range`, the time range of the source shard group.
 fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fields, bool) {
     let (mut fields, mut last_measurement_index, mut keys) = (Fields::default(), 0, KeyReader::default());
     // Discard diagnostics here, because reading the values reports them again.

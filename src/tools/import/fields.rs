@@ -70,10 +70,12 @@ fn bits_at(data: &ColumnData, at: usize) -> u64 {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FieldState {
     pub field_type: FieldType,
-    /// Index of the input that determined the type. Later inputs take precedence.
+    /// Index of the input (a source TSM file or WAL, numbered oldest first) that determined the type. Newer
+    /// inputs take precedence.
     input: usize,
     /// Checksum of the values read from the source.
     pub checksum: Checksum,
+    /// Number of values that were not imported, because they have another type or are not finite.
     pub skipped: u64,
 }
 
@@ -86,6 +88,7 @@ pub(crate) struct Measurement {
 #[derive(Debug, Default)]
 pub(crate) struct Fields {
     pub measurements: Vec<Measurement>,
+    /// Maps a measurement's name to its index in `measurements`.
     by_name: HashMap<Vec<u8>, usize>,
 }
 

@@ -14,7 +14,7 @@ use crate::tsm1::tsm_file::{BlockEntry, Keys, ReadAheadBuffer, TsmFile};
 use crate::tsm1::tsm_writer::TsmWriter;
 use crate::tsm1::wal::{Cache, SegmentEnd, TimedValues};
 use crate::tsm1::{Corruption, key, tombstone};
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// Memory limit for WAL contents. Beyond it, they are spilled to temporary TSM files.
 const WAL_BYTES_MAX: usize = 48 << 20;
@@ -70,11 +70,13 @@ impl Inputs {
         Ok(inputs)
     }
 
+    /// Reads one shard's WAL segments into memory, spilling to temporary TSM files above `WAL_BYTES_MAX`. A
+    /// delete in a later segment also applies to the files already spilled from this WAL.
     fn add_wal(&mut self, segments: &[PathBuf], scratch: &Path, diagnostics: &mut Diagnostics) -> Result<()> {
         let first = self.inputs.len();
         let mut cache = Cache::default();
         for path in segments {
-            let bytes = fs::read(path).map_err(with_path(path))?;
+            let bytes = fs::read(path).map_err(failed_to("read", path))?;
             let spilled = &mut self.inputs[first..];
             let added = cache.add(&bytes, |(key, from, to)| {
                 for input in spilled.iter_mut() {
@@ -111,16 +113,16 @@ impl Inputs {
         let parts = cache.keys.values().map(Vec::len).max().unwrap_or(0);
         for part in 0..parts {
             let path = scratch.with_extension(format!("wal{}", self.spill_files.len()));
-            let mut writer = TsmWriter::create(&path).map_err(with_path(&path))?;
+            let mut writer = TsmWriter::create(&path).map_err(failed_to("create", &path))?;
             self.spill_files.push(path.clone());
             for (key, run) in &cache.keys {
                 let Some(run) = run.get(part) else { continue };
                 let TimedValues { times, values } = run.sorted_and_deduplicated();
-                if !writer.add(key, &times, &values).map_err(with_path(&path))? {
+                if !writer.add(key, &times, &values).map_err(failed_to("write", &path))? {
                     return Err(format!("{}: the WAL has too many values for one series", path.display()));
                 }
             }
-            writer.finish().map_err(with_path(&path))?;
+            writer.finish().map_err(failed_to("write", &path))?;
             let file = TsmFile::open(&path).map_err(|corruption| corruption.to_string())?;
             self.inputs.push(Input::File { file, deleted: DeletedRanges::new() });
         }
@@ -168,7 +170,7 @@ fn read_tombstones(path: &Path, diagnostics: &mut Diagnostics) -> Result<Deleted
     let mut deleted = DeletedRanges::new();
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(deleted),
-        bytes => bytes.map_err(with_path(path))?,
+        bytes => bytes.map_err(failed_to("read", path))?,
     };
     match tombstone::read(&bytes) {
         Ok(tombstones) => {
@@ -225,6 +227,8 @@ impl<'a> Cursor<'a> {
         }
     }
 
+    /// Returns the location of the current key's values. Call it once per key, because it moves a file's
+    /// block entries out of the cursor.
     fn take(&mut self) -> Values<'a> {
         match self {
             Self::File { keys, .. } => {
@@ -245,8 +249,9 @@ pub(crate) enum Values<'a> {
     Wal(&'a [TimedValues]),
 }
 
+/// The values that one input holds for a field.
 pub(crate) struct Part<'a> {
-    /// Index of the input.
+    /// Index of the TSM file or WAL in [`Inputs`].
     pub input: usize,
     pub values: Values<'a>,
 }
@@ -254,7 +259,7 @@ pub(crate) struct Part<'a> {
 #[derive(Default)]
 pub(crate) struct FieldParts<'a> {
     pub name: Vec<u8>,
-    /// Oldest first.
+    /// The field's values in each input that has any, oldest input first.
     pub parts: Vec<Part<'a>>,
 }
 

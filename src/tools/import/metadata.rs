@@ -179,8 +179,9 @@ fn create_user(target: &Target, user: &User) -> Result<()> {
     Ok(())
 }
 
-/// Creates continuous queries and subscriptions, and resumes paused retention. The source has already run its
-/// continuous queries for the windows that ended before `computed_until`.
+/// Creates continuous queries and subscriptions, and restores the durations of paused retention policies. The
+/// source has already run its continuous queries for the windows that ended before `computed_until`, in Unix
+/// nanoseconds.
 pub(crate) fn finish(
     source: &InfluxMeta,
     target: &Target,

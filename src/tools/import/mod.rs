@@ -3,8 +3,8 @@
 //! 1. Print a summary of the source, with time and space estimates.
 //! 2. Create databases, retention policies and users, then import the shard groups, newest first. Imported
 //!    points never overwrite existing ones.
-//! 3. Import values that are outside their shard group's time range. They come last, so they lose any
-//!    conflict.
+//! 3. Import values that are outside their shard group's time range. They are imported last, so they never
+//!    replace an in-range value with the same series, field and timestamp.
 //! 4. Start continuous queries, subscriptions and retention enforcement.
 //!
 //! The import processes one shard group at a time:
@@ -116,7 +116,7 @@ fn now_ns() -> i64 {
     chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0)
 }
 
-/// Prints the outcome of a metadata step. Returns whether nothing is missing.
+/// Prints the notes and failures of a metadata import. Returns whether there were no failures.
 fn print_outcome(outcome: metadata::Outcome) -> bool {
     outcome.notes.iter().for_each(|note| outln!("note: {note}"));
     outcome.failures.iter().for_each(|failure| outln!("MISSING: {failure}"));
@@ -131,7 +131,8 @@ struct Importer<'a> {
 }
 
 impl Importer<'_> {
-    /// Imports the schema and all values. Returns whether nothing is missing.
+    /// Imports the schema and all values. Returns whether nothing is missing. `pause_retention` creates
+    /// retention policies with an infinite duration. `dir` is the work directory.
     fn import_data(&self, pause_retention: bool, dir: &Path) -> Result<bool> {
         let initial_fingerprint = self.source.fingerprint();
         self.work.begin(self.target.metadata()?.cluster_id)?;

@@ -13,7 +13,8 @@ use crate::tsm1::tsm_file::{BlockEntry, ReadAheadBuffer};
 use crate::tsm1::wal::{TimedValues, select_values};
 use crate::tsm1::{Corruption, key};
 
-/// Bytes of blocks decoded at once. A larger series is read in several time ranges.
+/// Approximate limit on the encoded bytes decoded at once. A larger series is read in several time ranges,
+/// called spans.
 const SPAN_BYTES: u64 = 4 << 20;
 
 /// [`rows`] groups fields that have identical timestamps. This is the number of most recent groups that it
@@ -26,9 +27,11 @@ const MAX_EXACT_INTEGER: u64 = 1 << 53;
 pub(crate) struct Reader<'a> {
     inputs: &'a Inputs,
     decoder: Decoder,
+    /// One read-ahead buffer for each input (a source TSM file or WAL).
     buffers: Vec<ReadAheadBuffer>,
     /// For each input, the decoded timestamps of the previous field's blocks.
     time_cache: Vec<Vec<CachedTimes>>,
+    /// Scratch buffer for the `series#!~#field` key under which tombstones are looked up.
     key: Vec<u8>,
 }
 
@@ -96,6 +99,8 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Decodes the values within `span` from one input's blocks. A corrupt block is recorded in `diagnostics`
+    /// and skipped.
     fn blocks(
         &mut self,
         input: usize,

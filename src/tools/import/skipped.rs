@@ -13,6 +13,7 @@ use super::source::SourceGroup;
 pub(crate) struct SkippedWriter {
     path: PathBuf,
     file: Option<BufWriter<File>>,
+    /// The reason most recently written. It is not repeated for consecutive values.
     reason: String,
     line: Vec<u8>,
 }
@@ -22,6 +23,7 @@ impl SkippedWriter {
         Self { path: path.to_owned(), file: None, reason: String::new(), line: Vec::new() }
     }
 
+    /// Appends one value. `point` is its series key, field name and timestamp.
     pub(crate) fn add(
         &mut self,
         group: &SourceGroup,

@@ -10,7 +10,7 @@ use tidemark_engine::model::{TimeRange, series_key};
 
 use super::archives::{self, Backups};
 use crate::tsm1::meta::{Group, InfluxMeta};
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// The metadata and shard files of an import source.
 pub(crate) struct Source {
@@ -85,6 +85,7 @@ impl SourceGroup {
 }
 
 impl ShardFiles {
+    /// Returns the path of the tombstone file for each entry of `tsm`. The files need not exist.
     pub(crate) fn tombstones(&self) -> impl Iterator<Item = PathBuf> {
         // Cut at the first dot, which also handles `.tsm.bad`.
         self.tsm.iter().map(|path| {
@@ -102,7 +103,7 @@ impl Source {
         }
         let dirs = Dirs::find(path)?;
         let file = dirs.meta.join("meta.db");
-        let bytes = fs::read(&file).map_err(with_path(&file))?;
+        let bytes = fs::read(&file).map_err(failed_to("read", &file))?;
         let metadata = InfluxMeta::read(&bytes)
             .map_err(|error| format!("failed to decode {}: {}", file.display(), error.0))?;
         let mut notes = Vec::new();
@@ -199,8 +200,8 @@ impl Dirs {
     /// Reads the directories from an InfluxDB configuration file. Environment variables override it, as in
     /// influxd.
     fn from_config(path: &Path) -> Result<Self> {
-        let text = fs::read_to_string(path).map_err(with_path(path))?;
-        let table: toml::Table = text.parse().map_err(with_path(path))?;
+        let text = fs::read_to_string(path).map_err(failed_to("read", path))?;
+        let table: toml::Table = text.parse().map_err(failed_to("parse", path))?;
         let find = |section: &str, key: &str| {
             let variable = format!("INFLUXDB_{section}_{key}").to_uppercase().replace('-', "_");
             let from_env = std::env::var(variable).ok().filter(|value| !value.is_empty());
@@ -274,11 +275,11 @@ fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
 fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     let listed = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        listed => listed.map_err(with_path(dir))?,
+        listed => listed.map_err(failed_to("list", dir))?,
     };
     let mut sorted_entries = Vec::new();
     for entry in listed {
-        let path = entry.map_err(with_path(dir))?.path();
+        let path = entry.map_err(failed_to("list", dir))?.path();
         let name = path.file_name().unwrap_or_default().to_str();
         let name = name.ok_or_else(|| format!("{}: file name is not valid UTF-8", path.display()))?;
         sorted_entries.push((name.to_owned(), path));

@@ -11,11 +11,11 @@ use tidemark_engine::tsm::{BlockCache, TsmReader};
 use super::output::{CorruptionLog, ignore_broken_pipe};
 use super::rows;
 use super::rows::TolerantSeriesCursor;
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// Dumps a file and returns whether it is free of corruption.
 pub(crate) fn run(path: &Path, with_values: bool) -> Result<bool> {
-    let absolute = path.canonicalize().map_err(with_path(path))?;
+    let absolute = path.canonicalize().map_err(failed_to("resolve", path))?;
     if !absolute.is_file() {
         return Err(format!("{}: expected a TSM file, found a directory", path.display()));
     }

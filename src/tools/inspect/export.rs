@@ -27,7 +27,7 @@ use super::layout::{DataLayout, Shard};
 use super::output::{CorruptionLog, ignore_broken_pipe};
 use super::temp_dir::TempDir;
 use super::{rows, wal};
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// Runs the export and returns whether the data is free of corruption.
 pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
@@ -38,7 +38,7 @@ pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: b
     let shards = layout.shards()?;
     let mut file = match path.filter(|path| *path != Path::new("-")) {
         None => ExportFile::stdout(),
-        Some(path) => ExportFile::create(path).map_err(with_path(path))?,
+        Some(path) => ExportFile::create(path).map_err(failed_to("create", path))?,
     };
     let mut out = BufWriter::with_capacity(1 << 20, &mut file);
     let mut corruptions = CorruptionLog::default();
@@ -57,6 +57,8 @@ pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: b
     Ok(corruptions.is_empty())
 }
 
+/// Finishes the output file. An export that found corruption does not replace an earlier export at the same
+/// path.
 fn commit(file: ExportFile, corruptions: &CorruptionLog) -> io::Result<()> {
     if corruptions.is_empty() {
         return file.commit();
@@ -131,7 +133,8 @@ fn export_shard(
     Ok(())
 }
 
-/// Writes the rows of a file that are not deleted.
+/// Writes the rows of a file that `tombstones` do not delete. `id` is the file's id in the manifest, which
+/// determines the tombstones that apply to it.
 fn export_file(
     layout: &DataLayout,
     path: &str,

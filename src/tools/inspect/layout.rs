@@ -15,7 +15,7 @@ use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupIn
 
 use super::output::CorruptionLog;
 use crate::common::backup_dir::{METADATA_FILE, read_metadata};
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 /// The directories and metadata of a stopped server or a backup.
 pub(crate) struct DataLayout {
@@ -64,6 +64,8 @@ impl Shard {
 }
 
 impl DataLayout {
+    /// Opens the backup or data directory `dir` or, if it is `None`, the directories of the configuration
+    /// file `config`.
     pub(crate) fn open(dir: Option<&Path>, config: Option<&Path>) -> Result<Self> {
         if let Some(dir) = dir {
             if dir.join(METADATA_FILE).is_file() {
@@ -111,7 +113,7 @@ impl DataLayout {
         let lock = match File::open(&path) {
             Ok(lock) => Some(lock),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(error) => return Err(with_path(&path)(error)),
+            Err(error) => return Err(failed_to("open", &path)(error)),
         };
         match lock.as_ref().map_or(Ok(()), File::try_lock_shared) {
             Ok(()) => {}
@@ -121,7 +123,7 @@ impl DataLayout {
                     dir.display()
                 ));
             }
-            Err(TryLockError::Error(error)) => return Err(with_path(&path)(error)),
+            Err(TryLockError::Error(error)) => return Err(failed_to("lock", &path)(error)),
         }
         let journal = "journal";
         let stored_meta = block_on(offline::read(BlockingDisk::new(meta), journal));

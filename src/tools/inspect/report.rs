@@ -28,6 +28,7 @@ struct Totals {
 }
 
 impl Totals {
+    /// Adds all counts except `series`, because the same series can occur in several files and shard groups.
     fn add(&mut self, other: Self) {
         self.files += other.files;
         self.blocks += other.blocks;

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use crate::{Result, with_path};
+use crate::{Result, failed_to};
 
 pub(crate) struct TempDir(pub PathBuf);
 
@@ -18,7 +18,7 @@ impl TempDir {
                 Ok(()) => return Ok(Self(dir)),
                 // A killed process with the same pid left this directory behind.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => attempt += 1,
-                Err(error) => return Err(with_path(&dir)(error)),
+                Err(error) => return Err(failed_to("create directory", &dir)(error)),
             }
         }
     }

@@ -137,8 +137,8 @@ fn report_journal(
     }
 }
 
-/// Verifies one WAL. `replayed` maps each shard to the (WAL id, sequence) pairs already stored in its TSM
-/// files.
+/// Verifies one WAL and prints how many of its entries are not yet in TSM files. `flushed_sequences` maps
+/// each shard id to pairs of a WAL id and the last sequence number of that WAL that the shard has flushed.
 async fn check_wal(
     layout: &DataLayout,
     wal: u64,

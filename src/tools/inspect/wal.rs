@@ -1,6 +1,6 @@
 //! Replays a stopped server's WALs into TSM files with the normal startup code, so that deletes, rejected
-//! rows and late writes have the same effect. The server's directory is not modified; all changes go to an
-//! overlay.
+//! rows and late writes have the same effect as in a restart. The server's directory is not modified: all
+//! changes go to an overlay, a temporary directory whose files take precedence over the server's.
 
 use std::collections::HashSet;
 use std::path::Path;

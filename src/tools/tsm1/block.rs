@@ -23,8 +23,8 @@ use tidemark_engine::model::{ColumnData, FieldType};
 
 use super::{ByteReader, Result, checksum, float, simple8b};
 
-/// A limit above the number of values that any InfluxDB release writes to a block. A larger count is reported
-/// as corruption before any memory is allocated.
+/// Maximum values per block, well above what any InfluxDB release writes. A larger count is reported as
+/// corruption before any memory is allocated.
 const VALUES_MAX: usize = 1 << 20;
 
 /// Upper bound on Snappy's compression ratio.
@@ -65,7 +65,9 @@ impl<'a> Block<'a> {
 /// Decodes blocks into columns, reusing its buffers.
 #[derive(Debug, Default)]
 pub(crate) struct Decoder {
+    /// Scratch buffer for a zero-padded copy of a float section.
     padded: Vec<u8>,
+    /// Scratch buffer for a decompressed string section.
     strings: Vec<u8>,
 }
 

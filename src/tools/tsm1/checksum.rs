@@ -1,5 +1,5 @@
-//! CRC-32 (IEEE) of TSM blocks. At high cardinality a block has only about 30 bytes, and the overhead of the
-//! library's implementation would dominate the cost of processing it.
+//! CRC-32 (IEEE) of TSM blocks. At high cardinality a block has only about 30 bytes, and the per-call
+//! overhead of `flate2::Crc` would dominate, so short inputs use lookup tables instead.
 
 /// Inputs shorter than this use the lookup tables.
 const TABLE_LOOKUP_MAX_BYTES: usize = 64;

@@ -15,7 +15,8 @@ use super::Result;
 
 const END_MARKER: u64 = 0x7ff8_0000_0000_0001;
 
-/// Covers reading one value (at most 77 bits) plus one word past the end of the input.
+/// Zero bytes appended to the input, so that the decoder can read one value (at most 77 bits) plus one word
+/// past its end.
 const PADDING: usize = 24;
 
 /// Decodes floats and appends them to `out`. `padded` is a scratch buffer.
@@ -118,6 +119,7 @@ struct BitWriter<'a> {
     out: &'a mut Vec<u8>,
     /// Pending bits, aligned to the most significant end.
     word: u64,
+    /// Number of unused bits in `word`.
     free: u32,
 }
 

@@ -137,8 +137,8 @@ impl PortableMeta {
     }
 }
 
-/// Magic number of a legacy backup's metadata file. It is followed by the length, the metadata, and the node
-/// information.
+/// Magic number of the metadata file in a legacy (non-portable) `influxd backup`. It is followed by the
+/// metadata's length, the metadata, and the node information.
 const LEGACY_MAGIC: u64 = 0x5959_0101;
 
 pub(crate) fn read_legacy_meta(bytes: &[u8]) -> Result<InfluxMeta> {

@@ -63,7 +63,8 @@ fn unpack<const COUNT: u32, const BITS: u32>(word: u64, on_value: &mut impl FnMu
     }
 }
 
-/// Packs the numbers and appends them to `out`. Returns false and appends nothing if one exceeds 60 bits.
+/// Packs the numbers and appends them to `out`. Returns false and appends nothing if any number exceeds 60
+/// bits.
 pub(crate) fn encode(mut numbers: &[u64], out: &mut Vec<u8>) -> bool {
     if numbers.iter().any(|&number| number >= 1 << 60) {
         return false;

@@ -135,6 +135,7 @@ fn tsm_file_round_trips_and_corruption_is_detected() {
     }
 }
 
+/// Encodes a WAL entry of the given kind: 1 is a write, 2 a key delete and 3 a range delete.
 fn entry(kind: u8, body: &[u8]) -> Vec<u8> {
     let body = snap::raw::Encoder::new().compress_vec(body).unwrap();
     [&[kind][..], &(body.len() as u32).to_be_bytes(), &body].concat()
@@ -260,6 +261,8 @@ fn sorted<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<String> {
     lines
 }
 
+/// Returns one line of line protocol for each value in a shard's TSM and WAL directories, after overwrites
+/// and deletes.
 fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
     let files = |dir: &Path, suffix: &str| {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());

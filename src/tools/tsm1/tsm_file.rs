@@ -31,6 +31,7 @@ pub(crate) struct TsmFile {
     file: File,
     path: PathBuf,
     index_offset: u64,
+    /// File offset at which the index ends and the footer starts.
     index_end: u64,
 }
 
@@ -169,6 +170,7 @@ impl Index<'_> {
 #[derive(Debug, Default)]
 pub(crate) struct ReadAheadBuffer {
     bytes: Vec<u8>,
+    /// File offset of the first byte in `bytes`.
     offset: u64,
 }
 

@@ -24,6 +24,7 @@ pub struct TsmWriter {
     /// The temporary index file.
     index: BufWriter<File>,
     index_path: PathBuf,
+    /// Bytes written to the TSM file so far, which is the offset of the next block.
     written: u64,
     block: Vec<u8>,
     /// The current key. The following fields hold its type and its index entries.
@@ -53,8 +54,9 @@ impl TsmWriter {
         })
     }
 
-    /// Appends later values to the current key, or starts a greater key. Returns false and adds nothing if
-    /// the key would exceed the file's block limit.
+    /// Appends values for `key`, which must equal or sort after the previous key. For the same key, the
+    /// timestamps must follow those already added. Returns false and adds nothing if the key would have more
+    /// than `BLOCKS_MAX` blocks.
     pub fn add(&mut self, key: &[u8], times: &[i64], values: &ColumnData) -> io::Result<bool> {
         if self.key != key {
             debug_assert!(self.key.as_slice() < key, "BUG: keys out of order");

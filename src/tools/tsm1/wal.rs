@@ -164,7 +164,8 @@ fn is_torn(segment: &[u8], offset: usize) -> bool {
         return false;
     }
     let Ok(length) = entry.u32() else { return true };
-    // A corrupt length may also point beyond the end of the segment, but then the block is complete.
+    // An entry that extends past the written data is either torn or has a corrupt length. If only the length
+    // is corrupt, the Snappy block after it is still complete.
     length as usize > entry.0.len() && skip_snappy_block(&mut entry).is_err()
 }
 
