@@ -2,8 +2,8 @@
 //!
 //! The first bytes of a connection select the protocol. Timestamps are in seconds (10 digits) or milliseconds
 //! (13 digits), and the value is stored in the float field `value`. Invalid lines are counted and recorded,
-//! and also logged if `log-point-errors` is set. Telnet lines are not acknowledged; [`put`] responds once its
-//! points are durable.
+//! and also logged if `log-point-errors` is set. NaN and infinite values are only counted, as in InfluxDB.
+//! Telnet lines are not acknowledged; [`put`] responds once its points are durable.
 
 mod json_items;
 mod put;
