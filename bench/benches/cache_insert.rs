@@ -147,7 +147,7 @@ fn bench(criterion: &mut Criterion) {
             ActiveIndex::new,
             |mut index| {
                 for (hash, key) in hashes.iter().zip(&keys) {
-                    black_box(index.position(*hash, key));
+                    black_box(index.find_or_insert(*hash, key));
                 }
                 index
             },
@@ -159,7 +159,7 @@ fn bench(criterion: &mut Criterion) {
             || {
                 let mut index = ActiveIndex::new();
                 for (hash, key) in hashes.iter().zip(&keys) {
-                    index.position(*hash, key);
+                    index.find_or_insert(*hash, key);
                 }
                 RefCell::new(index)
             },

@@ -107,9 +107,9 @@ fn with_strings(hosts: usize) -> String {
 
 /// A sink that only counts field values.
 #[derive(Default)]
-struct Count(u64);
+struct CountingSink(u64);
 
-impl Sink for Count {
+impl Sink for CountingSink {
     fn point(&mut self, point: &Point<'_>) -> Flow {
         self.0 += black_box(point.values.len() as u64);
         Flow::Continue
@@ -169,7 +169,8 @@ fn benches(c: &mut Criterion) {
         let mut scratch = Some(Scratch::default());
         group.bench_function("parse", |b| {
             b.iter(|| {
-                scratch = Some(parse(next(), scratch.take().unwrap_or_default(), &mut Count::default()))
+                scratch =
+                    Some(parse(next(), scratch.take().unwrap_or_default(), &mut CountingSink::default()))
             });
         });
         let mut router = Router::default();

@@ -50,7 +50,7 @@ async fn write_tsm_file(disk: &SimDisk) -> TsmReader<SimDisk> {
                 })
                 .collect();
             let column = Column { data: ColumnData::Integer(values), present: None };
-            columns.push((writer.field(&field_name(at), FieldType::Integer), column));
+            columns.push((writer.intern_field(&field_name(at), FieldType::Integer), column));
         }
         let columns: Vec<_> = columns.iter().map(|(field, column)| (*field, column)).collect();
         writer.write_rows(&times, &columns).await.expect("failed to write rows");

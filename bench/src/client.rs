@@ -24,7 +24,7 @@ pub struct Response {
 }
 
 /// The parts of a response's status line and headers that callers need.
-struct Head {
+struct ResponseHead {
     status: u16,
     retry_after: Option<u64>,
 }
@@ -82,7 +82,7 @@ impl Client {
         headers: &str,
         body: &[u8],
         on_chunk: &mut dyn FnMut(&[u8]),
-    ) -> Result<Head, String> {
+    ) -> Result<ResponseHead, String> {
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: {}\r\nContent-Length: {}\r\n{headers}\r\n",
             self.address,
@@ -108,7 +108,7 @@ impl Client {
         head: &str,
         body: &[u8],
         on_chunk: &mut dyn FnMut(&[u8]),
-    ) -> std::io::Result<Head> {
+    ) -> std::io::Result<ResponseHead> {
         if self.stream.is_none() {
             let stream = TcpStream::connect(&self.address)?;
             stream.set_nodelay(true)?;
@@ -128,7 +128,7 @@ fn read_response(
     stream: &mut TcpStream,
     incoming: &mut ReadBuffer,
     on_chunk: &mut dyn FnMut(&[u8]),
-) -> std::io::Result<Head> {
+) -> std::io::Result<ResponseHead> {
     let (head_bytes, status, length, chunked, retry_after) = loop {
         let mut headers = [httparse::EMPTY_HEADER; 64];
         let mut response = httparse::Response::new(&mut headers);
@@ -175,7 +175,7 @@ fn read_response(
         let length = if status == 204 { 0 } else { length.unwrap_or(0) };
         stream_body(stream, incoming, length, on_chunk)?;
     }
-    Ok(Head { status, retry_after })
+    Ok(ResponseHead { status, retry_after })
 }
 
 /// Passes the next `remaining` bytes to `on_chunk` as they arrive.

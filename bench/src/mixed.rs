@@ -111,11 +111,12 @@ struct Round {
 
 impl Round {
     fn batch_p99_ratio(&self) -> f64 {
-        ms(&self.writes_concurrent.latency_us, 0.99) / ms(&self.writes_alone.latency_us, 0.99)
+        quantile_ms(&self.writes_concurrent.latency_us, 0.99)
+            / quantile_ms(&self.writes_alone.latency_us, 0.99)
     }
 
     fn query_p99_ratio(&self) -> f64 {
-        ms(&self.queries_concurrent.all, 0.99) / ms(&self.queries_alone.all, 0.99)
+        quantile_ms(&self.queries_concurrent.all, 0.99) / quantile_ms(&self.queries_alone.all, 0.99)
     }
 }
 
@@ -124,7 +125,7 @@ fn histogram() -> Histogram<u64> {
 }
 
 /// Returns a quantile of a histogram of microseconds, in milliseconds.
-fn ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
+fn quantile_ms(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     histogram.value_at_quantile(quantile) as f64 / 1e3
 }
 
@@ -216,8 +217,8 @@ fn build_report(options: &Options, full_speed: &WriteStats, rate: f64, rounds: &
         let lines: u64 = rounds.iter().map(|round| phase(round).lines).sum();
         let latency_us = merge_histograms(rounds.iter().map(|round| &phase(round).latency_us));
         report.number(&format!("points_per_second_{name}"), lines as f64 / seconds);
-        report.number(&format!("batch_ms_p50_{name}"), ms(&latency_us, 0.5));
-        report.number(&format!("batch_ms_p99_{name}"), ms(&latency_us, 0.99));
+        report.number(&format!("batch_ms_p50_{name}"), quantile_ms(&latency_us, 0.5));
+        report.number(&format!("batch_ms_p99_{name}"), quantile_ms(&latency_us, 0.99));
     }
     for (name, phase) in [
         ("idle", (|round| &round.queries_alone) as fn(&Round) -> &QueryStats),
@@ -225,9 +226,9 @@ fn build_report(options: &Options, full_speed: &WriteStats, rate: f64, rounds: &
     ] {
         let latencies = merge_histograms(rounds.iter().map(|round| &phase(round).all));
         report.count(&format!("queries_{name}"), latencies.len());
-        report.number(&format!("query_ms_p50_{name}"), ms(&latencies, 0.5));
-        report.number(&format!("query_ms_p99_{name}"), ms(&latencies, 0.99));
-        report.number(&format!("query_ms_max_{name}"), ms(&latencies, 1.0));
+        report.number(&format!("query_ms_p50_{name}"), quantile_ms(&latencies, 0.5));
+        report.number(&format!("query_ms_p99_{name}"), quantile_ms(&latencies, 0.99));
+        report.number(&format!("query_ms_max_{name}"), quantile_ms(&latencies, 1.0));
     }
     for (at, name) in options.only.iter().enumerate() {
         let merged = |phase: fn(&Round) -> &QueryStats| {
@@ -235,8 +236,9 @@ fn build_report(options: &Options, full_speed: &WriteStats, rate: f64, rounds: &
         };
         let (queries_alone, queries_concurrent) =
             (merged(|round| &round.queries_alone), merged(|round| &round.queries_concurrent));
-        let [queries_alone, queries_concurrent] = [queries_alone, queries_concurrent]
-            .map(|latencies| format!("{:.2} / {:.2}", ms(&latencies, 0.5), ms(&latencies, 0.99)));
+        let [queries_alone, queries_concurrent] = [queries_alone, queries_concurrent].map(|latencies| {
+            format!("{:.2} / {:.2}", quantile_ms(&latencies, 0.5), quantile_ms(&latencies, 0.99))
+        });
         report.text(name, format!("idle {queries_alone}, loaded {queries_concurrent} ms"));
     }
     let per_round = |metric: fn(&Round) -> f64| rounds.iter().map(metric).collect::<Vec<_>>();
@@ -320,14 +322,16 @@ fn write(
     rate: f64,
     duration: Duration,
 ) -> Result<WriteStats, String> {
-    let (sent, started) = (AtomicU64::new(0), Instant::now());
+    let (sent_lines, started) = (AtomicU64::new(0), Instant::now());
     let results: Vec<Result<WriteStats, String>> = std::thread::scope(|scope| {
         let writers: Vec<_> = bodies
             .iter_mut()
             .zip(passes.iter_mut())
             .map(|(bodies, pass)| {
-                let sent = &sent;
-                scope.spawn(move || write_loop(options, bodies, pass, pass_ns, rate, duration, sent, started))
+                let sent_lines = &sent_lines;
+                scope.spawn(move || {
+                    write_loop(options, bodies, pass, pass_ns, rate, duration, sent_lines, started)
+                })
             })
             .collect();
         writers.into_iter().map(|writer| writer.join().expect("a writer panicked")).collect()
@@ -350,7 +354,7 @@ fn write_loop(
     pass_ns: i64,
     rate: f64,
     duration: Duration,
-    sent: &AtomicU64,
+    sent_lines: &AtomicU64,
     started: Instant,
 ) -> Result<WriteStats, String> {
     let mut client = Client::new(&options.target.address);
@@ -360,7 +364,7 @@ fn write_loop(
         for body in &mut *bodies {
             body.shift_timestamps(*pass * pass_ns);
             if rate > 0.0 {
-                let before = sent.fetch_add(body.lines, Ordering::Relaxed);
+                let before = sent_lines.fetch_add(body.lines, Ordering::Relaxed);
                 let due = Duration::from_secs_f64(before as f64 / rate);
                 std::thread::sleep(due.saturating_sub(started.elapsed()));
             }

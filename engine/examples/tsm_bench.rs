@@ -222,12 +222,12 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Temperature
                 .iter()
                 .enumerate()
                 .map(|(at, column)| {
-                    (writer.field(format!("usage_{at}").as_bytes(), FieldType::Integer), column)
+                    (writer.intern_field(format!("usage_{at}").as_bytes(), FieldType::Integer), column)
                 })
                 .collect();
             writer.write_rows(&times, &batch).await.expect("write failed");
         }
-        let memory = writer.memory_bytes();
+        let writer_memory_bytes = writer.memory_bytes();
         let meta =
             writer.finish((0, 0), (0, 0)).await.expect("failed to finish file").expect("file is empty");
         let write_time = start.elapsed();
@@ -240,9 +240,9 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Temperature
         while let Some(series) = cursor.next().await.expect("read failed") {
             let mut rest = series.blocks.as_slice();
             while !rest.is_empty() {
-                let run = reader.read_blocks(rest, ColumnSelection::All).await.expect("read failed");
-                values += run.iter().map(|rows| rows.times.len() * rows.columns.len()).sum::<usize>();
-                rest = &rest[run.len()..];
+                let blocks = reader.read_blocks(rest, ColumnSelection::All).await.expect("read failed");
+                values += blocks.iter().map(|rows| rows.times.len() * rows.columns.len()).sum::<usize>();
+                rest = &rest[blocks.len()..];
             }
         }
         let read_time = start.elapsed();
@@ -258,7 +258,7 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Temperature
             read_time.as_secs_f64() * 1e9 / meta.values as f64,
             meta.index_pages,
             reader.memory_bytes(),
-            memory,
+            writer_memory_bytes,
         );
     });
 }

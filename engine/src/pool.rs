@@ -130,7 +130,7 @@ impl Pool {
 
 impl Reservation {
     /// Returns the number of bytes still available in the pool.
-    pub(crate) fn free(&self) -> u64 {
+    pub(crate) fn pool_free(&self) -> u64 {
         self.pool.free()
     }
 

@@ -37,12 +37,12 @@ fn check(disk: &SimDisk, expected: &Contents, context: &str) -> bool {
 #[test]
 fn bit_flips_are_detected_or_harmless() {
     // Cold files differ only in their column encoding, so a sample of their bytes is enough.
-    for (temperature, step) in [(Temperature::Hot, 1), (Temperature::Cold, 7)] {
+    for (temperature, byte_stride) in [(Temperature::Hot, 1), (Temperature::Cold, 7)] {
         let disk = disk();
         write(&disk, temperature);
         let (expected, length) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk).len());
         let mut harmless = 0;
-        for at in (0..length).step_by(step) {
+        for at in (0..length).step_by(byte_stride) {
             let mask = 1 << (at % 8);
             disk.flip_bits(PATH, at, mask);
             harmless += usize::from(!check(&disk, &expected, &format!("byte {at} ^ {mask:#x}")));

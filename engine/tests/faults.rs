@@ -94,7 +94,7 @@ fn failed_write_or_sync_stops_writes_and_loses_nothing() {
 }
 
 #[test]
-fn failed_read_is_never_wrong_and_leaves_store_writable() {
+fn failed_read_returns_an_error_and_store_stays_writable() {
     let disk = SimDisk::new(1);
     let history = run_workload(&disk);
     let allowed_states = valid_states(&history.borrow());

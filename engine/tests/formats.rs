@@ -24,8 +24,8 @@ fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Verifies and reads a TSM file with the given bytes.
-fn read_file(disk: &SimDisk, old: Vec<u8>) -> Contents {
-    disk.put_file(PATH, old);
+fn read_file(disk: &SimDisk, bytes: Vec<u8>) -> Contents {
+    disk.put_file(PATH, bytes);
     block_on(async {
         let reader = TsmReader::open(disk, PATH, BlockCache::new(0)).await.expect("failed to open file");
         reader.verify().await.expect("file is corrupt");

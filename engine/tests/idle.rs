@@ -80,7 +80,7 @@ fn idle_store_releases_wal_space_and_sleeps() {
 }
 
 #[test]
-fn cold_sparse_cache_is_compacted_into_one_file() {
+fn small_idle_cache_is_compacted_into_the_existing_file() {
     let disk = SimDisk::new(1);
     let mut model = Model::new();
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
@@ -160,7 +160,7 @@ fn snapshot_within_a_wal_record_loses_no_writes() {
     for steps in 0..8 {
         let disk = SimDisk::new(steps);
         let store = block_on(open(&disk, with_small_caches())).expect("open failed");
-        let model = write_during_snapshots(&store, steps, shifted);
+        let model = write_during_snapshots(&store, steps, points_of_writer);
         // Crash without flushing the caches. Rows that are not in a file must be recovered from the WAL.
         let disk = disk.crash();
         let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
@@ -183,7 +183,7 @@ fn snapshot_within_a_wal_record_loses_no_writes() {
 fn delete_after_snapshot_within_a_record_is_durable() {
     // One of the shards receives only the first write, so that shard's cache is empty after its snapshot.
     let isolate_first_writer = |writer| {
-        let mut points = shifted(writer);
+        let mut points = points_of_writer(writer);
         points.iter_mut().for_each(|point| point.tag = u8::from(writer > 1));
         points
     };
@@ -221,7 +221,7 @@ async fn join_all<F: Future<Output = tidemark_engine::Result<()>> + Unpin>(mut f
 }
 
 /// Returns points whose timestamps do not overlap those of any other `writer`.
-fn shifted(writer: u8) -> Vec<Point> {
+fn points_of_writer(writer: u8) -> Vec<Point> {
     let mut points = points(writer);
     points.iter_mut().for_each(|point| point.time += i64::from(writer) * 10);
     points

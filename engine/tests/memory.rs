@@ -36,7 +36,7 @@ thread_local! {
     static PEAK: Cell<i64> = const { Cell::new(0) };
 }
 
-fn count(bytes: i64) {
+fn record_allocation(bytes: i64) {
     let allocated = ALLOCATED.get() + bytes;
     ALLOCATED.set(allocated);
     PEAK.set(PEAK.get().max(allocated));
@@ -45,19 +45,19 @@ fn count(bytes: i64) {
 // SAFETY: every method delegates to the system allocator.
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as i64);
+        record_allocation(layout.size() as i64);
         // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        count(layout.size() as i64);
+        record_allocation(layout.size() as i64);
         // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
-        count(-(layout.size() as i64));
+        record_allocation(-(layout.size() as i64));
         // SAFETY: the caller upholds the `GlobalAlloc` contract.
         unsafe { System.dealloc(memory, layout) }
     }
@@ -97,7 +97,7 @@ struct RowPattern {
 enum Order {
     Ascending,
     /// Rows alternate between two ascending sequences of timestamps, one of which is 1,001 positions ahead.
-    TwoClocks,
+    Interleaved,
     Shuffled,
 }
 
@@ -119,7 +119,7 @@ impl Random {
         let fields_per_row = self.choose(&[1, 1, 3, 40]).min(fields);
         let wide_rows = self.choose(&[None, Some(2_500)]);
         let rows_per_timestamp = self.choose(&[1, 1, 2, 1_000]);
-        let order = self.choose(&[Order::Ascending, Order::TwoClocks, Order::Shuffled]);
+        let order = self.choose(&[Order::Ascending, Order::Interleaved, Order::Shuffled]);
         RowPattern {
             fields,
             fields_per_row,
@@ -144,7 +144,7 @@ impl RowPattern {
         let (at, rows) = (row / self.rows_per_timestamp, self.rows / self.rows_per_timestamp + 1);
         let time = match self.order {
             Order::Ascending => at,
-            Order::TwoClocks => at + if at.is_multiple_of(2) { 0 } else { 1_001 },
+            Order::Interleaved => at + if at.is_multiple_of(2) { 0 } else { 1_001 },
             Order::Shuffled => at * 7_919 % rows,
         };
         time as i64 * 10
@@ -183,7 +183,7 @@ impl RowPattern {
         }
     }
 
-    fn write_to(&self, model: &mut Model, seed: u64) {
+    fn apply_to_model(&self, model: &mut Model, seed: u64) {
         let series = model.entry(SeriesKey::build(b"m", &[(b"t", b"v0")]).0).or_default();
         for row in 0..self.rows {
             let fields = self.fields(row).into_iter().map(|at| (name(at), value(at, row + seed)));
@@ -262,7 +262,7 @@ fn check_memory_bounds(seed: u64) {
     println!("seed {seed}: {patterns:?}");
     let mut store_options = options(0, &[0]);
     store_options.cache_snapshot_bytes = random.choose(&[64 << 10, 25 << 20]);
-    let (store, opening) = measure_peak(|| block_on(open(&disk, store_options)).expect("open failed"));
+    let (store, open_peak) = measure_peak(|| block_on(open(&disk, store_options)).expect("open failed"));
     let mut model = Model::new();
     let check_peak = |store: &Store<SimDisk>, phase: &str, peak: u64| {
         let pools = store.pools();
@@ -281,12 +281,12 @@ fn check_memory_bounds(seed: u64) {
             "seed {seed}, {phase}: compaction used {peak} bytes, but its limit is {max}"
         );
     };
-    check_peak(&store, "open", opening);
+    check_peak(&store, "open", open_peak);
     let fields = patterns.iter().map(|pattern| pattern.fields).max().unwrap_or(0);
     let mut now = SECOND;
     for (round, pattern) in patterns.iter().enumerate() {
         let seed = 100 * round as u64;
-        pattern.write_to(&mut model, seed);
+        pattern.apply_to_model(&mut model, seed);
         let values: u64 = model.values().flat_map(|rows| rows.values()).map(|row| row.len() as u64).sum();
         let query =
             |store: &Store<SimDisk>, descending| match block_on(count_values(store, fields, descending)) {
@@ -344,7 +344,7 @@ fn sparse_rows_with_thousands_of_fields_use_bounded_memory() {
     });
     assert!(peak < 64 << 20, "used {peak} bytes for {} values", pattern.rows);
     let mut model = Model::new();
-    pattern.write_to(&mut model, 1);
+    pattern.apply_to_model(&mut model, 1);
     assert!(block_on(read_files(&store)).expect("read failed") == normalized(model));
 }
 

@@ -387,7 +387,7 @@ fn imported_replica_survives_an_immediate_power_loss() {
 }
 
 #[test]
-fn export_during_writes_contains_all_settled_rows() {
+fn export_during_writes_has_all_rows_below_its_watermark() {
     let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] };
     let (disk, shard, now) = (SimDisk::new(1), shard_of(&point(0)), SECOND);
     let owner = block_on(open(&disk, replica_options())).expect("open failed");
@@ -407,16 +407,16 @@ fn export_during_writes_contains_all_settled_rows() {
     let manifest = transfer_files(&owner, &joining, shard, &encoded_manifest, now);
     run(&joining, joining.import_replica(shard, &manifest, &[joining.replay_position(shard)], now))
         .expect("import failed");
-    let mut settled = Model::new();
-    apply_to_model(&mut settled, &(1..manifest.watermark.0 as i64).map(point).collect::<Vec<_>>());
+    let mut below_watermark = Model::new();
+    apply_to_model(&mut below_watermark, &(1..manifest.watermark.0 as i64).map(point).collect::<Vec<_>>());
     assert_eq!(
         normalized(run(&joining, scan(&joining, 0, false, 0)).expect("read failed")),
-        normalized(settled)
+        normalized(below_watermark)
     );
 }
 
 #[test]
-fn returning_shard_does_not_replay_its_old_wal_entries() {
+fn reimported_shard_does_not_replay_its_old_wal_entries() {
     let write = Event::Write(vec![Point { measurement: 0, tag: 0, time: 1, fields: vec![(0, 7)] }]);
     let (disk, now) = (SimDisk::new(2), SECOND);
     let store = block_on(open(&disk, replica_options())).expect("open failed");
@@ -481,9 +481,9 @@ proptest! {
             });
             (store, (since, until), replica.now + 20_000 * SECOND)
         });
-        let [(one, one_gap, now), (other, other_gap, _)] = &replicas;
-        repair(one, other, *other_gap, *now);
-        repair(other, one, *one_gap, *now);
+        let [(one, one_missing_range, now), (other, other_missing_range, _)] = &replicas;
+        repair(one, other, *other_missing_range, *now);
+        repair(other, one, *one_missing_range, *now);
         for (store, _, now) in &replicas {
             prop_assert_eq!(compact_and_read(store, *now), normalized(model.clone()));
         }

@@ -173,8 +173,8 @@ fn live_shards() -> LiveShards {
 }
 
 #[test]
-fn foreign_files_survive_startup_compaction_and_drops() {
-    let foreign = [
+fn unrelated_files_survive_startup_compaction_and_drops() {
+    let unrelated_files = [
         "data/1/10/000000001.tsm.bak",
         "data/1/10/000000009.tsm/notes",
         "data/1/10/1.tsm",
@@ -196,7 +196,7 @@ fn foreign_files_survive_startup_compaction_and_drops() {
         "data/3/30/000000001.tsm",
         "data/3/fields/0000000000000001-0000000000000001.seg",
     ];
-    foreign.iter().chain(&engine_files).for_each(|path| disk.put_file(path, vec![1]));
+    unrelated_files.iter().chain(&engine_files).for_each(|path| disk.put_file(path, vec![1]));
     let store = open_store(&disk);
     run(&store, async {
         store.sweep(&live_shards()).await.expect("sweep failed");
@@ -209,7 +209,7 @@ fn foreign_files_survive_startup_compaction_and_drops() {
     remaining.retain(|path| {
         !(path.ends_with(".seg") && (path.starts_with("wal/") || path.starts_with("data/1/")))
     });
-    assert_eq!(remaining, foreign);
+    assert_eq!(remaining, unrelated_files);
 }
 
 #[test]

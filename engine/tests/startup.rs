@@ -25,7 +25,7 @@ fn points(seed: u8) -> Vec<Point> {
 }
 
 /// Performs `writes` writes and simulates a power loss. Returns the disk and the expected contents.
-fn with_wal(seed: u64, writes: u8) -> (SimDisk, Model) {
+fn crashed_disk_after_writes(seed: u64, writes: u8) -> (SimDisk, Model) {
     let disk = SimDisk::new(seed);
     let mut model = Model::new();
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
@@ -40,7 +40,7 @@ fn with_wal(seed: u64, writes: u8) -> (SimDisk, Model) {
 
 #[test]
 fn writes_during_deferred_replay_win_over_replayed_rows() {
-    let (mut disk, mut model) = with_wal(1, 60);
+    let (mut disk, mut model) = crashed_disk_after_writes(1, 60);
     for restart in 10..14 {
         let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
         run(&store, async {
@@ -70,7 +70,7 @@ fn writes_during_deferred_replay_win_over_replayed_rows() {
 
 #[test]
 fn delete_applies_to_rows_in_the_backlog() {
-    let (disk, _) = with_wal(2, 3);
+    let (disk, _) = crashed_disk_after_writes(2, 3);
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {
         write(&store, &points(50), 100, SECOND).await.expect("write failed");
@@ -90,7 +90,7 @@ fn delete_applies_to_rows_in_the_backlog() {
 
 #[test]
 fn wal_larger_than_the_caches_is_flushed_during_replay() {
-    let (disk, model) = with_wal(3, 100);
+    let (disk, model) = crashed_disk_after_writes(3, 100);
     for write_bytes in [2 << 10, 8 << 10, 32 << 10, 128 << 10] {
         let mut small = options(0, &[0]);
         small.pools.write_bytes = write_bytes;
@@ -117,7 +117,7 @@ fn wal_larger_than_the_caches_is_flushed_during_replay() {
 
 #[test]
 fn shutdown_right_after_startup_flushes_everything() {
-    let (disk, model) = with_wal(4, 5);
+    let (disk, model) = crashed_disk_after_writes(4, 5);
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, store.close(true)).expect("close failed");
     let store = block_on(open(&disk.crash(), options(0, &[0]))).expect("open failed");
@@ -127,7 +127,7 @@ fn shutdown_right_after_startup_flushes_everything() {
 
 #[test]
 fn corruption_during_deferred_replay_fails_reads() {
-    let (disk, model) = with_wal(5, 20);
+    let (disk, model) = crashed_disk_after_writes(5, 20);
     let segment = disk
         .files()
         .into_iter()

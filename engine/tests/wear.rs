@@ -72,7 +72,7 @@ fn slow_sender_keeps_the_wal_short() {
 }
 
 #[test]
-fn bulk_load_uses_spares_and_is_compacted_within_seconds() {
+fn bulk_load_preallocates_wal_segments_and_compacts_quickly() {
     let store = open_with_defaults(&SimDisk::new(1));
     run(&store, async {
         let mut had_spare = false;
@@ -99,8 +99,8 @@ fn digest_request_flushes_a_small_shard_within_seconds() {
             write(&store, &points(1, hour), now, now).await.expect("write failed");
         }
         let now = 3 * 3600 * SECOND;
-        assert!(store.digest(shards()[2]).await.expect("read failed").is_none());
+        assert!(store.start_digest(shards()[2]).await.expect("read failed").is_none());
         run_background_until(&store, now, now + 12 * SECOND).await;
-        assert!(store.digest(shards()[2]).await.expect("read failed").is_some());
+        assert!(store.start_digest(shards()[2]).await.expect("read failed").is_some());
     });
 }

@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn long_names_of_a_selection_take_precedence() {
+    fn database_flag_takes_precedence_over_db() {
         let Command::Backup(args) = command("backup -database a -db b -rp c dir") else {
             panic!("wrong command")
         };

@@ -46,10 +46,10 @@ pub(crate) struct State {
     /// Until `completed` reaches this count, batches are sent without waiting for them to fill.
     flush_up_to: u64,
     /// The deadlines of the flushes in progress, by [`Waiter`] ID.
-    flushes: BTreeMap<u64, FlushDeadline>,
+    flush_deadlines: BTreeMap<u64, FlushDeadline>,
     is_closing: bool,
     /// The wakers of async tasks that are waiting for a batch to complete, by [`Waiter`] ID.
-    tasks: BTreeMap<u64, Waker>,
+    wakers: BTreeMap<u64, Waker>,
     next_waiter_id: u64,
 }
 
@@ -58,23 +58,23 @@ struct Batch {
     lines: String,
     /// The offset in `lines` at which each point ends. Points cannot be found by searching for newlines,
     /// because string fields may contain newlines.
-    ends: Vec<usize>,
+    point_ends: Vec<usize>,
     created_at: Instant,
 }
 
 impl Batch {
     fn points(&self) -> usize {
-        self.ends.len()
+        self.point_ends.len()
     }
 
     /// Removes and returns the second half of a batch that has at least two points.
     fn split_off_half(&mut self) -> Self {
         let half = self.points() / 2;
-        let offset = self.ends[half - 1];
-        let ends = self.ends.drain(half..).map(|end| end - offset).collect();
+        let offset = self.point_ends[half - 1];
+        let ends = self.point_ends.drain(half..).map(|end| end - offset).collect();
         let lines = self.lines.split_off(offset);
         self.lines.shrink_to_fit();
-        Self { lines, ends, created_at: self.created_at }
+        Self { lines, point_ends: ends, created_at: self.created_at }
     }
 }
 
@@ -102,8 +102,8 @@ impl<'b> Waiter<'b> {
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut state = self.buffer.state();
-        state.flushes.remove(&self.id);
-        let waker = state.tasks.remove(&self.id);
+        state.flush_deadlines.remove(&self.id);
+        let waker = state.wakers.remove(&self.id);
         // Dropping a waker may drop a task, whose futures take the lock.
         drop(state);
         drop(waker);
@@ -146,17 +146,17 @@ impl Buffer {
     }
 
     /// Encodes a point as line protocol. A point without a timestamp gets the current time.
-    pub fn line(&self, point: &Point) -> Result<String, Error> {
+    pub fn encode_point(&self, point: &Point) -> Result<String, Error> {
         let mut line = String::new();
         self.client.put_line(&mut line, point, point::nanoseconds(SystemTime::now()))?;
         Ok(line)
     }
 
     /// Calls `poll` after every state change until it returns a value, blocking the thread in between.
-    pub fn wait_until<T>(&self, mut step: impl FnMut(&mut State) -> Option<T>) -> T {
+    pub fn wait_until<T>(&self, mut poll: impl FnMut(&mut State) -> Option<T>) -> T {
         let mut state = self.state();
         loop {
-            match step(&mut state) {
+            match poll(&mut state) {
                 Some(value) => return value,
                 None => state = self.wait(state),
             }
@@ -164,15 +164,15 @@ impl Buffer {
     }
 
     /// Like [`wait_until`](Self::wait_until), but suspends the task instead of blocking the thread.
-    pub async fn wait_until_async<T>(&self, mut step: impl FnMut(&mut State) -> Option<T>) -> T {
+    pub async fn wait_until_async<T>(&self, mut poll: impl FnMut(&mut State) -> Option<T>) -> T {
         let mut waiter = None;
         poll_fn(|cx| {
             let mut state = self.state();
-            if let Some(value) = step(&mut state) {
+            if let Some(value) = poll(&mut state) {
                 return Poll::Ready(value);
             }
             let id = waiter.get_or_insert_with(|| Waiter::new(self, &mut state)).id;
-            let replaced = state.tasks.insert(id, cx.waker().clone());
+            let replaced = state.wakers.insert(id, cx.waker().clone());
             drop(state);
             drop(replaced);
             Poll::Pending
@@ -197,13 +197,13 @@ impl Buffer {
         if state.queue.back().is_none_or(|batch| self.is_full(batch)) {
             state.queue.push_back(Batch {
                 lines: String::new(),
-                ends: Vec::new(),
+                point_ends: Vec::new(),
                 created_at: Instant::now(),
             });
         }
         let batch = state.queue.back_mut().expect("BUG: the queue cannot be empty here");
         batch.lines.push_str(line);
-        batch.ends.push(batch.lines.len());
+        batch.point_ends.push(batch.lines.len());
         // Wake the sender thread when a new batch is created, so that it starts the flush interval, or when a
         // batch becomes full.
         if batch.points() == 1 || self.is_full(batch) {
@@ -219,7 +219,7 @@ impl Buffer {
         let mut state = self.state();
         let (points, waiter) = (state.accepted, Waiter::new(self, &mut state));
         if let Some(until) = Instant::now().checked_add(self.client.retry_time()) {
-            state.flushes.insert(waiter.id, FlushDeadline { points, until });
+            state.flush_deadlines.insert(waiter.id, FlushDeadline { points, until });
         }
         state.flush_up_to = points;
         self.changed.notify_all();
@@ -240,7 +240,7 @@ impl Buffer {
             // sending them. Otherwise the flush would wait for one timeout per batch.
             let is_past_deadline = retry_for.is_zero() && !self.client.retry_time().is_zero();
             if !is_past_deadline || !last_result.as_ref().is_err_and(Error::is_retryable) {
-                last_result = self.client.write_lines_for(&batch.lines, retry_for);
+                last_result = self.client.write_lines_with_retries(&batch.lines, retry_for);
             }
             match &last_result {
                 Err(error) if error.is_too_large() && batch.points() > 1 => self.split(batch),
@@ -269,7 +269,7 @@ impl Buffer {
             let rest = self.options.interval - age;
             state = self.changed.wait_timeout(state, rest).unwrap_or_else(PoisonError::into_inner).0;
         }
-        let flushes = state.flushes.values().filter(|flush| state.completed < flush.points);
+        let flushes = state.flush_deadlines.values().filter(|flush| state.completed < flush.points);
         let time_left = flushes.map(|flush| flush.until.saturating_duration_since(Instant::now()));
         let retry_for = time_left.fold(self.client.retry_time(), Duration::min);
         state.queue.pop_front().map(|batch| (batch, retry_for))
@@ -305,7 +305,7 @@ impl Buffer {
             Some(batch) => warning = state.failures.retain(batch, self.options.buffer_bytes),
             None => {}
         }
-        let tasks = std::mem::take(&mut state.tasks);
+        let tasks = std::mem::take(&mut state.wakers);
         drop(state);
         self.changed.notify_all();
         tasks.into_values().for_each(Waker::wake);

@@ -98,7 +98,7 @@ impl Client {
 
     /// Sets the username and password for HTTP basic authentication.
     pub fn basic_auth(mut self, name: &str, password: &str) -> Self {
-        self.target.authorize(name, password);
+        self.target.set_basic_auth(name, password);
         self
     }
 
@@ -139,12 +139,12 @@ impl Client {
     ///
     /// If any point cannot be encoded as line protocol, returns [`Error::Invalid`] and sends nothing.
     pub fn write<P: Borrow<Point>>(&self, points: impl IntoIterator<Item = P>) -> Result<(), Error> {
-        self.write_lines(&self.lines(points)?)
+        self.write_lines(&self.encode_points(points)?)
     }
 
     /// Writes raw line protocol. Its timestamps must be in the client's [precision](Self::precision).
     pub fn write_lines(&self, lines: &str) -> Result<(), Error> {
-        self.write_lines_for(lines, self.retry_for)
+        self.write_lines_with_retries(lines, self.retry_for)
     }
 
     /// Creates a query or other InfluxQL statement without sending it.
@@ -174,7 +174,7 @@ impl Client {
     }
 
     /// Encodes points as line protocol. Points without a timestamp all get the current time.
-    pub(crate) fn lines<P: Borrow<Point>>(
+    pub(crate) fn encode_points<P: Borrow<Point>>(
         &self,
         points: impl IntoIterator<Item = P>,
     ) -> Result<String, Error> {
@@ -195,7 +195,7 @@ impl Client {
     }
 
     /// Writes line protocol, and retries after retryable errors for up to `retry_for`.
-    pub(crate) fn write_lines_for(&self, lines: &str, retry_for: Duration) -> Result<(), Error> {
+    pub(crate) fn write_lines_with_retries(&self, lines: &str, retry_for: Duration) -> Result<(), Error> {
         if lines.is_empty() {
             return Ok(());
         }

@@ -32,7 +32,7 @@ pub(crate) struct Failures {
 struct Summary {
     batches: usize,
     points: usize,
-    last: Error,
+    last_error: Error,
 }
 
 impl Failures {
@@ -68,18 +68,20 @@ impl Failures {
     pub fn add_to_summary(&mut self, batch: UnwrittenBatch) {
         let (batches, points) =
             self.summary.take().map_or((0, 0), |summary| (summary.batches, summary.points));
-        let points = points.saturating_add(batch.missing_points());
-        self.summary = Some(Summary { batches: batches + 1, points, last: batch.error });
+        let points = points.saturating_add(batch.unstored_points());
+        self.summary = Some(Summary { batches: batches + 1, points, last_error: batch.error });
     }
 
     /// Returns and clears all recorded failures.
     pub fn take(&mut self) -> Result<(), Unwritten> {
         (self.retryable_bytes, self.rejected_bytes) = (0, 0);
         let mut batches = mem::take(&mut self.batches);
-        batches.extend(self.summary.take().map(|Summary { batches, points, last }| UnwrittenBatch {
-            lines: String::new(),
-            points,
-            error: Error::Summary { batches, last: Box::new(last) },
+        batches.extend(self.summary.take().map(|Summary { batches, points, last_error: last }| {
+            UnwrittenBatch {
+                lines: String::new(),
+                points,
+                error: Error::Summary { batches, last: Box::new(last) },
+            }
         }));
         if batches.is_empty() { Ok(()) } else { Err(Unwritten { batches }) }
     }

@@ -21,11 +21,11 @@ pub(crate) fn put(
     precision: Precision,
 ) -> Result<(), Error> {
     let start = out.len();
-    let put = try_put(out, point, time_ns, precision);
-    if put.is_err() {
+    let result = try_put(out, point, time_ns, precision);
+    if result.is_err() {
         out.truncate(start);
     }
-    put
+    result
 }
 
 fn try_put(out: &mut String, point: &Point, time_ns: Option<i64>, precision: Precision) -> Result<(), Error> {

@@ -57,7 +57,7 @@ impl Query {
             parts: self.series()?,
             series: Series::default(),
             values: Vec::new().into_iter(),
-            rows: PhantomData,
+            row_type: PhantomData,
         })
     }
 
@@ -150,7 +150,7 @@ pub struct SeriesParts {
 
 impl SeriesParts {
     /// Reads one document. Returns `None` at the end of the response.
-    fn read(&mut self) -> Option<Result<(), Error>> {
+    fn read_document(&mut self) -> Option<Result<(), Error>> {
         let document = match self.documents.next() {
             Some(Ok(document)) => document,
             Some(Err(error)) if error.is_io() || error.is_eof() => {
@@ -187,7 +187,7 @@ impl Iterator for SeriesParts {
             if let Some(series) = self.ready.next() {
                 return Some(Ok(series));
             }
-            match self.read() {
+            match self.read_document() {
                 Some(Ok(())) => {}
                 Some(Err(error)) => {
                     self.is_done = true;
@@ -214,7 +214,7 @@ pub struct Rows<T> {
     /// The series of the current rows. Its values have been moved to `values`.
     series: Series,
     values: vec::IntoIter<Vec<Value>>,
-    rows: PhantomData<fn() -> T>,
+    row_type: PhantomData<fn() -> T>,
 }
 
 impl<T: DeserializeOwned> Iterator for Rows<T> {

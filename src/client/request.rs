@@ -35,7 +35,7 @@ pub enum Precision {
 }
 
 impl Precision {
-    fn token(self) -> &'static str {
+    fn query_value(self) -> &'static str {
         match self {
             Self::Nanosecond => "n",
             Self::Microsecond => "u",
@@ -72,7 +72,7 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    fn token(self) -> &'static str {
+    fn query_value(self) -> &'static str {
         match self {
             Self::Any => "any",
             Self::One => "one",
@@ -96,26 +96,27 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    pub fn authorize(&mut self, name: &str, password: &str) {
+    pub fn set_basic_auth(&mut self, name: &str, password: &str) {
         self.authorization = Some(format!("Basic {}", BASE64_STANDARD.encode(format!("{name}:{password}"))));
     }
 
     pub fn ping(&self) -> Result<Request<Vec<u8>>, Error> {
-        finish(self.begin("GET", "ping", &[]), Vec::new())
+        build_request(self.request_builder("GET", "ping", &[]), Vec::new())
     }
 
     pub fn write(&self, lines: &str) -> Result<Request<Vec<u8>>, Error> {
         let parameters = [
             ("db", self.database.as_str()),
             ("rp", &self.retention_policy),
-            ("precision", self.precision.token()),
-            ("consistency", self.consistency.map_or("", Consistency::token)),
+            ("precision", self.precision.query_value()),
+            ("consistency", self.consistency.map_or("", Consistency::query_value)),
         ];
-        let request =
-            self.begin("POST", "write", &parameters).header("Content-Type", "text/plain; charset=utf-8");
+        let request = self
+            .request_builder("POST", "write", &parameters)
+            .header("Content-Type", "text/plain; charset=utf-8");
         match lines.len() < GZIP_BYTES_MIN {
-            true => finish(request, lines.into()),
-            false => finish(request.header("Content-Encoding", "gzip"), gzip(lines.as_bytes())),
+            true => build_request(request, lines.into()),
+            false => build_request(request.header("Content-Encoding", "gzip"), gzip(lines.as_bytes())),
         }
     }
 
@@ -131,13 +132,13 @@ impl Target {
             ("chunk_size", &chunk_rows),
         ];
         let request = self
-            .begin("POST", "query", &url_parameters)
+            .request_builder("POST", "query", &url_parameters)
             .header("Content-Type", "application/x-www-form-urlencoded")
             .header("Accept", "application/json");
-        finish(request, encode_parameters(&[("q", text), ("params", parameters)]).into_bytes())
+        build_request(request, encode_parameters(&[("q", text), ("params", parameters)]).into_bytes())
     }
 
-    fn begin(&self, method: &str, path: &str, parameters: &[(&str, &str)]) -> Builder {
+    fn request_builder(&self, method: &str, path: &str, parameters: &[(&str, &str)]) -> Builder {
         let url = format!("{}/{path}?{}", self.url, encode_parameters(parameters));
         let request = Request::builder().method(method).uri(url);
         match &self.authorization {
@@ -147,7 +148,7 @@ impl Target {
     }
 }
 
-fn finish(request: Builder, body: Vec<u8>) -> Result<Request<Vec<u8>>, Error> {
+fn build_request(request: Builder, body: Vec<u8>) -> Result<Request<Vec<u8>>, Error> {
     request.body(body).map_err(|error| Error::Invalid(error.to_string()))
 }
 

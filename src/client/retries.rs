@@ -5,19 +5,19 @@ use std::time::{Duration, Instant};
 
 use crate::Error;
 
-const FIRST_WAIT: Duration = Duration::from_millis(100);
-const WAIT_MAX: Duration = Duration::from_secs(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// The retry state of one request.
 pub(crate) struct Retries {
     started_at: Instant,
-    limit: Duration,
+    time_limit: Duration,
     backoff: Duration,
 }
 
 impl Retries {
     pub fn new(limit: Duration) -> Self {
-        Self { started_at: Instant::now(), limit, backoff: FIRST_WAIT }
+        Self { started_at: Instant::now(), time_limit: limit, backoff: INITIAL_BACKOFF }
     }
 
     /// Returns the delay before the next attempt, or `None` if the request should not be retried.
@@ -27,9 +27,10 @@ impl Retries {
         // together.
         let jitter = RandomState::new().hash_one(0) as u32;
         let wait = self.backoff / 2 + (self.backoff / 2).mul_f64(f64::from(jitter) / f64::from(u32::MAX));
-        self.backoff = (self.backoff * 2).min(WAIT_MAX);
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         let wait = wait.max(retry_after.unwrap_or_default());
-        let is_in_time = self.started_at.elapsed().checked_add(wait).is_some_and(|then| then <= self.limit);
+        let is_in_time =
+            self.started_at.elapsed().checked_add(wait).is_some_and(|then| then <= self.time_limit);
         is_in_time.then_some(wait)
     }
 }
@@ -46,8 +47,8 @@ mod tests {
     fn backoff_grows_up_to_a_limit() {
         let mut retries = Retries::new(Duration::from_secs(3600));
         let waits: Vec<_> = (0..12).filter_map(|_| retries.next_delay(&unavailable(None))).collect();
-        assert!((FIRST_WAIT / 2..=FIRST_WAIT).contains(&waits[0]), "{waits:?}");
-        assert!((WAIT_MAX / 2..=WAIT_MAX).contains(&waits[11]), "{waits:?}");
+        assert!((INITIAL_BACKOFF / 2..=INITIAL_BACKOFF).contains(&waits[0]), "{waits:?}");
+        assert!((BACKOFF_MAX / 2..=BACKOFF_MAX).contains(&waits[11]), "{waits:?}");
     }
 
     #[test]

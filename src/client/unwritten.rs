@@ -28,7 +28,7 @@ pub struct UnwrittenBatch {
 
 impl UnwrittenBatch {
     /// Returns the number of points that the server dropped, or all points if it gave no number.
-    pub(crate) fn missing_points(&self) -> usize {
+    pub(crate) fn unstored_points(&self) -> usize {
         match self.error {
             Error::Partial { dropped: Some(dropped), .. } => dropped.min(self.points),
             _ => self.points,
@@ -40,7 +40,7 @@ impl Unwritten {
     /// Returns the number of points that were not stored. All points of a batch count unless the server
     /// reported how many it dropped.
     pub fn points(&self) -> usize {
-        self.batches.iter().map(UnwrittenBatch::missing_points).sum()
+        self.batches.iter().map(UnwrittenBatch::unstored_points).sum()
     }
 }
 

@@ -61,7 +61,7 @@ impl Writer {
     /// An error means that the point was not accepted: it is invalid, or the buffer is full of batches that
     /// ran out of retries.
     pub fn write(&self, point: &Point) -> Result<(), Error> {
-        let line = self.buffer.line(point)?;
+        let line = self.buffer.encode_point(point)?;
         self.buffer.wait_until(|state| self.buffer.try_accept(state, &line))
     }
 

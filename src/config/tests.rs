@@ -31,7 +31,7 @@ fn defaults_deserialize() {
 }
 
 #[test]
-fn no_file_listens_on_loopback() {
+fn default_without_file_listens_on_loopback() {
     let config = EffectiveConfig::load(None, |_| None).unwrap().config().unwrap();
     assert_eq!(config.http.bind_address, "127.0.0.1:8086");
     assert_eq!(config.data.dir, PathBuf::from("data"));

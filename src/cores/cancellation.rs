@@ -35,25 +35,25 @@ impl CancelledWork {
     /// subtask's results.
     pub(crate) fn add(&self, cancel_sender: &flume::Sender<()>) {
         let _ = cancel_sender.try_send(());
-        let mut parts = self.0.borrow_mut();
+        let mut subtasks = self.0.borrow_mut();
         // Remove stopped subtasks here, because `wait_stopped` is never called for a disconnected client. Do
         // so only when the vector is full, because a query may cancel thousands of subtasks at once.
-        if parts.len() == parts.capacity() {
-            parts.retain(|part| !part.is_disconnected());
+        if subtasks.len() == subtasks.capacity() {
+            subtasks.retain(|subtask| !subtask.is_disconnected());
         }
-        parts.push(cancel_sender.clone());
+        subtasks.push(cancel_sender.clone());
     }
 
     /// Waits until all work cancelled so far has stopped.
     pub(crate) async fn wait_stopped(&self) {
-        let parts = self.0.borrow().clone();
-        for part in parts {
+        let subtasks = self.0.borrow().clone();
+        for subtask in subtasks {
             // Once the channel is full, the send blocks until the receiver is dropped.
-            while part.send_async(()).await.is_ok() {}
+            while subtask.send_async(()).await.is_ok() {}
         }
-        let mut parts = self.0.borrow_mut();
-        parts.retain(|part| !part.is_disconnected());
-        parts.shrink_to(16);
+        let mut subtasks = self.0.borrow_mut();
+        subtasks.retain(|subtask| !subtask.is_disconnected());
+        subtasks.shrink_to(16);
     }
 
     #[cfg(test)]

@@ -14,8 +14,8 @@ use tidemark_query::Reject;
 use tidemark_runtime::host;
 
 use super::{
-    CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LateExchange, LateReport,
-    NodeHistory, PendingReplication, QueryInfo, SenderCount, StatementStats, TaggedStats, placement,
+    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LateExchange,
+    LateReport, NodeHistory, PendingReplication, QueryInfo, StatementStats, TaggedStats, placement,
 };
 
 /// A core that does not respond within this time is reported as unhealthy.
@@ -146,7 +146,7 @@ impl Cores {
         core: usize,
         request: LateExchange,
     ) -> Result<Option<LateReport>> {
-        match self.call(core, CoreRequest::ExchangeLate(request)).await? {
+        match self.call(core, CoreRequest::ExchangeLateWatches(request)).await? {
             CoreReply::Late(report) => Ok(report),
             _ => Err(unexpected_reply()),
         }
@@ -170,8 +170,8 @@ impl Cores {
         &self,
         core: usize,
         is_start: bool,
-    ) -> Result<Vec<SenderCount>> {
-        match self.call(core, CoreRequest::CountSenders(is_start)).await? {
+    ) -> Result<Vec<ClientRequestCount>> {
+        match self.call(core, CoreRequest::CountClientRequests(is_start)).await? {
             CoreReply::Senders(counts) => Ok(counts),
             _ => Err(unexpected_reply()),
         }

@@ -178,7 +178,7 @@ impl Cores {
     }
 
     /// Issues the version for a new batch or delete. See `clock.rs`.
-    pub fn version(&self) -> Version {
+    pub fn next_version(&self) -> Version {
         self.0.clock.next(self.0.runtime.monotonic_ns())
     }
 
@@ -190,7 +190,7 @@ impl Cores {
     /// Records the HLC timestamp at which this run of the node started, which separates its versions from
     /// those issued before the restart. One core calls this for the whole node.
     pub(crate) fn record_start(&self) {
-        self.0.gauges.start_timestamp.set(0, self.version().0);
+        self.0.gauges.start_timestamp.set(0, self.next_version().0);
     }
 
     /// Returns the greatest HLC timestamp in the WALs that this core replayed at startup.

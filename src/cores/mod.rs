@@ -33,8 +33,8 @@ pub use handle::Cores;
 pub use in_flight::{ClusterProgress, GapTimestamps, InFlightWrites, PendingReplication};
 pub use mesh::MeshEndpoint;
 pub use request::{
-    CoreReply, CoreRequest, KillOutcome, LateExchange, LateRanges, LateReport, LateWatch, NodeHistory,
-    QueryInfo, SenderCount, StatementExample, StatementStats, TaggedStats, Warning,
+    ClientRequestCount, CoreReply, CoreRequest, KillOutcome, LateExchange, LateRanges, LateReport, LateWatch,
+    NodeHistory, QueryInfo, StatementExample, StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
 pub(crate) use scans::{PulledScan, ScanBatch};

@@ -79,7 +79,7 @@ pub enum CoreRequest {
     },
     /// Sets the time ranges in which a core watches for late points: writes to windows that a continuous
     /// query has already computed. Returns the core's unacknowledged report of such points, if it has one.
-    ExchangeLate(LateExchange),
+    ExchangeLateWatches(LateExchange),
     /// Runs the matching continuous queries as if the current time were `time`. An empty `database` or `name`
     /// matches everything. Core 0 only.
     RunContinuousQueries {
@@ -88,7 +88,7 @@ pub enum CoreRequest {
         time: i64,
     },
     /// Starts (`true`) or stops (`false`) counting requests per client, and returns the counts so far.
-    CountSenders(bool),
+    CountClientRequests(bool),
     /// Returns statistics per listener, destination or database.
     TaggedStats,
     /// Returns the cost statistics of the statements that the core coordinated.
@@ -156,7 +156,7 @@ pub struct LateRanges {
 
 /// The number of writes and queries from one client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SenderCount {
+pub struct ClientRequestCount {
     /// "user:address", or the address.
     pub client: String,
     pub writes: u64,
@@ -253,7 +253,7 @@ pub enum CoreReply {
     Killed(KillOutcome),
     Late(Option<LateReport>),
     ContinuousQueriesRun(Result<(), String>),
-    Senders(Vec<SenderCount>),
+    Senders(Vec<ClientRequestCount>),
     Tagged(Vec<TaggedStats>),
     Statements(Vec<StatementStats>),
     History(Box<NodeHistory>),
@@ -285,9 +285,9 @@ impl CoreRequest {
             | Self::CheckWritable
             | Self::Queries
             | Self::KillQuery { .. }
-            | Self::ExchangeLate(_)
+            | Self::ExchangeLateWatches(_)
             | Self::RunContinuousQueries { .. }
-            | Self::CountSenders(_)
+            | Self::CountClientRequests(_)
             | Self::TaggedStats
             | Self::StatementStats
             | Self::WatchRejects(_)

@@ -26,8 +26,8 @@ use tidemark_runtime::{Gauges, Priority, Runtime};
 
 use super::placement::type_authority_core;
 use super::serve::{
-    NodeServices, Server, background, drain, follow_metadata, log_field_corruption, log_removal_notice,
-    propagate_read_only,
+    NodeServices, Server, follow_metadata, log_field_corruption, log_removal_notice, propagate_read_only,
+    run_background_work, run_mailbox_loop,
 };
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint};
 
@@ -224,17 +224,20 @@ pub(crate) async fn open<D: Disk>(
         runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta_store.updates()));
     }
     let (connection_sender, connections) = flume::unbounded();
-    runtime.spawn(Priority::Control, drain(endpoint.receiver, server, runtime.clone(), connection_sender));
+    runtime.spawn(
+        Priority::Control,
+        run_mailbox_loop(endpoint.receiver, server, runtime.clone(), connection_sender),
+    );
 
     // Once all cores drain their mailboxes, WAL entries can be forwarded between them.
     barrier.wait(endpoint.core).await?;
     forward_wal_entries(&cores, &store, foreign_entries).await?;
     if is_current {
-        sweep(&store, &cluster_meta, NodeId(cores.node())).await?;
+        remove_dropped_shards(&store, &cluster_meta, NodeId(cores.node())).await?;
     }
     barrier.wait(endpoint.core).await?;
 
-    runtime.spawn(Priority::Background, background(store.clone(), runtime.clone()));
+    runtime.spawn(Priority::Background, run_background_work(store.clone(), runtime.clone()));
     runtime.spawn(Priority::Control, propagate_read_only(store.clone(), cores.clone()));
     Ok(Core { cores, store, runtime, connections, barrier, commit_ended })
 }
@@ -256,10 +259,10 @@ impl<D: Disk> Core<D> {
 
 fn store_options(cores: &Cores, meta: &ClusterMeta, setup: StoreSetup) -> StoreOptions {
     let placements = cores.placements(meta);
-    let (this, count, last_shard) = (cores.this(), cores.count(), ShardId(meta.last_shard_id));
+    let (this_core, core_count, last_shard) = (cores.this(), cores.count(), ShardId(meta.last_shard_id));
     let shards = meta
         .shards_on(NodeId(cores.node()))
-        .filter(|(_, shard, _)| placements.get(&shard.id) == Some(&this))
+        .filter(|(_, shard, _)| placements.get(&shard.id) == Some(&this_core))
         .map(|(group, shard, _)| ShardRef { shard: shard.id, group: group.id })
         .collect();
     let mut pools = PoolLimits::split(setup.bytes);
@@ -269,13 +272,13 @@ fn store_options(cores: &Cores, meta: &ClusterMeta, setup: StoreSetup) -> StoreO
         wal_ids_replayed: setup.wal_ids_replayed,
         shards,
         placement: Rc::new(move |shard| match placements.get(&shard.shard) {
-            Some(core) if *core == this => Placement::Here,
+            Some(core) if *core == this_core => Placement::Here,
             Some(_) => Placement::Elsewhere,
             // The metadata is too old to know this shard, and its rows were acknowledged, so keep them.
             None if shard.shard > last_shard => Placement::Unknown,
             None => Placement::Gone,
         }),
-        is_type_authority: Rc::new(move |group| type_authority_core(group, count) == this),
+        is_type_authority: Rc::new(move |group| type_authority_core(group, core_count) == this_core),
         cache_snapshot_bytes: setup.cache_snapshot_bytes,
         cache_cold_ns: setup.cache_cold_ns,
         full_cold_ns: setup.full_cold_ns,
@@ -319,7 +322,7 @@ async fn forward_wal_entries<D: Disk>(
 }
 
 /// Removes the remains of shards that were dropped or that `node` no longer owns.
-async fn sweep<D: Disk>(store: &Store<D>, meta: &ClusterMeta, node: NodeId) -> Result<()> {
+async fn remove_dropped_shards<D: Disk>(store: &Store<D>, meta: &ClusterMeta, node: NodeId) -> Result<()> {
     if meta.databases.is_empty() || meta.node(node).is_none() {
         if store.has_data().await? {
             tracing::error!(

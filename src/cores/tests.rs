@@ -83,8 +83,8 @@ fn local_mutation_completes_after_caller_is_dropped() {
     assert!(block_on(poll_once(&mut call)).is_none());
     drop(call);
     resume.send(()).expect("failed to resume the request");
-    let rest = tasks.take().pop().expect("the unfinished request was not spawned as a task");
-    block_on(rest);
+    let unfinished_task = tasks.take().pop().expect("the unfinished request was not spawned as a task");
+    block_on(unfinished_task);
     assert!(is_done.get());
 }
 

@@ -57,24 +57,24 @@ fn matches_filters(filters: &[String], status: u16) -> bool {
 }
 
 fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed_ns: u64) -> String {
-    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { one_line(text) };
+    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { sanitize(text) };
     let user = match head.parameters.get("u") {
-        "" => super::credentials::basic_user(&head.parts.headers).unwrap_or_default(),
+        "" => super::credentials::username_from_header(&head.parts.headers).unwrap_or_default(),
         user => user.to_owned(),
     };
     let time = chrono::DateTime::from_timestamp_nanos(now_ns).format("%d/%b/%Y:%H:%M:%S +0000");
     // If the statement takes a password, its bound parameters (`params`) may hold that password and must be
     // redacted. Search both the URL and the form, because `q` may be in one and `params` in the other.
     let mut fields = head.parameters.iter().chain(head.form.get().into_iter().flat_map(Parameters::iter));
-    let binds_secret = fields.any(|(name, value)| name == "q" && has_secret_clause(value));
+    let redact_params = fields.any(|(name, value)| name == "q" && has_secret_clause(value));
     let mut line = format!(
         "{} - {} [{time}] \"{} {} {:?}{}\" {} {} \"{}\" \"{}\" {} {}",
         client_addresses(head),
         or_dash(&user),
         head.parts.method,
-        format_target(head.parts.uri.path(), &head.parameters, binds_secret),
+        format_target(head.parts.uri.path(), &head.parameters, redact_params),
         head.parts.version,
-        head.form.get().map(|fields| format_form(fields, binds_secret)).unwrap_or_default(),
+        head.form.get().map(|fields| format_form(fields, redact_params)).unwrap_or_default(),
         reply.status().as_u16(),
         response_length(reply.body()).map_or("-".to_owned(), |length| length.to_string()),
         or_dash(&referer(head.header(header::REFERER))),
@@ -90,23 +90,23 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed
 fn client_addresses(head: &Head) -> String {
     match head.header(HeaderName::from_static("x-forwarded-for")) {
         "" => head.peer.to_string(),
-        hosts => format!("{},{}", one_line(hosts).replace(' ', ""), head.peer),
+        hosts => format!("{},{}", sanitize(hosts).replace(' ', ""), head.peer),
     }
 }
 
 /// Formats the fields of a form with passwords redacted.
-fn format_form(parameters: &Parameters, binds_secret: bool) -> String {
+fn format_form(parameters: &Parameters, redact_params: bool) -> String {
     let fields = parameters.iter().map(|(name, value)| {
-        format!("'{}': '{}'", one_line(name), one_line(&loggable_value(name, value, binds_secret)))
+        format!("'{}': '{}'", sanitize(name), sanitize(&loggable_value(name, value, redact_params)))
     });
     format!(" {{{}}}", fields.collect::<Vec<_>>().join(", "))
 }
 
 /// Returns a parameter's value, redacted and truncated for logging.
-fn loggable_value(name: &str, value: &str, binds_secret: bool) -> String {
+fn loggable_value(name: &str, value: &str, redact_params: bool) -> String {
     let mut logged = match name {
         _ if is_secret_parameter(name) => REDACTED.to_owned(),
-        "params" if binds_secret => REDACTED.to_owned(),
+        "params" if redact_params => REDACTED.to_owned(),
         "q" => redact_passwords(value),
         // A client may have written `?` in place of `&`.
         _ if value.contains('?') => redact_url(value),
@@ -117,15 +117,15 @@ fn loggable_value(name: &str, value: &str, binds_secret: bool) -> String {
 }
 
 /// Formats the path and parameters with passwords redacted.
-fn format_target(path: &str, parameters: &Parameters, binds_secret: bool) -> String {
+fn format_target(path: &str, parameters: &Parameters, redact_params: bool) -> String {
     let mut text = path.to_owned();
     let mut separator = '?';
     for (name, value) in parameters.iter() {
         let _ = write!(
             text,
             "{separator}{}={}",
-            encode(name),
-            encode(&loggable_value(name, value, binds_secret))
+            url_encode(name),
+            url_encode(&loggable_value(name, value, redact_params))
         );
         separator = '&';
     }
@@ -137,14 +137,14 @@ fn format_target(path: &str, parameters: &Parameters, binds_secret: bool) -> Str
 /// of a request, or another URL.
 fn referer(url: &str) -> String {
     const SEPARATORS: [char; 3] = ['?', '&', '#'];
-    let binds_secret = has_secret_clause(&decode(url));
+    let redact_params = has_secret_clause(&decode(url));
     let mut text = String::new();
     for part in redact_url(url).split_inclusive(SEPARATORS) {
         let pair = part.trim_end_matches(SEPARATORS);
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let value = decode(value);
         let is_public =
-            loggable_value(&decode(name), &value, binds_secret) == value && redact_url(&value) == value;
+            loggable_value(&decode(name), &value, redact_params) == value && redact_url(&value) == value;
         if is_public || value.is_empty() {
             text.push_str(part);
         } else {
@@ -163,7 +163,7 @@ fn truncate(text: &mut String) {
     }
 }
 
-fn encode(text: &str) -> String {
+fn url_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
@@ -178,7 +178,7 @@ fn encode(text: &str) -> String {
 }
 
 /// Replaces control characters and double quotes with spaces, so that `text` cannot break the log format.
-fn one_line(text: &str) -> String {
+fn sanitize(text: &str) -> String {
     text.replace(|c: char| c.is_control() || c == '"', " ")
 }
 

@@ -16,7 +16,7 @@ impl Http {
         head: &Head,
     ) -> Result<Response<ResponseBody>, ApiError> {
         self.authorize_admin(head).await?;
-        self.authorize_site(head, &head.parameters, self.config.http.auth_enabled)?;
+        self.reject_cross_site_change(head, &head.parameters, self.config.http.auth_enabled)?;
         if !self.config.continuous_queries.enabled {
             return Err(ApiError::new(501, "continuous queries are disabled"));
         }

@@ -46,7 +46,7 @@ fn from_header(headers: &HeaderMap) -> RequestCredentials {
 }
 
 /// Returns the username in a Basic or Token header, for logging.
-pub(crate) fn basic_user(headers: &HeaderMap) -> Option<String> {
+pub(crate) fn username_from_header(headers: &HeaderMap) -> Option<String> {
     match from_header(headers) {
         RequestCredentials::Password { user, .. } => Some(user),
         _ => None,
@@ -56,7 +56,7 @@ pub(crate) fn basic_user(headers: &HeaderMap) -> Option<String> {
 /// Decodes standard base64, with or without padding.
 fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(text.len() / 4 * 3);
-    let (mut bits, mut count) = (0u32, 0);
+    let (mut bits, mut bit_count) = (0u32, 0);
     for byte in text.trim_end_matches('=').bytes() {
         let value = match byte {
             b'A'..=b'Z' => byte - b'A',
@@ -67,10 +67,10 @@ fn decode_base64(text: &str) -> Option<Vec<u8>> {
             _ => return None,
         };
         bits = bits << 6 | u32::from(value);
-        count += 6;
-        if count >= 8 {
-            count -= 8;
-            out.push((bits >> count) as u8);
+        bit_count += 6;
+        if bit_count >= 8 {
+            bit_count -= 8;
+            out.push((bits >> bit_count) as u8);
         }
     }
     Some(out)

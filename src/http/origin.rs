@@ -37,12 +37,12 @@ impl Http {
             return Err(ApiError::forbidden(format!("statement not allowed with readonly=true: {change}")));
         }
         self.authorize_console_change(head)?;
-        self.authorize_site(head, parameters, user.is_some())
+        self.reject_cross_site_change(head, parameters, user.is_some())
     }
 
     /// Rejects a change that a page of another website may have requested. `is_authenticated` is whether the
     /// request's credentials were verified.
-    pub(crate) fn authorize_site(
+    pub(crate) fn reject_cross_site_change(
         &self,
         head: &Head,
         parameters: &Parameters,

@@ -86,7 +86,7 @@ impl Http {
         let cancellation = body.cancellation();
         let mut parameters = Cow::Borrowed(&head.parameters);
         if head.parts.method == Method::POST
-            && let Some(form) = self.form(head, body).await?
+            && let Some(form) = self.read_form(head, body).await?
         {
             let _ = head.form.set(form.clone());
             parameters.to_mut().prepend(form);
@@ -103,7 +103,7 @@ impl Http {
         }
         let bound = parse_bound_parameters(parameters.get("params"))
             .map_err(|error| ApiError::bad_request(format!("error parsing query parameters: {error}")))?;
-        let is_long = text.len() > INLINE_PARSE_BYTES_MAX;
+        let is_large = text.len() > INLINE_PARSE_BYTES_MAX;
         let query = self.parse_statements(text, bound).await?;
         let database = parameters.get("db").to_owned();
         self.authorize_changes(head, &parameters, user.as_ref(), &query.statements)?;
@@ -114,7 +114,7 @@ impl Http {
             read_only: head.parts.method == Method::GET,
             received_ns: Some(self.cores.runtime().monotonic_ns()),
         };
-        let statements = self.resolve_statements(query, &context, is_long).await?;
+        let statements = self.resolve_statements(query, &context, is_large).await?;
         if self.config.http.auth_enabled {
             privilege::authorize(&statements, context.user.as_ref(), &self.cores.view().current())
                 .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
@@ -125,8 +125,8 @@ impl Http {
             runtime.spawn(Priority::Query, run_detached(runtime.clone(), executor, statements, context));
             return Ok(reply::no_content());
         }
-        let options = self.options(head, &parameters)?;
-        self.stream(statements, is_long, context, options, cancellation).await
+        let options = self.encoding_options(head, &parameters)?;
+        self.execute_and_stream(statements, is_large, context, options, cancellation).await
     }
 
     /// Parses a query. A large query is parsed on the helper thread, because it would delay this core's
@@ -148,12 +148,12 @@ impl Http {
         &self,
         query: Query,
         context: &RequestContext,
-        is_long: bool,
+        is_large: bool,
     ) -> Result<Vec<ResolvedStatement>, ApiError> {
         let resolve = |context: &RequestContext| {
             query.statements.into_iter().map(|statement| context.resolve(statement)).collect()
         };
-        if !is_long {
+        if !is_large {
             return Ok(resolve(context));
         }
         let context = context.clone();
@@ -161,7 +161,7 @@ impl Http {
         resolved.ok_or_else(|| ApiError::overload(TOO_MANY_LARGE_QUERIES))
     }
 
-    fn options(&self, head: &Head, parameters: &Parameters) -> Result<Options, ApiError> {
+    fn encoding_options(&self, head: &Head, parameters: &Parameters) -> Result<Options, ApiError> {
         let chunk_size = parameters.is_true("chunked").then(|| {
             parameters.get("chunk_size").parse().ok().filter(|&rows: &usize| rows > 0).unwrap_or(CHUNK_ROWS)
         });
@@ -176,10 +176,10 @@ impl Http {
 
     /// Starts executing the statements and returns the response once its first bytes are ready. `is_large` is
     /// whether the statements were parsed on the helper thread.
-    async fn stream(
+    async fn execute_and_stream(
         self: &Rc<Self>,
         statements: Vec<ResolvedStatement>,
-        is_long: bool,
+        is_large: bool,
         context: RequestContext,
         options: Options,
         cancellation: Cancellation,
@@ -199,7 +199,7 @@ impl Http {
                 let _ = cancelled.recv_async().await;
             };
             futures_lite::future::or(run, cancelled).await;
-            if is_long {
+            if is_large {
                 // Free the many small allocations on the helper thread, which allocated them.
                 http.cores.runtime().offload(move || drop(statements)).await;
             }
@@ -240,7 +240,11 @@ impl Http {
     }
 
     /// Reads the form parameters, or returns `None` if the body is not a form.
-    pub(crate) async fn form(&self, head: &Head, body: RequestBody) -> Result<Option<Parameters>, ApiError> {
+    pub(crate) async fn read_form(
+        &self,
+        head: &Head,
+        body: RequestBody,
+    ) -> Result<Option<Parameters>, ApiError> {
         let content_type = head.header(CONTENT_TYPE);
         let kind = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
         match kind.as_str() {
@@ -252,7 +256,7 @@ impl Http {
                 let boundary = content_type.split("boundary=").nth(1).unwrap_or_default().trim_matches('"');
                 let boundary = boundary.to_owned();
                 let body = self.read_body(head, body).await?;
-                Ok(Some(multipart(&body, &boundary)))
+                Ok(Some(parse_multipart(&body, &boundary)))
             }
             _ => Ok(None),
         }
@@ -260,7 +264,7 @@ impl Http {
 }
 
 /// Returns the named parts of a multipart body, including files.
-fn multipart(body: &[u8], boundary: &str) -> Parameters {
+fn parse_multipart(body: &[u8], boundary: &str) -> Parameters {
     let mut parameters = Parameters::default();
     if boundary.is_empty() {
         return parameters;
@@ -337,12 +341,12 @@ async fn run_statements(
     cancellation: Cancellation,
 ) {
     let mut is_failed = false;
-    let changes_end = statements
+    let first_cancelable_id = statements
         .iter()
         .rposition(|statement| is_mutation(statement.statement()))
         .map_or(0, |last| last + 1);
     for (id, statement) in statements.iter().enumerate() {
-        if id == changes_end {
+        if id == first_cancelable_id {
             cancellation.allow();
         }
         if id == SHORT_STATEMENTS_MAX {
@@ -493,7 +497,7 @@ mod tests {
         let body = b"--X\r\nContent-Disposition: form-data; name=\"q\"; filename=\"q.txt\"\r\n\
             Content-Type: application/octet-stream\r\n\r\nSHOW DATABASES\r\n--X\r\n\
             Content-Disposition: form-data; name=\"db\"\r\n\r\nd\r\n--X--\r\n";
-        let parameters = multipart(body, "X");
+        let parameters = parse_multipart(body, "X");
         assert_eq!((parameters.get("q"), parameters.get("db")), ("SHOW DATABASES", "d"));
     }
 }

@@ -23,13 +23,13 @@ const DATABASES_MAX: usize = 1_000;
 pub(crate) struct RejectWatch(RefCell<HashMap<String, u64>>);
 
 impl RejectWatch {
-    pub(crate) fn covers(&self, database: &str, now_ns: u64) -> bool {
+    pub(crate) fn is_watched(&self, database: &str, now_ns: u64) -> bool {
         self.0.borrow().get(database).is_some_and(|until| now_ns < *until)
     }
 
     /// Starts or renews a watch. Returns `false` if it was renewed recently or too many databases are
     /// watched.
-    pub(crate) fn begin(&self, database: &str, now_ns: u64) -> bool {
+    pub(crate) fn start_or_renew(&self, database: &str, now_ns: u64) -> bool {
         let mut databases = self.0.borrow_mut();
         let until = now_ns + WATCH_DURATION.as_nanos() as u64;
         if databases.get(database).is_some_and(|expiry| until <= *expiry) {
@@ -53,20 +53,20 @@ mod tests {
     #[test]
     fn watch_renews_once_a_minute_and_lasts_an_hour() {
         let (watch, second) = (RejectWatch::default(), 1_000_000_000);
-        let renewals = (0..600).filter(|at| watch.begin("db", at * second)).count();
+        let renewals = (0..600).filter(|at| watch.start_or_renew("db", at * second)).count();
         assert_eq!(renewals, 10);
-        assert!(watch.covers("db", (599 + 3_599) * second) && !watch.covers("other", 0));
-        assert!(!watch.covers("db", (599 + 3_661) * second));
+        assert!(watch.is_watched("db", (599 + 3_599) * second) && !watch.is_watched("other", 0));
+        assert!(!watch.is_watched("db", (599 + 3_661) * second));
     }
 
     #[test]
     fn existing_watches_survive_the_database_limit() {
         let (watch, hours) = (RejectWatch::default(), 3_600_000_000_000);
-        assert!((0..DATABASES_MAX).all(|at| watch.begin(&at.to_string(), 0)));
-        assert!(!watch.begin("more", 1) && !watch.covers("more", 2) && watch.covers("0", 2));
-        assert!(watch.begin("0", hours), "an existing watch is renewed");
+        assert!((0..DATABASES_MAX).all(|at| watch.start_or_renew(&at.to_string(), 0)));
+        assert!(!watch.start_or_renew("more", 1) && !watch.is_watched("more", 2) && watch.is_watched("0", 2));
+        assert!(watch.start_or_renew("0", hours), "an existing watch is renewed");
         assert!(
-            watch.begin("more", 2 * hours) && watch.covers("0", 2 * hours),
+            watch.start_or_renew("more", 2 * hours) && watch.is_watched("0", 2 * hours),
             "expired watches are evicted"
         );
     }

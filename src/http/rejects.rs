@@ -13,13 +13,13 @@ use crate::write::{Senders, WriteError, WriteRequest, WriteSummary};
 impl Http {
     /// Returns whether bodies for `database` must be buffered because of recent rejections.
     pub(crate) fn should_buffer_bodies(&self, database: &str) -> bool {
-        self.reject_watch.covers(database, self.cores.runtime().monotonic_ns())
+        self.reject_watch.is_watched(database, self.cores.runtime().monotonic_ns())
     }
 
     /// Starts buffering bodies for `database` after a rejection on any core. Returns whether the buffering
     /// period was started or renewed.
     pub(crate) fn watch_rejects(&self, database: &str) -> bool {
-        self.reject_watch.begin(database, self.cores.runtime().monotonic_ns())
+        self.reject_watch.start_or_renew(database, self.cores.runtime().monotonic_ns())
     }
 
     /// Records the rejected lines of a write, if any. `body` is `None` if it was streamed.
@@ -28,16 +28,16 @@ impl Http {
         head: &Head,
         request: &WriteRequest<'_>,
         body: Option<&[u8]>,
-        written: &Result<WriteSummary, WriteError>,
+        result: &Result<WriteSummary, WriteError>,
     ) {
-        if is_rejection(written) && self.watch_rejects(request.database) {
+        if is_rejection(result) && self.watch_rejects(request.database) {
             let (cores, database) = (self.cores.clone(), request.database.to_owned());
             self.cores.runtime().spawn(Priority::Control, async move {
                 cores.broadcast(|| CoreRequest::WatchRejects(database.clone())).await;
             });
         }
         if let Some(body) = body {
-            self.writer.rejects.record_lines(request, written, body, || senders(head));
+            self.writer.rejects.record_lines(request, result, body, || senders(head));
         }
     }
 }
@@ -45,7 +45,10 @@ impl Http {
 /// Returns the client's address and its username, if given.
 pub(crate) fn senders(head: &Head) -> Senders {
     match head.parameters.get("u") {
-        "" => Senders::single(&credentials::basic_user(&head.parts.headers).unwrap_or_default(), head.peer),
+        "" => Senders::single(
+            &credentials::username_from_header(&head.parts.headers).unwrap_or_default(),
+            head.peer,
+        ),
         user => Senders::single(user, head.peer),
     }
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use tidemark_runtime::Priority;
 
-use crate::cores::{Cores, SenderCount};
+use crate::cores::{ClientRequestCount, Cores};
 
 /// Maximum number of distinct clients tracked.
-const SENDERS_MAX: usize = 10_000;
+const CLIENTS_MAX: usize = 10_000;
 
 /// The request counts of one core.
 #[derive(Default)]
@@ -21,23 +21,23 @@ pub(crate) struct RequestTracker {
 
 impl RequestTracker {
     /// Counts a request if a tracking session is active.
-    pub(crate) fn record(&self, sender: impl FnOnce() -> String, is_write: bool) {
+    pub(crate) fn record(&self, client: impl FnOnce() -> String, is_write: bool) {
         if self.sessions.get() == 0 {
             return;
         }
         let mut counts = self.counts.borrow_mut();
-        let sender = sender();
-        if counts.len() >= SENDERS_MAX && !counts.contains_key(&sender) {
+        let client = client();
+        if counts.len() >= CLIENTS_MAX && !counts.contains_key(&client) {
             return;
         }
-        let count = counts.entry(sender).or_default();
+        let count = counts.entry(client).or_default();
         if is_write { count.0 += 1 } else { count.1 += 1 }
     }
 
     /// Begins a session if `begin` is true, and ends one otherwise. Returns the counts so far.
-    pub(crate) fn begin_or_end_session(&self, begin: bool) -> Vec<SenderCount> {
+    pub(crate) fn begin_or_end_session(&self, begin: bool) -> Vec<ClientRequestCount> {
         let current = self.counts.borrow();
-        let counts = current.iter().map(|(client, (writes, queries))| SenderCount {
+        let counts = current.iter().map(|(client, (writes, queries))| ClientRequestCount {
             client: client.clone(),
             writes: *writes,
             queries: *queries,
@@ -57,7 +57,7 @@ impl RequestTracker {
 pub(crate) struct TrackingSession {
     cores: Cores,
     /// Each core's counts when the session began. They are nonzero if another session was already active.
-    baselines: Vec<Vec<SenderCount>>,
+    baselines: Vec<Vec<ClientRequestCount>>,
     is_ended: bool,
 }
 
@@ -117,7 +117,7 @@ mod tests {
         tracker.begin_or_end_session(true);
         tracker.record(|| "b".into(), false);
         let counts = tracker.begin_or_end_session(false);
-        assert_eq!(counts[0], SenderCount { client: "a".into(), writes: 1, queries: 1 });
+        assert_eq!(counts[0], ClientRequestCount { client: "a".into(), writes: 1, queries: 1 });
         assert_eq!(tracker.begin_or_end_session(false).len(), 2);
         assert_eq!(tracker.begin_or_end_session(true), vec![]);
     }

@@ -14,7 +14,7 @@ use super::{Head, Http, Parameters, console, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
 
-const NO_HOST: &str = "400 Bad Request: missing required Host header";
+const MISSING_HOST_MESSAGE: &str = "400 Bad Request: missing required Host header";
 
 /// Buffered responses smaller than this are not worth compressing.
 const GZIP_BYTES_MIN: u64 = 512;
@@ -150,10 +150,10 @@ impl Http {
                 "" => format!("{}", head.peer),
                 user => format!("{user}:{}", head.peer),
             };
-            self.requests.record(sender, path.ends_with("/write"));
+            self.request_tracker.record(sender, path.ends_with("/write"));
         }
         let handled = match (route(&head.parts, self.config.http.console_enabled), malformed) {
-            _ if is_host_missing(&head.parts) => Ok(reply::with_body(400, reply::TEXT, NO_HOST)),
+            _ if is_host_missing(&head.parts) => Ok(reply::with_body(400, reply::TEXT, MISSING_HOST_MESSAGE)),
             (Err(response), _) => Ok(response),
             (Ok(_), Some(error)) => Err(error),
             (Ok(route), None) => self.handle(route, &head, body).await,
@@ -171,9 +171,9 @@ impl Http {
             _ => {}
         }
         // Console requests are logged only if they fail with 4xx, because an open console polls every second.
-        let is_console =
+        let skip_log =
             head.parts.uri.path().starts_with(console::PATH_PREFIX) && !reply.status().is_client_error();
-        if let Some(log) = self.access_log.as_ref().filter(|_| !is_console) {
+        if let Some(log) = self.access_log.as_ref().filter(|_| !skip_log) {
             log.write(&self.config.http, &head, &reply, runtime.wall_ns(), elapsed_ns);
         }
         if should_gzip(&head.parts.headers, head.parts.uri.path(), &reply) {

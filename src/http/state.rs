@@ -24,7 +24,7 @@ pub(crate) struct HttpDependencies {
     pub executor: Executor,
     pub credentials: Rc<Credentials>,
     pub connections: Connections,
-    pub bodies: Pool,
+    pub body_pool: Pool,
 }
 
 /// The HTTP service of one core.
@@ -33,13 +33,13 @@ pub(crate) struct Http {
     pub(super) config: Rc<Config>,
     pub(super) connections: Connections,
     /// The memory pool for request bodies and long URLs.
-    pub(super) bodies: Pool,
+    pub(super) body_pool: Pool,
     pub(super) access_log: Option<AccessLog>,
     /// Configured headers that are added to every response.
     pub(super) extra_headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) throttle: Throttle,
     pub(super) credentials: Rc<Credentials>,
-    pub requests: RequestTracker,
+    pub request_tracker: RequestTracker,
     pub(super) reject_watch: RejectWatch,
     pub(super) writer: Rc<Writer<WriteBackend>>,
     pub(super) executor: Executor,
@@ -49,7 +49,7 @@ pub(crate) struct Http {
 
 impl Http {
     pub(crate) fn new(dependencies: HttpDependencies, access_log: Option<AccessLog>) -> Self {
-        let HttpDependencies { cores, config, writer, executor, credentials, connections, bodies } =
+        let HttpDependencies { cores, config, writer, executor, credentials, connections, body_pool: bodies } =
             dependencies;
         let extra_headers = config.http.headers.iter().filter_map(|(name, value)| {
             let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
@@ -58,7 +58,7 @@ impl Http {
         Self {
             extra_headers: extra_headers.collect(),
             throttle: Throttle::new(&config.http, cores.count()),
-            requests: RequestTracker::default(),
+            request_tracker: RequestTracker::default(),
             reject_watch: RejectWatch::default(),
             started_ns: cores.runtime().wall_ns(),
             cores,
@@ -67,7 +67,7 @@ impl Http {
             executor,
             credentials,
             connections,
-            bodies,
+            body_pool: bodies,
             access_log,
         }
     }

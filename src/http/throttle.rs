@@ -19,7 +19,7 @@ pub(crate) struct Throttle {
     /// The number of writes that are waiting for a permit.
     waiting: Rc<Cell<u64>>,
     /// How long a write may wait for a permit. Zero means no limit.
-    wait_max: Duration,
+    wait_timeout: Duration,
 }
 
 /// Permission to run one write, released on drop.
@@ -41,7 +41,7 @@ impl Throttle {
             permits: (permits > 0).then(|| Pool::new(permits)),
             waiting_max: share(config.max_enqueued_write_limit),
             waiting: Rc::default(),
-            wait_max: config.enqueued_write_timeout.std(),
+            wait_timeout: config.enqueued_write_timeout.std(),
         }
     }
 
@@ -56,10 +56,10 @@ impl Throttle {
         }
         self.waiting.set(self.waiting.get() + 1);
         let _waiting = WaitingGuard(Rc::clone(&self.waiting));
-        let permit = if self.wait_max.is_zero() {
+        let permit = if self.wait_timeout.is_zero() {
             Some(permits.reserve(1).await)
         } else {
-            runtime.timeout(self.wait_max, permits.reserve(1)).await
+            runtime.timeout(self.wait_timeout, permits.reserve(1)).await
         };
         match permit {
             Some(Ok(permit)) => Ok(WritePermit(Some(permit))),
@@ -84,7 +84,7 @@ mod tests {
                 permits: Some(Pool::new(1)),
                 waiting_max: 1,
                 waiting: Rc::default(),
-                wait_max: Duration::from_secs(30),
+                wait_timeout: Duration::from_secs(30),
             };
             let first = throttle.acquire(&runtime).await.ok();
             let second = throttle.acquire(&runtime);

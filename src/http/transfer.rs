@@ -33,7 +33,7 @@ use crate::cluster::repair::backup_source::{self, ImportRequest, ReplicaError};
 use crate::cores::{CoreReply, CoreRequest, FileRequest};
 use crate::error::ApiError;
 
-const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
+const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
 type Result<T> = std::result::Result<T, ApiError>;
 
@@ -62,7 +62,9 @@ impl Http {
             "moment" => binary::encode(&backup_source::backup_point(&self.cores, self.nodes()).await),
             "files" => {
                 let (shard, timestamp) = (shard_parameter(head)?, number_parameter(head, "clock")?);
-                binary::encode(&backup_source::list(&self.cores, self.nodes(), shard, timestamp).await?)
+                binary::encode(
+                    &backup_source::flush_and_list_files(&self.cores, self.nodes(), shard, timestamp).await?,
+                )
             }
             _ if is_get => {
                 let (shard, node) = (shard_parameter(head)?, NodeId(number_parameter(head, "node")?));
@@ -79,7 +81,7 @@ impl Http {
                 backup_source::import(&self.cores, self.nodes(), node, shard, import).await?
             }
         };
-        Ok(reply::with_body(200, BYTES, payload))
+        Ok(reply::with_body(200, OCTET_STREAM, payload))
     }
 
     async fn apply_meta_command(&self, body: &[u8]) -> Result<Vec<u8>> {

@@ -23,7 +23,7 @@ const STREAMING_BYTES_MIN: u64 = 64 << 10;
 const BODY_BYTES_MAX: u64 = u32::MAX as u64;
 
 /// The destination and precision of a write.
-pub(crate) struct Target<'a> {
+pub(crate) struct WriteTarget<'a> {
     pub database: &'a str,
     pub retention_policy: &'a str,
     pub precision: Precision,
@@ -47,7 +47,7 @@ impl Http {
             "us" | "µ" => Some(Precision::Nanosecond),
             token => Precision::from_token(token),
         };
-        let target = Target {
+        let target = WriteTarget {
             database: parameters.get("db"),
             retention_policy: parameters.get("rp"),
             precision: precision
@@ -87,13 +87,13 @@ impl Http {
                 "bucket name \"{bucket}\" is in db/rp form but has an empty database"
             )));
         }
-        self.write_to(head, Target { database, retention_policy, precision }, user, body).await
+        self.write_to(head, WriteTarget { database, retention_policy, precision }, user, body).await
     }
 
     async fn write_to(
         self: &Rc<Self>,
         head: &Head,
-        target: Target<'_>,
+        target: WriteTarget<'_>,
         user: Option<UserInfo>,
         body: RequestBody,
     ) -> Result<Response<ResponseBody>, ApiError> {
@@ -139,7 +139,7 @@ impl Http {
     pub(crate) async fn authorize_target(
         &self,
         head: &Head,
-        target: &Target<'_>,
+        target: &WriteTarget<'_>,
         user: Option<UserInfo>,
     ) -> Result<Consistency, ApiError> {
         let (database, policy) = (target.database, target.retention_policy);
@@ -160,7 +160,7 @@ impl Http {
 
     pub(crate) fn write_request<'t>(
         &self,
-        target: &Target<'t>,
+        target: &WriteTarget<'t>,
         consistency: Consistency,
         head: &Head,
     ) -> WriteRequest<'t> {
@@ -184,7 +184,7 @@ impl Http {
         body: RequestBody,
         mut streaming: StreamingWrite<'_, '_, WriteBackend>,
     ) -> Result<Result<WriteSummary, WriteError>, ApiError> {
-        let (limit, reservation) = self.reserve(head).await?;
+        let (limit, reservation) = self.reserve_body_memory(head).await?;
         let mut chunks = body.into_chunks(limit, reservation);
         while let Some(chunk) =
             streaming.next(chunks.next()).await.inspect_err(|error| self.record_body_error(error))?
@@ -222,14 +222,14 @@ impl Http {
 
     /// Reads and decompresses the whole body, waiting for memory up to the write timeout.
     pub(crate) async fn read_body(&self, head: &Head, body: RequestBody) -> Result<Body, ApiError> {
-        let (limit, reservation) = self.reserve(head).await?;
+        let (limit, reservation) = self.reserve_body_memory(head).await?;
         let collected = body.collect(Encoding::from_headers(&head.parts.headers), limit, reservation).await;
         Ok(collected.inspect_err(|error| self.record_body_error(error))?)
     }
 
     /// Reserves memory for the start of a body, waiting up to the write timeout. Returns the body's size
     /// limit in bytes and the reservation.
-    async fn reserve(&self, head: &Head) -> Result<(u64, Reservation), ApiError> {
+    async fn reserve_body_memory(&self, head: &Head) -> Result<(u64, Reservation), ApiError> {
         if is_length_missing(&head.parts) {
             return Err(ApiError::new(411, "Length Required"));
         }
@@ -240,7 +240,7 @@ impl Http {
         let headers = &head.parts.headers;
         let initial_bytes = RequestBody::initial_reservation(headers, limit)?;
         let wait_max = self.config.coordinator.write_timeout.std();
-        let reserved = self.cores.runtime().timeout(wait_max, self.bodies.reserve(initial_bytes)).await;
+        let reserved = self.cores.runtime().timeout(wait_max, self.body_pool.reserve(initial_bytes)).await;
         let count_rejection = || counters::add(&self.cores.counters().bodies_refused, 1);
         match reserved {
             Some(reserved) => Ok((limit, reserved.inspect_err(|_| count_rejection())?)),

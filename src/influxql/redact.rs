@@ -221,7 +221,7 @@ fn user_passwords(text: &str, lower: &str, spans: &[Span]) -> Vec<Range<usize>> 
             .binary_search_by_key(&start, |span| span.range.start)
             .is_ok_and(|at| spans[at].kind == SpanKind::Keyword);
         if is_keyword || follows_with_or_set(lower, start) {
-            let secret = password_at(&text[end..]);
+            let secret = password_range(&text[end..]);
             secrets.push(end + secret.start..end + secret.end);
         }
     }
@@ -230,7 +230,7 @@ fn user_passwords(text: &str, lower: &str, spans: &[Span]) -> Vec<Range<usize>> 
 
 /// Returns the range of the password in text that starts with `[FOR name] [=] 'password'`. If the password is
 /// not a well-formed string at the end of its clause, the range extends to the end of the text.
-fn password_at(text: &str) -> Range<usize> {
+fn password_range(text: &str) -> Range<usize> {
     let mut scanner = Scanner::new(text);
     let mut next = || loop {
         let start = scanner.offset();

@@ -18,7 +18,7 @@ use super::ast::Regex;
 const REGEX_BYTES_MAX: usize = 1 << 20;
 /// A long pattern's compiled size limit is this many bytes per byte of pattern text, up to
 /// `LONG_REGEX_BYTES_MAX`.
-const REGEX_BYTES_PER_BYTE: usize = 250;
+const COMPILED_BYTES_PER_PATTERN_BYTE: usize = 250;
 const LONG_REGEX_BYTES_MAX: usize = 10 << 20;
 
 /// A compiled regular expression.
@@ -62,7 +62,8 @@ pub(crate) fn compile(pattern: &str) -> Result<Pattern, String> {
     if let Some(literals) = parse_literals(pattern) {
         return Ok(Pattern::Literals(literals.into_iter().map(String::into_bytes).collect()));
     }
-    let bytes_max = (REGEX_BYTES_PER_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, LONG_REGEX_BYTES_MAX);
+    let bytes_max =
+        (COMPILED_BYTES_PER_PATTERN_BYTE * pattern.len()).clamp(REGEX_BYTES_MAX, LONG_REGEX_BYTES_MAX);
     regex::bytes::RegexBuilder::new(&translate(pattern))
         .size_limit(bytes_max)
         .build()

@@ -17,13 +17,19 @@ pub(crate) struct Scanner<'a> {
     /// Position of the next character.
     position: Position,
     /// Position of the last character read.
-    last: Position,
+    last_position: Position,
     end_was_read: bool,
 }
 
 impl<'a> Scanner<'a> {
     pub(crate) fn new(text: &'a str) -> Self {
-        Self { text, at: 0, position: Position::default(), last: Position::default(), end_was_read: false }
+        Self {
+            text,
+            at: 0,
+            position: Position::default(),
+            last_position: Position::default(),
+            end_was_read: false,
+        }
     }
 
     /// Returns the number of bytes consumed.
@@ -43,7 +49,7 @@ impl<'a> Scanner<'a> {
 
     /// Consumes a character. Returns `None` at EOF, and advances the position the first time it does.
     pub(crate) fn read(&mut self) -> Option<char> {
-        self.last = self.position;
+        self.last_position = self.position;
         let Some(char) = self.peek() else {
             if !self.end_was_read {
                 self.end_was_read = true;
@@ -109,10 +115,10 @@ impl<'a> Scanner<'a> {
     fn scan_operator(&mut self, char: char) -> Option<Token> {
         Some(match char {
             '+' => Token::Add,
-            '-' if self.read_if('-') => self.skip_line(),
+            '-' if self.read_if('-') => self.skip_line_comment(),
             '-' => Token::Subtract,
             '*' => Token::Multiply,
-            '/' if self.read_if('*') => self.skip_block(),
+            '/' if self.read_if('*') => self.skip_block_comment(),
             '/' => Token::Divide,
             '%' => Token::Modulo,
             '&' => Token::BitAnd,
@@ -138,12 +144,12 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    fn skip_line(&mut self) -> Token {
+    fn skip_line_comment(&mut self) -> Token {
         while !matches!(self.read(), None | Some('\n')) {}
         Token::Comment
     }
 
-    fn skip_block(&mut self) -> Token {
+    fn skip_block_comment(&mut self) -> Token {
         loop {
             match self.read() {
                 None => return Token::Illegal,
@@ -205,7 +211,7 @@ impl<'a> Scanner<'a> {
 
     /// Scans a string delimited by the next character.
     fn scan_string(&mut self) -> Lexeme {
-        let position = self.last;
+        let position = self.last_position;
         let quote = self.read();
         let mut text = String::new();
         loop {
@@ -220,7 +226,7 @@ impl<'a> Scanner<'a> {
                     Some(escaped @ ('\\' | '"' | '\'')) => text.push(escaped),
                     other => {
                         let text = format!("\\{}", other.map(String::from).unwrap_or_default());
-                        return Lexeme { token: Token::BadEscape, position: self.last, text };
+                        return Lexeme { token: Token::BadEscape, position: self.last_position, text };
                     }
                 },
                 Some(char) => text.push(char),
@@ -256,7 +262,7 @@ impl<'a> Scanner<'a> {
 
     /// Scans a regex, starting at its opening slash. Unescapes `\/` and leaves other escapes unchanged.
     pub(crate) fn scan_regex(&mut self) -> Lexeme {
-        let position = self.last;
+        let position = self.last_position;
         let bad = Lexeme { token: Token::BadRegex, position, text: String::new() };
         if self.read() != Some('/') {
             return bad;

@@ -37,10 +37,11 @@ pub fn spans(text: &str) -> Vec<Span> {
     let mut may_be_regex = false;
     loop {
         let start = scanner.offset();
-        let token = match may_be_regex && scanner.peek() == Some('/') && closes_regex(&text[start + 1..]) {
-            true => scanner.scan_regex().token,
-            false => scanner.scan().token,
-        };
+        let token =
+            match may_be_regex && scanner.peek() == Some('/') && is_terminated_regex(&text[start + 1..]) {
+                true => scanner.scan_regex().token,
+                false => scanner.scan().token,
+            };
         let end = scanner.offset();
         if token == Token::End {
             return result;
@@ -76,7 +77,7 @@ fn begins_regex(token: Token) -> bool {
 
 /// Returns whether `rest`, the text after a slash, is a nonempty regex that is closed on the same line.
 /// `/*` starts a comment instead.
-fn closes_regex(rest: &str) -> bool {
+fn is_terminated_regex(rest: &str) -> bool {
     !rest.starts_with(['*', '/']) && rest.chars().find(|char| matches!(char, '/' | '\n')) == Some('/')
 }
 

@@ -72,7 +72,7 @@ struct Batch {
 /// Batches the points of one listener on one core.
 pub(crate) struct Batcher {
     pub settings: Settings,
-    current: RefCell<Batch>,
+    open_batch: RefCell<Batch>,
     queue: flume::Sender<Batch>,
     /// The number of flushed batches whose write has not finished.
     unwritten: Rc<Cell<usize>>,
@@ -97,7 +97,7 @@ impl Batcher {
         let unwritten = Rc::<Cell<usize>>::default();
         let batcher = Rc::new(Self {
             settings,
-            current,
+            open_batch: current,
             queue,
             unwritten: Rc::clone(&unwritten),
             rejects,
@@ -125,7 +125,7 @@ impl Batcher {
     /// Calls `append` to add points with nanosecond timestamps. Waits while the batch queue is full.
     pub(crate) async fn add(&self, from: Peer, append: impl FnOnce(&mut Points)) {
         let is_full = {
-            let Batch { points, senders } = &mut *self.current.borrow_mut();
+            let Batch { points, senders } = &mut *self.open_batch.borrow_mut();
             senders.record(points.len(), from);
             append(points);
             points.len() >= self.settings.batch_size || points.bytes() >= BATCH_BYTES_MAX
@@ -144,7 +144,7 @@ impl Batcher {
 
     /// Queues the current batch for writing, unless it is empty. Canceling this loses the batch.
     pub(crate) async fn flush(&self) {
-        let current = self.current.take();
+        let current = self.open_batch.take();
         if !current.points.is_empty() {
             self.unwritten.set(self.unwritten.get() + 1);
             let _ = self.queue.send_async(current).await;
@@ -153,7 +153,7 @@ impl Batcher {
 
     /// Returns true if no points are waiting to be written.
     pub fn is_idle(&self) -> bool {
-        self.unwritten.get() == 0 && self.current.borrow().points.is_empty()
+        self.unwritten.get() == 0 && self.open_batch.borrow().points.is_empty()
     }
 }
 

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::AsyncWriteExt;
-use tidemark_line_protocol::{Precision, complete_line};
+use tidemark_line_protocol::{Precision, find_complete_line_end};
 use tidemark_net::socket::{BoxStream, Stream};
 use tidemark_runtime::Runtime;
 
@@ -101,7 +101,7 @@ impl LineBuffer {
                 return Action::Write;
             }
             let rest = &self.bytes[self.complete_len..];
-            let Some(end) = complete_line(rest) else {
+            let Some(end) = find_complete_line_end(rest) else {
                 return if rest.len() > LINE_BYTES_MAX { Action::TooLong } else { Action::Read };
             };
             if matches!(&rest[..end], b"" | b"\r") {
@@ -126,7 +126,7 @@ impl LineBuffer {
     }
 
     /// Treats any remaining bytes as a final line, at the end of the stream.
-    fn finish(&mut self) {
+    fn complete_last_line(&mut self) {
         if self.complete_len < self.bytes.len() {
             self.complete_len = self.bytes.len();
             self.lines += 1;
@@ -190,7 +190,7 @@ impl<B: Backend> TcpInput<B> {
                 }
             }
         }
-        buffer.finish();
+        buffer.complete_last_line();
         self.write(&mut buffer, &mut stream, &mut stats, &mut unacked_lines).await?;
         stream.close().await?;
         Ok(stats)
@@ -296,7 +296,7 @@ mod tests {
         lines.consume_ack_request();
         assert_eq!(lines.next_action(2), Action::Read);
         assert_eq!(lines.lines, 1);
-        lines.finish();
+        lines.complete_last_line();
         assert_eq!((lines.lines, lines.complete_len), (2, 7));
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_line_protocol::encoding::detect_utf16;
-use tidemark_line_protocol::{BYTE_ORDER_MARK, Precision, complete_line};
+use tidemark_line_protocol::{BYTE_ORDER_MARK, Precision, find_complete_line_end};
 use tidemark_net::socket::Peer;
 use tidemark_net::socket::udp::Datagrams;
 use tidemark_runtime::{Priority, Runtime};
@@ -106,7 +106,7 @@ impl LineBatch {
         let mut at = start;
         let mut lines = 0;
         while at < self.bytes.len() {
-            match complete_line(&self.bytes[at..]) {
+            match find_complete_line_end(&self.bytes[at..]) {
                 Some(end) => at += end + 1,
                 None => {
                     self.bytes.truncate(start);
@@ -135,11 +135,11 @@ impl<B: Backend + 'static> UdpInput<B> {
     pub(crate) async fn run<S: DatagramSource>(self: Rc<Self>, source: S) {
         let mut guard = self.shutdown.guard();
         let (queue, receiver) = flume::bounded::<LineBatch>(self.settings.batch_pending.max(1));
-        let writer = Rc::clone(&self);
+        let input = Rc::clone(&self);
         let (done_tx, done_rx) = flume::bounded::<()>(1);
         self.runtime.spawn(Priority::Ingest, async move {
             while let Ok(batch) = receiver.recv_async().await {
-                writer.write(&batch).await;
+                input.write(&batch).await;
             }
             drop(done_tx);
         });

@@ -12,20 +12,20 @@ use super::{Flow, Options, Parser, Point, Rejection, Scratch, Sink, Step};
 /// Panics if the results differ or a point is malformed.
 pub fn fuzz(body: &[u8]) {
     for unsigned in [false, true] {
-        let (slow, _) = collect(body, unsigned, false, Scratch::default());
-        let (fast, scratch) = collect(body, unsigned, true, Scratch::default());
+        let (slow, _) = parse_whole(body, unsigned, false, Scratch::default());
+        let (fast, scratch) = parse_whole(body, unsigned, true, Scratch::default());
         assert_eq!(fast, slow, "BUG: fast and slow paths differ on {:?}", String::from_utf8_lossy(body));
-        let (warm, mut scratch) = collect(body, unsigned, true, scratch);
+        let (warm, mut scratch) = parse_whole(body, unsigned, true, scratch);
         assert_eq!(warm, slow, "BUG: warm cache changes the result for {:?}", String::from_utf8_lossy(body));
         scratch.cache.disable_series_cache();
-        let (uncached, scratch) = collect(body, unsigned, true, scratch);
+        let (uncached, scratch) = parse_whole(body, unsigned, true, scratch);
         assert_eq!(
             uncached,
             slow,
             "BUG: uncached mode changes the result for {:?}",
             String::from_utf8_lossy(body)
         );
-        let chunked = collect_chunked(body, unsigned, scratch);
+        let chunked = parse_chunked(body, unsigned, scratch);
         assert_eq!(chunked, slow, "BUG: chunking changes the result for {:?}", String::from_utf8_lossy(body));
     }
 }
@@ -71,7 +71,7 @@ fn fuzz_options(unsigned: bool) -> Options {
 }
 
 /// Parses a body in two chunks, split after the last newline in its first half.
-fn collect_chunked(body: &[u8], unsigned: bool, scratch: Scratch) -> ParseOutput {
+fn parse_chunked(body: &[u8], unsigned: bool, scratch: Scratch) -> ParseOutput {
     let mut parser = Parser::new(fuzz_options(unsigned), scratch);
     let mut sink = ParseOutput { points: Vec::new(), rejections: Vec::new(), errors: None };
     let split_at = memchr::memrchr(b'\n', &body[..body.len() / 2]).map_or(0, |newline| newline + 1);
@@ -84,7 +84,7 @@ fn collect_chunked(body: &[u8], unsigned: bool, scratch: Scratch) -> ParseOutput
     sink
 }
 
-fn collect(body: &[u8], unsigned: bool, fast_path: bool, scratch: Scratch) -> (ParseOutput, Scratch) {
+fn parse_whole(body: &[u8], unsigned: bool, fast_path: bool, scratch: Scratch) -> (ParseOutput, Scratch) {
     let mut parser = Parser::new(fuzz_options(unsigned), scratch);
     parser.fast_path = fast_path;
     let mut sink = ParseOutput { points: Vec::new(), rejections: Vec::new(), errors: None };

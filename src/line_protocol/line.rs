@@ -115,7 +115,7 @@ pub fn is_definite_line_end(body: &[u8], end: usize) -> bool {
 /// Returns the position of the newline that ends the first line, or `None` if the line may be incomplete.
 /// Used to split a stream at line boundaries.
 #[inline]
-pub fn complete_line(bytes: &[u8]) -> Option<usize> {
+pub fn find_complete_line_end(bytes: &[u8]) -> Option<usize> {
     let newline = memchr(b'\n', bytes)?;
     if memchr::memchr2(b'"', b'\\', &bytes[..newline]).is_none() {
         return Some(newline);
@@ -179,7 +179,7 @@ pub(super) fn read_key(line: &[u8], out: &mut Line) -> Result<usize, ParseError>
         at = end;
     }
     out.key = 0..at;
-    check_tags(line, out)?;
+    sort_and_check_tags(line, out)?;
     Ok(at)
 }
 
@@ -226,7 +226,7 @@ fn read_tag(line: &[u8], start: usize) -> Result<(Tag, usize), ParseError> {
 }
 
 /// Sorts the tags by key, and fails if two have the same key.
-fn check_tags(line: &[u8], out: &mut Line) -> Result<(), ParseError> {
+fn sort_and_check_tags(line: &[u8], out: &mut Line) -> Result<(), ParseError> {
     let key = |tag: &Tag| &line[tag.key.clone()];
     for pair in out.tags.windows(2) {
         match key(&pair[0]).cmp(key(&pair[1])) {
@@ -389,7 +389,7 @@ fn is_end_of_timestamp(line: &[u8], at: usize) -> bool {
 
 impl Line {
     /// Returns the unescaped measurement name.
-    pub(crate) fn name<'a>(&self, line: &'a [u8]) -> Cow<'a, [u8]> {
+    pub(crate) fn measurement_name<'a>(&self, line: &'a [u8]) -> Cow<'a, [u8]> {
         unescape_name(&line[self.measurement.clone()])
     }
 
@@ -403,7 +403,7 @@ impl Line {
 
     /// Appends the canonical key.
     pub(crate) fn put_key(&self, line: &[u8], out: &mut Vec<u8>) {
-        series_key::escape_measurement_into(out, &self.name(line));
+        series_key::escape_measurement_into(out, &self.measurement_name(line));
         for tag in &self.tags {
             out.push(b',');
             out.extend_from_slice(&line[tag.key.clone()]);
@@ -449,7 +449,7 @@ impl Line {
 
     /// Returns true if the measurement, tag keys and tag values are printable UTF-8.
     pub(crate) fn key_is_printable(&self, line: &[u8]) -> bool {
-        is_printable(&self.name(line))
+        is_printable(&self.measurement_name(line))
             && self.tags.iter().all(|tag| {
                 is_printable(&series_key::unescape_tag(&line[tag.key.clone()]))
                     && is_printable(&series_key::unescape_tag(&line[tag.value.clone()]))
@@ -462,12 +462,15 @@ pub(super) fn is_printable(name: &[u8]) -> bool {
         matches!(c, '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}'
             | '\u{2060}'..='\u{206f}' | '\u{feff}')
     };
-    let is_unassigned = |c: char| {
+    let is_private_use_or_replacement = |c: char| {
         matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{f0000}'..='\u{10ffff}') || c == char::REPLACEMENT_CHARACTER
     };
     std::str::from_utf8(name).is_ok_and(|text| {
         text.chars().all(|c| {
-            !c.is_control() && (c == ' ' || !c.is_whitespace()) && !is_format(c) && !is_unassigned(c)
+            !c.is_control()
+                && (c == ' ' || !c.is_whitespace())
+                && !is_format(c)
+                && !is_private_use_or_replacement(c)
         })
     })
 }

@@ -37,7 +37,7 @@ pub struct Parser {
     /// True if more chunks follow the current one.
     has_more_chunks: bool,
     /// True once the start of the body has been checked for a byte-order mark and UTF-16.
-    is_started: bool,
+    is_encoding_checked: bool,
     /// True if the body is UTF-16. The error has been recorded, and the body is skipped.
     is_utf16: bool,
     /// The zero-based number of the current line.
@@ -67,7 +67,7 @@ impl Parser {
             now,
             at: 0,
             has_more_chunks: false,
-            is_started: false,
+            is_encoding_checked: false,
             is_utf16: false,
             line: 0,
             errors: String::new(),
@@ -98,8 +98,8 @@ impl Parser {
     /// enforce.
     pub fn step<S: Sink>(&mut self, body: &[u8], sink: &mut S, bytes_max: usize) -> Step {
         assert!(u32::try_from(body.len()).is_ok(), "BUG: body is 4 GiB or larger");
-        if !self.is_started && !body.is_empty() {
-            self.is_started = true;
+        if !self.is_encoding_checked && !body.is_empty() {
+            self.is_encoding_checked = true;
             self.check_encoding(body);
         }
         let stop = self.at.saturating_add(bytes_max);
@@ -206,7 +206,7 @@ impl Parser {
     /// Passes a well-formed line to the sink, split into rows of at most [`ROW_FIELDS_MAX`] fields.
     fn emit_line<S: Sink>(&mut self, text: &[u8], parsed: &mut Line, sink: &mut S) -> LineOutcome {
         let reject = |parsed: &Line, sink: &mut S, make_rejection: for<'a> fn(&'a [u8]) -> Rejection<'a>| {
-            sink.reject(self.line, &make_rejection(&parsed.name(text)));
+            sink.reject(self.line, &make_rejection(&parsed.measurement_name(text)));
             LineOutcome::Consumed
         };
         if parsed.has_time_tag(text) {
@@ -260,7 +260,7 @@ impl Parser {
         if let Some(raw_key_id) = cache.find(hash, raw) {
             return Ok(raw_key_id);
         }
-        let measurement = parsed.name(text);
+        let measurement = parsed.measurement_name(text);
         if parsed.key_is_canonical(text) {
             return Ok(cache.add_canonical(raw, hash, &measurement));
         }
@@ -278,7 +278,7 @@ impl Parser {
         let Scratch { values, signature, cache, .. } = &mut self.scratch;
         values.clear();
         signature.clear();
-        let measurement_id = cache.measurement_id(&parsed.name(text));
+        let measurement_id = cache.intern_measurement(&parsed.measurement_name(text));
         start_signature(signature, measurement_id);
         for field in fields {
             line::put_value(values, &text[field.value.clone()], field.field_type)?;
@@ -294,9 +294,9 @@ impl Parser {
             Shape {
                 id: 0,
                 signature: Vec::new(),
-                measurement: parsed.name(text).into_owned(),
+                measurement: parsed.measurement_name(text).into_owned(),
                 measurement_id,
-                pattern: ShapePattern::new(&parsed.name(text), &names),
+                pattern: ShapePattern::new(&parsed.measurement_name(text), &names),
                 fields: names,
             }
         }))

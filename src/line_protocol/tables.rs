@@ -234,7 +234,7 @@ impl ParseCache {
     /// Adds a series whose raw key is canonical, and returns the raw key ID.
     pub(crate) fn add_canonical(&mut self, raw: &[u8], hash: u64, measurement: &[u8]) -> u32 {
         let span = self.store(raw);
-        let measurement_id = self.measurement_id(measurement);
+        let measurement_id = self.intern_measurement(measurement);
         self.series.push(Series { hash, key: span, measurement_id });
         self.add_raw_key(hash, span, self.series.len() as u32 - 1)
     }
@@ -275,7 +275,7 @@ impl ParseCache {
     }
 
     /// Returns the ID of a measurement, adding it if it is new.
-    pub(crate) fn measurement_id(&mut self, name: &[u8]) -> u32 {
+    pub(crate) fn intern_measurement(&mut self, name: &[u8]) -> u32 {
         let hash = series_key::hash(name);
         if let Some(&at) = self.by_measurement.find(hash, |&at| self.measurements[at as usize] == name) {
             return at;

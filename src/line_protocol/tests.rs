@@ -663,13 +663,13 @@ impl Sink for SeriesIdSink {
 
 #[test]
 fn complete_line_requires_a_definite_line_end() {
-    assert_eq!(complete_line(b"m v=1"), None);
-    assert_eq!(complete_line(b"m v=1\nm"), Some(5));
-    assert_eq!(complete_line(b"\n"), Some(0));
-    assert_eq!(complete_line(b"m s=\"a\nb"), None);
-    assert_eq!(complete_line(b"m s=\"a\nb\"\n"), Some(9));
-    assert_eq!(complete_line(b"m v=1\\\n"), None, "the newline is escaped if more bytes follow");
-    assert_eq!(complete_line(b"m,t=\"a v=1\n"), Some(10), "a quote in a tag is literal");
+    assert_eq!(find_complete_line_end(b"m v=1"), None);
+    assert_eq!(find_complete_line_end(b"m v=1\nm"), Some(5));
+    assert_eq!(find_complete_line_end(b"\n"), Some(0));
+    assert_eq!(find_complete_line_end(b"m s=\"a\nb"), None);
+    assert_eq!(find_complete_line_end(b"m s=\"a\nb\"\n"), Some(9));
+    assert_eq!(find_complete_line_end(b"m v=1\\\n"), None, "the newline is escaped if more bytes follow");
+    assert_eq!(find_complete_line_end(b"m,t=\"a v=1\n"), Some(10), "a quote in a tag is literal");
 }
 
 #[test]

@@ -12,7 +12,7 @@ const DAY: i64 = 24 * HOUR;
 pub(crate) const DURATION_MIN: i64 = HOUR;
 
 /// Nanoseconds from 0001-01-01 to 1970-01-01. Groups are aligned to year 1 so that weeks start on Monday.
-const YEAR_ONE: i128 = 62_135_596_800 * 1_000_000_000;
+const YEAR_ONE_TO_EPOCH_NS: i128 = 62_135_596_800 * 1_000_000_000;
 
 /// Returns the default shard group duration for a retention period.
 pub(crate) fn default_duration(policy_duration: i64) -> i64 {
@@ -35,8 +35,8 @@ pub(crate) fn normalized_duration(requested: i64, policy_duration: i64) -> i64 {
 
 /// Returns `[start, end)` of the group that contains `timestamp`.
 pub(crate) fn bounds(timestamp: i64, duration: i64) -> (i64, i64) {
-    let since_year_one = timestamp as i128 + YEAR_ONE;
-    let start = since_year_one - since_year_one.rem_euclid(duration as i128) - YEAR_ONE;
+    let since_year_one = timestamp as i128 + YEAR_ONE_TO_EPOCH_NS;
+    let start = since_year_one - since_year_one.rem_euclid(duration as i128) - YEAR_ONE_TO_EPOCH_NS;
     let end = (start + duration as i128).min(TIME_MAX as i128 + 1);
     (start.max(i64::MIN as i128) as i64, end as i64)
 }
@@ -59,10 +59,10 @@ pub(crate) fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u3
         return Vec::new();
     }
     let replicas = (replica_n.max(1) as usize).min(nodes.len());
-    let positions = (1..=nodes.len())
+    let balanced_shard_count = (1..=nodes.len())
         .find(|n| (n * replicas).is_multiple_of(nodes.len()))
         .expect("the node count itself always divides evenly");
-    (0..positions * shards_per_node.max(1) as usize)
+    (0..balanced_shard_count * shards_per_node.max(1) as usize)
         .map(|shard| {
             let mut owners: Vec<NodeId> =
                 (0..replicas).map(|replica| nodes[(shard * replicas + replica) % nodes.len()]).collect();

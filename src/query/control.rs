@@ -212,7 +212,7 @@ impl Control {
 
     /// Records about `nanoseconds` of CPU work and yields to other tasks if the time slice is used up. Fails
     /// if the query was canceled. Every loop over rows must call this.
-    pub(crate) async fn charge(&self, nanoseconds: u64) -> Result<()> {
+    pub(crate) async fn consume_cpu_budget(&self, nanoseconds: u64) -> Result<()> {
         self.inner.yield_budget.consume(nanoseconds).await;
         self.check()
     }
@@ -252,7 +252,7 @@ mod tests {
             });
             assert!(control.is_canceled());
             assert_eq!(control.check(), Err(error.clone()));
-            assert_eq!(block_on(control.charge(1)), Err(error.clone()));
+            assert_eq!(block_on(control.consume_cpu_budget(1)), Err(error.clone()));
             assert_eq!(block_on(control.canceled()), error);
         }
     }

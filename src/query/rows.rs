@@ -23,7 +23,7 @@ pub(crate) struct RowBatch {
 
 impl RowBatch {
     /// Retains only the given range of rows.
-    pub(crate) fn slice(&mut self, rows: Range<usize>) {
+    pub(crate) fn retain_range(&mut self, rows: Range<usize>) {
         if rows == (0..self.times.len()) {
             return;
         }

@@ -83,16 +83,16 @@ pub async fn select<D: DataSource, S: ResultSink>(
     sink: &mut S,
 ) -> Result<()> {
     source.allow_cached_schema();
-    if !run(source, statement, context, sink).await? {
+    if !try_select(source, statement, context, sink).await? {
         context.control.reset_usage();
-        run(source, statement, context, sink).await?;
+        try_select(source, statement, context, sink).await?;
     }
     Ok(())
 }
 
 /// Plans and executes the statement once. Returns `false`, without sending anything to `sink`, if the plan
 /// was based on a stale schema.
-async fn run<D: DataSource, S: ResultSink>(
+async fn try_select<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,
     context: &Context,
@@ -111,7 +111,7 @@ async fn run<D: DataSource, S: ResultSink>(
     while let Some(batch) = next? {
         let cells = batch.times.len() * columns.len();
         sink.series(to_series(&plan, &columns, batch)).await?;
-        context.control.charge(ENCODED_CELL_NS * cells as u64).await?;
+        context.control.consume_cpu_budget(ENCODED_CELL_NS * cells as u64).await?;
         next = stream.next().await;
     }
     Ok(true)

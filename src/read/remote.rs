@@ -114,7 +114,7 @@ impl From<Error> for RemoteError {
 pub(crate) struct Peers(Rc<OnceCell<Rc<dyn Nodes>>>);
 
 impl Peers {
-    pub(crate) fn join(&self, nodes: Rc<dyn Nodes>) {
+    pub(crate) fn attach(&self, nodes: Rc<dyn Nodes>) {
         assert!(self.0.set(nodes).is_ok(), "BUG: the node joined the cluster twice");
     }
 

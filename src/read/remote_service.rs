@@ -24,7 +24,7 @@ impl FanOut {
         else {
             return Ok(());
         };
-        if !self.is_fresh_enough(staleness_max).await {
+        if !self.wait_until_fresh_enough(staleness_max).await {
             return send(responder, &ReadMessage::Stale).await;
         }
         if is_long {
@@ -78,7 +78,7 @@ impl FanOut {
         else {
             return Ok(());
         };
-        if !self.is_fresh_enough(staleness_max).await {
+        if !self.wait_until_fresh_enough(staleness_max).await {
             return send(responder, &ReadMessage::Stale).await;
         }
         let schema_version = self.cores.schema_changes();
@@ -103,7 +103,7 @@ impl FanOut {
 
     /// Returns whether this node may serve a request that accepts `staleness_max` (0 if current, 1 if missing
     /// recent writes, 2 if recovering from downtime). May first wait briefly for the node to catch up.
-    async fn is_fresh_enough(&self, staleness_max: u64) -> bool {
+    async fn wait_until_fresh_enough(&self, staleness_max: u64) -> bool {
         if staleness_max == ClusterProgress::MAX_STALENESS {
             // The coordinator has no better replica.
             self.wait_until(HINT_WAIT_MAX, || !self.expects_hints()).await;

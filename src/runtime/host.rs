@@ -84,7 +84,7 @@ pub const MEMLOCK_BYTES_PER_CORE: u64 = 256 << 10;
 pub(crate) const MEMLOCK_BYTES_MIN: u64 = 512 << 10;
 
 /// The io_uring operations that the cores require.
-const OPERATIONS: [(u8, &str); 9] = [
+const REQUIRED_OPERATIONS: [(u8, &str); 9] = [
     (io_uring::opcode::Nop::CODE, "nop"),
     (io_uring::opcode::Read::CODE, "read"),
     (io_uring::opcode::Write::CODE, "write"),
@@ -119,7 +119,7 @@ pub fn check(host: &Host, cores: usize) -> Result<(), String> {
     ring.submitter().register_probe(&mut probe).map_err(|error| {
         format!("failed to probe io_uring operations: {error}; Linux 5.11 or newer is required")
     })?;
-    if let Some((_, name)) = OPERATIONS.iter().find(|(code, _)| !probe.is_supported(*code)) {
+    if let Some((_, name)) = REQUIRED_OPERATIONS.iter().find(|(code, _)| !probe.is_supported(*code)) {
         return Err(format!("io_uring does not support {name:?}: Linux 5.11 or newer is required"));
     }
     let needed = (MEMLOCK_BYTES_PER_CORE * cores as u64).max(MEMLOCK_BYTES_MIN);

@@ -18,7 +18,7 @@ const HOUR_NS: i64 = 3_600 * 1_000_000_000;
 const AHEAD_MAX_NS: i64 = HOUR_NS;
 /// How long a larger jump must persist before it is trusted.
 const DISTRUST_MAX_NS: i64 = 24 * HOUR_NS;
-const INTERVAL: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum time between saves. On a node with a low write rate, more frequent saves would write more to disk
 /// than the data does. After a restart, the saved time lags by up to this interval plus the downtime. The
 /// interval is half of [`AHEAD_MAX_NS`], so that a short downtime does not look like a clock jump.
@@ -62,7 +62,7 @@ pub fn start(dir: &Path) -> Result<(), String> {
     check();
     let check_loop = move || {
         loop {
-            std::thread::sleep(INTERVAL);
+            std::thread::sleep(CHECK_INTERVAL);
             check();
         }
     };

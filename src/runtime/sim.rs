@@ -40,7 +40,7 @@ pub struct Machine {
 const NO_MACHINE: u64 = 0;
 
 struct Inner {
-    random: Cell<u64>,
+    rng_state: Cell<u64>,
     now_ns: Cell<u64>,
     next_id: Cell<u64>,
     /// Maps each task ID to its machine ID and future.
@@ -69,7 +69,7 @@ impl Wake for TaskWaker {
 impl Simulation {
     pub fn new(seed: u64) -> Self {
         Self(Rc::new(Inner {
-            random: Cell::new(seed),
+            rng_state: Cell::new(seed),
             now_ns: Cell::new(0),
             next_id: Cell::new(0),
             tasks: RefCell::default(),
@@ -84,7 +84,7 @@ impl Simulation {
         Runtime::new(Rc::new(self.clone()))
     }
 
-    pub fn machine(&self) -> Machine {
+    pub fn add_machine(&self) -> Machine {
         let (ahead_ns, frozen) = Default::default();
         Machine { simulation: self.clone(), id: self.allocate_id() + 1, ahead_ns, frozen }
     }
@@ -97,7 +97,7 @@ impl Simulation {
     pub fn block_on<T: 'static>(&self, main: impl Future<Output = T> + 'static) -> T {
         let result = Rc::new(RefCell::new(None));
         let slot = Rc::clone(&result);
-        self.start(
+        self.spawn_on_machine(
             NO_MACHINE,
             Box::pin(async move {
                 *slot.borrow_mut() = Some(main.await);
@@ -143,7 +143,7 @@ impl Simulation {
         true
     }
 
-    fn start(&self, machine: u64, task: LocalFuture<()>) {
+    fn spawn_on_machine(&self, machine: u64, task: LocalFuture<()>) {
         if self.0.killed_machines.borrow().contains(&machine) {
             return;
         }
@@ -159,7 +159,7 @@ impl Simulation {
 
 impl RuntimeBackend for Simulation {
     fn spawn(&self, _: Priority, task: LocalFuture<()>) {
-        self.start(NO_MACHINE, task);
+        self.spawn_on_machine(NO_MACHINE, task);
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<()> {
@@ -184,8 +184,8 @@ impl RuntimeBackend for Simulation {
     }
 
     fn random(&self) -> u64 {
-        let state = self.0.random.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
-        self.0.random.set(state);
+        let state = self.0.rng_state.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
+        self.0.rng_state.set(state);
         mix(state)
     }
 
@@ -238,7 +238,7 @@ impl Machine {
 
 impl RuntimeBackend for Machine {
     fn spawn(&self, _: Priority, task: LocalFuture<()>) {
-        self.simulation.start(self.id, Box::pin(self.freezable(task)));
+        self.simulation.spawn_on_machine(self.id, Box::pin(self.freezable(task)));
     }
 
     fn sleep(&self, time: Duration) -> LocalFuture<()> {
@@ -310,7 +310,8 @@ mod tests {
             }
         }
         let simulation = Simulation::new(1);
-        let (machine, runtime, count) = (simulation.machine(), simulation.runtime(), Rc::new(Cell::new(0)));
+        let (machine, runtime, count) =
+            (simulation.add_machine(), simulation.runtime(), Rc::new(Cell::new(0)));
         simulation.block_on(async move {
             for runtime in [machine.runtime(), runtime.clone()] {
                 let guard = SpawnsOnDrop(runtime.clone(), Rc::clone(&count));

@@ -25,7 +25,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay after a failed accept, since the process may be out of file descriptors.
-pub(crate) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The shutdown signal for the HTTP listeners. Dropping this value also stops them.
 pub(crate) struct Stop(flume::Sender<()>);
@@ -106,7 +106,7 @@ impl Acceptor {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept an HTTP connection");
-                    cores.runtime().sleep(ACCEPT_RETRY).await;
+                    cores.runtime().sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };

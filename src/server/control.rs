@@ -10,7 +10,7 @@ pub(crate) enum Event {
     /// The reply to [`ControlCommand::Drain`].
     Drained,
     /// The reply to [`ControlCommand::StopRpc`].
-    Finished,
+    RpcStopped,
     /// The reply to [`ControlCommand::Close`].
     Closed,
     /// The core cannot continue, and the process must exit with this message.
@@ -25,7 +25,7 @@ pub(crate) enum ControlCommand {
     /// Stop accepting client requests and points, and finish those in flight.
     Drain,
     /// Stop accepting RPCs from other nodes.
-    Finish,
+    StopRpc,
     /// Close the store.
     Close,
 }

@@ -148,15 +148,15 @@ impl CoreMain {
         }
         stop.trigger();
         executor.tracker().cancel_all();
-        connections.finish();
+        connections.begin_shutdown();
         zip(drain(&runtime, connections), drain_inputs(&runtime, &input_shutdown)).await;
         let _ = self.events.send(Event::Drained);
 
         // Keep serving RPCs until every core has drained. A write on any core may need Raft to create a shard
         // group, and Raft messages may arrive on any core.
         let _ = self.commands.recv_async().await;
-        rpc_server.finish();
-        let _ = self.events.send(Event::Finished);
+        rpc_server.begin_shutdown();
+        let _ = self.events.send(Event::RpcStopped);
 
         let _ = self.commands.recv_async().await;
         if let Err(error) = core.close(CLOSE_TIMEOUT).await {

@@ -16,7 +16,7 @@ use tidemark_net::socket::uring::{self, SocketListener, UdpSocket};
 use tidemark_net::socket::{BoxStream, Listener};
 use tidemark_runtime::Priority;
 
-use super::accept::{ACCEPT_RETRY, open};
+use super::accept::{ACCEPT_RETRY_DELAY, open};
 use super::bind_retry::{BIND_TIMEOUT, wait_until_free};
 use super::services::Services;
 use super::tls::certificates::ActiveCertificates;
@@ -544,7 +544,7 @@ where
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept an input connection");
-                    task_runtime.sleep(ACCEPT_RETRY).await;
+                    task_runtime.sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };

@@ -39,7 +39,7 @@ use control::{ControlCommand, Event};
 use core_main::CoreMain;
 use process::log::LineWriter;
 use process::pidfile::Pidfile;
-use process::progress::Progress;
+use process::progress::ReplayProgressReporter;
 use process::recent_logs::RecentWarnings;
 use process::signals::{SignalAction, Signals};
 use sockets::Sockets;
@@ -117,12 +117,12 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         "starting"
     );
     let access_log = access_log(&config);
-    let lines = match (&access_log, config.http.log_enabled) {
+    let access_lines = match (&access_log, config.http.log_enabled) {
         (Some(file), _) => Some(file.sender()),
         (None, is_enabled) => is_enabled.then(|| log.sender()),
     };
     let node = Node { config: &config, resources: &resources, dirs: &dirs, host: &host, recent_warnings };
-    let result = node.run(lines, access_log.as_ref(), signals);
+    let result = node.run(access_lines, access_log.as_ref(), signals);
     match &result {
         Ok(()) => tracing::info!("server shutdown completed"),
         Err(error) => tracing::error!(%error, "server stopped with an error"),
@@ -190,13 +190,13 @@ impl Node<'_> {
         let cores = self.resources.cores;
         let config = self.config;
         let (certificates, rpc_auth) = (Certificates::read(config)?, rpc_listener::load_auth(config)?);
-        let (mut sockets, address) = sockets::bind(config, cores)?;
+        let (mut sockets, http_address) = sockets::bind(config, cores)?;
         let (rpc_sockets, rpc_address) = rpc_listener::bind(config, &rpc_auth, cores)?;
         for (core, socket) in sockets.iter_mut().zip(rpc_sockets) {
             core.rpc = socket;
         }
         let descriptor = bootstrap::join::NodeDescriptor {
-            http_address: rpc_listener::advertised_address(config, address),
+            http_address: rpc_listener::advertised_address(config, http_address),
             tcp_address: rpc_listener::advertised_address(config, rpc_address),
             is_meta: config.meta.enabled,
             is_data: config.data.enabled,
@@ -205,7 +205,7 @@ impl Node<'_> {
         let (barrier_controller, barriers) = startup_barriers(cores);
         let (events_sender, events) = flume::unbounded();
         let replay_gauges = ReplayGauges::new(cores);
-        let progress = Progress::watch(replay_gauges.clone());
+        let progress = ReplayProgressReporter::watch(replay_gauges.clone());
         let shared = SharedSetup {
             certificates,
             rpc_auth,
@@ -237,13 +237,13 @@ impl Node<'_> {
             tracing::info!("signal received during startup; exiting");
             return Ok(());
         }
-        if let Some(address) = rpc_address {
-            tracing::info!(%address, "listening for other nodes");
+        if let Some(http_address) = rpc_address {
+            tracing::info!(%http_address, "listening for other nodes");
         }
-        if let Some(address) = address {
-            tracing::info!(%address, "listening for HTTP");
+        if let Some(http_address) = http_address {
+            tracing::info!(%http_address, "listening for HTTP");
         }
-        let http = address.map(|address| format!(": HTTP on {address}")).unwrap_or_default();
+        let http = http_address.map(|http_address| format!(": HTTP on {http_address}")).unwrap_or_default();
         // The server runs whether or not its output can be written.
         let _ = writeln!(std::io::stdout(), "tidemarkd is ready{http}");
         process::systemd::notify(process::systemd::READY);
@@ -253,7 +253,7 @@ impl Node<'_> {
         signals.force_exit_at(Instant::now() + SHUTDOWN_TIMEOUT);
         for (command, expected_event) in [
             (ControlCommand::Drain, Event::Drained),
-            (ControlCommand::Finish, Event::Finished),
+            (ControlCommand::StopRpc, Event::RpcStopped),
             (ControlCommand::Close, Event::Closed),
         ] {
             for core in &commands {

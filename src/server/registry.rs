@@ -18,8 +18,8 @@ use crate::cluster::{Nodes, Peers};
 use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
-    CoreStats, GapTimestamps, KillOutcome, LateExchange, LateReport, NodeHistory, QueryInfo, SenderCount,
-    StatementStats, TaggedStats,
+    ClientRequestCount, CoreStats, GapTimestamps, KillOutcome, LateExchange, LateReport, NodeHistory,
+    QueryInfo, StatementStats, TaggedStats,
 };
 use crate::http::Http;
 use crate::service::continuous_query::RunRequest;
@@ -76,7 +76,7 @@ impl NodeServices for ServiceRegistry {
 
     fn exchange_late(&self, request: LateExchange) -> Option<LateReport> {
         let services = self.services.get()?;
-        services.writer.late_tracker.exchange(request, services.cores.version())
+        services.writer.late_tracker.exchange(request, services.cores.next_version())
     }
 
     fn observe_write(&self, group: ShardGroupId, time: i64) -> Option<Box<dyn WriteObserver + '_>> {
@@ -121,8 +121,8 @@ impl NodeServices for ServiceRegistry {
         })
     }
 
-    fn count_senders(&self, begin: bool) -> Vec<SenderCount> {
-        self.http.get().map_or_else(Vec::new, |http| http.requests.begin_or_end_session(begin))
+    fn count_senders(&self, begin: bool) -> Vec<ClientRequestCount> {
+        self.http.get().map_or_else(Vec::new, |http| http.request_tracker.begin_or_end_session(begin))
     }
 
     fn tagged_stats(&self) -> Vec<TaggedStats> {

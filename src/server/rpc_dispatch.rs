@@ -98,7 +98,7 @@ impl RpcDispatcher {
             // Replication and repair.
             RpcMethod::Write => data()?.replica.write(&body).await,
             RpcMethod::RegisterFields => data()?.replica.register_fields(&body).await,
-            RpcMethod::ReportGaps => data()?.replica.report_gaps(&body).await,
+            RpcMethod::ReportGaps => data()?.replica.serve_report_gaps(&body).await,
             RpcMethod::KnownFields => field_types::serve_known_fields(&data()?.cores, &body).await,
             RpcMethod::ReplicationStatus => Some(encode(&status::local_status(&data()?.cores).await)),
             RpcMethod::ShardFiles => shard_copy::serve(&data()?.cores, &body).await,

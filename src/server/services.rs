@@ -68,7 +68,7 @@ impl Services {
             executor: self.executor.clone(),
             credentials: Rc::clone(&self.credentials),
             connections: self.connections.clone(),
-            bodies: self.bodies.clone(),
+            body_pool: self.bodies.clone(),
         }
     }
 
@@ -100,11 +100,11 @@ impl Services {
         if !section.enabled {
             return None;
         }
-        let share = |total: u64| (total as usize).div_ceil(self.cores.count()).max(1);
+        let per_core_share = |total: u64| (total as usize).div_ceil(self.cores.count()).max(1);
         let settings = subscriber::Settings {
             timeout: section.http_timeout.std(),
-            concurrency: share(section.write_concurrency),
-            queue_capacity: share(section.write_buffer_size),
+            concurrency: per_core_share(section.write_concurrency),
+            queue_capacity: per_core_share(section.write_buffer_size),
             connector: Rc::new(SocketConnector),
             tls,
         };
@@ -129,7 +129,7 @@ impl Services {
         };
         let (sender, requests) = flume::bounded(RUN_REQUESTS_MAX);
         let (this, runtime) = (NodeId(self.cores.node()), self.cores.runtime().clone());
-        let wait_for_leadership = move |is_leader: bool| {
+        let wait_until_leader_is = move |is_leader: bool| {
             let (meta, runtime) = (meta.clone(), runtime.clone());
             async move {
                 while (meta.leader_node(this) == Some(this)) != is_leader {
@@ -140,12 +140,12 @@ impl Services {
         let (cores, executor, writer) = (self.cores.clone(), self.executor.clone(), Rc::clone(&self.writer));
         self.cores.runtime().spawn(Priority::Control, async move {
             loop {
-                or(wait_for_leadership(true), continuous_query::reject_requests(requests.clone())).await;
+                or(wait_until_leader_is(true), continuous_query::reject_requests(requests.clone())).await;
                 let (cores, executor, writer) = (cores.clone(), executor.clone(), Rc::clone(&writer));
                 // Resume from the progress that the former leader stored in the cluster metadata.
                 cores.catch_up().await;
                 let service = continuous_query::Service::new(cores, executor, writer, settings.clone());
-                or(wait_for_leadership(false), service.run(requests.clone())).await;
+                or(wait_until_leader_is(false), service.run(requests.clone())).await;
             }
         });
         Some(sender)

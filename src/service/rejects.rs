@@ -47,7 +47,7 @@ const BUFFER_BYTES_MAX: u64 = 1 << 20;
 const LOADED_BYTES_MAX: u64 = 4 << 20;
 
 /// A summary of one journal segment.
-struct Segment {
+struct SegmentSummary {
     /// The sequence number of the segment's first record.
     first_sequence: u64,
     /// The wall-clock time at which the segment's newest line was rejected.
@@ -90,7 +90,7 @@ impl RejectBuffer {
 pub(crate) struct RejectStore<D: Disk> {
     disk: D,
     journal: Journal<D>,
-    segments: RefCell<VecDeque<Segment>>,
+    segments: RefCell<VecDeque<SegmentSummary>>,
     buffer: Rc<RejectBuffer>,
     meta_view: View,
     /// Prevents reads of the journal while it is being modified.
@@ -110,7 +110,7 @@ impl<D: Disk> RejectStore<D> {
         let mut replay = Replay::open(disk.clone(), DIR, journal_options()).await?;
         let mut segments = VecDeque::new();
         while let Some(record) = replay.next().await? {
-            record_in_segment(
+            update_segment_summary(
                 &mut segments,
                 record.segment.first_sequence,
                 &decode_reject_record(record.body),
@@ -155,10 +155,10 @@ impl<D: Disk> RejectStore<D> {
             let mut record = Record::new();
             record.extend_from_slice(&encode_reject_record(&buffer));
             let appended = self.journal.append_record(record).await?;
-            record_in_segment(&mut self.segments.borrow_mut(), appended.segment.first_sequence, &buffer);
+            update_segment_summary(&mut self.segments.borrow_mut(), appended.segment.first_sequence, &buffer);
         }
         self.erase_dropped(&meta, now_ns).await?;
-        let should_evict = |oldest: &Segment| {
+        let should_evict = |oldest: &SegmentSummary| {
             oldest.newest_ns < now_ns - AGE_MAX_NS || self.journal.live_bytes() > BYTES_MAX - SEGMENT_BYTES
         };
         while self.segments.borrow().front().is_some_and(should_evict) {
@@ -184,7 +184,7 @@ impl<D: Disk> RejectStore<D> {
         self.journal.rewrite(&[&encode_reject_record(&entries)]).await?;
         let mut segments = self.segments.borrow_mut();
         segments.clear();
-        record_in_segment(&mut segments, first_sequence, &entries);
+        update_segment_summary(&mut segments, first_sequence, &entries);
         Ok(())
     }
 
@@ -275,7 +275,7 @@ fn decode_reject_record(body: &[u8]) -> Vec<Entry> {
 }
 
 /// Updates the summary of the segment that starts at `first_sequence` with these lines.
-fn record_in_segment(segments: &mut VecDeque<Segment>, first_sequence: u64, entries: &[Entry]) {
+fn update_segment_summary(segments: &mut VecDeque<SegmentSummary>, first_sequence: u64, entries: &[Entry]) {
     let newest_ns = entries.iter().map(|(_, reject)| reject.time_ns).max().unwrap_or(0);
     let databases = entries.iter().map(|(id, _)| *id);
     match segments.back_mut() {
@@ -283,7 +283,7 @@ fn record_in_segment(segments: &mut VecDeque<Segment>, first_sequence: u64, entr
             segment.newest_ns = segment.newest_ns.max(newest_ns);
             segment.databases.extend(databases);
         }
-        _ => segments.push_back(Segment { first_sequence, newest_ns, databases: databases.collect() }),
+        _ => segments.push_back(SegmentSummary { first_sequence, newest_ns, databases: databases.collect() }),
     }
 }
 

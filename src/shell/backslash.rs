@@ -18,7 +18,7 @@ pub(crate) fn run(session: &mut Session, line: &str) -> Result {
     let line = line.trim().trim_end_matches(';').trim_end();
     let (command, argument) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
     let argument = argument.trim();
-    let run_query = |session: &mut Session, text: &str| query::run(session, text, View::Settings);
+    let run_query = |session: &mut Session, text: &str| query::run(session, text, View::SessionDefault);
     match command {
         "\\q" => Err(super::session::ShellError::Quit),
         "\\?" | "\\h" => session.print_line(words::help().trim_end()),

@@ -25,7 +25,7 @@ pub(crate) struct Chart {
     size: (usize, usize),
     is_terminal: bool,
     lines: Vec<Line>,
-    points: usize,
+    point_count: usize,
     skipped_lines: usize,
 }
 
@@ -43,7 +43,7 @@ impl Chart {
             size: size.unwrap_or(DEFAULT_SIZE),
             is_terminal: size.is_some(),
             lines: Vec::new(),
-            points: 0,
+            point_count: 0,
             skipped_lines: 0,
         }
     }
@@ -70,9 +70,9 @@ impl Chart {
             for row in &series.values {
                 let time = row.get(time_index).and_then(Value::as_i64);
                 let value = row.get(at).and_then(Value::as_f64).filter(|value| value.is_finite());
-                if let (Some(time), Some(value), true) = (time, value, self.points < POINTS_MAX) {
+                if let (Some(time), Some(value), true) = (time, value, self.point_count < POINTS_MAX) {
                     self.lines[position].points.push((time, value));
-                    self.points += 1;
+                    self.point_count += 1;
                 }
             }
         }
@@ -105,7 +105,7 @@ impl Formatter for Chart {
         if self.skipped_lines > 0 {
             writeln!(out, "  some series are omitted: a chart shows at most {LINES_MAX} lines")?;
         }
-        if self.points == POINTS_MAX {
+        if self.point_count == POINTS_MAX {
             writeln!(out, "  showing only the first {POINTS_MAX} points; use GROUP BY time() to downsample")?;
         }
         Ok(())
@@ -235,7 +235,7 @@ impl Canvas {
         Self { width, height, cells: vec![(0, 0); width * height] }
     }
 
-    fn set(&mut self, x: i64, y: i64, line: usize) {
+    fn set_dot(&mut self, x: i64, y: i64, line: usize) {
         let (Ok(x), Ok(y)) = (usize::try_from(x), usize::try_from(y)) else { return };
         let (column, row) = (x / 2, y / 4);
         if column < self.width && row < self.height {
@@ -253,7 +253,7 @@ impl Canvas {
                 0 => from,
                 steps => from + ((to - from) * step + (to - from).signum() * steps / 2) / steps,
             };
-            self.set(interpolate(from.0, to.0), interpolate(from.1, to.1), line);
+            self.set_dot(interpolate(from.0, to.0), interpolate(from.1, to.1), line);
         }
     }
 }
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_and_extreme_results_are_handled() {
+    fn empty_constant_and_extreme_values_do_not_panic() {
         assert!(chart(r#"{"results":[{}]}"#).starts_with("(nothing to chart"));
         for values in [
             "[[5,1]]",

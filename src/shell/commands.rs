@@ -6,7 +6,7 @@ use tidemark_influxql::quote_ident;
 
 use super::connection::{QueryRequest, RequestError, WriteTarget};
 use super::format::{FORMATS, Format, Tabwriter};
-use super::names::{database_and_policy, insert};
+use super::names::{insert, parse_database_and_policy};
 use super::query::{self, View};
 use super::response::value_to_string;
 use super::session::{PRECISIONS, Result, Session, ShellError};
@@ -45,11 +45,11 @@ pub(crate) fn run(session: &mut Session, line: &str) -> Result {
         }
         "use" => use_database(session, line),
         "node" => set_node(session, line),
-        "insert" => write(session, line),
+        "insert" => run_insert(session, line),
         "clear" => clear(session, line),
         _ => {
             session.last_query = line.to_owned();
-            query::run(session, line, View::Settings)
+            query::run(session, line, View::SessionDefault)
         }
     }
 }
@@ -127,13 +127,13 @@ pub(crate) fn use_database(session: &mut Session, line: &str) -> Result {
     let Some((_, names)) = trimmed.split_once(' ') else {
         return session.print_line(&format!("Could not parse database name from {line:?}."));
     };
-    let Some((database, policy)) = database_and_policy(names) else {
+    let Some((database, policy)) = parse_database_and_policy(names) else {
         return session.print_line(&format!("Unable to parse database or retention policy from {names}"));
     };
     let hint = format!(
         "ERR: Database {database} doesn't exist. Run SHOW DATABASES for a list of existing databases."
     );
-    if !exists(session, "SHOW DATABASES", &database, &hint)? {
+    if !check_exists(session, "SHOW DATABASES", &database, &hint)? {
         return session.print_line("DB does not exist!");
     }
     session.settings.database.clone_from(&database);
@@ -147,7 +147,7 @@ pub(crate) fn use_database(session: &mut Session, line: &str) -> Result {
         "ERR: RETENTION POLICY {policy} doesn't exist. Run SHOW RETENTION POLICIES ON {database:?} for a \
          list of existing retention polices."
     );
-    if exists(session, &statement, &policy, &hint)? {
+    if check_exists(session, &statement, &policy, &hint)? {
         session.settings.retention_policy.clone_from(&policy);
         session.print_line(&format!("Using retention policy {policy}"))?;
     }
@@ -157,7 +157,7 @@ pub(crate) fn use_database(session: &mut Session, line: &str) -> Result {
 /// Returns whether `name` is in the first column of the statement's result, and prints `hint` if it is not.
 /// If the server rejects the statement and a username is set, assumes that the name exists, because the user
 /// may not have the privilege to list names.
-fn exists(session: &Session, statement: &str, name: &str, hint: &str) -> Result<bool> {
+fn check_exists(session: &Session, statement: &str, name: &str, hint: &str) -> Result<bool> {
     let request = QueryRequest { text: statement.to_owned(), ..QueryRequest::default() };
     let response = match session.connection.query_buffered(&request) {
         Ok(response) => response,
@@ -201,7 +201,7 @@ fn set_node(session: &mut Session, line: &str) -> Result {
     Ok(())
 }
 
-fn write(session: &mut Session, line: &str) -> Result {
+fn run_insert(session: &mut Session, line: &str) -> Result {
     let insert = match insert(line) {
         Ok(insert) => insert,
         Err(error) => return session.print_line(&format!("ERR: {error}")),

@@ -127,7 +127,7 @@ const CONSISTENCIES: [&str; 4] = ["any", "one", "quorum", "all"];
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Candidate {
     pub text: String,
-    pub kind: String,
+    pub description: String,
 }
 
 /// The candidates that can replace `range` of the line.
@@ -348,7 +348,7 @@ impl CursorContext<'_> {
     }
 
     fn is_in_source(&self) -> bool {
-        matches!(self.clause().as_str(), "FROM" | "INTO" | "MEASUREMENT")
+        matches!(self.clause().as_str(), "FROM" | "INTO")
     }
 
     fn expects_source(&self, last: &Token) -> bool {
@@ -511,7 +511,7 @@ impl CursorContext<'_> {
 }
 
 fn candidate(text: impl Into<String>, kind: &str) -> Candidate {
-    Candidate { text: text.into(), kind: kind.to_owned() }
+    Candidate { text: text.into(), description: kind.to_owned() }
 }
 
 fn name_candidates(catalog: &Catalog, list: NameList, kind: &str) -> Vec<Candidate> {
@@ -537,16 +537,16 @@ fn function_candidates(include: impl Fn(&str) -> bool) -> Vec<Candidate> {
 /// are lowercased if the prefix starts with a lowercase letter.
 fn matching(prefix: &str, candidates: Vec<Candidate>) -> Vec<Candidate> {
     let needle = prefix.trim_start_matches(['"', '\'']).to_lowercase();
-    let is_lower = prefix.starts_with(|first: char| first.is_lowercase());
+    let starts_lowercase = prefix.starts_with(|first: char| first.is_lowercase());
     let (mut matches, mut substring_matches) = (Vec::new(), Vec::new());
     for mut candidate in candidates {
         let text = candidate.text.trim_start_matches(['"', '\'']).to_lowercase();
-        if is_lower && candidate.kind == "keyword" {
+        if starts_lowercase && candidate.description == "keyword" {
             candidate.text = candidate.text.to_lowercase();
         }
         if text.starts_with(&needle) {
             matches.push(candidate);
-        } else if !needle.is_empty() && text.contains(&needle) && candidate.kind != "keyword" {
+        } else if !needle.is_empty() && text.contains(&needle) && candidate.description != "keyword" {
             substring_matches.push(candidate);
         }
     }

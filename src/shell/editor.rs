@@ -28,7 +28,7 @@ pub(crate) enum Input {
 }
 
 pub(crate) struct Editor {
-    reedline: Reedline,
+    line_editor: Reedline,
 }
 
 impl Editor {
@@ -47,7 +47,7 @@ impl Editor {
         let new_line = ReedlineEvent::Edit(vec![EditCommand::InsertNewline]);
         keys.add_binding(KeyModifiers::ALT, KeyCode::Enter, new_line.clone());
         keys.add_binding(KeyModifiers::SHIFT, KeyCode::Enter, new_line);
-        let line = Reedline::create()
+        let reedline = Reedline::create()
             .with_history(history::open(history_file))
             .with_completer(Box::new(ShellCompleter(catalog)))
             .with_menu(ReedlineMenu::EngineCompleter(Box::new(menu)))
@@ -59,11 +59,11 @@ impl Editor {
             .with_edit_mode(Box::new(Emacs::new(keys)))
             .with_ansi_colors(std::env::var_os("NO_COLOR").is_none())
             .use_bracketed_paste(true);
-        Self { reedline: line }
+        Self { line_editor: reedline }
     }
 
     pub(crate) fn read(&mut self, prompt: &str) -> std::io::Result<Input> {
-        match self.reedline.read_line(&ShellPrompt { left: prompt.to_owned() })? {
+        match self.line_editor.read_line(&ShellPrompt { left: prompt.to_owned() })? {
             Signal::Success(line) => Ok(Input::Line(line)),
             Signal::CtrlC => Ok(Input::Canceled),
             Signal::CtrlD => Ok(Input::Eof),
@@ -72,7 +72,7 @@ impl Editor {
     }
 
     pub(crate) fn history(&self) -> Vec<String> {
-        history::lines(self.reedline.history())
+        history::lines(self.line_editor.history())
     }
 }
 
@@ -179,9 +179,9 @@ impl Completer for ShellCompleter {
             .into_iter()
             .map(|candidate| Suggestion {
                 // Add no space after a name, because a parenthesis, comma or dot may follow it.
-                append_whitespace: candidate.kind == "keyword",
+                append_whitespace: candidate.description == "keyword",
                 value: candidate.text,
-                description: (!candidate.kind.is_empty()).then_some(candidate.kind),
+                description: (!candidate.description.is_empty()).then_some(candidate.description),
                 span,
                 ..Suggestion::default()
             })

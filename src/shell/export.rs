@@ -24,11 +24,11 @@ const CHUNK_ROWS: u64 = 10_000;
 
 /// Exports to the file given by `-path`, or to standard output.
 pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
-    let format_error = |error: io::Error| format!("{}: {error}", flags.path);
+    let format_error = |error: io::Error| format!("failed to write {}: {error}", flags.path);
     // Fetch the DDL before opening the file, so that a wrong password or database name fails before an
     // existing file is truncated.
     let mut statements = Vec::new();
-    let policies = export_statements(&session.connection, &flags.database, &mut statements)?;
+    let policies = write_ddl(&session.connection, &flags.database, &mut statements)?;
     let export = |out: &mut dyn Write| {
         out.write_all(&statements).map_err(format_error)?;
         policies.iter().try_for_each(|policy| export_policy(&session.connection, policy, out))
@@ -58,10 +58,10 @@ struct PolicyRef {
 
 /// Writes the file's DDL section and the `# DML` line that ends it, and returns the retention policies to
 /// export. An empty `database` selects all databases.
-fn export_statements(connection: &Connection, database: &str, out: &mut dyn Write) -> Result<Vec<PolicyRef>> {
+fn write_ddl(connection: &Connection, database: &str, out: &mut dyn Write) -> Result<Vec<PolicyRef>> {
     let format_error = |error: io::Error| error.to_string();
     let databases = match database {
-        "" => column(&query_series(connection, "SHOW DATABASES")?, 0),
+        "" => column_values(&query_series(connection, "SHOW DATABASES")?, 0),
         database => vec![database.to_owned()],
     };
     writeln!(out, "# DDL").map_err(format_error)?;
@@ -120,7 +120,7 @@ fn duration_literal(text: &str) -> &str {
 fn export_policy(connection: &Connection, policy: &PolicyRef, out: &mut dyn Write) -> Result {
     write_context(out, &policy.database, &policy.name).map_err(|error| error.to_string())?;
     let database = quote_ident(&policy.database);
-    for name in column(&query_series(connection, &format!("SHOW MEASUREMENTS ON {database}"))?, 0) {
+    for name in column_values(&query_series(connection, &format!("SHOW MEASUREMENTS ON {database}"))?, 0) {
         let source = format!("{database}.{}.{}", quote_ident(&policy.name), quote_ident(&name));
         let mixed_fields = mixed_type_fields(connection, policy, &name)?;
         if mixed_fields.is_empty() {
@@ -191,8 +191,10 @@ fn mixed_type_fields(
 ) -> Result<Vec<String>> {
     let (database, policy) = (quote_ident(&policy_ref.database), quote_ident(&policy_ref.name));
     let from = quote_ident(measurement);
-    let mut fields =
-        column(&query_series(connection, &format!("SHOW FIELD KEYS ON {database} FROM {policy}.{from}"))?, 0);
+    let mut fields = column_values(
+        &query_series(connection, &format!("SHOW FIELD KEYS ON {database} FROM {policy}.{from}"))?,
+        0,
+    );
     fields.sort_unstable();
     let duplicates = fields.chunk_by(|a, b| a == b).filter(|group| group.len() > 1);
     Ok(duplicates.map(|group| group[0].clone()).collect())
@@ -214,7 +216,7 @@ fn shard_group_conditions(connection: &Connection, policy: &PolicyRef) -> Result
 fn integer_suffix(connection: &Connection, field: &str, source: &str) -> Option<char> {
     let plan =
         query_series(connection, &format!("EXPLAIN SELECT {} FROM {source}", quote_ident(field))).ok()?;
-    let lines = column(&plan, 0);
+    let lines = column_values(&plan, 0);
     match lines.iter().find_map(|line| line.strip_prefix("AUXILIARY FIELDS: "))?.rsplit("::").next()? {
         "integer" => Some('i'),
         "unsigned" => Some('u'),
@@ -231,7 +233,7 @@ fn query_series(connection: &Connection, statement: &str) -> Result<Vec<Series>>
     }
 }
 
-fn column(series: &[Series], at: usize) -> Vec<String> {
+fn column_values(series: &[Series], at: usize) -> Vec<String> {
     series
         .iter()
         .flat_map(|series| &series.values)

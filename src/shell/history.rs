@@ -11,7 +11,7 @@ use reedline::{
 use tidemark_influxql::redact_passwords;
 
 /// Maximum number of history entries.
-const LINES_MAX: usize = 10_000;
+const ENTRIES_MAX: usize = 10_000;
 
 /// Returns `TIDEMARK_HISTORY` or `~/.tidemark_history`, or `None` if history should not be saved.
 pub(crate) fn path() -> Option<PathBuf> {
@@ -31,7 +31,7 @@ pub(crate) fn open(path: Option<&Path>) -> Box<dyn History> {
         if file.metadata().is_ok_and(|metadata| metadata.is_file()) {
             let _ = file.set_permissions(Permissions::from_mode(0o600));
         }
-        FileBackedHistory::with_file(LINES_MAX, path.to_owned()).ok()
+        FileBackedHistory::with_file(ENTRIES_MAX, path.to_owned()).ok()
     });
     Box::new(RedactingHistory(inner.unwrap_or_default()))
 }

@@ -2,7 +2,7 @@
 
 /// Parses `db` or `db.rp`, where either name may be double-quoted. Returns `None` if there are more than two
 /// parts.
-pub(crate) fn database_and_policy(text: &str) -> Option<(String, String)> {
+pub(crate) fn parse_database_and_policy(text: &str) -> Option<(String, String)> {
     let (mut parts, mut is_quoted) = (vec![String::new()], false);
     for char in text.trim().chars() {
         match char {
@@ -31,19 +31,19 @@ pub(crate) struct Insert<'a> {
 /// Parses `insert [into [db.]rp] line`. As in `influx`, the name after `into` is a retention policy only if a
 /// space follows it.
 pub(crate) fn insert(text: &str) -> Result<Insert<'_>, String> {
-    let (word, rest) = identifier(text);
+    let (word, rest) = split_identifier(text);
     if !word.eq_ignore_ascii_case("insert") {
         return Err(format!("found {word}, expected INSERT"));
     }
-    let (word, after) = identifier(rest);
+    let (word, after) = split_identifier(rest);
     if !word.eq_ignore_ascii_case("into") {
         return Ok(Insert { database: None, retention_policy: None, line: rest });
     }
-    let (mut name, mut rest) = identifier(after);
+    let (mut name, mut rest) = split_identifier(after);
     let (mut database, mut retention_policy) = (None, None);
     if let Some(remainder) = rest.strip_prefix('.') {
         database = Some(name);
-        (name, rest) = identifier(remainder);
+        (name, rest) = split_identifier(remainder);
     }
     if let Some(remainder) = rest.strip_prefix(' ') {
         retention_policy = Some(name);
@@ -53,7 +53,7 @@ pub(crate) fn insert(text: &str) -> Result<Insert<'_>, String> {
 }
 
 /// Splits a leading identifier, bare or double-quoted, from the rest of the text.
-fn identifier(text: &str) -> (String, &str) {
+fn split_identifier(text: &str) -> (String, &str) {
     let start = text.trim_start_matches([' ', '\t', '\n']);
     if let Some(inner) = start.strip_prefix('"') {
         let mut is_escaped = false;
@@ -81,9 +81,9 @@ mod tests {
     #[test]
     fn databases_and_policies_may_be_quoted() {
         let pair = |a: &str, b: &str| Some((a.to_owned(), b.to_owned()));
-        assert_eq!(database_and_policy("db"), pair("db", ""));
-        assert_eq!(database_and_policy(" \"a.b\".\"c d\" "), pair("a.b", "c d"));
-        assert_eq!(database_and_policy("a.b.c"), None);
+        assert_eq!(parse_database_and_policy("db"), pair("db", ""));
+        assert_eq!(parse_database_and_policy(" \"a.b\".\"c d\" "), pair("a.b", "c d"));
+        assert_eq!(parse_database_and_policy("a.b.c"), None);
     }
 
     #[test]

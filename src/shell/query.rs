@@ -18,7 +18,7 @@ use super::statement::{caret, qualify_sources};
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum View {
     /// Use the session's format and chart settings.
-    Settings,
+    SessionDefault,
     As(Format),
     Chart,
 }
@@ -27,8 +27,8 @@ pub(crate) enum View {
 pub(crate) fn run(session: &mut Session, text: &str, view: View) -> Result {
     let settings = &session.settings;
     let view = match view {
-        View::Settings if settings.chart && session.output.writes_to_terminal() => View::Chart,
-        View::Settings => View::As(settings.format),
+        View::SessionDefault if settings.chart && session.output.writes_to_terminal() => View::Chart,
+        View::SessionDefault => View::As(settings.format),
         view => view,
     };
     let query_text = match settings.retention_policy.as_str() {
@@ -107,13 +107,13 @@ fn execute_and_print(
     let mut formatter: Box<dyn Formatter> = match view {
         View::Chart => Box::new(Chart::new(size)),
         View::As(format) => formatter(format, format_context(session, format, request)),
-        View::Settings => {
+        View::SessionDefault => {
             formatter(session.settings.format, format_context(session, session.settings.format, request))
         }
     };
     let may_page = match view {
         View::As(format) => format.is_human_readable() && session.is_interactive,
-        View::Chart | View::Settings => false,
+        View::Chart | View::SessionDefault => false,
     };
     let mut writer = session.output.begin(may_page);
     let written = write_response(chunks, formatter.as_mut(), &mut writer, progress);

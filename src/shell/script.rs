@@ -46,7 +46,7 @@ pub(crate) fn run(session: &mut Session, text: &str) -> Result {
     for part in parts {
         let result = match words::is_command(&part) {
             true => commands::run(session, &part),
-            false => query::run(session, &part, View::Settings),
+            false => query::run(session, &part, View::SessionDefault),
         };
         match result {
             // In an interactive session, a script continues after an error.

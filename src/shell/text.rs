@@ -53,7 +53,7 @@ pub(crate) struct Utf16Reader<R> {
     inner: R,
     order: Utf16,
     /// The bytes of an incomplete character at the end of the previous chunk.
-    rest: Vec<u8>,
+    partial_char_bytes: Vec<u8>,
     /// The current chunk, transcoded to UTF-8.
     text: Vec<u8>,
     /// Number of bytes of `text` already returned.
@@ -62,12 +62,12 @@ pub(crate) struct Utf16Reader<R> {
 
 impl<R: Read> Utf16Reader<R> {
     pub(crate) fn new(inner: R, order: Utf16) -> Self {
-        Self { inner, order, rest: Vec::new(), text: Vec::new(), consumed: 0 }
+        Self { inner, order, partial_char_bytes: Vec::new(), text: Vec::new(), consumed: 0 }
     }
 
     /// Transcodes the next chunk. Returns `false` at the end of the input.
-    fn convert(&mut self) -> io::Result<bool> {
-        let mut bytes = std::mem::take(&mut self.rest);
+    fn transcode_chunk(&mut self) -> io::Result<bool> {
+        let mut bytes = std::mem::take(&mut self.partial_char_bytes);
         let is_eof = self.inner.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut bytes)? == 0;
         let mut units: Vec<u16> = bytes
             .chunks_exact(2)
@@ -80,10 +80,10 @@ impl<R: Read> Utf16Reader<R> {
         if !is_eof && units.last().is_some_and(|unit| (0xd800..0xdc00).contains(unit)) {
             units.pop();
         }
-        self.rest = bytes.split_off(2 * units.len());
+        self.partial_char_bytes = bytes.split_off(2 * units.len());
         let invalid_data =
             || io::Error::new(io::ErrorKind::InvalidData, "the UTF-16 input is truncated or invalid");
-        if is_eof && !self.rest.is_empty() {
+        if is_eof && !self.partial_char_bytes.is_empty() {
             return Err(invalid_data());
         }
         self.text = String::from_utf16(&units).map_err(|_| invalid_data())?.into_bytes();
@@ -95,7 +95,7 @@ impl<R: Read> Utf16Reader<R> {
 impl<R: Read> Read for Utf16Reader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.consumed == self.text.len() {
-            if !self.convert()? && self.text.is_empty() {
+            if !self.transcode_chunk()? && self.text.is_empty() {
                 return Ok(0);
             }
         }

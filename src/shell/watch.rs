@@ -20,7 +20,7 @@ pub(crate) fn run(session: &mut Session, argument: &str) -> Result {
     }
     let (text, view) = match session.last_query.strip_prefix("\\chart ").map(str::trim) {
         Some(query) => (query.to_owned(), View::Chart),
-        None => (session.last_query.clone(), View::Settings),
+        None => (session.last_query.clone(), View::SessionDefault),
     };
     let pager = std::mem::replace(&mut session.output.pager, false);
     let result = repeat(session, interval, &text, view);

@@ -16,7 +16,7 @@ use tidemark_query::Reject;
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::meta::{RunningNode, RunningQuery};
 
-use super::node_status::{self, Topic};
+use super::node_status::{self, ReportKind};
 use crate::cluster::RpcMethod;
 use crate::cores::{Cores, KillOutcome, LateExchange, QueryInfo};
 use crate::read::remote::Peers;
@@ -33,7 +33,7 @@ pub(crate) enum NodeRequest {
     /// Kills the query with this ID.
     Kill(u64),
     /// Returns a status report for the console.
-    Report(Topic),
+    Report(ReportKind),
     /// Lists rejected lines for a database, or for all databases if the name is empty.
     Rejects(String),
     /// Sets the time ranges in which the node watches for late points: writes to windows that a continuous
@@ -313,7 +313,7 @@ mod tests {
         for request in [
             NodeRequest::List,
             NodeRequest::Kill(300),
-            NodeRequest::Report(Topic::Queries),
+            NodeRequest::Report(ReportKind::Queries),
             NodeRequest::Rejects("db".into()),
         ] {
             assert_eq!(decode_exact(&encode(&request)), Ok(request));

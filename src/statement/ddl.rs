@@ -39,7 +39,7 @@ pub(crate) async fn drop_server(environment: &impl Environment, id: NodeId) -> R
 }
 
 /// Converts a replication factor, which the parser limits to `i32::MAX`.
-fn replicas(count: u64) -> u32 {
+fn replication_factor(count: u64) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
@@ -52,7 +52,7 @@ pub(crate) async fn create_database(environment: &impl Environment, create: &Cre
     let spec = create.retention_policy.as_ref().map(|policy| RetentionPolicySpec {
         name: policy.name.clone().unwrap_or_default(),
         duration: policy.duration,
-        replica_n: policy.replication.map(replicas),
+        replica_n: policy.replication.map(replication_factor),
         shard_group_duration: explicit_shard_duration(policy.shard_duration),
     });
     let autocreate = environment.retention_autocreate();
@@ -66,7 +66,7 @@ pub(crate) async fn create_retention_policy(
     let spec = RetentionPolicySpec {
         name: create.name.clone(),
         duration: Some(create.duration),
-        replica_n: Some(replicas(create.replication)),
+        replica_n: Some(replication_factor(create.replication)),
         shard_group_duration: explicit_shard_duration(create.shard_duration),
     };
     let database = create.database.clone();
@@ -80,7 +80,7 @@ pub(crate) async fn alter_retention_policy(
 ) -> Result<()> {
     let change = RetentionPolicyChange {
         duration: alter.duration,
-        replica_n: alter.replication.map(replicas),
+        replica_n: alter.replication.map(replication_factor),
         shard_group_duration: alter.shard_duration,
         make_default: alter.default,
     };

@@ -22,7 +22,7 @@ use tidemark_runtime::Priority;
 
 use super::delete::coordinator::Deletes;
 use super::node_environment::NodeEnvironment;
-use super::node_status::Reports;
+use super::node_status::ReportCollector;
 use super::statistics::{Execution, Statistics};
 use super::{Environment, cluster_queries, into, normalize};
 use crate::cluster::{Nodes, Responder, RpcError};
@@ -78,12 +78,12 @@ struct Inner {
     cores: Cores,
     peers: Peers,
     deletes: Deletes,
-    source: FanOut,
+    fan_out: FanOut,
     environment: NodeEnvironment,
     writer: Rc<Writer<WriteBackend>>,
     tracker: Tracker,
     statistics: Statistics,
-    reports: Reports,
+    reports: ReportCollector,
     limits: Limits,
     /// `query-timeout`, or `None` for no limit.
     timeout: Option<Duration>,
@@ -175,14 +175,14 @@ impl Executor {
         let deletes = Deletes::new(cores.clone(), peers.clone());
         let non_zero = |duration: tidemark_config::Duration| (!duration.is_zero()).then(|| duration.std());
         Self(Rc::new(Inner {
-            source: FanOut::new(cores.clone(), peers.clone()),
+            fan_out: FanOut::new(cores.clone(), peers.clone()),
             environment: NodeEnvironment::new(
                 cores.clone(),
                 deletes.clone(),
                 peers.clone(),
                 Rc::clone(config),
             ),
-            reports: Reports::new(cores.clone(), peers.clone()),
+            reports: ReportCollector::new(cores.clone(), peers.clone()),
             statistics: Statistics::default(),
             peers,
             deletes,
@@ -221,13 +221,13 @@ impl Executor {
     }
 
     /// Returns the collector of node reports for the console.
-    pub(crate) fn reports(&self) -> &Reports {
+    pub(crate) fn reports(&self) -> &ReportCollector {
         &self.0.reports
     }
 
     /// Enables queries to other nodes. Must be called at most once.
     pub fn join(&self, nodes: Rc<dyn Nodes>) {
-        self.0.peers.join(nodes);
+        self.0.peers.attach(nodes);
         if self.0.cores.this() == 0 {
             self.0.cores.runtime().spawn(Priority::Control, self.0.deletes.clone().close_abandoned());
         }
@@ -247,7 +247,7 @@ impl Executor {
 
     /// Returns the read coordinator, which also serves the scans and schema queries of other nodes.
     pub(crate) fn fan_out(&self) -> &FanOut {
-        &self.0.source
+        &self.0.fan_out
     }
 
     /// Applies another node's delete to the local shards. The delete continues if the future is dropped.
@@ -299,8 +299,9 @@ impl Executor {
             sink.message("warning", &warning).await?;
         }
         let cores = inner.cores.for_statement();
-        let source = inner.source.for_statement(cores.clone());
-        let run = self.run_with_meta_retry(resolved, request.user.as_ref(), control.clone(), &source, sink);
+        let source = inner.fan_out.for_statement(cores.clone());
+        let execution =
+            self.run_with_meta_retry(resolved, request.user.as_ref(), control.clone(), &source, sink);
         let deadline = async {
             if let Some(timeout) = inner.timeout {
                 runtime.sleep(time_left(timeout, request.received_ns, started_ns)).await;
@@ -308,8 +309,8 @@ impl Executor {
             }
             std::future::pending().await
         };
-        let run = futures_lite::future::or(until_canceled(&control, run), deadline);
-        let mut result = on_first_pending(run, || tracked.set_text(display_text(statement))).await;
+        let execution = futures_lite::future::or(until_canceled(&control, execution), deadline);
+        let mut result = on_first_pending(execution, || tracked.set_text(display_text(statement))).await;
         if result.is_ok() && source.may_be_incomplete() {
             result = sink.message("warning", MISSING_ROWS_WARNING).await;
         }
@@ -324,10 +325,10 @@ impl Executor {
             let ended_ms = runtime.wall_ns() / 1_000_000;
             let text = truncated_text(statement, STATS_KEY_BYTES_MAX);
             let retention_policy = &request.retention_policy;
-            let run =
+            let execution =
                 Execution { retention_policy, duration_ns: elapsed_ns, memory_bytes, is_failed, ended_ms };
             let example = || (!has_secret(statement)).then(|| display_text(statement));
-            inner.statistics.record(&request.database, &text, &run, example);
+            inner.statistics.record(&request.database, &text, &execution, example);
         }
         if inner.log_after.is_some_and(|after| elapsed_ns > after.as_nanos() as u64) {
             let (took_ms, memory_bytes) = (elapsed_ns / 1_000_000, control.peak_bytes());

@@ -24,13 +24,19 @@ pub(crate) struct NodeEnvironment {
     deletes: Deletes,
     queries: ClusterQueries,
     config: Rc<Config>,
-    started_ns: i64,
+    started_wall_ns: i64,
 }
 
 impl NodeEnvironment {
     pub(crate) fn new(cores: Cores, deletes: Deletes, peers: Peers, config: Rc<Config>) -> Self {
         let started_ns = cores.runtime().wall_ns();
-        Self { deletes, queries: ClusterQueries::new(cores.clone(), peers), cores, config, started_ns }
+        Self {
+            deletes,
+            queries: ClusterQueries::new(cores.clone(), peers),
+            cores,
+            config,
+            started_wall_ns: started_ns,
+        }
     }
 }
 
@@ -51,19 +57,19 @@ impl Environment for NodeEnvironment {
         self.cores.propose(command).await
     }
 
-    async fn hash_password(&self, text: String) -> Result<String> {
+    async fn hash_password(&self, plaintext: String) -> Result<String> {
         let runtime = self.cores.runtime();
         let mut salt = [0; 16];
         salt[..8].copy_from_slice(&runtime.random().to_le_bytes());
         salt[8..].copy_from_slice(&runtime.random().to_le_bytes());
-        let hashed = runtime.offload(move || password::hash(&text, salt)).await;
+        let hashed = runtime.offload(move || password::hash(&plaintext, salt)).await;
         hashed.ok_or_else(hasher_busy_error)?.map_err(QueryError::statement)
     }
 
-    async fn verify_password(&self, text: String, hash: String) -> Result<bool> {
+    async fn verify_password(&self, plaintext: String, hash: String) -> Result<bool> {
         self.cores
             .runtime()
-            .offload(move || password::verify(&text, &hash))
+            .offload(move || password::verify(&plaintext, &hash))
             .await
             .ok_or_else(hasher_busy_error)
     }
@@ -87,7 +93,7 @@ impl Environment for NodeEnvironment {
             progress.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
         // A node's lag is the age of the oldest write that it may be missing, on the hybrid logical clock.
         // All nodes have the writes before the watermark.
-        let timestamp = self.cores.version().0;
+        let timestamp = self.cores.next_version().0;
         let lag_ns = progress
             .oldest_missing
             .iter()
@@ -160,10 +166,10 @@ impl Environment for NodeEnvironment {
                 vec![
                     ("PID", Cell::Integer(i64::from(std::process::id()))),
                     ("currentTime", Cell::Time(now_ns)),
-                    ("started", Cell::Time(self.started_ns)),
+                    ("started", Cell::Time(self.started_wall_ns)),
                     (
                         "uptime",
-                        text(&tidemark_influxql::duration::format_duration_go(now_ns - self.started_ns)),
+                        text(&tidemark_influxql::duration::format_duration_go(now_ns - self.started_wall_ns)),
                     ),
                 ],
             ),

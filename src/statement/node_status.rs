@@ -25,7 +25,7 @@ const REPORTED_STATEMENTS_MAX: usize = 200;
 
 /// The kind of report to produce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Topic {
+pub(crate) enum ReportKind {
     /// Current metrics and alerts, and the samples taken after `since_ms` (Unix time).
     Health { since_ms: i64 },
     /// Recent warnings and errors from the log.
@@ -36,7 +36,7 @@ pub(crate) enum Topic {
     Queries,
 }
 
-impl BinaryCodec for Topic {
+impl BinaryCodec for ReportKind {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::Health { since_ms } => {
@@ -61,12 +61,12 @@ impl BinaryCodec for Topic {
 }
 
 /// Returns this node's report as JSON.
-pub(crate) async fn local_report(cores: &Cores, topic: Topic) -> String {
+pub(crate) async fn local_report(cores: &Cores, topic: ReportKind) -> String {
     let report = match topic {
-        Topic::Health { since_ms } => health(cores, since_ms).await,
-        Topic::Warnings => warnings(cores).await,
-        Topic::Statements => statements(cores).await,
-        Topic::Queries => queries(cores).await,
+        ReportKind::Health { since_ms } => health(cores, since_ms).await,
+        ReportKind::Warnings => warnings(cores).await,
+        ReportKind::Statements => statements(cores).await,
+        ReportKind::Queries => queries(cores).await,
     };
     report.to_string()
 }
@@ -74,7 +74,7 @@ pub(crate) async fn local_report(cores: &Cores, topic: Topic) -> String {
 async fn health(cores: &Cores, since_ms: i64) -> Value {
     let metrics = stats::metrics(&stats::collect_core_stats(cores).await);
     let samples = cores.history(since_ms).await.unwrap_or_default().samples;
-    let now: Map<String, Value> = metrics
+    let current_metrics: Map<String, Value> = metrics
         .iter()
         .chain(&stats::process_metrics())
         .map(|metric| (metric.name.clone(), metric.total()))
@@ -86,7 +86,7 @@ async fn health(cores: &Cores, since_ms: i64) -> Value {
         "version": env!("CARGO_PKG_VERSION"),
         "cores": cores.count(),
         "troubles": cores.alerts().await,
-        "now": now,
+        "now": current_metrics,
         "columns": history::columns().collect::<Vec<_>>(),
         "samples": samples,
         "sample": current_sample,
@@ -129,24 +129,24 @@ async fn queries(cores: &Cores) -> Value {
 }
 
 /// Collects reports from all nodes.
-pub(crate) struct Reports {
+pub(crate) struct ReportCollector {
     cores: Cores,
     peers: Peers,
 }
 
-impl Reports {
+impl ReportCollector {
     pub(crate) fn new(cores: Cores, peers: Peers) -> Self {
         Self { cores, peers }
     }
 
     /// Returns a JSON array with each node's ID, addresses, state and report. The report is `null` if the
     /// node does not respond.
-    pub(crate) async fn collect_all(&self, meta: &ClusterMeta, topic: Topic) -> String {
+    pub(crate) async fn collect_all(&self, meta: &ClusterMeta, topic: ReportKind) -> String {
         let requests = meta.nodes.iter().map(|node| self.node_entry(node, topic)).collect();
         format!("[{}]", join_all(requests).await.join(","))
     }
 
-    async fn node_entry(&self, node: &NodeInfo, topic: Topic) -> String {
+    async fn node_entry(&self, node: &NodeInfo, topic: ReportKind) -> String {
         let is_local = node.id == NodeId(self.cores.node());
         let report = if is_local {
             Some(local_report(&self.cores, topic).await)
@@ -170,7 +170,7 @@ impl Reports {
         format!("{},\"report\":{}}}", &node_json[..node_json.len() - 1], report.as_deref().unwrap_or("null"))
     }
 
-    async fn fetch_report(&self, node: NodeId, topic: Topic) -> Option<String> {
+    async fn fetch_report(&self, node: NodeId, topic: ReportKind) -> Option<String> {
         use tidemark_engine::model::binary::encode;
         let request = encode(&NodeRequest::Report(topic));
         let response = self.peers.nodes()?.call(node, RpcMethod::Core, request, RPC_TIMEOUT).await.ok()?;
@@ -187,9 +187,14 @@ mod tests {
 
     #[test]
     fn topics_round_trip() {
-        for topic in [Topic::Health { since_ms: -5 }, Topic::Warnings, Topic::Statements, Topic::Queries] {
+        for topic in [
+            ReportKind::Health { since_ms: -5 },
+            ReportKind::Warnings,
+            ReportKind::Statements,
+            ReportKind::Queries,
+        ] {
             assert_eq!(decode_exact(&encode(&topic)), Ok(topic));
         }
-        assert!(decode_exact::<Topic>(&[9]).is_err());
+        assert!(decode_exact::<ReportKind>(&[9]).is_err());
     }
 }

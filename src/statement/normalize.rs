@@ -9,12 +9,12 @@ use tidemark_query::error::{QueryError, Result};
 pub(crate) fn check(select: &SelectStatement, meta: &ClusterMeta) -> Result<()> {
     for source in &select.sources {
         match source {
-            Source::Measurement(measurement) => _ = location(measurement, meta)?,
+            Source::Measurement(measurement) => _ = database_and_policy(measurement, meta)?,
             // The parser limits subquery depth, which bounds this recursion.
             Source::Subquery(inner) => check(inner, meta)?,
         }
     }
-    select.target.iter().try_for_each(|target| location(&target.measurement, meta).map(|_| ()))
+    select.target.iter().try_for_each(|target| database_and_policy(&target.measurement, meta).map(|_| ()))
 }
 
 /// Sets an explicit retention policy on every source and target, and checks that it exists. A continuous
@@ -30,7 +30,7 @@ pub(crate) fn pin_policies(select: &mut SelectStatement, meta: &ClusterMeta) -> 
 }
 
 fn pin_policy(measurement: &mut Measurement, meta: &ClusterMeta) -> Result<()> {
-    let (database, policy) = location(measurement, meta)?;
+    let (database, policy) = database_and_policy(measurement, meta)?;
     if meta.retention_policy(database, policy).is_none() {
         return Err(QueryError::statement(format!("retention policy not found: {database}.{policy}")));
     }
@@ -39,7 +39,10 @@ fn pin_policy(measurement: &mut Measurement, meta: &ClusterMeta) -> Result<()> {
 }
 
 /// Returns the database and the retention policy of a measurement. The policy may not exist.
-fn location<'a>(measurement: &'a Measurement, meta: &'a ClusterMeta) -> Result<(&'a str, &'a str)> {
+fn database_and_policy<'a>(
+    measurement: &'a Measurement,
+    meta: &'a ClusterMeta,
+) -> Result<(&'a str, &'a str)> {
     if measurement.name == MeasurementName::Name(String::new()) {
         return Err(QueryError::statement("invalid measurement"));
     }

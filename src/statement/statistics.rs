@@ -40,7 +40,7 @@ impl Statistics {
         &self,
         database: &str,
         text: &str,
-        run: &Execution,
+        execution: &Execution,
         example: impl FnOnce() -> Option<String>,
     ) {
         let mut entries = self.entries.borrow_mut();
@@ -55,16 +55,17 @@ impl Statistics {
             ..StatementStats::default()
         });
         stats.calls += 1;
-        stats.errors += u64::from(run.is_failed);
-        stats.total_ns += run.duration_ns;
-        stats.longest_ns = stats.longest_ns.max(run.duration_ns);
-        stats.memory_bytes = stats.memory_bytes.max(run.memory_bytes);
-        stats.last_ms = stats.last_ms.max(run.ended_ms);
-        if stats.example.as_ref().is_none_or(|stored| stored.duration_ns < run.duration_ns)
+        stats.errors += u64::from(execution.is_failed);
+        stats.total_ns += execution.duration_ns;
+        stats.longest_ns = stats.longest_ns.max(execution.duration_ns);
+        stats.memory_bytes = stats.memory_bytes.max(execution.memory_bytes);
+        stats.last_ms = stats.last_ms.max(execution.ended_ms);
+        if stats.example.as_ref().is_none_or(|stored| stored.duration_ns < execution.duration_ns)
             && let Some(text) = example().filter(|text| text.len() <= EXAMPLE_BYTES_MAX)
         {
-            let retention_policy = bounded_name(run.retention_policy).to_owned();
-            stats.example = Some(StatementExample { text, retention_policy, duration_ns: run.duration_ns });
+            let retention_policy = bounded_name(execution.retention_policy).to_owned();
+            stats.example =
+                Some(StatementExample { text, retention_policy, duration_ns: execution.duration_ns });
         }
     }
 

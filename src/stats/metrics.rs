@@ -34,10 +34,10 @@ impl Metric {
 
     /// Returns the sum over all cores, in the unit of the metric's name.
     pub(crate) fn total(&self) -> Value {
-        self.in_unit(self.values.iter().sum())
+        self.to_exported_unit(self.values.iter().sum())
     }
 
-    fn in_unit(&self, value: u64) -> Value {
+    fn to_exported_unit(&self, value: u64) -> Value {
         match self.name.trim_end_matches("_total").ends_with("_seconds") {
             true => Value::from(value as f64 / 1e9),
             false => Value::from(value),
@@ -229,7 +229,7 @@ pub(crate) fn prometheus_text(cores: &[CoreStats]) -> String {
     for metric in metrics(cores).into_iter().chain(process_metrics()) {
         let name = &metric.name;
         let _ = writeln!(text, "# HELP {name} {}\n# TYPE {name} {}", metric.help, metric.kind());
-        for (core, value) in metric.values.iter().map(|value| metric.in_unit(*value)).enumerate() {
+        for (core, value) in metric.values.iter().map(|value| metric.to_exported_unit(*value)).enumerate() {
             let _ = match metric.is_per_core {
                 true => writeln!(text, "{name}{{core=\"{core}\"}} {value}"),
                 false => writeln!(text, "{name} {value}"),

@@ -33,9 +33,6 @@ pub use inspect::inspect;
 type Result<T, E = String> = std::result::Result<T, E>;
 
 /// Returns a function that formats an error as `failed to {operation} {path}: {error}`.
-fn failed_to<E: std::fmt::Display>(
-    operation: &'static str,
-    path: &std::path::Path,
-) -> impl Fn(E) -> String + '_ {
+fn failed_to<E: std::fmt::Display>(operation: &'static str, path: &std::path::Path) -> impl Fn(E) -> String {
     move |error| format!("failed to {operation} {}: {error}", path.display())
 }

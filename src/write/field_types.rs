@@ -25,7 +25,7 @@ pub(crate) trait TypeAuthority {
 
 /// Removes the rows with conflicting field types and reports them in the outcome. Fails if the types cannot
 /// be resolved; the batch must then not be sent.
-pub(crate) async fn check(
+pub(crate) async fn remove_conflicting_rows(
     routed: &mut RoutedBatch,
     types: &RefCell<FieldTypes>,
     authority: &impl TypeAuthority,

@@ -88,7 +88,7 @@ impl Backend for LocalCores {
     }
 
     fn next_write_version(&self) -> WriteVersion {
-        let (timestamp, issuer) = self.cores.version();
+        let (timestamp, issuer) = self.cores.next_version();
         WriteVersion { timestamp, issuer }
     }
 

@@ -149,11 +149,11 @@ struct WriteBuffers {
 pub struct Writer<B> {
     backend: B,
     /// Idle buffers, at most `POOLED_BUFFERS_MAX`.
-    buffers: RefCell<Vec<WriteBuffers>>,
+    buffer_pool: RefCell<Vec<WriteBuffers>>,
     /// The active streaming writes.
     streams: StreamQueue,
     /// Whether the one-time messages about trailing backslashes in names and about invalid UTF-8 were logged.
-    has_logged_truncation: Cell<bool>,
+    has_logged_trimmed_name: Cell<bool>,
     has_logged_invalid_utf8: Cell<bool>,
     /// Detects points that arrive after a continuous query has computed their time window.
     pub late_tracker: LateTracker,
@@ -169,9 +169,9 @@ impl<B: Backend> Writer<B> {
         let (late_tracker, taps, rejects) = Default::default();
         Self {
             backend,
-            buffers,
+            buffer_pool: buffers,
             streams,
-            has_logged_truncation,
+            has_logged_trimmed_name: has_logged_truncation,
             has_logged_invalid_utf8,
             late_tracker,
             taps,
@@ -204,7 +204,7 @@ impl<B: Backend> Writer<B> {
         points: &Points,
     ) -> Result<WriteSummary, WriteError> {
         if let Some(name) = points.trimmed_name()
-            && !self.has_logged_truncation.replace(true)
+            && !self.has_logged_trimmed_name.replace(true)
         {
             tracing::info!(
                 name,
@@ -231,7 +231,7 @@ impl<B: Backend> Writer<B> {
     }
 
     fn take_buffers(&self) -> WriteBuffers {
-        self.buffers.borrow_mut().pop().unwrap_or_default()
+        self.buffer_pool.borrow_mut().pop().unwrap_or_default()
     }
 
     fn return_buffers(&self, mut buffers: WriteBuffers) {
@@ -244,7 +244,7 @@ impl<B: Backend> Writer<B> {
                  this message is logged only once"
             );
         }
-        let mut pool = self.buffers.borrow_mut();
+        let mut pool = self.buffer_pool.borrow_mut();
         if pool.len() < POOLED_BUFFERS_MAX {
             pool.push(buffers);
         }

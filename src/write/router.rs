@@ -36,7 +36,7 @@ pub struct Router {
     /// Points before this time are outside the retention policy.
     retention_cutoff: i64,
     /// The shard groups seen since the batches were last taken, in order of appearance.
-    routes: Vec<Route>,
+    routes: Vec<GroupRoute>,
     /// Each group's start time and index in `routes`, sorted by start time.
     routes_by_start: Vec<(i64, u32)>,
     /// Position in `routes` of the last point's group.
@@ -58,7 +58,7 @@ pub struct Router {
     /// Incremented whenever the batches are taken, which invalidates `last_locations`.
     generation: u32,
     /// Estimated size of the pending batches.
-    bytes: usize,
+    pending_bytes: usize,
     /// Points routed since the start of the request.
     points: u64,
     /// The earliest timestamp in the request.
@@ -69,7 +69,7 @@ pub struct Router {
 }
 
 /// One shard group and the batches of its shards.
-struct Route {
+struct GroupRoute {
     start: i64,
     end: i64,
     group: Arc<ShardGroupInfo>,
@@ -180,7 +180,7 @@ impl Router {
 
     /// Returns whether the batches should be sent before more input is parsed.
     pub(crate) fn is_full(&self) -> bool {
-        self.bytes >= BATCH_BYTES_MAX || self.batch_count >= BATCHES_MAX
+        self.pending_bytes >= BATCH_BYTES_MAX || self.batch_count >= BATCHES_MAX
     }
 
     /// Returns the number of points routed since the start of the request.
@@ -234,12 +234,12 @@ impl Router {
             self.last_locations.clear();
             self.generation = 1;
         }
-        self.bytes = 0;
+        self.pending_bytes = 0;
     }
 
     /// Returns the index in `routes` of the shard group that contains `timestamp`, adding a route if needed.
     /// Returns `None` if the group does not exist.
-    fn route_at(&mut self, timestamp: i64) -> Option<usize> {
+    fn find_or_add_route(&mut self, timestamp: i64) -> Option<usize> {
         let after = self.routes_by_start.partition_point(|(start, _)| *start <= timestamp);
         if let Some((_, at)) = after.checked_sub(1).map(|before| self.routes_by_start[before])
             && timestamp < self.routes[at as usize].end
@@ -248,7 +248,7 @@ impl Router {
         }
         let group = self.policy.as_ref()?.group_at(timestamp).filter(|group| !group.shards.is_empty())?;
         self.routes_by_start.insert(after, (group.start, self.routes.len() as u32));
-        self.routes.push(Route {
+        self.routes.push(GroupRoute {
             start: group.start,
             end: group.end,
             group: Arc::clone(group),
@@ -284,7 +284,7 @@ impl Router {
     #[inline]
     fn add_uncached_series(&mut self, point: &Point<'_>) -> (u32, u32) {
         let batch = self.batch_for(point.hash);
-        self.bytes += point.key.len() + 10;
+        self.pending_bytes += point.key.len() + 10;
         (batch, self.batches[batch as usize].builder.add_series(point.hash, point.key))
     }
 
@@ -305,7 +305,7 @@ impl Router {
             false => self.earlier_positions.get(&(point.series, batch)).copied(),
         };
         let position = earlier_position.unwrap_or_else(|| {
-            self.bytes += point.key.len() + 10;
+            self.pending_bytes += point.key.len() + 10;
             self.batches[batch as usize].builder.add_series(point.hash, point.key)
         });
         let location =
@@ -326,7 +326,7 @@ impl Sink for Router {
         let is_current =
             self.routes.get(self.current_route).is_some_and(|r| r.start <= timestamp && timestamp < r.end);
         if !is_current {
-            match self.route_at(timestamp) {
+            match self.find_or_add_route(timestamp) {
                 Some(at) => self.current_route = at,
                 None if self.skips_points_without_group => return Flow::Continue,
                 None => {
@@ -350,10 +350,10 @@ impl Sink for Router {
             (location.batch, location.position)
         };
         let pending = &mut self.batches[batch as usize];
-        let shape = pending.shape(point, &mut self.bytes);
+        let shape = pending.find_or_add_shape(point, &mut self.pending_bytes);
         pending.builder.add_row(position, shape, timestamp, point.values);
         pending.lines.push(point.line);
-        self.bytes += point.values.len() + 8;
+        self.pending_bytes += point.values.len() + 8;
         self.points += 1;
         self.earliest_timestamp = self.earliest_timestamp.min(timestamp);
         Flow::Continue
@@ -367,7 +367,7 @@ impl Sink for Router {
 impl PendingBatch {
     /// Returns the position of the point's shape in the batch. The names of a new shape are added to `bytes`.
     #[inline]
-    fn shape(&mut self, point: &Point<'_>, bytes: &mut usize) -> u32 {
+    fn find_or_add_shape(&mut self, point: &Point<'_>, bytes: &mut usize) -> u32 {
         let id = point.shape.id;
         if self.last_shape.0 == id + 1 {
             return self.last_shape.1;

@@ -24,13 +24,13 @@ pub(crate) struct StreamQueue(Rc<State>);
 #[derive(Default)]
 struct State {
     /// Active bodies, oldest first.
-    active_bodies: RefCell<Vec<Rc<Body>>>,
+    active_bodies: RefCell<Vec<Rc<BodyProgress>>>,
     /// Raised when a body stops blocking later ones.
     unblocked: Signal,
 }
 
 #[derive(Default)]
-struct Body {
+struct BodyProgress {
     /// Whether the body has input to parse.
     has_input: Cell<bool>,
     /// Bytes read so far.
@@ -40,7 +40,7 @@ struct Body {
 /// A body's position in the queue.
 pub(crate) struct StreamTicket {
     queue: StreamQueue,
-    body: Rc<Body>,
+    body: Rc<BodyProgress>,
 }
 
 impl StreamQueue {
@@ -50,7 +50,7 @@ impl StreamQueue {
         if active_bodies.len() == STREAMS_MAX {
             return None;
         }
-        let body = Rc::new(Body::default());
+        let body = Rc::new(BodyProgress::default());
         active_bodies.push(Rc::clone(&body));
         Some(StreamTicket { queue: self.clone(), body })
     }

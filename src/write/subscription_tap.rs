@@ -71,7 +71,7 @@ pub(crate) struct LineCollector {
 }
 
 impl LineCollector {
-    pub(crate) fn copy(&mut self, point: &Point<'_>) {
+    pub(crate) fn add_point(&mut self, point: &Point<'_>) {
         if point.text.is_empty() {
             point.put_line(&mut self.bytes);
         } else {
@@ -90,7 +90,7 @@ impl LineCollector {
 
 impl Sink for LineCollector {
     fn point(&mut self, point: &Point<'_>) -> Flow {
-        self.copy(point);
+        self.add_point(point);
         Flow::Continue
     }
 

@@ -252,7 +252,7 @@ fn each_point_reaches_its_shard_exactly_once() {
 }
 
 #[test]
-fn large_body_is_sent_in_rounds_and_yields() {
+fn large_body_is_sent_in_several_batches_and_yields() {
     let writer = Writer::new(fake_backend(0));
     let body: String =
         (0..600_000).map(|at| format!("cpu,host=h{} v={at}i {}\n", at % 100, NOW + at)).collect();
@@ -263,7 +263,7 @@ fn large_body_is_sent_in_rounds_and_yields() {
 }
 
 #[test]
-fn failed_round_does_not_stop_later_rounds() {
+fn failed_send_does_not_stop_the_rest_of_the_body() {
     let writer = Writer::new(fake_backend(0));
     *writer.backend().error_after_storing.borrow_mut() = Some(WriteError::too_few_replicas());
     let text = "x".repeat(10_000);

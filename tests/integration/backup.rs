@@ -122,7 +122,7 @@ fn restore_rejects_corrupt_metadata() {
 }
 
 #[test]
-fn transfer_routes_reject_cross_origin_requests() {
+fn backup_and_import_routes_reject_cross_origin_requests() {
     let node = Node::start("");
     let status = |method: &str, path: &str, headers: &[(&str, &str)]| {
         node.client().request(method, path, headers, b"").status

@@ -195,7 +195,7 @@ fn responses_that_clients_match_on() {
 
 /// Telegraf's `inputs.influxdb` expects an object of statistics and integer memory counters.
 #[test]
-fn debug_vars_have_the_shape_that_telegraf_reads() {
+fn debug_vars_have_the_format_that_telegraf_reads() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");

@@ -521,7 +521,7 @@ fn an_export_of_corrupt_data_keeps_the_previous_one() {
 }
 
 #[test]
-fn redirection_replaces_unmarked_results_in_every_format() {
+fn redirection_replaces_earlier_results_in_every_format() {
     let node = node_with_point();
     for format in ["column", "csv", "json", "table", "vertical", "markdown", "ndjson"] {
         for query in ["SELECT * FROM m", "SHOW DATABASES"] {
@@ -579,7 +579,7 @@ fn backup_with_a_wrong_or_narrower_selection_changes_nothing() {
 }
 
 #[test]
-fn backup_keeps_the_shards_of_another_backup_behind_the_same_link() {
+fn backup_keeps_shards_of_another_backup_sharing_its_data_link() {
     let node = node_with_point();
     node.client().query("", "CREATE DATABASE e");
     let [first, second, disk] = ["first", "second", "disk"].map(|name| node.data_root().join(name));
@@ -609,7 +609,7 @@ fn backup_rejects_a_target_inside_a_server() {
 }
 
 #[test]
-fn backup_with_a_moving_start_keeps_a_rolling_window() {
+fn backup_with_a_later_start_removes_older_shard_groups() {
     let node = node_with_point();
     assert_eq!(node.client().write("db=d", "m v=2 1600000000000000000").status, 204);
     let directory = node.data_root().join("backup");

@@ -121,7 +121,7 @@ fn a_truncated_body_stores_nothing() {
 }
 
 #[test]
-fn changes_survive_a_hangup_and_the_query_after_them_is_cancelled() {
+fn hangup_completes_changes_and_cancels_the_following_select() {
     let node = node_with_points("");
     let client = node.client();
     for disconnect in [Disconnect::Close, Disconnect::Reset] {

@@ -54,7 +54,7 @@ fn import_sets_policies_only_on_new_databases() {
 }
 
 #[test]
-fn heading_after_byte_order_mark_is_recognized() {
+fn context_comment_after_byte_order_mark_is_recognized() {
     let node = node_with_point();
     node.client().query("", "CREATE DATABASE e");
     let run = import_text(&node, "\u{feff}m v=2 2\n\u{feff}# CONTEXT-DATABASE: e\nm v=3 3\n");

@@ -262,7 +262,7 @@ fn concatenated_files_with_byte_order_marks_lose_no_line() {
 }
 
 #[test]
-fn graceful_shutdown_writes_what_every_listener_received() {
+fn graceful_shutdown_flushes_every_listener() {
     let load = decode_hex(COLLECTD_LOAD);
     // Each entry is (section, extra keys, whether it uses TCP, data). The TCP connections stay open and end
     // in an incomplete line, which must not be stored.

@@ -187,7 +187,7 @@ fn influxdb_data_survives_import_and_export() {
 }
 
 #[test]
-fn online_import_keeps_live_writes_and_pauses_until_finish() {
+fn online_import_keeps_live_writes_and_defers_expiry_until_finish() {
     let node = Node::start("");
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     create_source(dir.path());

@@ -57,7 +57,7 @@ fn perform_handshake<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S,
     let mut handshake = Handshake::dial(identity, secret, Lane::LowLatency, 0);
     loop {
         let bytes_needed = handshake.bytes_needed();
-        stream.write_all(&handshake.output()).map_err(|error| error.to_string())?;
+        stream.write_all(&handshake.take_output()).map_err(|error| error.to_string())?;
         if bytes_needed == 0 {
             return Ok((stream, handshake.finish().expect("the handshake is incomplete").peer.limits));
         }

@@ -29,7 +29,7 @@ fn power_cycle(node: &mut Node, volume: &mut Volume, load: &mut Load, delay: Dur
     load.check(&node.client(), context);
 }
 
-fn cut_in_the_first_second(loss: LossMode) {
+fn cut_power_in_first_second(loss: LossMode) {
     let (cycles, seed) = (env_number("TIDEMARK_POWER_CYCLES", 10), seed("TIDEMARK_POWER_SEED"));
     let mut random = Random::new(seed);
     for cycle in 0..cycles {
@@ -52,7 +52,7 @@ fn cut_in_the_first_second(loss: LossMode) {
     }
 }
 
-fn cut_repeatedly(loss: LossMode) {
+fn cut_power_repeatedly(loss: LossMode) {
     let (cycles, seed) = (env_number("TIDEMARK_POWER_CYCLES", 10), seed("TIDEMARK_POWER_SEED"));
     let mut random = Random::new(seed);
     let mut volume = Volume::new(loss);
@@ -77,23 +77,23 @@ fn cut_repeatedly(loss: LossMode) {
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
 fn acknowledged_writes_survive_early_fs_shutdown() {
-    cut_in_the_first_second(LossMode::Shutdown);
+    cut_power_in_first_second(LossMode::Shutdown);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
 fn acknowledged_writes_survive_repeated_fs_shutdowns() {
-    cut_repeatedly(LossMode::Shutdown);
+    cut_power_repeatedly(LossMode::Shutdown);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
 fn acknowledged_writes_survive_early_disk_cache_loss() {
-    cut_in_the_first_second(LossMode::Cache);
+    cut_power_in_first_second(LossMode::Cache);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
 fn acknowledged_writes_survive_repeated_disk_cache_loss() {
-    cut_repeatedly(LossMode::Cache);
+    cut_power_repeatedly(LossMode::Cache);
 }

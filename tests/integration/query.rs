@@ -300,7 +300,7 @@ fn explain_estimate_reports_what_a_select_would_read() {
 }
 
 #[test]
-fn series_query_scans_one_core_and_sees_new_series() {
+fn single_series_select_scans_one_core_and_sees_new_series() {
     const HOSTS: usize = 12;
     let node = Node::start("[engine]\ncores = 3\n");
     let client = node.client();

@@ -63,7 +63,7 @@ fn long_body(last: &str) -> String {
 }
 
 #[test]
-fn streamed_writes_record_rejects_after_the_first() {
+fn streamed_writes_record_rejects_after_a_first_rejection() {
     let node = Node::start("");
     let client = node.client();
     client.query("", "CREATE DATABASE db");

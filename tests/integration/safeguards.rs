@@ -52,7 +52,7 @@ fn cross_site_get_over_plain_http_cannot_modify_data() {
 }
 
 #[test]
-fn any_true_readonly_wins_and_other_values_are_rejected() {
+fn readonly_cannot_be_overridden_and_must_be_a_boolean() {
     let node = Node::start("");
     let client = node.client();
     for (url, form, expected) in [

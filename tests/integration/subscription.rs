@@ -49,7 +49,7 @@ fn subscribers_receive_writes_in_nanoseconds() {
 }
 
 #[test]
-fn any_mode_fails_over_and_survives_restart() {
+fn any_subscription_fails_over_and_survives_restart() {
     let mut node = Node::start("");
     let receiver = Receiver::start(204);
     // Nothing listens on the first destination.

@@ -45,7 +45,7 @@ async fn write_skipping_type_check(node: &Node, time: i64, value: Value) {
     let shape = builder.add_shape(b"m", [(value.field_type(), &b"v"[..])].into_iter());
     put_value(&mut values, &value);
     builder.add_row(series, shape, time, &values);
-    let (cores, (timestamp, node_id)) = (node.cores(), node.cores().version());
+    let (cores, (timestamp, node_id)) = (node.cores(), node.cores().next_version());
     let mut batch = builder.finish(timestamp, node_id);
     batch.mark_types_checked();
     let meta = cores.view().current();

@@ -35,7 +35,7 @@ fn for_each_crash_point(case: impl AsyncFn(Simulation, SimDisk) -> bool + Copy +
 /// Starts a node, cuts the power when its disk stops, and returns the crashed disk. Returns `None` if startup
 /// finishes first.
 async fn crash_during_startup(simulation: &Simulation, disk: SimDisk, topology: Topology) -> Option<SimDisk> {
-    let machine = simulation.machine();
+    let machine = simulation.add_machine();
     let power_loss = async {
         disk.stopped().await;
         true

@@ -12,8 +12,8 @@ use tidemark::cluster::{Handshaker, Nodes, Peers, RpcAuth};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{Core, CoreSetup, MetadataExchange, ReplayGauges, StoreSetup, startup_barriers};
 use tidemark::cores::{
-    CoreReply, CoreRequest, CoreStats, Cores, GapTimestamps, KillOutcome, LateExchange, LateReport,
-    MeshEndpoint, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
+    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, GapTimestamps, KillOutcome, LateExchange,
+    LateReport, MeshEndpoint, NodeHistory, QueryInfo, StatementStats, TaggedStats,
 };
 use tidemark::server::bootstrap::identity::Identity;
 use tidemark::server::bootstrap::join::NodeDescriptor;
@@ -148,7 +148,7 @@ impl NodeServices for CoreServices {
         })
     }
 
-    fn count_senders(&self, _: bool) -> Vec<SenderCount> {
+    fn count_senders(&self, _: bool) -> Vec<ClientRequestCount> {
         Vec::new()
     }
 

@@ -106,12 +106,12 @@ fn cluster_tolerates_a_full_disk_and_the_node_catches_up() {
 }
 
 #[test]
-fn writes_after_restart_with_a_slow_clock_are_not_stale() {
+fn writes_after_restart_with_a_clock_set_back_are_replicated() {
     for partition_time in [Duration::ZERO, Duration::from_secs(5)] {
         simulate_cluster(async move |world| {
             start_stable_cluster(&world, 3).await;
             wait(&world, 60).await;
-            let before = node(&world, 1).cores().version();
+            let before = node(&world, 1).cores().next_version();
             world.kill(1, true);
             world.set_clock(1, -100_000);
             let restart = async {

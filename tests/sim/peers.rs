@@ -13,7 +13,7 @@ use tidemark::cluster::{NodeState, Nodes, Responder, ResponseStream, RpcError, R
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::NodeId;
 use tidemark_meta::{ClusterMeta, Command, PendingDelete};
-use tidemark_query::result::{Cell as Shown, CollectingSink};
+use tidemark_query::result::{Cell as ResultCell, CollectingSink};
 use tidemark_runtime::sim::Simulation;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
@@ -403,13 +403,13 @@ fn query_can_be_listed_and_killed_from_any_node() {
         network.runtime.sleep(Duration::from_millis(100)).await;
         let listed = cluster.query(3, "SHOW QUERIES").await.expect("SHOW QUERIES failed").series.remove(0);
         let cells = |row| listed.values.iter().map(|cells| cells.get(row)).collect::<Vec<_>>();
-        let rows: Vec<Vec<Shown>> = (0..listed.rows()).map(cells).collect();
+        let rows: Vec<Vec<ResultCell>> = (0..listed.rows()).map(cells).collect();
         let running = rows
             .iter()
-            .find(|row| row[3] == Shown::text("SELECT v FROM m"))
+            .find(|row| row[3] == ResultCell::text("SELECT v FROM m"))
             .expect("the running query is not listed");
-        assert_eq!(running[1..3], [Shown::Integer(2), Shown::text("n2:8088")]);
-        let Shown::Integer(id) = running[0] else { panic!("{running:?}") };
+        assert_eq!(running[1..3], [ResultCell::Integer(2), ResultCell::text("n2:8088")]);
+        let ResultCell::Integer(id) = running[0] else { panic!("{running:?}") };
         let error = cluster.query(1, &format!("KILL QUERY {id} ON \"n3\"")).await.unwrap_err();
         assert_eq!(error, format!("no such query id: {id}"));
         let killed_ms = network.runtime.monotonic_ms();

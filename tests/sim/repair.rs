@@ -137,7 +137,7 @@ fn anti_entropy_repairs_divergent_replicas() {
             let node =
                 nodes.into_iter().find(|node| node.cores().node() == owner.0).expect("shard owner not found");
             let mut batch = row(&key, field, 2);
-            batch.set_version(node.cores().version());
+            batch.set_version(node.cores().next_version());
             let write = ShardWrite { shard: shard.id, group: group.id, batch };
             node.cores().write(0, vec![write]).await.expect("write failed");
         }
@@ -174,7 +174,7 @@ fn mutual_gaps_are_repaired_while_queries_keep_working() {
         let shard = group.shard_for(key.hash());
         // Each replica stores a different part of one write. The gaps end in the future, so that both
         // replicas are behind for a few seconds.
-        let version = nodes[0].cores().version();
+        let version = nodes[0].cores().next_version();
         let gap = ((shard.id, group.id), (version.0, version.0 + 3_000_000_000));
         let owners = nodes.iter().filter(|node| shard.has_replica_on(NodeId(node.cores().node())));
         for (node, field) in owners.clone().zip(["a", "b"]) {
@@ -222,7 +222,7 @@ fn gap_is_repaired_even_if_its_record_is_corrupt() {
         let group = policy.group_at(2).expect("no shard group for the timestamp");
         let shard = group.shard_for(key.hash());
         // The last node misses a write, and only the first node has a record of that.
-        let (lagging, version) = (NodeId(node(2).cores().node()), node(0).cores().version());
+        let (lagging, version) = (NodeId(node(2).cores().node()), node(0).cores().next_version());
         for node_index in [0, 1] {
             let mut batch = row(&key, "a", 2);
             batch.set_version(version);

@@ -22,7 +22,7 @@ use crate::report::Report;
 use crate::shiftable_body::ShiftableBody;
 use crate::target::{Dialect, Target};
 use crate::workload::{self, Workload};
-use statements::Hostile;
+use statements::HostileQuery;
 
 /// How many bytes at each end of a response are searched for the expected strings.
 const EXCERPT_BYTES: usize = 400;
@@ -169,7 +169,7 @@ fn abbreviate(statement: &str) -> String {
 /// statements.
 fn run_queries(
     options: &Options,
-    queries: &[Hostile],
+    queries: &[HostileQuery],
     forms: &[String],
     query: &AtomicUsize,
 ) -> Result<(), String> {

@@ -15,9 +15,9 @@ pub const ENDLESS: &str = "SELECT holt_winters_with_fit(mean(v), 10, 500) FROM m
                            WHERE time >= 0s AND time < 20000s GROUP BY time(100ms) FILL(previous)";
 
 /// A statement and a list of strings, at least one of which must appear in its response.
-pub type Hostile = (String, &'static [&'static str]);
+pub type HostileQuery = (String, &'static [&'static str]);
 
-pub fn hostile() -> Vec<Hostile> {
+pub fn hostile() -> Vec<HostileQuery> {
     let or_conditions = |field: &str, count: usize| {
         (0..count).map(|at| format!("{field} = 'h{at}'")).collect::<Vec<_>>().join(" OR ")
     };

@@ -87,16 +87,16 @@ pub struct Cache {
     page_used: usize,
     /// The timestamp that the first row of a list or long chunk is encoded relative to.
     base_time: i64,
-    rows: u64,
+    row_count: u64,
     /// Number of series that have at least one row.
-    series: u64,
+    series_count: u64,
     /// Row counts by shape position. Shorter than the index's shape list if the newest shapes have no rows in
     /// this generation.
     shape_rows: Vec<u64>,
     time_min: i64,
     time_max: i64,
     /// Minimum and maximum version of the inserted batches.
-    versions: Option<(Version, Version)>,
+    version_range: Option<(Version, Version)>,
     /// Whether new rows store their batch number.
     tracks_versions: bool,
     /// The versions of the inserted batches. A row's *batch number* is an index into this vector.
@@ -157,7 +157,7 @@ struct PendingRow<'a> {
     position: SeriesPosition,
     shape: ShapePosition,
     timestamp: i64,
-    bytes: &'a [u8],
+    values: &'a [u8],
     value_count: u32,
 }
 
@@ -176,7 +176,8 @@ impl BatchPositions {
     pub(crate) fn resolve(index: &mut ActiveIndex, batch: &Batch) -> Self {
         let series = index.resolve_positions(batch);
         let shapes = (0..batch.shape_count() as u32).map(|at| batch.shape(at));
-        let shapes = shapes.map(|shape| (index.shape_position(shape), shape.field_count() as u32)).collect();
+        let shapes =
+            shapes.map(|shape| (index.find_or_insert_shape(shape), shape.field_count() as u32)).collect();
         Self { series, shapes, index_len: index.len() }
     }
 
@@ -228,12 +229,12 @@ impl Cache {
             page_bytes: 0,
             page_used: 0,
             base_time: 0,
-            rows: 0,
-            series: 0,
+            row_count: 0,
+            series_count: 0,
             shape_rows: Vec::new(),
             time_min: i64::MAX,
             time_max: i64::MIN,
-            versions: None,
+            version_range: None,
             tracks_versions: false,
             batch_versions: Vec::new(),
             first_seen: FirstSeen::default(),
@@ -246,8 +247,8 @@ impl Cache {
     }
 
     /// Returns the minimum and maximum version of the inserted batches.
-    pub(crate) fn versions(&self) -> (Version, Version) {
-        self.versions.unwrap_or_default()
+    pub(crate) fn version_range(&self) -> (Version, Version) {
+        self.version_range.unwrap_or_default()
     }
 
     /// Resolves conflicting writes by version from now on. Existing rows count as older than all future rows.
@@ -256,8 +257,8 @@ impl Cache {
     }
 
     /// Returns the minimum and maximum batch version, or `None` if versions are not tracked.
-    pub(crate) fn tracked_versions(&self) -> Option<(Version, Version)> {
-        self.versions.filter(|_| self.tracks_versions)
+    pub(crate) fn tracked_version_range(&self) -> Option<(Version, Version)> {
+        self.version_range.filter(|_| self.tracks_versions)
     }
 
     /// Enables version tracking and widens the version range to include `version`. Call this if a replay may
@@ -268,8 +269,8 @@ impl Cache {
     }
 
     fn record_version(&mut self, version: Version) {
-        let (min, max) = self.versions.unwrap_or((version, version));
-        self.versions = Some((min.min(version), max.max(version)));
+        let (min, max) = self.version_range.unwrap_or((version, version));
+        self.version_range = Some((min.min(version), max.max(version)));
     }
 
     /// Returns the version of a row, which is looked up by the batch number stored after its values. Returns
@@ -287,22 +288,22 @@ impl Cache {
     }
 
     pub fn rows(&self) -> u64 {
-        self.rows
+        self.row_count
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.rows == 0
+        self.row_count == 0
     }
 
     /// Returns the number of series that have rows in this generation.
-    pub(crate) fn series(&self) -> u64 {
-        self.series
+    pub(crate) fn series_count(&self) -> u64 {
+        self.series_count
     }
 
     /// Returns a range that covers all timestamps, or an empty range if there are no rows. Deletes do not
     /// shrink it.
     pub(crate) fn time_range(&self) -> TimeRange {
-        if self.rows == 0 {
+        if self.row_count == 0 {
             return TimeRange::new(0, 0);
         }
         TimeRange::new(self.time_min, self.time_max.saturating_add(1))
@@ -378,7 +379,7 @@ impl Cache {
                 }
                 self.lists.prefetch(position);
                 let (timestamp, bytes) = (row.timestamp, row.values);
-                group[count] = PendingRow { position, shape, timestamp, bytes, value_count: values };
+                group[count] = PendingRow { position, shape, timestamp, values: bytes, value_count: values };
                 count += 1;
             }
             let group = &group[..count];
@@ -397,7 +398,7 @@ impl Cache {
                 }
             }
             for pending in group {
-                let PendingRow { position, shape, timestamp, bytes, .. } = *pending;
+                let PendingRow { position, shape, timestamp, values: bytes, .. } = *pending;
                 if self.append::<NUMBERED>(position, shape, timestamp, bytes, batch_number) {
                     inserted.rows += 1;
                     inserted.values += u64::from(pending.value_count);
@@ -419,7 +420,7 @@ impl Cache {
         batch_number: u64,
     ) -> bool {
         let values_length = values.len() + if NUMBERED { varints_length([batch_number]) } else { 0 };
-        if self.rows == 0 {
+        if self.row_count == 0 {
             self.base_time = timestamp;
         }
         // Update the list in place. Building a copy and storing it would stall on store forwarding.
@@ -454,7 +455,7 @@ impl Cache {
         list.last_row = list.tail_used;
         list.tail_used += length as u32;
         if is_first {
-            self.series += 1;
+            self.series_count += 1;
             self.first_seen.series.push(position);
         } else if timestamp <= list.last_time {
             list.rows |= OUT_OF_ORDER;
@@ -470,7 +471,7 @@ impl Cache {
         list.last_delta = if restarts_deltas { 0 } else { delta };
         list.last_time = timestamp;
         list.rows += 1;
-        self.rows += 1;
+        self.row_count += 1;
         if self.shape_rows.len() <= shape as usize {
             self.shape_rows.resize(shape as usize + 1, 0);
         }
@@ -492,9 +493,9 @@ impl Cache {
         let is_long = bytes >= LONG_CHUNK_BYTES;
         let bytes = if is_long { bytes.max(LONG_HEADER_BYTES + length) } else { bytes };
         let Some(address) = self.allocate(bytes) else { return false };
-        let span = self.tail_span(list);
+        let tail_span = self.tail_span(list);
         if is_long {
-            let time_max = self.list_time_max(list, span);
+            let time_max = self.list_time_max(list, tail_span);
             let chunk = self.chunk_mut(address);
             chunk[4..8].copy_from_slice(&LONG_CHUNK_FLAG.to_le_bytes());
             chunk[8..12].copy_from_slice(&list.tail.to_le_bytes());
@@ -504,7 +505,7 @@ impl Cache {
         if list.tail == 0 {
             list.head = address;
         } else {
-            self.close_tail(list, span, address);
+            self.close_tail(list, tail_span, address);
         }
         list.tail = address;
         list.tail_used = if is_long { LONG_HEADER_BYTES } else { CHUNK_HEADER_BYTES } as u32;
@@ -604,8 +605,8 @@ impl Cache {
         }
         // Rewrite the remaining rows. The old chunks are not reclaimed until the snapshot.
         self.lists[position] = RowList::default();
-        self.rows -= count as u64;
-        self.series -= 1;
+        self.row_count -= count as u64;
+        self.series_count -= 1;
         for shape in shapes {
             self.shape_rows[shape as usize] -= 1;
         }
@@ -629,7 +630,7 @@ impl Cache {
                 continue;
             }
             let position = position as SeriesPosition;
-            let new_position = to.position(from.hash(position), from.key(position));
+            let new_position = to.find_or_insert(from.hash(position), from.key(position));
             debug_assert_eq!(
                 new_position,
                 Some(lists.len() as SeriesPosition),

@@ -70,13 +70,13 @@ pub(crate) fn newest(
     position: SeriesPosition,
     time: TimeRange,
     requested_fields: &[Vec<u8>],
-    rows: usize,
+    rows_needed: usize,
 ) -> Option<NewestRows> {
     let count: usize = caches.iter().map(|cache| cache.row_count(position)).sum();
     if count <= SEARCH_THRESHOLD_FACTOR * NEWEST_ROWS {
         return None;
     }
-    if rows == 1
+    if rows_needed == 1
         && let Some(last) = single_newest(caches, index, position, time, requested_fields)
     {
         return Some(last);
@@ -102,23 +102,23 @@ pub(crate) fn newest(
     }
     let oldest_candidate_time = candidates.oldest_candidate_time()?;
     let older = summarize_older(&searches, &candidates, time, oldest_candidate_time, count - NEWEST_ROWS)?;
-    let mut rows = Transposer::new(index.shapes(), Some(requested_fields), NEWEST_ROWS);
-    if candidates.span.is_some_and(|(_, max)| max == oldest_candidate_time) {
+    let mut rows_needed = Transposer::new(index.shapes(), Some(requested_fields), NEWEST_ROWS);
+    if candidates.older_span.is_some_and(|(_, max)| max == oldest_candidate_time) {
         let within = TimeRange::new(oldest_candidate_time, time.end);
-        searches.iter().for_each(|search| search.read(within, &mut rows));
+        searches.iter().for_each(|search| search.read(within, &mut rows_needed));
     } else {
         candidates.newest.sort_unstable_by_key(|row| row.arrival);
-        candidates.newest.iter().for_each(|row| rows.push(row.shape, row.time, row.values));
+        candidates.newest.iter().for_each(|row| rows_needed.push(row.shape, row.time, row.values));
     }
-    let has_merged = rows.has_merged();
-    let mut rows = rows.finish();
-    let count = rows.len();
-    rows.sort_and_deduplicate();
+    let has_merged = rows_needed.has_merged();
+    let mut rows_needed = rows_needed.finish();
+    let count = rows_needed.len();
+    rows_needed.sort_and_deduplicate();
     // If versions are tracked, the highest version wins a duplicate timestamp, not the last row to arrive.
     // This search ignores versions, so it gives up on duplicates.
-    let is_reliable =
-        !has_merged && rows.len() == count || caches.iter().all(|cache| cache.tracked_versions().is_none());
-    is_reliable.then_some(NewestRows { rows, older, rows_scanned: candidates.count })
+    let is_reliable = !has_merged && rows_needed.len() == count
+        || caches.iter().all(|cache| cache.tracked_version_range().is_none());
+    is_reliable.then_some(NewestRows { rows: rows_needed, older, rows_scanned: candidates.rows_added })
 }
 
 /// Returns the single newest row if it is near the tail and no other row has the same timestamp.
@@ -145,7 +145,7 @@ fn single_newest(
         };
     }
     let newest = newest.filter(|row| time.contains(row.time))?;
-    let time_min = caches.iter().filter(|cache| cache.rows > 0).map(|cache| cache.time_min).min()?;
+    let time_min = caches.iter().filter(|cache| cache.row_count > 0).map(|cache| cache.time_min).min()?;
     let older = OlderRows { time_min: time_min.max(time.start), time_max: newest.time - 1, rows: count - 1 };
     if older.time_min > older.time_max {
         return None;
@@ -208,25 +208,25 @@ struct Row<'a> {
 #[derive(Default)]
 struct Candidates<'a> {
     /// Number of rows passed to `add`, including those that were not retained.
-    count: usize,
+    rows_added: usize,
     /// Number of chunks that were not decoded because all their rows are older than the candidates.
     skipped_chunks: usize,
     /// The newest rows, in ascending timestamp order.
     newest: [Row<'a>; NEWEST_ROWS],
     /// Minimum and maximum timestamp of all other rows.
-    span: Option<(i64, i64)>,
+    older_span: Option<(i64, i64)>,
 }
 
 impl<'a> Candidates<'a> {
     fn add(&mut self, row: Row<'a>) {
-        let (newest, is_full) = (&mut self.newest, self.count >= NEWEST_ROWS);
-        self.count += 1;
+        let (newest, is_full) = (&mut self.newest, self.rows_added >= NEWEST_ROWS);
+        self.rows_added += 1;
         let mut evicted = row;
         if !is_full || row.time > newest[0].time {
             evicted = std::mem::replace(&mut newest[0], row);
             let mut at = 0;
             // Unused slots stay at the front.
-            let first = NEWEST_ROWS.saturating_sub(self.count);
+            let first = NEWEST_ROWS.saturating_sub(self.rows_added);
             while at + 1 < NEWEST_ROWS && (at < first || newest[at].time > newest[at + 1].time) {
                 newest.swap(at, at + 1);
                 at += 1;
@@ -238,13 +238,13 @@ impl<'a> Candidates<'a> {
     }
 
     fn add_span(&mut self, span: (i64, i64)) {
-        let (min, max) = self.span.unwrap_or(span);
-        self.span = Some((min.min(span.0), max.max(span.1)));
+        let (min, max) = self.older_span.unwrap_or(span);
+        self.older_span = Some((min.min(span.0), max.max(span.1)));
     }
 
     /// Returns the timestamp of the oldest candidate, or `None` until there are `NEWEST_ROWS` candidates.
     fn oldest_candidate_time(&self) -> Option<i64> {
-        (self.count >= NEWEST_ROWS).then_some(self.newest[0].time)
+        (self.rows_added >= NEWEST_ROWS).then_some(self.newest[0].time)
     }
 }
 
@@ -260,7 +260,7 @@ fn summarize_older(
     let unvisited = searches.iter().filter_map(|search| Some((search.cache.time_min, search.next_chunk?.1)));
     let unvisited = unvisited.filter(|span| span.1 >= time.start);
     let unvisited = unvisited.map(|(min, max)| (min.max(time.start), max.min(time.end - 1)));
-    let candidates = candidates.span.filter(|(min, _)| *min < oldest_candidate_time);
+    let candidates = candidates.older_span.filter(|(min, _)| *min < oldest_candidate_time);
     let (time_min, time_max) =
         unvisited.chain(candidates).reduce(|acc, span| (acc.0.min(span.0), acc.1.max(span.1)))?;
     let time_max = time_max.min(oldest_candidate_time - 1);

@@ -83,7 +83,7 @@ mod tests {
 
     /// Builds 20,000 rows in runs of ten. Every second run is up to 400 rows late, and every hundredth row is
     /// written twice.
-    fn cache() -> (ActiveIndex, Cache) {
+    fn cache_with_late_runs() -> (ActiveIndex, Cache) {
         let mut runs: Vec<i64> = (0..2_000).collect();
         runs.sort_by_key(|run| if run % 2 == 0 { *run } else { run + run % 40 });
         build_cache(runs.into_iter().flat_map(|run| run * 10..run * 10 + 10))
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn incremental_read_of_unsorted_rows_matches_full_read() {
-        let (index, cache) = cache();
+        let (index, cache) = cache_with_late_runs();
         let position =
             index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
         let expected = cache
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_timestamps_count_as_work() {
+    fn merging_duplicates_adds_to_the_estimated_cost() {
         let (index, cache) = build_cache((0..20_000).map(|_| 8));
         let position =
             index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn incremental_read_of_unsorted_rows_respects_time_range() {
-        let (index, cache) = cache();
+        let (index, cache) = cache_with_late_runs();
         let position =
             index.find(SeriesKey::build(b"m", &[]).hash(), b"m").expect("series is not in the index");
         let mut buffer = RowBuffer::default();

@@ -76,8 +76,8 @@ pub struct RowCursor {
     /// A copy of the series' list entry from when the read began.
     list: RowList,
     /// The next chunk, if there is one.
-    address: Option<u32>,
-    state: DeltaState,
+    next_chunk: Option<u32>,
+    delta_state: DeltaState,
     /// Whether all rows are located and sorted before their values are decoded.
     sorts_first: bool,
     /// Whether timestamps may repeat. Versions are slow to read and are only needed in that case.
@@ -96,7 +96,7 @@ pub struct RowCursor {
 impl RowCursor {
     /// Returns whether all rows have been read. They are then sorted by timestamp and deduplicated.
     pub fn is_at_end(&self) -> bool {
-        self.address.is_none() && self.unread_rows == 0
+        self.next_chunk.is_none() && self.unread_rows == 0
     }
 
     /// Returns the estimated nanoseconds of work done since the previous call.
@@ -302,7 +302,7 @@ impl Cache {
                 }
             })
         {}
-        let values = (count * (rows.width() + 1)) as u64;
+        let values = (count * (rows.shape_field_count() + 1)) as u64;
         cursor.reading_ns += READ_NS * values;
         let all_accepted = buffer.take_back(rows);
         if is_ordered {
@@ -344,7 +344,7 @@ impl Cache {
             })
         {}
         reorder.finish(|(time, shape, values)| rows.push(shape, time, values));
-        cursor.reading_ns += READ_NS * (cursor.list.rows() * (rows.width() + 1)) as u64;
+        cursor.reading_ns += READ_NS * (cursor.list.rows() * (rows.shape_field_count() + 1)) as u64;
         cursor.has_overwrites = self.tracks_versions && rows.has_merged();
         buffer.take_back(rows);
         is_sorted && !cursor.has_overwrites
@@ -359,12 +359,12 @@ impl Cache {
         selection: ReadSelection<'_>,
         buffer: &mut RowBuffer,
     ) {
-        if cursor.address.is_some() {
+        if cursor.next_chunk.is_some() {
             let until = cursor.located_rows as usize + LOCATE_ROWS_PER_STEP;
-            while cursor.address.is_some() && (cursor.located_rows as usize) < until {
+            while cursor.next_chunk.is_some() && (cursor.located_rows as usize) < until {
                 self.locate_chunk_rows(cursor, selection, &mut buffer.out_of_order);
             }
-            if cursor.address.is_some() {
+            if cursor.next_chunk.is_some() {
                 return;
             }
             cursor.unread_rows = cursor.located_rows;
@@ -385,7 +385,7 @@ impl Cache {
             rows.push(location.shape, time, values);
         }
         cursor.unread_rows -= step as u32;
-        cursor.reading_ns += READ_NS * (step * (rows.width() + 1)) as u64;
+        cursor.reading_ns += READ_NS * (step * (rows.shape_field_count() + 1)) as u64;
         buffer.take_back(rows);
     }
 
@@ -396,18 +396,18 @@ impl Cache {
         selection: ReadSelection<'_>,
         out_of_order: &mut OutOfOrderRows,
     ) {
-        let Some(address) = cursor.address else { return };
+        let Some(address) = cursor.next_chunk else { return };
         let chunk = self.chunk_view(&cursor.list, address);
-        cursor.address = chunk.next;
+        cursor.next_chunk = chunk.next;
         if chunk.is_long {
-            cursor.state = self.initial_delta_state();
+            cursor.delta_state = self.initial_delta_state();
         }
         let header_len = if chunk.is_long { LONG_HEADER_BYTES } else { CHUNK_HEADER_BYTES };
         let end = header_len + chunk.rows.len();
         let mut rows =
             if selection.time.is_none_or(|time| chunk.may_overlap(time)) { chunk.rows } else { &[] };
         while !rows.is_empty() {
-            let (shape, time, values) = next_row(&mut rows, &mut cursor.state);
+            let (shape, time, values) = next_row(&mut rows, &mut cursor.delta_state);
             if !selection.contains(time) {
                 continue;
             }
@@ -439,7 +439,7 @@ impl Cache {
         mut row: impl FnMut(ShapePosition, i64, &'a [u8]),
     ) {
         loop {
-            let at = cursor.address;
+            let at = cursor.next_chunk;
             if !self.read_chunk(&mut cursor, Some(time), &mut row) || at == Some(last) {
                 return;
             }
@@ -452,7 +452,7 @@ impl Cache {
         if le_u32(bytes, 4) & LONG_CHUNK_FLAG == 0 {
             return None;
         }
-        let cursor = RowCursor { address: Some(address), ..self.cursor(list) };
+        let cursor = RowCursor { next_chunk: Some(address), ..self.cursor(list) };
         let span = (address != list.tail).then(|| read_span(bytes));
         Some((
             cursor,
@@ -487,8 +487,8 @@ impl Cache {
         let address = (list.rows() > 0).then_some(list.head);
         RowCursor {
             list,
-            address,
-            state: self.initial_delta_state(),
+            next_chunk: address,
+            delta_state: self.initial_delta_state(),
             sorts_first: false,
             has_overwrites: false,
             located_rows: 0,
@@ -512,21 +512,21 @@ impl Cache {
         time: Option<TimeRange>,
         row: impl FnMut(ShapePosition, i64, &'a [u8]),
     ) -> bool {
-        let Some(address) = cursor.address else { return false };
+        let Some(address) = cursor.next_chunk else { return false };
         let chunk = self.chunk_view(&cursor.list, address);
         if let (Some(time), Some((min, _))) = (time, chunk.span)
             && min >= time.end
             && !cursor.list.is_out_of_order()
         {
-            cursor.address = None;
+            cursor.next_chunk = None;
             return false;
         }
-        cursor.address = chunk.next;
+        cursor.next_chunk = chunk.next;
         if chunk.is_long {
-            cursor.state = self.initial_delta_state();
+            cursor.delta_state = self.initial_delta_state();
         }
         if time.is_none_or(|time| chunk.may_overlap(time)) {
-            decode_rows(chunk.rows, &mut cursor.state, row);
+            decode_rows(chunk.rows, &mut cursor.delta_state, row);
         }
         true
     }

@@ -56,7 +56,7 @@ impl RowBuffer {
         self.parts.clear();
         self.rows.times.clear();
         self.out_of_order.clear();
-        if self.layout.is_mixed {
+        if self.layout.must_discard_columns {
             self.rows = Rows::default();
             self.layout = Layout::default();
         }
@@ -176,7 +176,7 @@ struct Layout {
     is_all_integers: bool,
     /// Whether the columns must be discarded before the next series, because they come from more than one
     /// shape, include a version column, or follow a completed part.
-    is_mixed: bool,
+    must_discard_columns: bool,
     /// Whether a duplicate row has overwritten or filled in a value since the last `pad_columns`. If so, a
     /// column's presence bitmap may have become unnecessary.
     has_merged_rows: bool,
@@ -328,7 +328,7 @@ impl<'a> Transposer<'a> {
             self.rows.columns.len() - 1
         });
         // The next series may have no versions, so these columns must not be reused.
-        (self.layout.version_column, self.layout.is_mixed) = (Some(at), true);
+        (self.layout.version_column, self.layout.must_discard_columns) = (Some(at), true);
         let column = &mut self.rows.columns[at];
         column.append_absent(self.rows.times.len() - 1 - column.len());
         column.push_string(version.map(versions::to_bytes).as_ref().map(|bytes| &bytes[..]));
@@ -391,7 +391,7 @@ impl<'a> Transposer<'a> {
             self.finish_part(is_duplicate);
             return self.prepare_for_row(shape, timestamp);
         }
-        self.layout.is_mixed |= rows > 0 && self.layout.shape != Some(shape);
+        self.layout.must_discard_columns |= rows > 0 && self.layout.shape != Some(shape);
         (self.layout.rows_max, self.layout.bytes_max) = (rows_max, bytes_max);
         // The first row's fields are likely to appear in every row.
         let capacity = if rows == 0 { self.capacity.min(rows_max) } else { 0 };
@@ -460,7 +460,7 @@ impl<'a> Transposer<'a> {
             part.truncate(part.len() - 1);
         }
         self.parts.push_back(part);
-        self.layout = Layout { is_mixed: true, ..Layout::default() };
+        self.layout = Layout { must_discard_columns: true, ..Layout::default() };
     }
 
     /// Resolves duplicate timestamps by version, if the input is sorted and has versions.
@@ -492,7 +492,7 @@ impl<'a> Transposer<'a> {
     }
 
     /// Returns the number of fields in the last row's shape.
-    pub(crate) fn width(&self) -> usize {
+    pub(crate) fn shape_field_count(&self) -> usize {
         self.layout.columns.len()
     }
 

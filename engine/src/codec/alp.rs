@@ -124,7 +124,7 @@ fn is_exact(digits: i64, value: f64, power: f64) -> bool {
 
 /// Returns the decimal places with the smallest estimated size on a sample, or `None` if ALP would not save
 /// space.
-pub(crate) fn search(values: &[f64]) -> Option<DecimalPlaces> {
+pub(crate) fn choose_decimal_places(values: &[f64]) -> Option<DecimalPlaces> {
     let step = (values.len() / SAMPLE_SIZE).max(1);
     let sample: Vec<f64> = values.iter().copied().step_by(step).take(SAMPLE_SIZE).collect();
     let mut best = None;
@@ -228,7 +228,7 @@ pub(crate) struct RdParams {
 }
 
 /// Returns the best ALP-RD parameters for a sample and their estimated bits per value.
-pub(crate) fn search_rd(values: &[f64]) -> (RdParams, u64) {
+pub(crate) fn choose_rd_params(values: &[f64]) -> (RdParams, u64) {
     let step = (values.len() / 256).max(1);
     let sample: Vec<u64> = values.iter().step_by(step).map(|value| value.to_bits()).collect();
     let mut best = (RdParams { right_bits: 64 - LEFT_BITS_MAX, patterns: vec![0] }, u64::MAX);

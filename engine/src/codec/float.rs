@@ -63,7 +63,7 @@ pub fn encode(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) {
             }
             out.truncate(start);
         }
-        let (params, bits) = alp::search_rd(values);
+        let (params, bits) = alp::choose_rd_params(values);
         if bits < 62 {
             out.push(ALP_RD);
             alp::encode_rd(values, &params, out);
@@ -97,7 +97,7 @@ fn encode_decimal(values: &[f64], hint: &mut FloatHint, out: &mut Vec<u8>) -> bo
         }
     }
     if candidate.is_none()
-        && let Some(places) = alp::search(values)
+        && let Some(places) = alp::choose_decimal_places(values)
     {
         candidate = Some((places, alp::convert_to_digits(values, places, &mut digits)));
     }

@@ -109,7 +109,7 @@ pub(crate) fn decode_with(
     mut bytes: &[u8],
     count: usize,
     out: &mut Vec<i64>,
-    finish: impl Fn(Lanes) -> Lanes,
+    map: impl Fn(Lanes) -> Lanes,
 ) -> Result<(), DecodeError> {
     if count == 0 {
         return if bytes.is_empty() {
@@ -123,32 +123,32 @@ pub(crate) fn decode_with(
     match take_byte(bytes)? {
         CONSTANT => {
             let value = take_zigzag(bytes)?;
-            out.resize(start + count, map_one(value, finish));
+            out.resize(start + count, map_one(value, map));
         }
         FRAME => {
             let base = Lanes::all(take_zigzag(bytes)?);
-            take_packed(bytes, count, out, move |residuals| finish(residuals.add(base)))?;
+            take_packed(bytes, count, out, move |residuals| map(residuals.add(base)))?;
         }
         PATCHED_FRAME => {
             let base = Lanes::all(take_zigzag(bytes)?);
             patched::decode(bytes, count, out)?;
-            map_in_place(&mut out[start..], |residuals| finish(residuals.add(base)));
+            map_in_place(&mut out[start..], |residuals| map(residuals.add(base)));
         }
         DELTA => {
             let first = take_zigzag(bytes)?;
             let mut sums = PrefixSum::new(first, take_zigzag(bytes)?);
-            out.push(map_one(first, &finish));
-            take_packed(bytes, count - 1, out, move |residuals| finish(sums.next(residuals)))?;
+            out.push(map_one(first, &map));
+            take_packed(bytes, count - 1, out, move |residuals| map(sums.next(residuals)))?;
         }
         PATCHED_DELTA => {
             let first = take_zigzag(bytes)?;
             let mut sums = PrefixSum::new(first, 0);
-            out.push(map_one(first, &finish));
+            out.push(map_one(first, &map));
             patched::decode(bytes, count - 1, out)?;
             let residuals = &mut out[start + 1..];
             // This is a separate pass so that it vectorizes.
             residuals.iter_mut().for_each(|slot| *slot = unzigzag(*slot as u64));
-            map_in_place(residuals, |residuals| finish(sums.next(residuals)));
+            map_in_place(residuals, |residuals| map(sums.next(residuals)));
         }
         _ => return Err(DecodeError("unknown integer encoding")),
     }

@@ -196,10 +196,10 @@ fn decode_unvalidated(
             let residuals = &mut out[start + 1..];
             multiply(residuals, unit);
             let step = slope.wrapping_mul(unit);
-            let mut grid = first.wrapping_add(base.wrapping_mul(unit));
+            let mut expected_time = first.wrapping_add(base.wrapping_mul(unit));
             for slot in residuals {
-                grid = grid.wrapping_add(step);
-                *slot = slot.wrapping_add(grid);
+                expected_time = expected_time.wrapping_add(step);
+                *slot = slot.wrapping_add(expected_time);
             }
             return Ok(());
         }

@@ -58,7 +58,7 @@ impl CacheInput {
         while let Some(&position) = self.sorted_series.get(self.at) {
             prefetch_series(&self.index.borrow(), &self.sealed.borrow(), &self.sorted_series[self.at..]);
             self.at += 1;
-            self.cursor = self.begin(position);
+            self.cursor = self.begin_series(position);
             if self.cursor.is_some() {
                 return self.read_next_chunk(yield_budget).await;
             }
@@ -67,7 +67,7 @@ impl CacheInput {
     }
 
     /// Starts reading a series. Returns `None` if it has no rows.
-    fn begin(&mut self, position: SeriesPosition) -> Option<RowCursor> {
+    fn begin_series(&mut self, position: SeriesPosition) -> Option<RowCursor> {
         let index = self.index.borrow();
         let cursor =
             self.sealed.borrow().begin_reading(&index, position, ALL_WITH_VERSIONS, &mut self.rows)?;
@@ -122,11 +122,11 @@ impl CacheInput {
 
     /// Returns whether rows may carry versions.
     pub(crate) fn tracks_versions(&self) -> bool {
-        self.sealed.borrow().tracked_versions().is_some()
+        self.sealed.borrow().tracked_version_range().is_some()
     }
 
     /// Returns the minimum and maximum version of the batches in the generation.
     pub(crate) fn versions(&self) -> (Version, Version) {
-        self.sealed.borrow().versions()
+        self.sealed.borrow().version_range()
     }
 }

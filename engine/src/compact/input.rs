@@ -8,7 +8,7 @@ use crate::compact::file::ShardFile;
 use crate::compact::merge::CompactionCounts;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::versions::is_version;
+use crate::model::versions::is_version_column;
 use crate::model::{Field, Rows, Version};
 use crate::tsm::{BlockEntry, ColumnSelection, Schema, SeriesCursor, SeriesEntry, TsmReader};
 
@@ -170,8 +170,9 @@ impl<D: Disk> CompactionInput<D> {
     pub(crate) fn has_versions(&self, block: &BlockEntry) -> bool {
         let mut columns = block.shape().groups.iter().flatten();
         self.reader.meta().has_versions
-            && columns
-                .any(|column| self.schema.field(column.field).is_some_and(|entry| is_version(&entry.name)))
+            && columns.any(|column| {
+                self.schema.field(column.field).is_some_and(|entry| is_version_column(&entry.name))
+            })
     }
 
     pub(crate) fn decode(&self, block: &BlockEntry, bytes: &[u8]) -> Result<Rows> {

@@ -166,11 +166,11 @@ impl Manifest {
             return Err((12, "manifest checksum mismatch"));
         }
         let mut rest = body;
-        let manifest = Self::take(&mut rest, format).filter(|_| rest.is_empty());
+        let manifest = Self::decode_body(&mut rest, format).filter(|_| rest.is_empty());
         manifest.ok_or((HEADER_BYTES as u64, "malformed manifest body"))
     }
 
-    fn take(bytes: &mut &[u8], format: u32) -> Option<Self> {
+    fn decode_body(bytes: &mut &[u8], format: u32) -> Option<Self> {
         let mut manifest = Self { next_file: take_varint(bytes)?, ..Self::default() };
         for _ in 0..take_varint(bytes)? {
             manifest.files.push(FileEntry {

@@ -196,7 +196,7 @@ impl<D: Disk> Merge<D> {
                     return Ok(true);
                 }
             }
-            let Some(is_cached) = self.find_next() else { return Ok(false) };
+            let Some(is_cached) = self.select_next_series() else { return Ok(false) };
             let tag_source = self.tag_source.filter(|at| self.current_inputs.contains(at));
             let position = tag_source.and_then(|at| Some(self.inputs[at].peek()?.position));
             self.writer.begin_series_at(&self.key, position)?;
@@ -211,7 +211,7 @@ impl<D: Disk> Merge<D> {
 
     /// Finds the next series and sets `key` and `current_inputs`. Returns whether the cache also contains the
     /// series, or `None` if all inputs are exhausted.
-    fn find_next(&mut self) -> Option<bool> {
+    fn select_next_series(&mut self) -> Option<bool> {
         self.current_inputs.clear();
         let mut next: Option<&Vec<u8>> = None;
         for (at, input) in self.inputs.iter().enumerate() {
@@ -313,7 +313,7 @@ impl<D: Disk> Merge<D> {
         let mut buffered = RowBuffer::default();
         loop {
             let next_cached_time = self.cache.as_ref().filter(|_| is_cached).and_then(CacheInput::next_time);
-            let first = earliest_part(&parts);
+            let first = earliest_input(&parts);
             let is_cache_next =
                 next_cached_time.is_some_and(|time| first.is_none_or(|at| time < parts[at].next_time()));
             if let Some(cache) = self.cache.as_mut().filter(|_| is_cache_next) {
@@ -339,7 +339,7 @@ impl<D: Disk> Merge<D> {
     /// Returns the earliest timestamp of the current series that has not been buffered yet.
     fn next_time(&self, parts: &[InputSeries], is_cached: bool) -> Option<i64> {
         let cached = self.cache.as_ref().filter(|_| is_cached).and_then(CacheInput::next_time);
-        earliest_part(parts).map(|at| parts[at].next_time()).into_iter().chain(cached).min()
+        earliest_input(parts).map(|at| parts[at].next_time()).into_iter().chain(cached).min()
     }
 
     /// Copies the next block of `parts[at]` to the output, or decodes and buffers its rows.
@@ -357,7 +357,7 @@ impl<D: Disk> Merge<D> {
             input.take_block(&mut parts[at].series.blocks, self.read_ahead_bytes, &mut self.counts).await?;
         let Some((block, bytes)) = popped else { return Ok(()) };
         let span = TimeRange::new(block.min_time, block.max_time.saturating_add(1));
-        let next_block = earliest_part(parts).map(|at| &parts[at].series.blocks[0].0);
+        let next_block = earliest_input(parts).map(|at| &parts[at].series.blocks[0].0);
         let next = next_block.map(|next| next.min_time).into_iter().chain(next_cached_time).min();
         let is_large = |rows| rows >= COPY_ROWS_MIN;
         let is_masked = parts[at].masks.iter().any(|mask| mask.time.overlaps(&span));
@@ -400,10 +400,10 @@ impl<D: Disk> Merge<D> {
         flush_partial: bool,
         yield_budget: &YieldBudget,
     ) -> Result<()> {
-        let parts = buffered.take_before(cutoff);
-        let last = parts.len().saturating_sub(1);
-        for (at, part) in parts.into_iter().enumerate() {
-            let mut rows = merge_rows(part, yield_budget).await;
+        let groups = buffered.take_before(cutoff);
+        let last = groups.len().saturating_sub(1);
+        for (at, group) in groups.into_iter().enumerate() {
+            let mut rows = merge_rows(group, yield_budget).await;
             let rest = rows.len() % BLOCK_ROWS_MAX;
             if at == last && !flush_partial && rest > 0 {
                 // No later rows overlap these, so they can be attributed to the oldest input.
@@ -439,7 +439,7 @@ impl InputSeries {
 
 /// Returns the index in `parts` of the input whose next block starts first. If several start at the same
 /// time, returns the oldest input.
-fn earliest_part(parts: &[InputSeries]) -> Option<usize> {
+fn earliest_input(parts: &[InputSeries]) -> Option<usize> {
     let has_blocks = |at: &usize| !parts[*at].series.blocks.is_empty();
     (0..parts.len()).filter(has_blocks).min_by_key(|at| parts[*at].next_time())
 }
@@ -447,7 +447,7 @@ fn earliest_part(parts: &[InputSeries]) -> Option<usize> {
 /// Decoded rows waiting to be written, each run tagged with the index of its input.
 #[derive(Default)]
 struct RowBuffer {
-    parts: Vec<(usize, Rows)>,
+    runs: Vec<(usize, Rows)>,
     rows: usize,
     bytes: u64,
 }
@@ -458,31 +458,31 @@ impl RowBuffer {
     }
 
     fn time_max(&self) -> i64 {
-        self.parts.iter().filter_map(|(_, rows)| rows.times.last()).copied().max().unwrap_or(i64::MIN)
+        self.runs.iter().filter_map(|(_, rows)| rows.times.last()).copied().max().unwrap_or(i64::MIN)
     }
 
     fn add(&mut self, input: usize, rows: Rows) {
         if !rows.is_empty() {
             self.rows += rows.len();
             self.bytes += rows.bytes() as u64;
-            self.parts.push((input, rows));
+            self.runs.push((input, rows));
         }
     }
 
     /// Adds rows as the oldest run. They must not overlap any other rows.
     fn add_oldest(&mut self, rows: Rows) {
         self.add(0, rows);
-        self.parts.rotate_right(1);
+        self.runs.rotate_right(1);
     }
 
     /// Removes and returns the rows before `cutoff`, or all rows if it is `i64::MAX`. They are split into
     /// groups that are small enough to merge, each ordered oldest input first.
     fn take_before(&mut self, cutoff: i64) -> Vec<Vec<Rows>> {
         // The sort is stable, so runs from the same input keep their order.
-        self.parts.sort_by_key(|(input, _)| *input);
-        let mut ready_runs = Vec::with_capacity(self.parts.len());
+        self.runs.sort_by_key(|(input, _)| *input);
+        let mut ready_runs = Vec::with_capacity(self.runs.len());
         (self.rows, self.bytes) = (0, 0);
-        for (input, mut rows) in std::mem::take(&mut self.parts) {
+        for (input, mut rows) in std::mem::take(&mut self.runs) {
             if cutoff < i64::MAX && rows.times.last().is_some_and(|&last| last >= cutoff) {
                 let mut later = rows.clone();
                 later.retain_range(TimeRange::new(cutoff, i64::MAX));

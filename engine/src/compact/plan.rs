@@ -32,7 +32,7 @@ pub(crate) struct FileSummary {
     pub bytes: u64,
     /// The number of tombstones that mask the file, plus one if it stores row versions that are no longer
     /// needed. A rewrite removes both.
-    pub tombstones: usize,
+    pub cleanup_count: usize,
 }
 
 /// Lower bound on `ShardSummary::files_max`, even when memory is short. With fewer files, a plan might not
@@ -66,7 +66,7 @@ pub(crate) fn plan(files: &[FileSummary], shard: ShardSummary) -> Option<Plan> {
     {
         return Some(plan);
     }
-    plan_level(files, files_max).or_else(|| plan_masked(files))
+    plan_level(files, files_max).or_else(|| plan_tombstone_rewrite(files))
 }
 
 /// Returns the quantity that every plan reduces: the number of files, plus the number of files below
@@ -74,15 +74,15 @@ pub(crate) fn plan(files: &[FileSummary], shard: ShardSummary) -> Option<Plan> {
 #[cfg(test)]
 pub(crate) fn remaining_work(files: &[FileSummary]) -> usize {
     let uncompacted = files.iter().filter(|file| file.level < LEVEL_FULL).count();
-    files.len() + uncompacted + files.iter().map(|file| file.tombstones).sum::<usize>()
+    files.len() + uncompacted + files.iter().map(|file| file.cleanup_count).sum::<usize>()
 }
 
 /// Plans a full compaction. If there are more than `files_max` files, it takes several rounds.
 fn plan_full(files: &[FileSummary], is_overdue: bool, files_max: usize) -> Option<Plan> {
     let bytes: u64 = files.iter().map(|file| file.bytes).sum();
     let uncompacted: u64 = files.iter().filter(|file| file.level < LEVEL_FULL).map(|file| file.bytes).sum();
-    let is_masked = files.iter().any(|file| file.tombstones > 0);
-    let is_due = is_masked
+    let needs_cleanup = files.iter().any(|file| file.cleanup_count > 0);
+    let is_due = needs_cleanup
         || uncompacted > bytes / FULL_COMPACTION_DIVISOR
         || (is_overdue && (uncompacted > 0 || files.len() > 1));
     if !is_due || files.is_empty() {
@@ -116,8 +116,8 @@ fn plan_level(files: &[FileSummary], files_max: usize) -> Option<Plan> {
 }
 
 /// Plans the rewrite of a single file that has too many tombstones.
-fn plan_masked(files: &[FileSummary]) -> Option<Plan> {
-    let start = files.iter().position(|file| file.tombstones > TOMBSTONES_MAX)?;
+fn plan_tombstone_rewrite(files: &[FileSummary]) -> Option<Plan> {
+    let start = files.iter().position(|file| file.cleanup_count > TOMBSTONES_MAX)?;
     Some(Plan { start, count: 1, level: files[start].level })
 }
 
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     fn file(level: u8, bytes: u64) -> FileSummary {
-        FileSummary { level, bytes, tombstones: 0 }
+        FileSummary { level, bytes, cleanup_count: 0 }
     }
 
     const HOT: ShardSummary =
@@ -159,10 +159,10 @@ mod tests {
 
     #[test]
     fn tombstones_are_applied_when_cold_or_over_limit() {
-        let masked = FileSummary { level: LEVEL_FULL, bytes: 10, tombstones: 1 };
+        let masked = FileSummary { level: LEVEL_FULL, bytes: 10, cleanup_count: 1 };
         assert_eq!(plan(&[masked], COLD), Some(Plan { start: 0, count: 1, level: LEVEL_FULL }));
         assert_eq!(plan(&[masked], HOT), None);
-        let masked = FileSummary { tombstones: TOMBSTONES_MAX + 1, ..masked };
+        let masked = FileSummary { cleanup_count: TOMBSTONES_MAX + 1, ..masked };
         assert_eq!(plan(&[file(1, 1), masked], HOT), Some(Plan { start: 1, count: 1, level: LEVEL_FULL }));
     }
 
@@ -179,20 +179,20 @@ mod tests {
             let shard = ShardSummary { is_cold, is_overdue, files_max };
             let mut files: Vec<FileSummary> = files
                 .into_iter()
-                .map(|(level, bytes, tombstones)| FileSummary { level, bytes, tombstones })
+                .map(|(level, bytes, tombstones)| FileSummary { level, bytes, cleanup_count: tombstones })
                 .collect();
             while let Some(plan) = plan(&files, shard) {
                 let before = remaining_work(&files);
                 prop_assert!(plan.count >= 1 && plan.count <= COMPACTION_FILES_MAX);
                 let merged = &files[plan.start..plan.start + plan.count];
                 let bytes = merged.iter().map(|file| file.bytes).sum();
-                let merged = FileSummary { level: plan.level, bytes, tombstones: 0 };
+                let merged = FileSummary { level: plan.level, bytes, cleanup_count: 0 };
                 files.splice(plan.start..plan.start + plan.count, [merged]);
                 prop_assert!(remaining_work(&files) < before, "{plan:?} {files:?}");
             }
             if is_cold && is_overdue && !files.is_empty() {
                 prop_assert_eq!(files.len(), 1);
-                prop_assert_eq!((files[0].level, files[0].tombstones), (LEVEL_FULL, 0));
+                prop_assert_eq!((files[0].level, files[0].cleanup_count), (LEVEL_FULL, 0));
             }
         }
     }

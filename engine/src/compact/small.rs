@@ -40,7 +40,7 @@ impl SmallRows {
             });
             let is_later =
                 previous_max_time.is_none_or(|previous_max_time| block.min_time > previous_max_time);
-            if !is_later || !self.match_fields(fields, writer, previous_max_time.is_none()) {
+            if !is_later || !self.match_or_reset_fields(fields, writer, previous_max_time.is_none()) {
                 return Ok(false);
             }
             previous_max_time = Some(block.max_time);
@@ -52,7 +52,7 @@ impl SmallRows {
             let is_later = previous_max_time.is_none_or(|previous_max_time| {
                 rows.times.first().is_some_and(|first| *first > previous_max_time)
             });
-            if !is_later || !self.match_fields(fields, writer, previous_max_time.is_none()) {
+            if !is_later || !self.match_or_reset_fields(fields, writer, previous_max_time.is_none()) {
                 return Ok(false);
             }
         }
@@ -77,7 +77,7 @@ impl SmallRows {
 
     /// Returns whether `fields` match the buffered columns, in order. If `reset` is true, the columns are
     /// changed to match.
-    fn match_fields<'f, D: Disk>(
+    fn match_or_reset_fields<'f, D: Disk>(
         &mut self,
         fields: impl ExactSizeIterator<Item = Option<(&'f [u8], FieldType)>>,
         writer: &mut TsmWriter<D>,
@@ -90,7 +90,7 @@ impl SmallRows {
         }
         for (at, field) in fields.enumerate() {
             let Some((name, field_type)) = field else { return false };
-            let field_id = writer.field(name, field_type);
+            let field_id = writer.intern_field(name, field_type);
             match self.columns.get_mut(at) {
                 Some((field, _)) if *field == field_id => {}
                 Some(column) if reset => *column = (field_id, Column::empty(field_type)),

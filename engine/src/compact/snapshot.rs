@@ -37,7 +37,7 @@ pub(crate) async fn write_snapshot<D: Disk>(
 ) -> Result<Option<FileMeta>> {
     let sorted = sorted_positions(index, yield_budget).await;
     let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await?.with_cache(block_cache);
-    let versions = sealed.borrow().tracked_versions();
+    let versions = sealed.borrow().tracked_version_range();
     let is_obsolete =
         |(min, max): (Version, Version)| obsolete_versions.contains(&min) && obsolete_versions.contains(&max);
     let selection = ReadSelection {
@@ -72,7 +72,7 @@ pub(crate) async fn write_snapshot<D: Disk>(
             }
         }
     }
-    let (version_min, version_max) = sealed.borrow().versions();
+    let (version_min, version_max) = sealed.borrow().version_range();
     writer.finish(version_min, version_max).await
 }
 
@@ -142,7 +142,7 @@ pub(super) async fn write_rows<D: Disk>(writer: &mut TsmWriter<D>, rows: &Rows) 
         .iter()
         .zip(&rows.columns)
         .filter(|(_, column)| column.has_values())
-        .map(|(field, column)| (writer.field(&field.name, field.field_type), column))
+        .map(|(field, column)| (writer.intern_field(&field.name, field.field_type), column))
         .collect();
     writer.write_rows(&rows.times, &columns).await
 }

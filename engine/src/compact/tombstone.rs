@@ -50,8 +50,8 @@ impl Mask {
     /// Specializes the mask for a file. Drops the version condition in the common case that the file has no
     /// rows newer than the delete.
     pub(crate) fn for_file(self, meta: &FileMeta) -> Self {
-        let is_newer = |before: &Version| meta.has_versions && meta.version_max >= *before;
-        Self { before: self.before.filter(is_newer), ..self }
+        let has_newer_rows = |before: &Version| meta.has_versions && meta.version_max >= *before;
+        Self { before: self.before.filter(has_newer_rows), ..self }
     }
 
     /// Removes the deleted rows. `rows` must be sorted by time.

@@ -176,7 +176,7 @@ mod tests {
                 .await
                 .expect("failed to create writer");
             writer.begin_series(b"m").expect("series is out of order");
-            let field = writer.field(b"v", FieldType::Integer);
+            let field = writer.intern_field(b"v", FieldType::Integer);
             let column = Column { data: ColumnData::Integer(vec![7, 8]), present: None };
             writer.write_rows(&[1, 2], &[(field, &column)]).await.expect("write failed");
             writer.finish((0, 0), (0, 0)).await.expect("failed to finish file").expect("file is empty");

@@ -60,7 +60,7 @@ pub struct ActiveIndex {
     /// Each series' hash and key location, indexed by position.
     entries: Vec<Entry>,
     /// The concatenated series keys.
-    pages: Vec<Vec<u8>>,
+    key_pages: Vec<Vec<u8>>,
     /// Total capacity of `pages`.
     key_bytes: u64,
     /// All positions below `sorted.len()`, ordered by key.
@@ -137,7 +137,7 @@ impl ActiveIndex {
 
     /// Creates an index with no series that preserves the shapes and their positions. Used when most of a
     /// shard's series have become idle.
-    pub(crate) fn successor(&self) -> Self {
+    pub(crate) fn with_same_shapes(&self) -> Self {
         Self {
             shapes: self.shapes.clone(),
             shape_positions: self.shape_positions.clone(),
@@ -170,7 +170,7 @@ impl ActiveIndex {
         let entry = self.entries[position as usize];
         let start = (entry.location >> LENGTH_BITS) as usize;
         let length = (entry.location & KEY_BYTES_MAX as u32) as usize;
-        &self.pages[entry.page as usize][start..start + length]
+        &self.key_pages[entry.page as usize][start..start + length]
     }
 
     /// Prefetches the entry that [`key`](Self::key) reads first.
@@ -189,7 +189,7 @@ impl ActiveIndex {
 
     #[inline]
     fn prefetch_entry_key(&self, entry: &Entry) {
-        let (page, start) = (&self.pages[entry.page as usize], (entry.location >> LENGTH_BITS) as usize);
+        let (page, start) = (&self.key_pages[entry.page as usize], (entry.location >> LENGTH_BITS) as usize);
         prefetch(page, start);
         prefetch(page, start + 64);
     }
@@ -293,7 +293,7 @@ impl ActiveIndex {
             let key = &keys[lookup.start..lookup.end];
             let position = match lookup.candidate {
                 Some(candidate) if self.entry_matches(candidate, lookup.hash, key) => Some(candidate),
-                _ => self.position(lookup.hash, key),
+                _ => self.find_or_insert(lookup.hash, key),
             };
             positions.push(position.unwrap_or(NO_POSITION));
         }
@@ -304,7 +304,7 @@ impl ActiveIndex {
     /// Returns the position of a series, inserting the series if it is new. Returns `None` for a key longer
     /// than [`KEY_BYTES_MAX`].
     #[inline]
-    pub fn position(&mut self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
+    pub fn find_or_insert(&mut self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
         if let Some(position) = self.find(hash, key) {
             return Some(position);
         }
@@ -316,15 +316,16 @@ impl ActiveIndex {
             return None;
         }
         let position = u32::try_from(self.entries.len()).ok().filter(|at| *at < NO_POSITION - 1)?;
-        let fits_in_page = self.pages.last().is_some_and(|page| page.len() + key.len() <= page.capacity());
+        let fits_in_page =
+            self.key_pages.last().is_some_and(|page| page.len() + key.len() <= page.capacity());
         if !fits_in_page {
             // The first pages are smaller, so that small shards use little memory.
-            let page = KEY_PAGE_BYTES.min(1024 << self.pages.len().min(5)).max(key.len());
-            self.pages.push(Vec::with_capacity(page));
+            let page = KEY_PAGE_BYTES.min(1024 << self.key_pages.len().min(5)).max(key.len());
+            self.key_pages.push(Vec::with_capacity(page));
             self.key_bytes += page as u64;
         }
-        let page_at = self.pages.len() - 1;
-        let page = &mut self.pages[page_at];
+        let page_at = self.key_pages.len() - 1;
+        let page = &mut self.key_pages[page_at];
         let start = page.len() as u32;
         page.extend_from_slice(key);
         if self.entries.len() == self.entries.capacity() {
@@ -362,7 +363,7 @@ impl ActiveIndex {
     }
 
     /// Returns the position of a shape, inserting the shape if it is new.
-    pub(crate) fn shape_position(&mut self, shape: ShapeRef<'_>) -> ShapePosition {
+    pub(crate) fn find_or_insert_shape(&mut self, shape: ShapeRef<'_>) -> ShapePosition {
         let key = shape_key(shape);
         if let Some(&position) = self.shape_positions.get(&key) {
             return position;
@@ -556,17 +557,17 @@ mod tests {
         let mut index = ActiveIndex::new();
         for n in 0..10_000u32 {
             let key = format!("cpu,host=h{n}");
-            assert_eq!(index.position(series_key::hash(key.as_bytes()), key.as_bytes()), Some(n));
+            assert_eq!(index.find_or_insert(series_key::hash(key.as_bytes()), key.as_bytes()), Some(n));
         }
         // A different key with the same hash does not match.
         let hash = series_key::hash(b"cpu,host=h7");
         assert_eq!(index.find(hash, b"cpu,host=h7"), Some(7));
         assert_eq!(index.find(hash, b"cpu,host=h8"), None);
-        assert_eq!(index.position(hash, b"cpu,host=h7"), Some(7));
+        assert_eq!(index.find_or_insert(hash, b"cpu,host=h7"), Some(7));
         assert_eq!(index.key(4321), b"cpu,host=h4321");
-        assert_eq!(index.position(1, &vec![b'x'; KEY_BYTES_MAX + 1]), None);
+        assert_eq!(index.find_or_insert(1, &vec![b'x'; KEY_BYTES_MAX + 1]), None);
         let long = vec![b'x'; KEY_BYTES_MAX];
-        let position = index.position(1, &long).expect("a key of the maximum length was rejected");
+        let position = index.find_or_insert(1, &long).expect("a key of the maximum length was rejected");
         assert_eq!(index.key(position), long);
     }
 
@@ -575,7 +576,7 @@ mod tests {
         let mut index = ActiveIndex::new();
         for n in 0..1_000_000u32 {
             let key = format!("cpu,host=host_{n},region=eu-central-1,rack=12,service=3,team=LON");
-            index.position(series_key::hash(key.as_bytes()), key.as_bytes());
+            index.find_or_insert(series_key::hash(key.as_bytes()), key.as_bytes());
         }
         let per_series = index.bytes() as f64 / 1e6;
         assert!(per_series < 150.0, "{per_series} B per series");
@@ -595,7 +596,7 @@ mod tests {
                     let key = format!("cpu,host=h{series:03}");
                     let hash = series_key::hash(key.as_bytes());
                     builder.add_series(hash, key.as_bytes());
-                    let position = one_by_one.position(hash, key.as_bytes());
+                    let position = one_by_one.find_or_insert(hash, key.as_bytes());
                     expected.push(position.expect("failed to insert a series key"));
                 }
                 prop_assert_eq!(batched.resolve_positions(&builder.finish(1, 1)), expected);
@@ -612,7 +613,7 @@ mod tests {
             let yield_budget = YieldBudget::new();
             for part in keys.chunks(keys.len().div_ceil(parts)) {
                 for key in part {
-                    index.borrow_mut().position(series_key::hash(key.as_bytes()), key.as_bytes());
+                    index.borrow_mut().find_or_insert(series_key::hash(key.as_bytes()), key.as_bytes());
                 }
                 let sorted = futures_lite::future::block_on(sorted_positions(&index, &yield_budget));
                 let index = index.borrow();

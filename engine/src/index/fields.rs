@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn lookup_that_overlaps_a_drop_is_retried_once() {
+    fn fetch_is_retried_once_if_a_measurement_is_removed() {
         for (drops, expected) in [(false, 1), (true, 2)] {
             let (types, calls) = (RefCell::new(FieldTypes::new()), std::cell::Cell::new(0));
             let fetch = || async {

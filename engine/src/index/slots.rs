@@ -61,13 +61,13 @@ impl Slots {
 
     /// Returns the slot at which a probe starts.
     #[inline]
-    fn start(&self, fingerprint: u32) -> usize {
+    fn probe_start(&self, fingerprint: u32) -> usize {
         fingerprint as usize & self.slots.len().wrapping_sub(1)
     }
 
     #[inline]
     pub(crate) fn prefetch(&self, hash: u64) {
-        prefetch(&self.slots, self.start(fingerprint(hash)));
+        prefetch(&self.slots, self.probe_start(fingerprint(hash)));
     }
 
     /// Returns the first position with this hash's fingerprint that `is_match` accepts.
@@ -77,7 +77,7 @@ impl Slots {
             return None;
         }
         let target_fingerprint = fingerprint(hash);
-        let mut at = self.start(target_fingerprint);
+        let mut at = self.probe_start(target_fingerprint);
         loop {
             let slot = self.slots[at];
             if slot == FREE {
@@ -108,7 +108,7 @@ impl Slots {
     }
 
     fn put(&mut self, slot: u64) {
-        let mut at = self.start(slot as u32);
+        let mut at = self.probe_start(slot as u32);
         while self.slots[at] != FREE {
             at = (at + 1) & (self.slots.len() - 1);
         }

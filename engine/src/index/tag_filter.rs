@@ -223,8 +223,8 @@ pub(crate) fn take_filter(bytes: &mut &[u8]) -> Option<TagFilter> {
     take_filter_with_depth(bytes, FILTER_DEPTH_MAX)
 }
 
-fn take_filter_with_depth(bytes: &mut &[u8], depth: usize) -> Option<TagFilter> {
-    let depth = depth.checked_sub(1)?;
+fn take_filter_with_depth(bytes: &mut &[u8], remaining_depth: usize) -> Option<TagFilter> {
+    let remaining_depth = remaining_depth.checked_sub(1)?;
     let (&kind, rest) = bytes.split_first()?;
     *bytes = rest;
     let take_string = |bytes: &mut &[u8]| {
@@ -254,7 +254,7 @@ fn take_filter_with_depth(bytes: &mut &[u8], depth: usize) -> Option<TagFilter> 
             let count = take_varint(bytes)?;
             let mut parts = Vec::new();
             for _ in 0..count {
-                parts.push(take_filter_with_depth(bytes, depth)?);
+                parts.push(take_filter_with_depth(bytes, remaining_depth)?);
             }
             if kind == 5 { TagFilter::And(parts) } else { TagFilter::Or(parts) }
         }

@@ -88,7 +88,7 @@ pub struct Replay<D: Disk> {
     /// The highest epoch in any file name.
     epoch_max: u64,
     /// The index of the segment being read.
-    position: usize,
+    segment_index: usize,
     loaded: Option<LoadedSegment>,
     /// The following segments, which load while records are applied so that I/O overlaps with CPU work.
     prefetches: VecDeque<Prefetch>,
@@ -127,7 +127,7 @@ impl Prefetch {
     }
 }
 
-enum Step {
+enum ReadOutcome {
     /// A record. `stored` is its body's range in the segment, or `None` if it was decompressed into
     /// `Replay::body`.
     Record {
@@ -150,7 +150,7 @@ impl<D: Disk> Replay<D> {
             superseded: Vec::new(),
             spares: Vec::new(),
             epoch_max: 0,
-            position: 0,
+            segment_index: 0,
             loaded: None,
             prefetches: VecDeque::new(),
             expected_sequence: FIRST_SEQUENCE,
@@ -229,7 +229,7 @@ impl<D: Disk> Replay<D> {
     /// Returns the next record, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<ReplayedRecord<'_>>> {
         loop {
-            let Some(segment) = self.segments.get(self.position).copied() else {
+            let Some(segment) = self.segments.get(self.segment_index).copied() else {
                 return Ok(None);
             };
             if self.loaded.is_none() {
@@ -238,24 +238,25 @@ impl<D: Disk> Replay<D> {
                 self.loaded = Some(loaded);
             }
             self.read_ahead().await;
-            match self.step(&segment) {
-                Step::Record { is_marker: true, .. } => {}
-                Step::Record { sequence, stored, .. } => {
+            match self.read_next_record(&segment) {
+                ReadOutcome::Record { is_marker: true, .. } => {}
+                ReadOutcome::Record { sequence, stored, .. } => {
                     self.report.records += 1;
                     let in_segment =
                         self.loaded.as_ref().zip(stored).and_then(|(loaded, range)| loaded.bytes.get(range));
                     let body = in_segment.unwrap_or(&self.body);
                     return Ok(Some(ReplayedRecord { sequence, segment: segment.id, body }));
                 }
-                Step::End => self.end_segment(&segment),
+                ReadOutcome::End => self.end_segment(&segment),
             }
         }
     }
 
     /// Waits for the current segment to load, and prefetches the following ones concurrently.
     async fn load(&mut self) -> Result<LoadedSegment> {
-        let first_unstarted = self.position + self.prefetches.len();
-        for segment in self.segments.iter().take(self.position + 1 + PREFETCH_SEGMENTS).skip(first_unstarted)
+        let first_unstarted = self.segment_index + self.prefetches.len();
+        for segment in
+            self.segments.iter().take(self.segment_index + 1 + PREFETCH_SEGMENTS).skip(first_unstarted)
         {
             let path = format!("{}/{}", self.dir, segment.name());
             self.prefetches.push_back(Prefetch::Loading(Box::pin(load(self.disk.clone(), path))));
@@ -311,7 +312,7 @@ impl<D: Disk> Replay<D> {
             // An empty directory has no segment to report as corrupt. The first segment's name will record
             // the sequence.
             if !self.segments.is_empty() {
-                self.position -= 1;
+                self.segment_index -= 1;
                 self.record_corruption(
                     0,
                     lost,
@@ -342,19 +343,19 @@ impl<D: Disk> Replay<D> {
     /// Returns the exclusive end of the current segment's sequences, which is the first sequence of the next
     /// segment, or `u64::MAX` if there is none.
     fn sequence_end(&self) -> u64 {
-        self.segments.get(self.position + 1).map_or(u64::MAX, |next| next.id.first_sequence)
+        self.segments.get(self.segment_index + 1).map_or(u64::MAX, |next| next.id.first_sequence)
     }
 
     /// Reads the next valid record of the loaded segment. Reports and skips any corruption before it.
-    fn step(&mut self, segment: &Segment) -> Step {
+    fn read_next_record(&mut self, segment: &Segment) -> ReadOutcome {
         let sequence_end = self.sequence_end();
         let epoch = segment.id.epoch;
         loop {
             let Some(loaded) = &mut self.loaded else {
-                return Step::End;
+                return ReadOutcome::End;
             };
             if self.expected_sequence >= sequence_end {
-                return Step::End;
+                return ReadOutcome::End;
             }
             let mut reason = "expected record not found";
             if let Some(header) = Header::read(&loaded.bytes, loaded.at, epoch)
@@ -365,7 +366,7 @@ impl<D: Disk> Replay<D> {
                         loaded.at += header.padded_len();
                         loaded.records += 1;
                         self.expected_sequence += 1;
-                        return Step::Record {
+                        return ReadOutcome::Record {
                             sequence: header.sequence,
                             is_marker: header.is_marker(),
                             stored,
@@ -377,7 +378,7 @@ impl<D: Disk> Replay<D> {
             let Some((record_offset, header)) =
                 loaded.find_record_after_hole(epoch, self.expected_sequence, sequence_end)
             else {
-                return Step::End;
+                return ReadOutcome::End;
             };
             let hole_at = std::mem::replace(&mut loaded.at, record_offset);
             let lost = self.expected_sequence..header.sequence;
@@ -391,8 +392,8 @@ impl<D: Disk> Replay<D> {
         let sequence_end = self.sequence_end();
         let Some(loaded) = self.loaded.take() else { return };
         let LoadedSegment { bytes, unreadable, at, records } = loaded;
-        self.segments[self.position].used_bytes = at as u64;
-        let is_last = self.position + 1 == self.segments.len();
+        self.segments[self.segment_index].used_bytes = at as u64;
+        let is_last = self.segment_index + 1 == self.segments.len();
         let unreadable_blocks: usize =
             unreadable.iter().filter(|range| range.end > at).map(|range| range.len() / BLOCK_BYTES).sum();
         if !is_last {
@@ -423,15 +424,15 @@ impl<D: Disk> Replay<D> {
             }
             let is_untouched = at == 0 && segment.is_recyclable && !is_torn;
             let ends_cleanly = !self.options.is_preallocated && at == bytes.len();
-            if (is_untouched || ends_cleanly) && !self.segments[self.position].is_corrupt {
+            if (is_untouched || ends_cleanly) && !self.segments[self.segment_index].is_corrupt {
                 self.resume_offset = Some(at as u64);
             }
         }
-        self.position += 1;
+        self.segment_index += 1;
     }
 
     fn record_corruption(&mut self, offset: usize, sequences: Range<u64>, reason: &str) {
-        let segment = &mut self.segments[self.position];
+        let segment = &mut self.segments[self.segment_index];
         segment.is_corrupt = true;
         let (id, is_snapshot) = (segment.id, segment.is_snapshot);
         if self.report.corruptions.len() == CORRUPTIONS_MAX {

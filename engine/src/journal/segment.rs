@@ -113,10 +113,10 @@ async fn write_zeros_to<F: DiskFile>(file: &F, length: u64) -> Result<()> {
     let mut zeros = AlignedBuffer::new();
     let mut at = 0;
     while at < length {
-        let step = ZERO_BYTES.min((length - at) as usize);
-        zeros.resize(step);
+        let chunk_len = ZERO_BYTES.min((length - at) as usize);
+        zeros.resize(chunk_len);
         zeros = file.write_at(at, zeros).await?;
-        at += step as u64;
+        at += chunk_len as u64;
     }
     file.sync().await
 }

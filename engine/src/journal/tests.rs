@@ -108,7 +108,7 @@ fn recycled_segments_never_replay_old_records() {
                 next += 1;
                 journal.make_spare().await.unwrap();
                 journal.release(next.saturating_sub(3)).await.unwrap();
-                assert!(journal.spares() <= 2 && journal.segments() <= 6);
+                assert!(journal.spare_count() <= 2 && journal.segment_count() <= 6);
             }
         });
         let remaining = replay(&disk, preallocated());
@@ -127,9 +127,9 @@ fn idle_journal_drops_spares_and_preserves_its_sequence() {
         append(&journal, 1..29).await.unwrap();
         journal.roll().await.unwrap();
         journal.release(u64::MAX).await.unwrap();
-        assert!(journal.spares() > 0);
+        assert!(journal.spare_count() > 0);
         journal.drop_spares().await.unwrap();
-        assert_eq!((journal.spares(), journal.segments(), journal.live_bytes()), (0, 1, 0));
+        assert_eq!((journal.spare_count(), journal.segment_count(), journal.live_bytes()), (0, 1, 0));
         append(&journal, 29..30).await.unwrap();
         journal.close().await.unwrap();
         assert_eq!(journal.append(b"x").await, Err(Error::Closed));
@@ -228,13 +228,13 @@ fn crash_at_every_change(options: JournalOptions, stop_mode: StopMode) {
 }
 
 #[test]
-fn crash_at_any_change_neither_loses_nor_invents_records() {
+fn crash_at_any_disk_write_loses_and_invents_no_records() {
     crash_at_every_change(preallocated(), StopMode::Fails);
     crash_at_every_change(growing(), StopMode::Fails);
 }
 
 #[test]
-fn hang_at_any_change_loses_no_acknowledged_records() {
+fn hang_at_any_disk_write_loses_no_acknowledged_records() {
     crash_at_every_change(preallocated(), StopMode::Hangs);
 }
 
@@ -245,7 +245,7 @@ fn snapshot_replaces_earlier_records_atomically() {
         append(&journal, 1..13).await?;
         journal.rewrite(&[b"one", b"two"]).await?;
         journal.append(b"three").await?;
-        assert_eq!(journal.segments(), 1);
+        assert_eq!(journal.segment_count(), 1);
         Ok(())
     };
     let disk = SimDisk::new(5);

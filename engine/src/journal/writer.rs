@@ -188,11 +188,11 @@ impl<D: Disk> Journal<D> {
             let is_recycled = segment.is_recyclable
                 && !segment.is_corrupt
                 && self.state.borrow().spares.len() < self.options.spare_segments_max;
-            let retired = match is_recycled {
+            let release_result = match is_recycled {
                 true => self.recycle(&segment).await,
                 false => self.remove(&segment).await,
             };
-            retired.map_err(|error| self.handle_io_error(error))?;
+            release_result.map_err(|error| self.handle_io_error(error))?;
             let mut state = self.state.borrow_mut();
             state.sealed.pop_front();
             state.live_bytes -= segment.used_bytes;
@@ -344,12 +344,12 @@ impl<D: Disk> Journal<D> {
         self.state.borrow().live_bytes
     }
 
-    pub(crate) fn segments(&self) -> usize {
+    pub(crate) fn segment_count(&self) -> usize {
         let state = self.state.borrow();
         state.sealed.len() + usize::from(state.active.is_some())
     }
 
-    pub(crate) fn spares(&self) -> usize {
+    pub(crate) fn spare_count(&self) -> usize {
         self.state.borrow().spares.len()
     }
 

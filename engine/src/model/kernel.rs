@@ -174,19 +174,19 @@ fn sum_interleaved(values: &[f64], rows: &[Range<usize>; INTERLEAVED_RANGES]) ->
 #[inline]
 #[expect(clippy::needless_range_loop, reason = "the index is shared by all slices")]
 fn add_in_lockstep<const N: usize>(
-    lanes: [usize; N],
+    range_indices: [usize; N],
     rest: &mut [&[f64]; INTERLEAVED_RANGES],
     sums: &mut [f64; INTERLEAVED_RANGES],
 ) {
-    let shortest = lanes.iter().map(|lane| rest[*lane].len()).min().unwrap_or(0);
-    let slices = lanes.map(|lane| &rest[lane][..shortest]);
-    let mut partial_sums = lanes.map(|lane| sums[lane]);
+    let shortest = range_indices.iter().map(|lane| rest[*lane].len()).min().unwrap_or(0);
+    let slices = range_indices.map(|lane| &rest[lane][..shortest]);
+    let mut partial_sums = range_indices.map(|lane| sums[lane]);
     for at in 0..shortest {
         for lane in 0..N {
             partial_sums[lane] += slices[lane][at];
         }
     }
-    for (lane, sum) in lanes.into_iter().zip(partial_sums) {
+    for (lane, sum) in range_indices.into_iter().zip(partial_sums) {
         sums[lane] = sum;
         rest[lane] = &rest[lane][shortest..];
     }

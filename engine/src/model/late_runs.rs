@@ -102,7 +102,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::field::{FieldType, Value};
-    use super::super::row_order::time_order;
+    use super::super::row_order::indices_sorted_by_time;
     use super::super::rows::Field;
     use super::*;
 
@@ -148,7 +148,7 @@ mod tests {
             let original = build_rows(&times);
             let mut rows = original.clone();
             if let Some(first) = rows.sort_appended(before) {
-                let order = time_order(&times);
+                let order = indices_sorted_by_time(&times);
                 prop_assert_eq!(
                     read(&rows, 0..rows.len()),
                     read(&original, order.into_iter().map(|at| at as usize))

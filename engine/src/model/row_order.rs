@@ -11,7 +11,7 @@ const MOVES_PER_ROW: usize = 8;
 const COPIED_PER_MOVE: usize = 8;
 
 /// Returns the indices of `times` sorted by timestamp. The sort is stable.
-pub(super) fn time_order(times: &[i64]) -> Vec<u32> {
+pub(super) fn indices_sorted_by_time(times: &[i64]) -> Vec<u32> {
     let mut order = Vec::with_capacity(times.len());
     sort_range(times, 0..times.len() as u32, &mut order, &mut Vec::new());
     order
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(order_of_runs(&(0..1_000).rev().collect::<Vec<_>>()), None);
         let far_behind: Vec<i64> = (1_000..2_000).chain((0..100).rev()).collect();
         assert_eq!(order_of_runs(&far_behind), None);
-        assert_eq!(time_order(&far_behind)[..100], (1_000..1_100).rev().collect::<Vec<_>>());
+        assert_eq!(indices_sorted_by_time(&far_behind)[..100], (1_000..1_100).rev().collect::<Vec<_>>());
     }
 
     proptest! {
@@ -138,7 +138,7 @@ mod tests {
             let times: Vec<i64> = runs.chain(singles).collect();
             let mut expected: Vec<u32> = (0..times.len() as u32).collect();
             expected.sort_by_key(|&at| times[at as usize]);
-            for order in [order_of_runs(&times), Some(time_order(&times))].into_iter().flatten() {
+            for order in [order_of_runs(&times), Some(indices_sorted_by_time(&times))].into_iter().flatten() {
                 prop_assert_eq!(&order, &expected);
             }
         }

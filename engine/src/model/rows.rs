@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::column::{Bitmap, Column, ColumnData, StringColumn};
 use super::field::FieldType;
-use super::row_order::time_order;
+use super::row_order::indices_sorted_by_time;
 use super::time::TimeRange;
 
 /// Name and type of a field. Together they identify a column.
@@ -113,7 +113,7 @@ impl Rows {
         if self.is_in_order() {
             return;
         }
-        let order = time_order(&self.times);
+        let order = indices_sorted_by_time(&self.times);
         if order.windows(2).all(|pair| self.times[pair[0] as usize] < self.times[pair[1] as usize]) {
             self.permute(&order);
             return;
@@ -153,14 +153,14 @@ impl Rows {
 
     /// Appends the rows of `from` at the given positions. `self` must have the same fields in the same order.
     /// It may have additional version columns at the end, which are padded with absent values.
-    pub(crate) fn append_gathered(&mut self, from: &Rows, positions: &[u32]) {
-        for (column, from) in self.columns.iter_mut().zip(&from.columns) {
-            column.append(&from.gather(positions));
+    pub(crate) fn append_gathered(&mut self, source: &Rows, positions: &[u32]) {
+        for (column, source) in self.columns.iter_mut().zip(&source.columns) {
+            column.append(&source.gather(positions));
         }
-        self.columns[from.columns.len()..]
+        self.columns[source.columns.len()..]
             .iter_mut()
             .for_each(|column| column.append_absent(positions.len()));
-        self.times.extend(positions.iter().map(|&at| from.times[at as usize]));
+        self.times.extend(positions.iter().map(|&at| source.times[at as usize]));
     }
 
     /// Merges adjacent rows with equal timestamps, beginning at row `start`. The cost is independent of the

@@ -124,11 +124,11 @@ impl IncrementalSort {
         }
         let time = |at: u32| times[at as usize];
         let (mut left, mut right) = (merging.consumed_earlier, middle + merging.consumed_later);
-        let (from, left_end) = (left + merging.consumed_later, self.earlier_run.len());
-        let until = (from + MERGE_ROWS_PER_STEP).min(end - start);
-        let mut rows = from;
+        let (out_start, left_end) = (left + merging.consumed_later, self.earlier_run.len());
+        let until = (out_start + MERGE_ROWS_PER_STEP).min(end - start);
+        let mut out_index = out_start;
         // Once the earlier run is exhausted, the rest of the later run is already in place.
-        while rows < until && left < left_end {
+        while out_index < until && left < left_end {
             let mut next = self.earlier_run[left];
             if right < end && time(self.positions[right]) < time(next) {
                 next = self.positions[right];
@@ -136,12 +136,12 @@ impl IncrementalSort {
             } else {
                 left += 1;
             }
-            self.positions[start + rows] = next;
-            rows += 1;
+            self.positions[start + out_index] = next;
+            out_index += 1;
         }
         (merging.consumed_earlier, merging.consumed_later) = (left, right - middle);
         self.merging = (left < left_end).then_some(merging);
-        MERGE_NS * (rows - from)
+        MERGE_NS * (out_index - out_start)
     }
 }
 

@@ -46,27 +46,27 @@ fn are_small<const N: usize>(values: &[u64; N]) -> bool {
 
 /// Writes a varint at `offset` and advances `offset`. `out` must be large enough.
 #[inline]
-fn write_varint(out: &mut [u8], length: &mut usize, mut value: u64) {
+fn write_varint(out: &mut [u8], offset: &mut usize, mut value: u64) {
     while value >= 0x80 {
-        out[*length] = value as u8 | 0x80;
-        *length += 1;
+        out[*offset] = value as u8 | 0x80;
+        *offset += 1;
         value >>= 7;
     }
-    out[*length] = value as u8;
-    *length += 1;
+    out[*offset] = value as u8;
+    *offset += 1;
 }
 
 /// Calls [`write_varint`] for each value, with a fast path for one-byte values.
 #[inline(always)]
-pub(crate) fn write_varints<const N: usize>(out: &mut [u8], length: &mut usize, values: [u64; N]) {
+pub(crate) fn write_varints<const N: usize>(out: &mut [u8], offset: &mut usize, values: [u64; N]) {
     if are_small(&values) {
-        let out = out[*length..].first_chunk_mut::<N>().expect("BUG: buffer is too small for the varints");
+        let out = out[*offset..].first_chunk_mut::<N>().expect("BUG: buffer is too small for the varints");
         for (byte, value) in out.iter_mut().zip(values) {
             *byte = value as u8;
         }
-        *length += N;
+        *offset += N;
     } else {
-        values.into_iter().for_each(|value| write_varint(out, length, value));
+        values.into_iter().for_each(|value| write_varint(out, offset, value));
     }
 }
 

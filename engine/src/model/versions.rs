@@ -39,7 +39,7 @@ pub(crate) fn predecessor((hlc_timestamp, node): Version) -> Version {
 const VERSION_COLUMN_NAME: &[u8] = b"\n";
 
 /// Returns whether `name` is the name of a version column.
-pub fn is_version(name: &[u8]) -> bool {
+pub fn is_version_column(name: &[u8]) -> bool {
     name.starts_with(VERSION_COLUMN_NAME)
 }
 
@@ -116,7 +116,7 @@ fn sort_groups_by_version<'r>(order: &[u32], ends: &[u32], version: impl Fn(usiz
 impl Rows {
     /// Returns whether there are any version columns.
     pub(crate) fn has_versions(&self) -> bool {
-        self.fields.iter().any(|field| is_version(&field.name))
+        self.fields.iter().any(|field| is_version_column(&field.name))
     }
 
     /// Merges rows with equal timestamps by version. `order` lists all rows by timestamp, and the i-th
@@ -129,7 +129,7 @@ impl Rows {
         let (mut fields, mut columns, mut value_versions) = (Vec::new(), Vec::new(), Vec::new());
         for field_columns in self.columns_by_name() {
             let (first, name) = (field_columns[0], &self.fields[field_columns[0]].name);
-            if is_version(name) {
+            if is_version_column(name) {
                 continue;
             }
             let order = sort_groups_by_version(order, ends, |row| versions.value_version(first, row));
@@ -194,7 +194,7 @@ impl Rows {
         }
         let mut at = 0;
         while at < self.fields.len() {
-            if is_version(&self.fields[at].name) {
+            if is_version_column(&self.fields[at].name) {
                 self.fields.remove(at);
                 self.columns.remove(at);
             } else {
@@ -216,7 +216,7 @@ impl Rows {
         let (mut fields, mut columns, mut value_versions) = (Vec::new(), Vec::new(), Vec::new());
         for field_columns in self.columns_by_name() {
             let name = &self.fields[field_columns[0]].name;
-            if is_version(name) {
+            if is_version_column(name) {
                 continue;
             }
             let mut field_versions: Vec<&[u8]> = vec![&[]; self.len()];
@@ -268,7 +268,7 @@ impl Rows {
         let mut bytes = to_bytes(floor).to_vec();
         bytes.push(0);
         for (field, column) in self.fields.iter().zip(&mut self.columns) {
-            if is_version(&field.name) {
+            if is_version_column(&field.name) {
                 let mut filled = Column::empty(FieldType::String);
                 for row in 0..column.len() {
                     let version =
@@ -296,7 +296,7 @@ impl Rows {
         let mut has_values = vec![false; self.len()];
         let mut columns = Vec::with_capacity(self.columns.len());
         for (at, column) in self.columns.iter().enumerate() {
-            if is_version(&self.fields[at].name) {
+            if is_version_column(&self.fields[at].name) {
                 columns.push(column.clone());
                 continue;
             }
@@ -372,7 +372,8 @@ mod tests {
     fn read(rows: &Rows) -> Model {
         let versions = VersionColumns::new(rows);
         let mut model = Model::new();
-        for (at, field) in rows.fields.iter().enumerate().filter(|(_, field)| !is_version(&field.name)) {
+        for (at, field) in rows.fields.iter().enumerate().filter(|(_, field)| !is_version_column(&field.name))
+        {
             for (row, time) in rows.times.iter().enumerate() {
                 let Some(Value::Integer(value)) = rows.columns[at].get(row) else { continue };
                 let version = versions

@@ -159,7 +159,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
         );
         let mut is_resolved: Vec<bool> = self.calls.iter().map(|call| call.kind != kind).collect();
         let mut candidates: Vec<Option<Candidate>> = self.calls.iter().map(|_| None).collect();
-        let slot = state.table.slot(self.time.start);
+        let slot = state.table.get_or_create_slot(self.time.start);
         loop {
             let Some(bound) =
                 cursor.bound(self.sources, &matched_series.key, &self.projection.fields).await?
@@ -273,7 +273,7 @@ impl<D: Disk> PartialAggregator<'_, D> {
             is_resolved.iter_mut().zip(has_value).for_each(|(resolved, has_value)| *resolved |= has_value);
             return Ok(());
         };
-        let slot = state.table.slot(start);
+        let slot = state.table.get_or_create_slot(start);
         let mut to_read = Vec::new();
         let mut extremes = Vec::new();
         for call in calls.iter().copied() {

@@ -32,7 +32,7 @@ impl Budget {
             let mut reservation = reservation.borrow_mut();
             reservation
                 .grow(bytes)
-                .map_err(|_| Error::Budget { requested, max: self.used.get() + reservation.free() })?;
+                .map_err(|_| Error::Budget { requested, max: self.used.get() + reservation.pool_free() })?;
         }
         self.used.set(requested);
         self.peak.set(self.peak.get().max(requested));

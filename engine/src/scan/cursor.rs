@@ -100,12 +100,12 @@ impl Cursor {
     /// is the number of rows after which the caller may stop.
     pub(crate) fn new<D: Disk>(
         sources: &Sources<D>,
-        occurrences: impl IntoIterator<Item = SeriesLocation>,
+        locations: impl IntoIterator<Item = SeriesLocation>,
         time: TimeRange,
         descending: bool,
         rows_hint: usize,
     ) -> Self {
-        let inputs = occurrences
+        let inputs = locations
             .into_iter()
             .map(|location| (sources.span(location.occurrence), location))
             .filter(|(span, _)| span.overlaps(&time))

@@ -158,7 +158,7 @@ impl<D: Disk> Scan<D> {
                 }
                 ScanOutput::Rows { limit, lookahead } => {
                     let (limit, lookahead) = (*limit, *lookahead);
-                    let merge = match self.merge(tag_set_series, limit, lookahead).await {
+                    let merge = match self.start_merge(tag_set_series, limit, lookahead).await {
                         Ok(merge) => Some(merge),
                         Err(Error::Budget { .. }) if !lookahead => {
                             self.release_tag_set();
@@ -211,7 +211,7 @@ impl<D: Disk> Scan<D> {
     }
 
     /// Starts a merge of all series of a tag set. See [`ScanOutput::Rows`] for `limit` and `lookahead`.
-    async fn merge(
+    async fn start_merge(
         &mut self,
         mut tag_set_series: TagSetSeries<D>,
         limit: u64,

@@ -110,7 +110,8 @@ impl MultiPassReader {
         let Some(last) = rows.last() else { return Ok(None) };
         self.after = Some(Position { time: last.time, key: self.pass.key(last.series).to_vec() });
         let mut keys = ChunkKeys::default();
-        let series = rows.iter().map(|row| keys.position(row.series, self.pass.key(row.series))).collect();
+        let series =
+            rows.iter().map(|row| keys.get_or_insert(row.series, self.pass.key(row.series))).collect();
         let row_refs: Vec<RowRef> = rows.iter().map(|row| (row.chunk, row.row)).collect();
         let rows = gather_rows(&self.pass.chunks, &row_refs);
         Ok(Some(ScanChunk::Rows {

@@ -271,7 +271,7 @@ pub(super) struct ChunkKeys {
 
 impl ChunkKeys {
     /// Returns the series' index in `keys`, adding `key` if the series is new to this chunk.
-    pub(super) fn position(&mut self, series: u32, key: &[u8]) -> u32 {
+    pub(super) fn get_or_insert(&mut self, series: u32, key: &[u8]) -> u32 {
         *self.positions.entry(series).or_insert_with(|| {
             self.keys.push(key.to_vec());
             self.keys.len() as u32 - 1
@@ -419,7 +419,7 @@ impl TopRows {
                 .iter()
                 .map(|row| {
                     let at = self.keys.binary_search_by_key(&row.1, |(series_index, _)| *series_index);
-                    keys.position(row.1, at.map_or(&[], |at| self.keys[at].1.as_slice()))
+                    keys.get_or_insert(row.1, at.map_or(&[], |at| self.keys[at].1.as_slice()))
                 })
                 .collect();
             chunks.push(ScanChunk::Rows {
@@ -558,7 +558,7 @@ impl SeriesMerger {
                 chunks.push(chunk.clone());
                 chunks.len() as u32 - 1
             });
-            let key = keys.position(series_index, &input.reader.key);
+            let key = keys.get_or_insert(series_index, &input.reader.key);
             order.extend((start..end).map(|row| (chunk_index, row as u32)));
             series.resize(order.len(), key);
             input.at = end;

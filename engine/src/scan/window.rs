@@ -19,7 +19,7 @@ pub(crate) struct Run {
 /// Splits ascending `times` into one run per window. Without windows, all rows form one run that starts at
 /// `range_start`.
 pub(crate) fn runs(window: Option<Window>, range_start: i64, times: &[i64]) -> Runs<'_> {
-    Runs { window, range_start, times, at: 0, next: None }
+    Runs { window, range_start, times, at: 0, next_window_start: None }
 }
 
 /// The iterator returned by [`runs`].
@@ -31,7 +31,7 @@ pub(crate) struct Runs<'a> {
     at: usize,
     /// The end of the previous window, which is the start of the following one. The next run starts there
     /// unless the following window has no rows.
-    next: Option<i64>,
+    next_window_start: Option<i64>,
 }
 
 impl Iterator for Runs<'_> {
@@ -45,11 +45,12 @@ impl Iterator for Runs<'_> {
             self.at = self.times.len();
             return Some(Run { start: self.range_start, rows: first..self.times.len() });
         };
-        let (start, end) = match self.next.and_then(|start| Some((start, start.checked_add(window.every)?))) {
-            Some((start, end)) if time < end => (start, Some(end)),
-            _ => window_bounds(window, time),
-        };
-        self.next = end;
+        let (start, end) =
+            match self.next_window_start.and_then(|start| Some((start, start.checked_add(window.every)?))) {
+                Some((start, end)) if time < end => (start, Some(end)),
+                _ => window_bounds(window, time),
+            };
+        self.next_window_start = end;
         self.at = match end {
             Some(end) => first + count_below(&self.times[first..], end),
             None => self.times.len(),

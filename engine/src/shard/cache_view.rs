@@ -68,7 +68,7 @@ impl CacheView {
 
     /// Returns the currently active series in key order. Some may have no rows. The positions stay valid for
     /// the lifetime of the view.
-    pub async fn sorted(&self, yield_budget: &YieldBudget) -> Rc<Vec<SeriesPosition>> {
+    pub async fn sorted_series(&self, yield_budget: &YieldBudget) -> Rc<Vec<SeriesPosition>> {
         sorted_positions(&self.index, yield_budget).await
     }
 
@@ -202,7 +202,7 @@ impl CacheView {
     /// Returns whether the sealed generation may have higher versions than the hot one. This happens when
     /// replicated writes arrive out of order, and a hot row then does not necessarily replace a sealed row.
     pub(super) fn has_version_overlap(&self) -> bool {
-        let versions = |cache: &Rc<RefCell<Cache>>| cache.borrow().tracked_versions();
+        let versions = |cache: &Rc<RefCell<Cache>>| cache.borrow().tracked_version_range();
         let sealed = self.sealed.as_ref().and_then(versions);
         sealed.zip(versions(&self.hot)).is_some_and(|(sealed, hot)| sealed.1 > hot.0)
     }
@@ -280,7 +280,7 @@ impl CacheView {
     pub(super) fn version_min(&self, with_sealed: bool) -> Option<Version> {
         let sealed = self.sealed.as_ref().filter(|_| with_sealed);
         let ranges =
-            sealed.into_iter().chain([&self.hot]).filter_map(|cache| cache.borrow().tracked_versions());
+            sealed.into_iter().chain([&self.hot]).filter_map(|cache| cache.borrow().tracked_version_range());
         ranges.map(|(min, _)| min).min()
     }
 
@@ -296,7 +296,7 @@ impl CacheView {
     pub(crate) fn size(&self) -> CacheSize {
         let size_of = |cache: &RefCell<Cache>| {
             let cache = cache.borrow();
-            (cache.rows(), cache.series(), cache.bytes())
+            (cache.rows(), cache.series_count(), cache.bytes())
         };
         let (rows, series, row_bytes) = size_of(&self.hot);
         let sealed = self.sealed.as_ref().map_or((0, 0, 0), |sealed| size_of(sealed));

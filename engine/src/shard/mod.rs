@@ -123,9 +123,9 @@ pub(crate) struct CacheSize {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LateWindow {
     /// The newest timestamp when the generation was sealed. Rows up to this time count as late.
-    time: i64,
+    time_max: i64,
     /// The number of batches until the window closes.
-    batches: u32,
+    batches_left: u32,
 }
 
 /// A WAL record whose entries may not all have been applied to the caches yet.
@@ -207,7 +207,7 @@ impl<D: Disk> FileSet<D> {
             .map(|file| FileSummary {
                 level: file.level,
                 bytes: file.bytes,
-                tombstones: masks(file.id) + usize::from(file.has_versions_before(watermark)),
+                cleanup_count: masks(file.id) + usize::from(file.has_versions_before(watermark)),
             })
             .collect()
     }
@@ -342,12 +342,12 @@ impl<D: Disk> Shard<D> {
         let positions = self.register_batch(&batch, wal_id, sequence);
         let resolved = ResolvedBatch { batch, positions };
         if self.late_history.get() == 0
-            || !self.reorder_buffer.borrow_mut().accepts(&resolved, &self.cache.borrow())
+            || !self.reorder_buffer.borrow_mut().try_admit(&resolved, &self.cache.borrow())
         {
             self.flush_reorder_buffer();
             return self.apply_batch(&resolved.batch, &resolved.positions);
         }
-        let inserted = resolved.inserted();
+        let inserted = resolved.insert_counts();
         let first = self.reorder_buffer.borrow_mut().add(resolved);
         if let Some(ResolvedBatch { batch, positions }) = first {
             self.apply_batch(&batch, &positions);
@@ -388,7 +388,7 @@ impl<D: Disk> Shard<D> {
             hot.track_versions();
         }
         let late_window = self.late_window.get();
-        let is_late = |time| late_window.is_some_and(|late_window: LateWindow| time <= late_window.time);
+        let is_late = |time| late_window.is_some_and(|late_window: LateWindow| time <= late_window.time_max);
         let mut inserted = hot.insert_filtered(batch, positions, |time| !is_late(time));
         // Each generation starts empty, so a series that is new to the generation usually has rows in files
         // already. Only the index knows whether the series is new to the shard.
@@ -405,9 +405,9 @@ impl<D: Disk> Shard<D> {
             }
             inserted += sealed.insert_filtered(batch, positions, is_late);
             mark_seen(sealed.take_first_seen());
-            let batches = late_window.batches.saturating_sub(1);
+            let batches = late_window.batches_left.saturating_sub(1);
             let is_open = batches > 0 && inserted.dropped == 0;
-            self.late_window.set(is_open.then_some(LateWindow { batches, ..late_window }));
+            self.late_window.set(is_open.then_some(LateWindow { batches_left: batches, ..late_window }));
         }
         (inserted, is_new)
     }
@@ -429,7 +429,7 @@ impl<D: Disk> Shard<D> {
     /// Returns the maximum version in the sealed generation, if versions are tracked.
     pub(crate) fn sealed_version_max(&self) -> Option<Version> {
         let cache = self.cache.borrow();
-        let versions = cache.sealed.as_ref().and_then(|sealed| sealed.borrow().tracked_versions());
+        let versions = cache.sealed.as_ref().and_then(|sealed| sealed.borrow().tracked_version_range());
         versions.map(|(_, max)| max)
     }
 
@@ -509,7 +509,7 @@ impl<D: Disk> Shard<D> {
         self.flush_reorder_buffer();
         let newest = self.cache.borrow().hot.borrow().time_range().end.saturating_sub(1);
         if self.begin_generation(partial_record) && self.late_history.get() != 0 {
-            self.late_window.set(Some(LateWindow { time: newest, batches: LATE_WINDOW_BATCHES }));
+            self.late_window.set(Some(LateWindow { time_max: newest, batches_left: LATE_WINDOW_BATCHES }));
         }
     }
 
@@ -585,10 +585,11 @@ pub(crate) fn advance_sequence(sequences: &mut Vec<(u64, u64)>, wal_id: u64, seq
 /// Drops the series without rows in the hot generation from the index, if they make up at least half of it.
 /// Existing views keep the old index and generation.
 fn shrink_index(cache: &mut CacheView) {
-    let (live_series, indexed_series) = (cache.hot.borrow().series(), cache.index.borrow().len() as u64);
+    let (live_series, indexed_series) =
+        (cache.hot.borrow().series_count(), cache.index.borrow().len() as u64);
     if live_series == 0 {
         // The same series will probably be written again, so size the new index for them.
-        let versions = cache.hot.borrow().tracked_versions();
+        let versions = cache.hot.borrow().tracked_version_range();
         *cache = CacheView::with_capacity(indexed_series as usize);
         if let Some((version, _)) = versions {
             cache.hot.borrow_mut().expect_version(version);
@@ -599,7 +600,7 @@ fn shrink_index(cache: &mut CacheView) {
     {
         return;
     }
-    let mut successor = cache.index.borrow().successor();
+    let mut successor = cache.index.borrow().with_same_shapes();
     cache.hot.borrow_mut().move_to(&cache.index.borrow(), &mut successor);
     cache.index = Rc::new(RefCell::new(successor));
 }

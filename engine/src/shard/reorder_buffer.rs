@@ -55,7 +55,7 @@ impl ReorderBuffer {
 
     /// Returns whether the batch may be acknowledged now and inserted into the cache later. Counts down
     /// `bypass_remaining` if that is nonzero.
-    pub(crate) fn accepts(&mut self, resolved: &ResolvedBatch, caches: &CacheView) -> bool {
+    pub(crate) fn try_admit(&mut self, resolved: &ResolvedBatch, caches: &CacheView) -> bool {
         if self.bypass_remaining > 0 {
             self.bypass_remaining -= 1;
             return false;
@@ -94,7 +94,7 @@ impl ReorderBuffer {
 
 impl ResolvedBatch {
     /// Returns the counts that inserting the whole batch will produce.
-    pub(crate) fn inserted(&self) -> InsertCounts {
+    pub(crate) fn insert_counts(&self) -> InsertCounts {
         self.positions.insert_counts(&self.batch)
     }
 

@@ -66,7 +66,7 @@ impl<D: Disk> Store<D> {
 
     async fn step(&self, now_ns: u64, budget_bytes: u64) -> Result<Step> {
         let inner = &*self.0;
-        inner.now_ns.set(inner.now_ns.get().max(now_ns));
+        inner.latest_time_ns.set(inner.latest_time_ns.get().max(now_ns));
         self.wait_for_backlog().await?;
         let _guard = inner.shard_files_lock.lock().await;
         self.expire_exports(now_ns);
@@ -94,7 +94,7 @@ impl<D: Disk> Store<D> {
         if self.release_idle_wal(now_ns).await? {
             return Ok(Step::More);
         }
-        if self.scrub(now_ns).await {
+        if self.scrub_next_chunk_if_due(now_ns).await {
             return Ok(Step::More);
         }
         Ok(Step::IdleUntil(self.next_due(now_ns)))
@@ -124,7 +124,7 @@ impl<D: Disk> Store<D> {
         inner.wal_written_at_ns.set(now_ns);
         match wal.reclaim_space().await {
             Ok(()) | Err(Error::DiskFull { .. }) => Ok(true),
-            Err(error) if error.is_failed_removal() => self.retry_removal(error).map(|()| true),
+            Err(error) if error.is_failed_removal() => self.schedule_removal_retry(error).map(|()| true),
             Err(error) => Err(error),
         }
     }
@@ -132,16 +132,16 @@ impl<D: Disk> Store<D> {
     /// Waits until background work becomes available ahead of the time that the last step returned.
     pub async fn wait_for_background_work(&self) {
         // Include signals raised during the last step, which may have arrived after it checked for work.
-        self.0.background_signal.after(self.0.last_background_signal_count.get()).await;
+        self.0.background_signal.wait_after(self.0.last_background_signal_count.get()).await;
     }
 
     /// Returns whether memory use or the WAL size requires a snapshot.
     pub(super) fn is_snapshot_due(&self) -> bool {
-        self.0.cache_size.get().row_bytes >= self.cached_bytes_max() || self.is_under_pressure()
+        self.0.cache_size.get().row_bytes >= self.snapshot_threshold_bytes() || self.is_under_pressure()
     }
 
     /// Returns the total size of cached rows at which a snapshot is due.
-    fn cached_bytes_max(&self) -> u64 {
+    fn snapshot_threshold_bytes(&self) -> u64 {
         let inner = &*self.0;
         let cached = inner.cache_size.get();
         let is_sparse = cached.rows < SPARSE_ROWS * cached.series;
@@ -166,7 +166,7 @@ impl<D: Disk> Store<D> {
     /// include rows that arrive out of order. On a replicated shard it also lets older writes from other
     /// nodes arrive, after which the file need not store row versions.
     fn should_delay_snapshot(&self, shard: &Shard<D>) -> bool {
-        let (bytes, bytes_max) = (self.0.cache_size.get().row_bytes, self.cached_bytes_max());
+        let (bytes, bytes_max) = (self.0.cache_size.get().row_bytes, self.snapshot_threshold_bytes());
         let waits_for_late = shard.accepts_late_rows() && bytes < bytes_max.saturating_add(bytes_max / 8);
         !self.is_under_pressure()
             && (waits_for_late || self.should_wait_for_watermark(shard, bytes, bytes_max))
@@ -201,7 +201,7 @@ impl<D: Disk> Store<D> {
         shard.seal(self.partly_applied_record());
         let cache = shard.cache();
         let mut manifest = (*file_set.manifest).clone();
-        let id = self.next_id(shard, &mut manifest);
+        let id = self.allocate_file_id(shard, &mut manifest);
         let omitted_versions = version_floor(&file_set.manifest.files)..self.settled_version(shard, false);
         let meta = match cache.sealed() {
             Some(sealed) if !sealed.borrow().is_empty() => {
@@ -269,7 +269,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Allocates the shard's next file ID, skipping the ID that a running compaction is writing.
-    pub(super) fn next_id(&self, shard: &Shard<D>, manifest: &mut Manifest) -> u64 {
+    pub(super) fn allocate_file_id(&self, shard: &Shard<D>, manifest: &mut Manifest) -> u64 {
         let running = self.0.compaction.borrow();
         let reserved =
             running.as_ref().filter(|running| running.shard.id == shard.id).map_or(0, |running| running.id);
@@ -415,7 +415,7 @@ impl<D: Disk> Store<D> {
             manifest.files[plan.start].level = plan.level;
             return self.replace_files(shard, file_set, manifest).await;
         }
-        let id = self.next_id(shard, &mut manifest);
+        let id = self.allocate_file_id(shard, &mut manifest);
         let bytes_total = files.iter().map(|file| file.entry.bytes).sum();
         let merge = Merge::start(
             &inner.disk,

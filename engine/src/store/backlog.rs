@@ -116,7 +116,7 @@ impl<D: Disk> Store<D> {
             for entry in &group.entries {
                 let shard = ShardRef { shard: entry.shard(), group: entry.group() };
                 let is_local = matches!((inner.options.placement)(shard), Placement::Here);
-                if !is_local || !self.is_needed(shard, wal_id, sequence).await? {
+                if !is_local || !self.needs_replay(shard, wal_id, sequence).await? {
                     continue;
                 }
                 let (kind, body) = super::replay::kind_and_body(entry);
@@ -151,11 +151,11 @@ impl<D: Disk> Store<D> {
         }
         let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
         let batch = shard.without_deleted(write.batch);
-        let (inserted, is_new) = shard.insert_in_order(batch, inner.options.wal_id, sequence);
-        if is_new {
+        let (inserted, has_schema_changed) = shard.insert_in_order(batch, inner.options.wal_id, sequence);
+        if has_schema_changed {
             self.record_schema_change();
         }
-        shard.written_at_ns.set(inner.now_ns.get());
+        shard.written_at_ns.set(inner.latest_time_ns.get());
         self.charge(&shard);
         shard.record_write(inserted);
         let mut stats = inner.stats.borrow_mut();

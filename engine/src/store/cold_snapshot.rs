@@ -20,7 +20,7 @@ use crate::tsm::block::STATISTICS_ROWS_MIN;
 
 /// Only caches with fewer rows per series than this qualify. Blocks this small have no statistics, and their
 /// cost depends only on the number of series.
-const SMALL_ROWS: u64 = STATISTICS_ROWS_MIN as u64;
+const ROWS_PER_SERIES_MAX: u64 = STATISTICS_ROWS_MIN as u64;
 
 /// Shards whose files total more than this are left to incremental compaction.
 const FILE_BYTES_MAX: u64 = 128 << 20;
@@ -30,7 +30,7 @@ impl<D: Disk> Store<D> {
     pub(super) fn should_compact_cache(&self, shard: &Shard<D>) -> bool {
         let inner = &*self.0;
         let cached = shard.charged_size.get();
-        if inner.options.cold_codec || cached.rows >= SMALL_ROWS * cached.series {
+        if inner.options.cold_codec || cached.rows >= ROWS_PER_SERIES_MAX * cached.series {
             return false;
         }
         let Some(file_set) = shard.loaded_files() else { return false };
@@ -56,7 +56,7 @@ impl<D: Disk> Store<D> {
         let sealed = cache.sealed().filter(|sealed| !sealed.borrow().is_empty()).cloned();
         let Some(sealed) = sealed else { return self.snapshot(shard).await };
         let mut manifest = (*file_set.manifest).clone();
-        let id = self.next_id(shard, &mut manifest);
+        let id = self.allocate_file_id(shard, &mut manifest);
         let (path, pool, block_cache) = (shard.path(id), &inner.pools.compaction, &inner.block_cache);
         let (files, tombstones) = (&file_set.files, file_set.tombstones.clone());
         let omitted_versions = (0, 0)..self.settled_version(shard, false);

@@ -78,7 +78,7 @@ impl<D: Disk> Store<D> {
         if writes.iter().any(|write| self.is_duplicate(write)) {
             return Box::pin(self.write_without_duplicates(writes, now_ns)).await;
         }
-        inner.now_ns.set(inner.now_ns.get().max(now_ns));
+        inner.latest_time_ns.set(inner.latest_time_ns.get().max(now_ns));
         let bytes: usize = writes.iter().map(|write| write.batch.as_bytes().len()).sum();
         let reservation = self.reserve_capacity(pool_bytes(&writes)).inspect_err(|_| {
             inner.stats.borrow_mut().writes_rejected += 1;
@@ -89,7 +89,7 @@ impl<D: Disk> Store<D> {
         let deliveries: Vec<_> = (writes.iter().filter(|_| self.has_peers()))
             .filter_map(|write| Delivery::of_batch(write.shard, write.batch.as_bytes()))
             .collect();
-        self.enqueue(CommitOperation::Write { writes }, bytes, Some(reservation)).await?;
+        self.enqueue_and_wait(CommitOperation::Write { writes }, bytes, Some(reservation)).await?;
         deliveries.into_iter().for_each(|delivery| inner.received.borrow_mut().insert(delivery));
         Ok(outcomes)
     }
@@ -156,7 +156,7 @@ impl<D: Disk> Store<D> {
                 return;
             }
             inner.background_signal.raise();
-            inner.capacity_freed.after(seen).await;
+            inner.capacity_freed.wait_after(seen).await;
         }
     }
 
@@ -168,11 +168,11 @@ impl<D: Disk> Store<D> {
         tombstone: Tombstone,
     ) -> Result<()> {
         let bytes = body.len() * shards.len();
-        self.enqueue(CommitOperation::Delete { shards, body, tombstone }, bytes, None).await
+        self.enqueue_and_wait(CommitOperation::Delete { shards, body, tombstone }, bytes, None).await
     }
 
     /// Queues an operation for the commit loop and waits until it has been logged and applied or deferred.
-    async fn enqueue(
+    async fn enqueue_and_wait(
         &self,
         work: CommitOperation,
         bytes: usize,
@@ -197,7 +197,7 @@ impl<D: Disk> Store<D> {
         let Some(wal) = self.0.wal.get() else { return };
         let maintenance = wal.maintenance_loop(|error| {
             let _ = self.stop_on_write_error(if error.is_failed_removal() {
-                self.retry_removal(error)
+                self.schedule_removal_retry(error)
             } else {
                 Err(error)
             });
@@ -244,7 +244,7 @@ impl<D: Disk> Store<D> {
         let appended = match inner.wal.get() {
             _ if entries.is_empty() => Ok(0),
             Some(wal) => {
-                wal.expect_append(group.iter().map(PendingCommit::bytes).sum(), inner.now_ns.get());
+                wal.expect_append(group.iter().map(PendingCommit::bytes).sum(), inner.latest_time_ns.get());
                 self.stop_on_write_error(wal.append(&entries).await)
             }
             None => Err(Error::Closed),
@@ -252,7 +252,7 @@ impl<D: Disk> Store<D> {
         drop(entries);
         match appended {
             Ok(sequence) => {
-                inner.wal_written_at_ns.set(inner.now_ns.get());
+                inner.wal_written_at_ns.set(inner.latest_time_ns.get());
                 inner.applying.set(Some((sequence, version_min(&group))));
                 let last = group.len() - 1;
                 for (at, pending) in group.into_iter().enumerate() {

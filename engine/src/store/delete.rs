@@ -47,7 +47,7 @@ impl<D: Disk> Store<D> {
 
     pub(super) async fn delete_rows(&self, request: DeleteRequest, now_ns: u64) -> Result<()> {
         let inner = &*self.0;
-        inner.now_ns.set(inner.now_ns.get().max(now_ns));
+        inner.latest_time_ns.set(inner.latest_time_ns.get().max(now_ns));
         let DeleteRequest { shards, measurement, series, time, version } = request;
         let predicate = Predicate { measurement, series, time, before: version };
         let mut body = Vec::new();

@@ -5,7 +5,7 @@ use crate::binary_struct;
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::column::{Column, ColumnData};
-use crate::model::versions::is_version;
+use crate::model::versions::is_version_column;
 use crate::model::{ShardRef, series_key};
 use crate::tsm::{BlockRows, ColumnSelection, Schema, SeriesCursor, SeriesEntry, TsmReader};
 
@@ -32,7 +32,7 @@ impl<D: Disk> Store<D> {
     /// Starts computing a shard's digest. If the shard still has cached rows, tombstones or more than one
     /// file, requests an early snapshot and full compaction and returns `None`. The caller should retry
     /// later.
-    pub async fn digest(&self, shard: ShardRef) -> Result<Option<DigestReader<D>>> {
+    pub async fn start_digest(&self, shard: ShardRef) -> Result<Option<DigestReader<D>>> {
         self.wait_for_backlog().await?;
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
@@ -84,7 +84,7 @@ impl ShardDigest {
         let series = series_key::hash(key);
         for (field, column) in &rows.columns {
             let field = &schema.fields[field.0 as usize];
-            if is_version(&field.name) {
+            if is_version_column(&field.name) {
                 continue;
             }
             let column_hash = mix(series, series_key::hash(&field.name) ^ field.field_type as u64);

@@ -147,7 +147,7 @@ impl<D: Disk> Store<D> {
             let Some(oldest) = exports.iter().position(is_same_kind) else { break };
             exports.remove(oldest);
         }
-        exports.push(Export { shard: shard.id, is_temporary, files, until_ns: now_ns + EXPORT_TTL_NS });
+        exports.push(Export { shard: shard.id, is_temporary, files, expires_at_ns: now_ns + EXPORT_TTL_NS });
     }
 
     /// Reads a byte range of an exported file. Returns [`Error::Closed`] if the export has expired and must
@@ -165,7 +165,7 @@ impl<D: Disk> Store<D> {
             let shard_exports = exports.iter_mut().filter(|export| export.shard == shard.shard);
             let mut paths = shard_exports.filter_map(|export| {
                 let file = export.files.iter().find(|pinned| pinned.entry.id == file)?;
-                export.until_ns = now_ns + EXPORT_TTL_NS;
+                export.expires_at_ns = now_ns + EXPORT_TTL_NS;
                 Some(file.path().to_owned())
             });
             paths.next().ok_or(Error::Closed)?
@@ -183,6 +183,6 @@ impl<D: Disk> Store<D> {
 
     /// Unpins the files of expired exports.
     pub(super) fn expire_exports(&self, now_ns: u64) {
-        self.0.exports.borrow_mut().retain(|export| export.until_ns > now_ns);
+        self.0.exports.borrow_mut().retain(|export| export.expires_at_ns > now_ns);
     }
 }

@@ -21,7 +21,7 @@ use crate::compact::tombstone::Predicate;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::index::fields::FieldDefinition;
-use crate::model::versions::is_version;
+use crate::model::versions::is_version_column;
 use crate::model::{ShardRef, TimeRange};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::footer::FOOTER_BYTES;
@@ -69,7 +69,7 @@ impl<D: Disk> Store<D> {
             chunk_result?;
         }
         let schema = reader.schema().await?;
-        let fields = schema.fields.iter().filter(|field| !is_version(&field.name));
+        let fields = schema.fields.iter().filter(|field| !is_version_column(&field.name));
         let definitions = fields.map(|field| FieldDefinition {
             measurement: schema.measurements[field.measurement as usize].name.clone(),
             field: field.name.clone(),
@@ -91,7 +91,7 @@ impl<D: Disk> Store<D> {
         self.stop_on_write_error(synced)?;
         let meta = *TsmReader::open(&inner.disk, &path, BlockCache::new(0)).await?.meta();
         let mut manifest = (*file_set.manifest).clone();
-        let id = self.next_id(&shard, &mut manifest);
+        let id = self.allocate_file_id(&shard, &mut manifest);
         // Keep all row versions in the file, because the sender has no other record of them.
         let entry = manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..(0, 0)));
         if self.has_identical_file(&shard, &file_set, &entry, &path).await? {
@@ -204,9 +204,9 @@ impl<D: Disk> Store<D> {
             let id = self.install_incoming(&shard, &mut manifest, file.id).await?;
             let floor = version_floor(&manifest.files);
             manifest.files.push(FileEntry { id, floor, ..*file });
-            let since = file.versions.map(|(min, _)| min);
+            let version_min = file.versions.map(|(min, _)| min);
             for (predicate, files) in &mut manifest.tombstones {
-                if predicate.before.is_some() && predicate.before > since {
+                if predicate.before.is_some() && predicate.before > version_min {
                     files.push(id);
                     files.sort_unstable();
                 }
@@ -236,7 +236,7 @@ impl<D: Disk> Store<D> {
         let synced = incoming.sync().await;
         incoming.close().await?;
         self.stop_on_write_error(synced)?;
-        let id = self.next_id(shard, manifest);
+        let id = self.allocate_file_id(shard, manifest);
         self.stop_on_write_error(inner.disk.rename(&path, &shard.path(id)).await)?;
         Ok(id)
     }

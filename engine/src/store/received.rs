@@ -11,7 +11,7 @@ use super::{ShardWrite, Store};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::column::ColumnData;
-use crate::model::versions::is_version;
+use crate::model::versions::is_version_column;
 use crate::model::{ShardId, ShardRef, Version, series_key};
 use crate::tsm::{BlockCache, ColumnSelection, TsmReader};
 
@@ -83,7 +83,9 @@ impl<D: Disk> Store<D> {
             for block in &series.blocks {
                 let rows = reader.read_block(block, ColumnSelection::All).await?;
                 let version_columns: Vec<_> = (rows.columns.iter())
-                    .filter(|(id, _)| schema.fields.get(id.0 as usize).is_some_and(|f| is_version(&f.name)))
+                    .filter(|(id, _)| {
+                        schema.fields.get(id.0 as usize).is_some_and(|f| is_version_column(&f.name))
+                    })
                     .collect();
                 for (row, time) in rows.times.iter().enumerate() {
                     versions.clear();

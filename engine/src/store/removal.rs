@@ -42,7 +42,7 @@ impl<D: Disk> Store<D> {
         inner.removals.shards.borrow_mut().push(dropped);
         inner.background_signal.raise();
         self.stop_on_write_error(self.cancel_compaction(shard.shard).await)?;
-        self.stop_on_write_error(self.remove_unused(inner.now_ns.get()).await)
+        self.stop_on_write_error(self.remove_unused(inner.latest_time_ns.get()).await)
     }
 
     /// Removes and returns the pending notices about files that remain on disk, for the caller to log.
@@ -58,11 +58,11 @@ impl<D: Disk> Store<D> {
     }
 
     /// Schedules a retry after a failed removal. Returns the error only if it indicates a disk failure.
-    pub(super) fn retry_removal(&self, error: Error) -> Result<()> {
+    pub(super) fn schedule_removal_retry(&self, error: Error) -> Result<()> {
         if error.is_failed_write() {
             return Err(error);
         }
-        let (removals, now_ns) = (&self.0.removals, self.0.now_ns.get());
+        let (removals, now_ns) = (&self.0.removals, self.0.latest_time_ns.get());
         if removals.retry_ns.get().is_none() {
             removals.retry_ns.set(Some(now_ns.saturating_add(RETRY_INTERVAL_NS)));
             self.0.background_signal.raise();
@@ -108,7 +108,7 @@ impl<D: Disk> Store<D> {
             file.close().await;
             if let Err(error) = inner.disk.remove_file(file.path()).await {
                 inner.replaced_files.borrow_mut().push(file);
-                self.retry_removal(error)?;
+                self.schedule_removal_retry(error)?;
             }
         }
         Ok(())
@@ -134,7 +134,7 @@ impl<D: Disk> Store<D> {
                 }
                 Err(error) => {
                     inner.removals.shards.borrow_mut().push(shard);
-                    self.retry_removal(error)?;
+                    self.schedule_removal_retry(error)?;
                 }
             }
         }

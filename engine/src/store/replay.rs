@@ -152,13 +152,13 @@ impl<D: Disk> Store<D> {
                         inner.received.borrow_mut().insert(delivery);
                     }
                     if self.has_peers() && wal_id != inner.options.wal_id {
-                        inner.orphan_writes.borrow_mut().insert(shard, batch);
+                        inner.orphan_wal_writes.borrow_mut().insert(shard, batch);
                     }
                 }
                 match (inner.options.placement)(shard) {
                     Placement::Here => {
                         if let Some(unflushed) = &mut unflushed {
-                            if self.is_needed(shard, wal_id, sequence).await? {
+                            if self.needs_replay(shard, wal_id, sequence).await? {
                                 self.load_field_types(shard.group).await?;
                                 unflushed.add_entry(sequence, body.len());
                                 unflushed.has_non_writes |= kind != EntryKind::Write;
@@ -189,7 +189,7 @@ impl<D: Disk> Store<D> {
 
     /// Returns whether an entry must be replayed, which is the case if its shard still exists and the shard's
     /// files do not contain it.
-    pub(super) async fn is_needed(&self, shard: ShardRef, wal_id: u64, sequence: u64) -> Result<bool> {
+    pub(super) async fn needs_replay(&self, shard: ShardRef, wal_id: u64, sequence: u64) -> Result<bool> {
         if self.0.dropped_shards.borrow().contains(&shard.shard) {
             return Ok(false);
         }
@@ -217,7 +217,7 @@ impl<D: Disk> Store<D> {
         sequence: u64,
     ) -> Result<Vec<u8>> {
         let inner = &*self.0;
-        if !self.is_needed(shard, wal_id, sequence).await? {
+        if !self.needs_replay(shard, wal_id, sequence).await? {
             return Ok(body);
         }
         let malformed = |what: &str| Error::Corrupted {

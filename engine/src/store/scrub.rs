@@ -29,7 +29,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Verifies the next chunk if it is due. Returns whether it was due.
-    pub(super) async fn scrub(&self, now_ns: u64) -> bool {
+    pub(super) async fn scrub_next_chunk_if_due(&self, now_ns: u64) -> bool {
         let inner = &*self.0;
         let interval_ns = inner.options.scrub_interval_ns;
         if interval_ns == 0 {

@@ -52,14 +52,14 @@ impl<D: Disk> Store<D> {
 
     /// Updates the pool accounting to match the shard's current cache size.
     pub(super) fn charge(&self, shard: &Shard<D>) {
-        self.change_charge(shard, shard.cache_size());
+        self.set_charged_size(shard, shard.cache_size());
     }
 
     pub(super) fn uncharge(&self, shard: &Shard<D>) {
-        self.change_charge(shard, CacheSize::default());
+        self.set_charged_size(shard, CacheSize::default());
     }
 
-    fn change_charge(&self, shard: &Shard<D>, current: CacheSize) {
+    fn set_charged_size(&self, shard: &Shard<D>, current: CacheSize) {
         let previous = shard.charged_size.replace(current);
         let inner = &*self.0;
         inner.pools.write.charge(current.row_bytes);

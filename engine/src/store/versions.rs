@@ -188,12 +188,12 @@ impl<D: Disk> Store<D> {
     /// Removes tombstones that mask no file and can no longer match a late write. Returns whether any were
     /// removed.
     pub(super) fn prune_tombstones(&self, shard: &Shard<D>, manifest: &mut Manifest) -> bool {
-        let (settled, before) = (self.settled_version(shard, true), manifest.tombstones.len());
+        let (settled, count_before) = (self.settled_version(shard, true), manifest.tombstones.len());
         self.record_settled(manifest, settled);
         manifest.tombstones.retain(|(predicate, files)| {
-            !files.is_empty() || predicate.before.is_some_and(|before| before > settled)
+            !files.is_empty() || predicate.before.is_some_and(|count_before| count_before > settled)
         });
-        manifest.tombstones.len() < before
+        manifest.tombstones.len() < count_before
     }
 }
 

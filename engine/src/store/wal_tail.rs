@@ -16,8 +16,8 @@ impl<D: Disk> Store<D> {
     ///
     /// Call this periodically with the current HLC timestamp as `hlc`.
     pub fn retain_wal_since(&self, hlc: u64, replicated_before: u64) {
-        if !self.0.orphan_writes.borrow().0.is_empty() {
-            self.0.orphan_writes.borrow_mut().remove_before(replicated_before);
+        if !self.0.orphan_wal_writes.borrow().0.is_empty() {
+            self.0.orphan_wal_writes.borrow_mut().remove_before(replicated_before);
         }
         if let Some(wal) = self.0.wal.get() {
             wal.retain_from(self.0.hlc_index.borrow_mut().record(
@@ -38,8 +38,14 @@ impl<D: Disk> Store<D> {
         let mut replay =
             WalReplay::open(inner.disk.clone(), inner.options.wal_id, inner.options.wal()).await?;
         replay.restrict_to(first..=last);
-        let orphan_writes =
-            inner.orphan_writes.borrow().0.range(since..).flat_map(|(_, writes)| writes).cloned().collect();
+        let orphan_writes = inner
+            .orphan_wal_writes
+            .borrow()
+            .0
+            .range(since..)
+            .flat_map(|(_, writes)| writes)
+            .cloned()
+            .collect();
         Ok(WalTail { orphan_writes, replay, first, last })
     }
 }

@@ -71,7 +71,7 @@ impl Signal {
     }
 
     /// Waits until the signal has been raised more than `seen` times.
-    pub async fn after(&self, seen: u64) {
+    pub async fn wait_after(&self, seen: u64) {
         let waiter = Waiter {
             state: &self.0,
             number: self.0.next_waiter_number.replace(self.0.next_waiter_number.get() + 1),
@@ -93,7 +93,7 @@ impl Signal {
             if ready() {
                 return;
             }
-            self.after(seen).await;
+            self.wait_after(seen).await;
         }
     }
 }
@@ -147,9 +147,9 @@ mod tests {
     #[test]
     fn dropped_waiter_unregisters_only_itself() {
         let signal = Signal::new();
-        let mut survivor = Box::pin(signal.after(0));
+        let mut survivor = Box::pin(signal.wait_after(0));
         for _ in 0..3 {
-            assert!(block_on(poll_once(zip(signal.after(0), &mut survivor))).is_none());
+            assert!(block_on(poll_once(zip(signal.wait_after(0), &mut survivor))).is_none());
             assert_eq!(signal.0.waiting.borrow().len(), 1);
         }
         drop(survivor);
@@ -161,7 +161,7 @@ mod tests {
         let signal = Signal::new();
         let seen = signal.count();
         signal.raise();
-        block_on(signal.after(seen));
+        block_on(signal.wait_after(seen));
         let ready = Cell::new(false);
         block_on(zip(signal.until(|| ready.get()), async {
             ready.set(true);

@@ -9,19 +9,19 @@ const ITEM_NS: u64 = 60;
 
 /// Sorts and deduplicates `items`. This is fast if they are already sorted or consist of a few sorted runs.
 pub async fn sorted<T: Ord>(items: Vec<T>, budget: &YieldBudget) -> Vec<T> {
-    let mut in_order = 1;
-    while in_order < items.len() && items[in_order - 1] < items[in_order] {
-        in_order += 1;
+    let mut sorted_prefix_len = 1;
+    while sorted_prefix_len < items.len() && items[sorted_prefix_len - 1] < items[sorted_prefix_len] {
+        sorted_prefix_len += 1;
         budget.consume(ITEM_NS / 4).await;
     }
-    if in_order >= items.len() {
+    if sorted_prefix_len >= items.len() {
         return items;
     }
     let mut runs: Vec<Vec<T>> = Vec::new();
     let mut items = items.into_iter().peekable();
     while items.peek().is_some() {
         // Preallocate, because growing the vector would copy all of it without yielding.
-        let mut run: Vec<T> = Vec::with_capacity(if runs.is_empty() { in_order } else { RUN_LEN });
+        let mut run: Vec<T> = Vec::with_capacity(if runs.is_empty() { sorted_prefix_len } else { RUN_LEN });
         while let Some(next) = items.next_if(|next| run.last().is_none_or(|last| last < next)) {
             run.push(next);
             budget.consume(ITEM_NS).await;
@@ -57,13 +57,13 @@ pub async fn union<T: Ord>(left: Vec<T>, right: Vec<T>, budget: &YieldBudget) ->
     let mut merged: Vec<T> = Vec::with_capacity(left.len() + right.len());
     let (mut left, mut right) = (left.into_iter().peekable(), right.into_iter().peekable());
     loop {
-        let from = match (left.peek(), right.peek()) {
+        let source = match (left.peek(), right.peek()) {
             (None, None) => return merged,
             (Some(next), Some(other)) if next > other => &mut right,
             (None, Some(_)) => &mut right,
             _ => &mut left,
         };
-        if let Some(next) = from.next()
+        if let Some(next) = source.next()
             && merged.last() != Some(&next)
         {
             merged.push(next);

@@ -434,7 +434,7 @@ impl BlockEncoder {
     }
 
     /// Computes the checksums of all chunks. Only blocks that are not inline need them.
-    pub(crate) fn checksum(&mut self) {
+    pub(crate) fn compute_checksums(&mut self) {
         let data = &self.data;
         let set =
             |chunk: &mut Chunk| chunk.crc = Some(checksum::compute(&data[chunk.at..chunk.at + chunk.length]));

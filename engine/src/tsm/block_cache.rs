@@ -128,7 +128,7 @@ impl BlockCache {
     }
 
     /// Allocates a cache file ID. IDs are never reused.
-    pub(crate) fn register_file(&self) -> u64 {
+    pub(crate) fn allocate_file_id(&self) -> u64 {
         self.next_file_id.replace(self.next_file_id.get() + 1)
     }
 
@@ -136,7 +136,7 @@ impl BlockCache {
     /// inherits the ID and its entries.
     pub(crate) fn begin_file(&self, path: &str) -> u64 {
         self.evict_written(path);
-        let file = self.register_file();
+        let file = self.allocate_file_id();
         self.written_files.borrow_mut().insert(path.to_owned(), file);
         file
     }
@@ -144,7 +144,7 @@ impl BlockCache {
     /// Returns the cache file ID for a file that is being opened.
     pub(crate) fn open_file(&self, path: &str) -> u64 {
         let written = self.written_files.borrow_mut().remove(path);
-        written.unwrap_or_else(|| self.register_file())
+        written.unwrap_or_else(|| self.allocate_file_id())
     }
 
     /// Evicts the entries of a file that was written but never opened.

@@ -15,11 +15,11 @@ use std::cell::OnceCell;
 use hashbrown::HashMap;
 
 use super::key_compression::{put_key, take_key};
-use super::tag_key::TagKey;
+use super::tag_key::TagIndexKey;
 use crate::codec::DecodeError;
 use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_length, take_u32, take_u64};
 use crate::model::FieldType;
-use crate::model::versions::is_version;
+use crate::model::versions::is_version_column;
 
 /// Identifies a field (measurement, name and type) within one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -90,12 +90,12 @@ impl Schema {
         id
     }
 
-    pub(crate) fn measurement(&self, name: &[u8]) -> Option<u32> {
+    pub(crate) fn measurement_id(&self, name: &[u8]) -> Option<u32> {
         self.by_name.get(name).copied()
     }
 
     /// Returns whether the schema contains the measurement and tag key that `key` refers to.
-    pub(crate) fn contains(&self, key: &TagKey<'_>) -> bool {
+    pub(crate) fn contains(&self, key: &TagIndexKey<'_>) -> bool {
         let entry = self.measurements.get(key.measurement as usize);
         entry.is_some_and(|entry| key.tag_key.is_none_or(|at| usize::from(at) < entry.tag_keys.len()))
     }
@@ -110,14 +110,14 @@ impl Schema {
     /// Returns a measurement's fields and their IDs, sorted by name and then type.
     pub fn fields_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
         let mut columns = self.columns_of(measurement);
-        columns.retain(|(_, name, _)| !is_version(name));
+        columns.retain(|(_, name, _)| !is_version_column(name));
         columns
     }
 
     /// Returns a measurement's fields like [`Self::fields_of`], but includes the hidden columns that store
     /// each row's write version.
     pub(crate) fn columns_of(&self, measurement: &[u8]) -> Vec<(FieldId, &[u8], FieldType)> {
-        let Some(id) = self.measurement(measurement) else { return Vec::new() };
+        let Some(id) = self.measurement_id(measurement) else { return Vec::new() };
         let measurement_of = |at: &u32| self.fields[*at as usize].measurement;
         let sorted_ids = self.by_measurement.0.get_or_init(|| {
             let mut sorted_ids: Vec<u32> = (0..self.fields.len() as u32).collect();
@@ -138,12 +138,12 @@ impl Schema {
 
     /// Returns whether the file has any hidden column that stores write versions.
     pub(crate) fn has_versions(&self) -> bool {
-        self.fields.iter().any(|field| is_version(&field.name))
+        self.fields.iter().any(|field| is_version_column(&field.name))
     }
 
     /// Returns a measurement's tag keys in sorted order.
     pub fn tag_keys_of(&self, measurement: &[u8]) -> Vec<&[u8]> {
-        let Some(id) = self.measurement(measurement) else { return Vec::new() };
+        let Some(id) = self.measurement_id(measurement) else { return Vec::new() };
         let mut keys: Vec<&[u8]> =
             self.measurements[id as usize].tag_keys.iter().map(Vec::as_slice).collect();
         keys.sort_unstable();

@@ -17,13 +17,13 @@ pub(crate) fn key_prefix(measurement: u32, tag_key: Option<u16>) -> [u8; KEY_PRE
 /// A parsed key of the tag index. `tag_key` is the tag key's index in the schema, or `None` for the entry
 /// that lists all series of the measurement.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TagKey<'a> {
+pub(crate) struct TagIndexKey<'a> {
     pub measurement: u32,
     pub tag_key: Option<u16>,
     pub value: &'a [u8],
 }
 
-impl<'a> TagKey<'a> {
+impl<'a> TagIndexKey<'a> {
     pub(crate) fn parse(key: &'a [u8]) -> Result<Self, DecodeError> {
         let (prefix, value) =
             key.split_first_chunk::<KEY_PREFIX_BYTES>().ok_or(DecodeError("tag page: key is too short"))?;

@@ -108,7 +108,7 @@ mod tests {
             tag_source.iter().flat_map(|(_, source_keys)| source_keys.iter().zip(0..)).collect();
         for key in keys {
             writer.begin_series_at(key, source_keys.get(key).copied())?;
-            let field = writer.field(b"value", FieldType::Integer);
+            let field = writer.intern_field(b"value", FieldType::Integer);
             let column = Column { data: ColumnData::Integer(vec![7]), present: None };
             writer.write_rows(&[5], &[(field, &column)]).await?;
         }

@@ -30,7 +30,7 @@ use crate::postings;
 pub(crate) struct TagBuilder {
     /// The postings of each tag key, indexed by measurement and then by tag key plus 1. Index 0 lists all
     /// series of the measurement.
-    columns: Vec<Vec<ValuePostings>>,
+    postings_by_tag_key: Vec<Vec<ValuePostings>>,
     hasher: hashbrown::DefaultHashBuilder,
     /// Total memory usage of `postings_by_tag_key`.
     bytes: usize,
@@ -48,10 +48,10 @@ impl ValuePostings {
         match self {
             Self::Ascending(ascending) => ascending.entries.capacity() + ascending.previous_value.capacity(),
             Self::Hashed(hashed) => {
-                hashed.postings.capacity() * size_of::<(ValueSpan, Posting)>()
+                hashed.postings.capacity() * size_of::<(ValueSpan, PostingList)>()
                     + hashed.table.capacity() * 5
                     + hashed.values.capacity()
-                    + hashed.gap_bytes
+                    + hashed.delta_bytes
             }
         }
     }
@@ -65,7 +65,7 @@ struct SortedPostings {
     previous_value: Vec<u8>,
     current_value: Vec<u8>,
     /// The series that have `current_value`.
-    posting: Option<Posting>,
+    posting: Option<PostingList>,
     /// Scratch buffers for encoding a posting list.
     positions: Vec<u32>,
     encoded: Vec<u8>,
@@ -75,11 +75,11 @@ struct SortedPostings {
 struct HashedPostings {
     /// Holds indexes into `postings`.
     table: HashTable<u32>,
-    postings: Vec<(ValueSpan, Posting)>,
+    postings: Vec<(ValueSpan, PostingList)>,
     /// All distinct tag values, concatenated. Each `ValueSpan` points into this buffer.
     values: Vec<u8>,
     /// Total capacity of the postings' `deltas` buffers.
-    gap_bytes: usize,
+    delta_bytes: usize,
     /// Index of the most recently used posting list. Adjacent series often share a value.
     last: u32,
 }
@@ -91,15 +91,15 @@ struct ValueSpan {
 }
 
 /// The series that have one value: the first position, followed by varint deltas.
-struct Posting {
+struct PostingList {
     first: u32,
     last: u32,
-    gaps: Vec<u8>,
+    deltas: Vec<u8>,
 }
 
-impl Posting {
+impl PostingList {
     fn new(position: u32) -> Self {
-        Self { first: position, last: position, gaps: Vec::new() }
+        Self { first: position, last: position, deltas: Vec::new() }
     }
 
     /// Adds a position and returns the number of newly allocated bytes.
@@ -108,20 +108,20 @@ impl Posting {
         if position <= self.last {
             return 0;
         }
-        let old_capacity = self.gaps.capacity();
-        put_varint(&mut self.gaps, u64::from(position - self.last));
+        let old_capacity = self.deltas.capacity();
+        put_varint(&mut self.deltas, u64::from(position - self.last));
         self.last = position;
-        self.gaps.capacity() - old_capacity
+        self.deltas.capacity() - old_capacity
     }
 
     /// Appends the positions to `out` in the page format. `positions` is a scratch buffer.
     fn encode(&self, positions: &mut Vec<u32>, out: &mut Vec<u8>) {
-        if self.gaps.is_empty() {
+        if self.deltas.is_empty() {
             return postings::encode_one(self.first, out);
         }
         positions.clear();
         positions.push(self.first);
-        let (mut gaps, mut position) = (self.gaps.as_slice(), self.first);
+        let (mut gaps, mut position) = (self.deltas.as_slice(), self.first);
         while let Some(gap) = crate::model::varint::take_varint(&mut gaps) {
             position += gap as u32;
             positions.push(position);
@@ -141,7 +141,7 @@ impl SortedPostings {
                 self.end_value();
                 self.current_value.clear();
                 self.current_value.extend_from_slice(value);
-                self.posting = Some(Posting::new(position));
+                self.posting = Some(PostingList::new(position));
             }
         }
         true
@@ -184,19 +184,19 @@ impl HashedPostings {
         if let Some((span, _)) = self.postings.get(self.last as usize)
             && self.value(*span) == value
         {
-            self.gap_bytes += self.postings[self.last as usize].1.add(position);
+            self.delta_bytes += self.postings[self.last as usize].1.add(position);
             return;
         }
         let hash = hasher.hash_one(value);
         if let Some(&at) = self.table.find(hash, |&at| self.value(self.postings[at as usize].0) == value) {
-            self.gap_bytes += self.postings[at as usize].1.add(position);
+            self.delta_bytes += self.postings[at as usize].1.add(position);
             self.last = at;
             return;
         }
         self.last = self.postings.len() as u32;
         let span = ValueSpan { at: self.values.len(), length: value.len() as u32 };
         self.values.extend_from_slice(value);
-        self.postings.push((span, Posting::new(position)));
+        self.postings.push((span, PostingList::new(position)));
         let (postings, values) = (&self.postings, &self.values);
         self.table.insert_unique(hash, self.last, |&at| {
             let span = postings[at as usize].0;
@@ -210,10 +210,10 @@ impl TagBuilder {
     #[inline]
     pub(crate) fn add(&mut self, measurement: u32, tag_key: Option<u16>, value: &[u8], position: u32) {
         let column = tag_key.map_or(0, |tag_key| usize::from(tag_key) + 1);
-        if self.columns.len() <= measurement as usize {
-            self.columns.resize_with(measurement as usize + 1, Vec::new);
+        if self.postings_by_tag_key.len() <= measurement as usize {
+            self.postings_by_tag_key.resize_with(measurement as usize + 1, Vec::new);
         }
-        let columns = &mut self.columns[measurement as usize];
+        let columns = &mut self.postings_by_tag_key[measurement as usize];
         if columns.len() <= column {
             columns.resize_with(column + 1, || ValuePostings::Ascending(SortedPostings::default()));
         }
@@ -240,7 +240,8 @@ impl TagBuilder {
     /// Returns the pages in key order, each with its directory entry. The caller fills in the offset and
     /// checksum.
     pub(crate) fn into_pages(self) -> impl Iterator<Item = (Vec<u8>, TagPageEntry)> {
-        let mut entries = Entries { tag_keys: RemainingTagKeys::new(self.columns), ..Entries::default() };
+        let mut entries =
+            Entries { tag_keys: RemainingTagKeys::new(self.postings_by_tag_key), ..Entries::default() };
         let mut has_entry = entries.next();
         std::iter::from_fn(move || {
             if !has_entry {

@@ -50,8 +50,10 @@ async fn write_with(mut writer: TsmWriter<SimDisk>, model: &Model) -> FileMeta {
     for (key, fields) in model {
         writer.begin_series(key).expect("failed to begin a series");
         let (times, columns) = to_columns(fields);
-        let columns: Vec<_> =
-            columns.iter().map(|(name, column)| (writer.field(name, column.field_type()), column)).collect();
+        let columns: Vec<_> = columns
+            .iter()
+            .map(|(name, column)| (writer.intern_field(name, column.field_type()), column))
+            .collect();
         writer.write_rows(&times, &columns).await.expect("failed to write the file");
     }
     writer
@@ -106,7 +108,7 @@ async fn read_all(reader: &TsmReader<SimDisk>) -> crate::Result<Model> {
 }
 
 /// Generates TSBS-style data: one `cpu` series per host, with two random-walk integer fields.
-fn devops(hosts: usize, rows: usize) -> Model {
+fn cpu_model(hosts: usize, rows: usize) -> Model {
     let mut model = Model::new();
     let mut state = 9u64;
     for host in 0..hosts {
@@ -138,7 +140,7 @@ fn devops(hosts: usize, rows: usize) -> Model {
 fn file_with_many_series_round_trips() {
     block_on(async {
         let disk = disk();
-        let model = devops(300, 100);
+        let model = cpu_model(300, 100);
         let meta = write_to(&disk, PATH, &model, Temperature::Hot).await;
         assert_eq!((meta.series, meta.rows, meta.values), (300, 30_000, 60_000));
         let reader = open(&disk, PATH).await;
@@ -177,12 +179,12 @@ fn file_with_many_series_round_trips() {
 }
 
 /// Writes series `a` and `c` with 3 blocks each, and `b` with 2,000 blocks that span several index pages.
-async fn long_series(disk: &SimDisk) -> (FileMeta, TsmReader<SimDisk>) {
+async fn write_long_series(disk: &SimDisk) -> (FileMeta, TsmReader<SimDisk>) {
     let mut writer =
         TsmWriter::create(disk, PATH, Temperature::Hot).await.expect("failed to create the file");
     for (key, rows) in [(b"a", 3_000), (b"b", 1024 * 2000), (b"c", 3_000)] {
         writer.begin_series(key).expect("failed to begin a series");
-        let field = writer.field(b"v", FieldType::Integer);
+        let field = writer.intern_field(b"v", FieldType::Integer);
         let times: Vec<i64> = (0..rows).map(|row| row * SECOND).collect();
         let values = (0..rows).map(|row| row * 7919 % 1000).collect();
         let column = Column { data: ColumnData::Integer(values), present: None };
@@ -199,7 +201,7 @@ async fn long_series(disk: &SimDisk) -> (FileMeta, TsmReader<SimDisk>) {
 #[test]
 fn lazy_block_list_spans_index_pages() {
     block_on(async {
-        let (_, reader) = long_series(&disk()).await;
+        let (_, reader) = write_long_series(&disk()).await;
         let spans = |blocks: &[BlockEntry]| -> Vec<_> {
             blocks.iter().map(|block| (block.min_time, block.max_time, block.data_at)).collect()
         };
@@ -250,7 +252,7 @@ fn lazy_block_list_spans_index_pages() {
 #[test]
 fn long_series_continues_across_index_pages() {
     block_on(async {
-        let (meta, reader) = long_series(&disk()).await;
+        let (meta, reader) = write_long_series(&disk()).await;
         assert!(meta.index_pages > 2 && meta.series == 3);
         for (position, key, blocks) in [(0, b"a", 3), (1, b"b", 2000), (2, b"c", 3)] {
             let series = reader
@@ -285,8 +287,8 @@ fn long_series_continues_across_index_pages() {
 fn tag_index_returns_matching_series() {
     block_on(async {
         let disk = disk();
-        let mut model = devops(2000, 1);
-        for (key, fields) in devops(3, 2) {
+        let mut model = cpu_model(2000, 1);
+        for (key, fields) in cpu_model(3, 2) {
             model.insert([b"mem".as_slice(), &key[3..]].concat(), fields);
         }
         model.insert(b"lonely".to_vec(), model.values().next().expect("model is empty").clone());
@@ -355,8 +357,8 @@ fn tag_index_returns_matching_series() {
 fn block_statistics_match_the_values() {
     block_on(async {
         let disk = disk();
-        let mut model = devops(1, 5);
-        model.extend(devops(2, 900).into_iter().skip(1));
+        let mut model = cpu_model(1, 5);
+        model.extend(cpu_model(2, 900).into_iter().skip(1));
         write_to(&disk, PATH, &model, Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
         let mut cursor = reader.cursor(b"");
@@ -390,7 +392,7 @@ fn block_statistics_match_the_values() {
 fn only_selected_columns_are_read() {
     block_on(async {
         let disk = disk();
-        let model = devops(1, 1000);
+        let model = cpu_model(1, 1000);
         write_to(&disk, PATH, &model, Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
         let schema = reader.schema().await.expect("failed to read the file");
@@ -423,7 +425,7 @@ fn only_selected_columns_are_read() {
 fn following_blocks_are_prefetched() {
     block_on(async {
         let disk = disk();
-        write_to(&disk, PATH, &devops(1, 4000), Temperature::Hot).await;
+        write_to(&disk, PATH, &cpu_model(1, 4000), Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
         let user = reader.schema().await.expect("failed to read the file").fields_of(b"cpu")[1].0;
         let series =
@@ -450,7 +452,7 @@ fn newly_written_blocks_are_read_from_the_cache() {
     block_on(async {
         let disk = disk();
         let cache = BlockCache::new(64 << 20);
-        let model = devops(3, 2000);
+        let model = cpu_model(3, 2000);
         let writer = TsmWriter::create(&disk, PATH, Temperature::Hot)
             .await
             .expect("failed to create the file")
@@ -492,7 +494,7 @@ fn newly_written_blocks_are_read_from_the_cache() {
             .expect("failed to create the file")
             .with_cache(&cache);
         writer.begin_series(b"cpu").expect("failed to begin a series");
-        let field = writer.field(b"v", FieldType::Integer);
+        let field = writer.intern_field(b"v", FieldType::Integer);
         let column =
             Column { data: ColumnData::Integer((0..1000).map(|row| row * row).collect()), present: None };
         let times: Vec<i64> = (0..1000).collect();
@@ -507,7 +509,7 @@ fn newly_written_blocks_are_read_from_the_cache() {
 fn corrupt_column_leaves_other_columns_readable() {
     block_on(async {
         let disk = disk();
-        write_to(&disk, PATH, &devops(1, 1000), Temperature::Hot).await;
+        write_to(&disk, PATH, &cpu_model(1, 1000), Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
         let schema = reader.schema().await.expect("failed to read the file");
         let fields: Vec<FieldId> = schema.fields_of(b"cpu").into_iter().map(|(field, ..)| field).collect();
@@ -530,14 +532,14 @@ fn corrupt_column_leaves_other_columns_readable() {
 fn copied_blocks_have_their_field_ids_remapped() {
     block_on(async {
         let disk = disk();
-        let model = devops(40, 1500);
+        let model = cpu_model(40, 1500);
         write_to(&disk, PATH, &model, Temperature::Hot).await;
         let reader = open(&disk, PATH).await;
         let mut writer = TsmWriter::create(&disk, "data/2.tsm", Temperature::Hot)
             .await
             .expect("failed to create the file");
         writer.begin_series(b"aaa").expect("failed to begin a series");
-        let field = writer.field(b"user", FieldType::Float);
+        let field = writer.intern_field(b"user", FieldType::Float);
         let column = Column { data: ColumnData::Float(vec![1.5]), present: None };
         writer.write_rows(&[5], &[(field, &column)]).await.expect("failed to write the file");
         let mut cursor = reader.cursor(b"");
@@ -566,7 +568,7 @@ fn out_of_order_writes_are_rejected() {
         let column = Column { data: ColumnData::Integer(vec![1, 2]), present: None };
         assert!(writer.write_rows(&[1, 2], &[]).await.is_err(), "writing rows before begin_series must fail");
         writer.begin_series(b"b").expect("failed to begin a series");
-        let field = writer.field(b"v", FieldType::Integer);
+        let field = writer.intern_field(b"v", FieldType::Integer);
         writer.write_rows(&[1, 2], &[(field, &column)]).await.expect("failed to write the file");
         assert!(writer.write_rows(&[2, 3], &[(field, &column)]).await.is_err());
         assert!(writer.begin_series(b"b").is_err());
@@ -583,7 +585,7 @@ fn out_of_order_writes_are_rejected() {
 /// After a power loss before `finish` returns, the final path holds either a complete file or no file.
 #[test]
 fn power_loss_never_leaves_a_partial_file() {
-    let model = devops(50, 200);
+    let model = cpu_model(50, 200);
     let changes = {
         let disk = disk();
         let before = disk.changes();
@@ -600,7 +602,7 @@ fn power_loss_never_leaves_a_partial_file() {
                 let (times, columns) = to_columns(fields);
                 let columns: Vec<_> = columns
                     .iter()
-                    .map(|(name, column)| (writer.field(name, column.field_type()), column))
+                    .map(|(name, column)| (writer.intern_field(name, column.field_type()), column))
                     .collect();
                 if writer.write_rows(&times, &columns).await.is_err() {
                     return;

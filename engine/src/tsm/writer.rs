@@ -66,7 +66,7 @@ pub struct TsmWriter<D: Disk> {
     chunk_table: Vec<u8>,
     /// The key of the current series.
     key: Vec<u8>,
-    measurement: u32,
+    measurement_id: u32,
     /// Length of the escaped measurement name at the start of `key`.
     measurement_length: usize,
     /// True once the current series has a block.
@@ -145,7 +145,7 @@ impl<D: Disk> TsmWriter<D> {
             encoder: BlockEncoder::new(temperature),
             chunk_table: Vec::new(),
             key: Vec::new(),
-            measurement: 0,
+            measurement_id: 0,
             measurement_length: 0,
             has_blocks: false,
             last_time: 0,
@@ -216,7 +216,7 @@ impl<D: Disk> TsmWriter<D> {
             && key[length - 1] != b'\\'
             && matches!(key.get(length), None | Some(b','));
         if !is_same_measurement {
-            self.measurement = self.schema.add_measurement(&series_key::measurement(key));
+            self.measurement_id = self.schema.add_measurement(&series_key::measurement(key));
             self.measurement_length = series_key::measurement_escaped(key).len();
         }
         self.key.truncate(shared);
@@ -228,12 +228,12 @@ impl<D: Disk> TsmWriter<D> {
     }
 
     /// Returns the ID of a field of the current measurement. All series of the measurement share the ID.
-    pub fn field(&mut self, name: &[u8], field_type: FieldType) -> FieldId {
+    pub fn intern_field(&mut self, name: &[u8], field_type: FieldType) -> FieldId {
         // Series of a measurement usually have the same fields in the same order.
         let guess = self.predicted_field.unwrap_or(self.first_field);
         let field = match self.schema.fields.get(guess.0 as usize) {
             Some(entry)
-                if entry.measurement == self.measurement
+                if entry.measurement == self.measurement_id
                     && entry.field_type == field_type
                     && entry.name == name =>
             {
@@ -250,7 +250,7 @@ impl<D: Disk> TsmWriter<D> {
 
     fn find_field(&mut self, name: &[u8], field_type: FieldType) -> FieldId {
         self.field_key.clear();
-        self.field_key.extend_from_slice(&self.measurement.to_le_bytes());
+        self.field_key.extend_from_slice(&self.measurement_id.to_le_bytes());
         self.field_key.push(field_type as u8);
         self.field_key.extend_from_slice(name);
         if let Some(&field) = self.fields.get(&self.field_key) {
@@ -258,7 +258,7 @@ impl<D: Disk> TsmWriter<D> {
         }
         let field = FieldId(self.schema.fields.len() as u32);
         self.schema.fields.push(FieldEntry {
-            measurement: self.measurement,
+            measurement: self.measurement_id,
             name: name.to_vec(),
             field_type,
         });
@@ -306,7 +306,7 @@ impl<D: Disk> TsmWriter<D> {
                 let field = schema
                     .field(column.shape.field)
                     .ok_or_else(|| source.corrupted(block.page_offset(), "block entry: unknown field"))?;
-                column.shape.field = self.field(&field.name, field.field_type);
+                column.shape.field = self.intern_field(&field.name, field.field_type);
             }
             shape.groups.push(group.columns.iter().map(|column| column.shape).collect());
         }
@@ -338,7 +338,7 @@ impl<D: Disk> TsmWriter<D> {
     ) -> Result<()> {
         extent.is_inline = encoder.data.len() <= INLINE_BYTES_MAX;
         if !extent.is_inline {
-            encoder.checksum();
+            encoder.compute_checksums();
         }
         self.chunk_table.clear();
         put_chunks(&encoder.groups, extent, &encoder.hints, &mut self.chunk_table);
@@ -379,8 +379,8 @@ impl<D: Disk> TsmWriter<D> {
         if self.tag_source.is_some() {
             return Ok(());
         }
-        self.tags.add(self.measurement, None, b"", position);
-        let keys = &mut self.schema.measurements[self.measurement as usize].tag_keys;
+        self.tags.add(self.measurement_id, None, b"", position);
+        let keys = &mut self.schema.measurements[self.measurement_id as usize].tag_keys;
         for (nth, (name, value)) in series_key::tags_after(&self.key, self.measurement_length).enumerate() {
             // Series of a measurement usually have the same tag keys.
             let at = match keys.get(nth) {
@@ -390,7 +390,7 @@ impl<D: Disk> TsmWriter<D> {
                     keys.len() - 1
                 }),
             };
-            self.tags.add(self.measurement, Some(at as u16), &value, position);
+            self.tags.add(self.measurement_id, Some(at as u16), &value, position);
         }
         Ok(())
     }

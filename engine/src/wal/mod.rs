@@ -202,8 +202,8 @@ impl<D: Disk> Wal<D> {
     pub fn stats(&self) -> WalStats {
         WalStats {
             live_bytes_now: self.journal.live_bytes(),
-            segments_now: self.journal.segments() as u64,
-            spares_now: self.journal.spares() as u64,
+            segments_now: self.journal.segment_count() as u64,
+            spares_now: self.journal.spare_count() as u64,
             ..self.stats.get()
         }
     }
@@ -220,7 +220,7 @@ impl<D: Disk> Wal<D> {
             if let Err(error) = self.run_maintenance().await {
                 on_error(error);
             }
-            self.maintenance_needed.after(seen).await;
+            self.maintenance_needed.wait_after(seen).await;
         }
     }
 

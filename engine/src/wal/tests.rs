@@ -120,7 +120,7 @@ fn close_empties_snapshotted_wal_and_preserves_sequence() {
 }
 
 #[test]
-fn retired_wal_is_empty_and_preserves_its_sequence() {
+fn emptied_orphan_wal_preserves_its_sequence() {
     let disk = SimDisk::new(4);
     block_on(async {
         let (wal, _) = open(&disk).await.unwrap();
@@ -257,7 +257,7 @@ async fn run_session(disk: &SimDisk, expected: &RefCell<ExpectedState>) -> Resul
 }
 
 #[test]
-fn crash_at_any_change_loses_no_entry_and_tears_no_group() {
+fn crash_at_any_disk_write_keeps_group_commits_atomic() {
     let changes = {
         let disk = SimDisk::new(7);
         let expected = RefCell::default();

@@ -234,7 +234,7 @@ pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
                 }
             }
         }
-        for &position in view.cache.sorted(&YieldBudget::new()).await.iter() {
+        for &position in view.cache.sorted_series(&YieldBudget::new()).await.iter() {
             if let Some(rows) = view.cache.read(position, ReadSelection::ALL, &YieldBudget::new()).await {
                 let key = view.cache.with_key(position, <[u8]>::to_vec);
                 rows_by_series.entry(key).or_default().append(&rows);

@@ -32,7 +32,7 @@ pub struct History {
     /// Whether the workload's only delete was acknowledged.
     pub is_deleted: bool,
     /// Whether the delete was started. Stays true after it is acknowledged.
-    pub is_deleting: bool,
+    pub is_delete_started: bool,
 }
 
 const DELETED: TimeRange = TimeRange { start: 20, end: 42 };
@@ -52,7 +52,7 @@ pub async fn workload(store: &Store<SimDisk>, history: &RefCell<History>) -> tid
             run_until_idle(store, now).await?;
         }
         if batch == 6 {
-            history.borrow_mut().is_deleting = true;
+            history.borrow_mut().is_delete_started = true;
             let request = DeleteRequest {
                 shards: shards(),
                 measurement: None,
@@ -73,7 +73,7 @@ pub fn valid_states(history: &History) -> Vec<Model> {
     let mut contents = Vec::new();
     for with_in_flight in [false, true] {
         for with_delete in [false, true] {
-            if with_delete && !history.is_deleting || !with_delete && history.is_deleted {
+            if with_delete && !history.is_delete_started || !with_delete && history.is_deleted {
                 continue;
             }
             let mut model = Model::new();

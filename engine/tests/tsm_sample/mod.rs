@@ -80,7 +80,9 @@ pub fn write(disk: &SimDisk, temperature: Temperature) -> FileMeta {
                 .iter()
                 .zip(&columns)
                 .filter(|((name, _), _)| series == 3 || *name < "rare")
-                .map(|((name, field_type), column)| (writer.field(name.as_bytes(), *field_type), column))
+                .map(|((name, field_type), column)| {
+                    (writer.intern_field(name.as_bytes(), *field_type), column)
+                })
                 .collect();
             writer.write_rows(&times, &columns).await.expect("write failed");
         }

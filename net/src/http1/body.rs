@@ -59,8 +59,8 @@ pub struct RequestBody {
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        let rest = self.incoming.take().filter(|incoming| !incoming.is_end_stream());
-        self.connection.unread_body.set(rest.map(|incoming| UnreadBody { incoming }));
+        let unread = self.incoming.take().filter(|incoming| !incoming.is_end_stream());
+        self.connection.unread_body.set(unread.map(|incoming| UnreadBody { incoming }));
     }
 }
 
@@ -145,7 +145,7 @@ impl RequestBody {
         buffer.into_body()
     }
 
-    async fn frame(&mut self) -> Result<Option<bytes::Bytes>> {
+    async fn next_data(&mut self) -> Result<Option<bytes::Bytes>> {
         self.connection.was_body_polled.set(true);
         while let Some(incoming) = &mut self.incoming {
             match poll_fn(|cx| Pin::new(&mut *incoming).poll_frame(cx)).await {
@@ -163,7 +163,7 @@ impl RequestBody {
     }
 
     async fn copy_into(&mut self, buffer: &mut Buffer) -> Result<()> {
-        while let Some(data) = self.frame().await? {
+        while let Some(data) = self.next_data().await? {
             buffer.push(&data)?;
         }
         Ok(())
@@ -172,7 +172,7 @@ impl RequestBody {
     /// Decompresses the body into the decoder's buffer. Returns whether the body was empty.
     async fn inflate_into(&mut self, decoder: &mut MultiGzDecoder<Buffer>) -> Result<bool> {
         let mut is_empty = true;
-        while let Some(data) = self.frame().await? {
+        while let Some(data) = self.next_data().await? {
             for chunk in data.chunks(INFLATE_STEP_BYTES) {
                 is_empty = false;
                 decoder.write_all(chunk).map_err(|error| gzip_error(decoder.get_mut(), error))?;
@@ -202,7 +202,7 @@ pub struct BodyChunks {
 impl BodyChunks {
     /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<bytes::Bytes>> {
-        let next = match self.body.frame().await {
+        let next = match self.body.next_data().await {
             Ok(Some(chunk)) => self.budget.charge(chunk.len()).map(|()| Some(chunk)),
             end => end,
         };

@@ -62,18 +62,18 @@ pub(super) struct Connection {
     pub last_read_ms: Cell<u64>,
     /// Time of the last write, or the time at which writing became blocked if that is later.
     pub last_write_ms: Cell<u64>,
-    pub hangup: DisconnectDetector,
+    pub disconnect_detector: DisconnectDetector,
     pub state: Cell<ConnectionState>,
     pub waker: RefCell<Option<Waker>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ConnectionState {
-    Serve,
+    Serving,
     /// Finish the current request, then close.
-    Finish,
+    ShuttingDown,
     /// Timed out in the named phase, such as "reading the request body".
-    Expired(&'static str),
+    TimedOut(&'static str),
 }
 
 impl Connection {
@@ -139,7 +139,7 @@ impl Connection {
         poll_fn(|cx| {
             self.register_waker(cx.waker());
             match self.state.get() {
-                ConnectionState::Expired(_) => Poll::Ready(()),
+                ConnectionState::TimedOut(_) => Poll::Ready(()),
                 _ => reading.as_mut().poll(cx),
             }
         })
@@ -186,7 +186,7 @@ impl Connection {
 
     pub(crate) fn record_write(&self, count: usize) {
         self.is_write_blocked.set(false);
-        self.hangup.output_written();
+        self.disconnect_detector.output_written();
         self.last_write_ms.set(self.now_ms());
         self.table.update_stats(|stats| stats.bytes_written += count as u64);
     }
@@ -219,11 +219,11 @@ impl TableEntry {
             is_write_blocked: Cell::new(false),
             last_read_ms: Cell::new(now_ms),
             last_write_ms: Cell::new(now_ms),
-            hangup: DisconnectDetector::default(),
+            disconnect_detector: DisconnectDetector::default(),
             state: Cell::new(if table.is_stopping.get() {
-                ConnectionState::Finish
+                ConnectionState::ShuttingDown
             } else {
-                ConnectionState::Serve
+                ConnectionState::Serving
             }),
             waker: RefCell::default(),
         });
@@ -252,7 +252,7 @@ impl ActiveRequest {
     }
 
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.0.hangup.should_cancel()
+        self.0.disconnect_detector.should_cancel()
     }
 }
 
@@ -260,7 +260,7 @@ impl Drop for ActiveRequest {
     fn drop(&mut self) {
         self.0.requests_active.set(self.0.requests_active.get() - 1);
         self.0.last_read_ms.set(self.0.now_ms());
-        self.0.hangup.request_ended();
+        self.0.disconnect_detector.request_ended();
     }
 }
 

@@ -28,13 +28,16 @@ pub struct Cancellation {
 impl Cancellation {
     /// Returns the handle for the connection's current request.
     pub(super) fn new(connection: &Rc<Connection>) -> Self {
-        Self { connection: Rc::clone(connection), request_number: connection.hangup.request_number.get() }
+        Self {
+            connection: Rc::clone(connection),
+            request_number: connection.disconnect_detector.request_number.get(),
+        }
     }
 
     /// Allows the handler's future and its response to be dropped if the client disconnects. Has no effect
     /// once the request has ended.
     pub fn allow(&self) {
-        let hangup = &self.connection.hangup;
+        let hangup = &self.connection.disconnect_detector;
         if hangup.request_number.get() == self.request_number && hangup.cancellable.get().is_none() {
             hangup.cancellable.set(Some(CancellableRequest {
                 since_ms: self.connection.now_ms(),
@@ -54,7 +57,7 @@ pub(super) struct DisconnectDetector {
     cancellable: Cell<Option<CancellableRequest>>,
     output: Cell<OutputState>,
     /// The number of probes since the last output, and the earliest time for the next one.
-    probes: Cell<usize>,
+    probes_sent: Cell<usize>,
     probe_due_ms: Cell<u64>,
     /// Whether the client has disconnected. All further output is then discarded, so that a cancelled
     /// response cannot look complete.
@@ -129,12 +132,12 @@ impl DisconnectDetector {
         if let OutputState::ChunkedHead = self.output.get() {
             self.output.set(OutputState::Chunked);
         }
-        self.probes.set(0);
+        self.probes_sent.set(0);
         self.probe_due_ms.set(0);
     }
 
     pub(crate) fn probe_sent(&self, now_ms: u64) {
-        let previous_probes = self.probes.replace(self.probes.get() + 1);
+        let previous_probes = self.probes_sent.replace(self.probes_sent.get() + 1);
         self.probe_due_ms.set(now_ms + (PROBE_INTERVAL_MS << previous_probes));
     }
 
@@ -168,7 +171,7 @@ impl DisconnectDetector {
                 let is_probe_delay_over =
                     now_ms.saturating_sub(cancellable.since_ms) >= PROBE_AFTER.as_millis() as u64;
                 Step::Check(match self.output.get() {
-                    _ if self.probes.get() == PROBES_MAX || now_ms < self.probe_due_ms.get() => None,
+                    _ if self.probes_sent.get() == PROBES_MAX || now_ms < self.probe_due_ms.get() => None,
                     OutputState::NotStarted if is_probe_delay_over => Some(Probe::Status),
                     OutputState::Chunked => Some(Probe::Chunk),
                     _ => None,

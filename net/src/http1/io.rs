@@ -17,7 +17,7 @@ use std::task::{Context, Poll, ready};
 
 use super::connection::Connection;
 use super::hangup::{Probe, STATUS_PREFIX, Step};
-use super::request_target::{Overflow, RequestLine};
+use super::request_target::{QueryTail, RequestLine};
 use crate::socket::Stream;
 
 /// Maximum bytes zeroed for one `poll_read` call.
@@ -62,14 +62,14 @@ impl<S: Stream> HyperIo<S> {
     }
 
     /// See [`RequestLine::take_query_tail`].
-    pub(super) fn take_overflow(&mut self) -> Option<crate::Result<Overflow>> {
-        self.request_line.take_overflow()
+    pub(super) fn take_query_tail(&mut self) -> Option<crate::Result<QueryTail>> {
+        self.request_line.take_query_tail()
     }
 
     /// Checks whether the client of a cancellable request has disconnected, and wakes the task if so. Call it
     /// after polling hyper, because hyper then has no buffered output unless the socket is full.
     pub(super) fn poll_disconnect(&mut self, connection: &Connection, cx: &mut Context<'_>) {
-        let hangup = &connection.hangup;
+        let hangup = &connection.disconnect_detector;
         loop {
             match hangup.next_step(|| connection.now_ms()) {
                 Step::Wait => return,
@@ -129,7 +129,7 @@ impl<S: Stream> HyperIo<S> {
 
     /// Returns how many of the next `length` output bytes to skip, because they were already sent as probes
     /// or the client has disconnected. Returns `None` if they must be written normally.
-    fn bytes_to_skip(&mut self, length: impl FnOnce() -> usize) -> Option<usize> {
+    fn skip_output(&mut self, length: impl FnOnce() -> usize) -> Option<usize> {
         if self.is_disconnected() {
             return Some(length());
         }
@@ -142,7 +142,7 @@ impl<S: Stream> HyperIo<S> {
     }
 
     fn is_disconnected(&self) -> bool {
-        self.connection.as_ref().is_some_and(|connection| connection.hangup.is_disconnected())
+        self.connection.as_ref().is_some_and(|connection| connection.disconnect_detector.is_disconnected())
     }
 
     /// Records a read. Returns replacement bytes for hyper if the request line was rewritten.
@@ -235,7 +235,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<std::io::Result<usize>> {
-        let written = match self.bytes_to_skip(|| buffer.len()) {
+        let written = match self.skip_output(|| buffer.len()) {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write(cx, buffer),
         };
@@ -247,7 +247,7 @@ impl<S: Stream> hyper::rt::Write for HyperIo<S> {
         cx: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<std::io::Result<usize>> {
-        let written = match self.bytes_to_skip(|| buffers.iter().map(|buffer| buffer.len()).sum()) {
+        let written = match self.skip_output(|| buffers.iter().map(|buffer| buffer.len()).sum()) {
             Some(count) => Poll::Ready(Ok(count)),
             None => Pin::new(&mut self.stream).poll_write_vectored(cx, buffers),
         };

@@ -81,10 +81,10 @@ impl Connections {
         for connection in self.0.open_connections.borrow().values() {
             if let Some(phase) = connection.timed_out_phase(now_ms) {
                 self.0.update_stats(|stats| stats.connections_timed_out += 1);
-                connection.set_state(ConnectionState::Expired(phase));
+                connection.set_state(ConnectionState::TimedOut(phase));
             }
             connection.stop_stalled_drain(now_ms);
-            if connection.hangup.tick() {
+            if connection.disconnect_detector.tick() {
                 connection.wake();
             }
             idle += usize::from(connection.is_idle(now_ms));
@@ -94,10 +94,10 @@ impl Connections {
 
     /// Starts a graceful shutdown. Each open connection closes after its current request, and a connection
     /// accepted later closes after its first request.
-    pub fn finish(&self) {
+    pub fn begin_shutdown(&self) {
         self.0.is_stopping.set(true);
         for connection in self.0.open_connections.borrow().values() {
-            connection.set_state(ConnectionState::Finish);
+            connection.set_state(ConnectionState::ShuttingDown);
         }
     }
 
@@ -119,9 +119,9 @@ impl Connections {
             let version = request.version();
             let expects_continue = request.headers().contains_key(EXPECT);
             let mut request = request.map(|incoming| RequestBody::new(incoming, Rc::clone(connection)));
-            let overflow = io.borrow_mut().take_overflow().transpose();
-            let handling = overflow.map(|overflow| {
-                let reservation = overflow.map(|overflow| overflow.attach(&mut request));
+            let query_tail = io.borrow_mut().take_query_tail().transpose();
+            let response_future = query_tail.map(|query_tail| {
+                let reservation = query_tail.map(|query_tail| query_tail.attach(&mut request));
                 // Box the future, because it is kilobytes in size and hyper moves it several times.
                 (Box::pin(handler(peer, request)), reservation)
             });
@@ -132,7 +132,7 @@ impl Connections {
                     true => Poll::Ready(Response::new(ResponseBody::empty())),
                     false => Poll::Pending,
                 });
-                let mut response = match handling {
+                let mut response = match response_future {
                     Ok((response, _reservation)) => futures_lite::future::or(response, cancelled).await,
                     Err(error) => reject_url(&error),
                 };
@@ -155,8 +155,8 @@ impl Connections {
         let result = poll_fn(|cx| {
             connection.register_waker(cx.waker());
             match connection.state.get() {
-                ConnectionState::Expired(phase) => return Poll::Ready(Err(Error::Timeout(phase))),
-                ConnectionState::Finish if !is_shutting_down => {
+                ConnectionState::TimedOut(phase) => return Poll::Ready(Err(Error::Timeout(phase))),
+                ConnectionState::ShuttingDown if !is_shutting_down => {
                     is_shutting_down = true;
                     Pin::new(&mut serving).graceful_shutdown();
                 }

@@ -25,20 +25,20 @@ pub fn query(parts: &Parts) -> &str {
 struct LongQuery(String);
 
 /// The end of a query string that is too long for hyper.
-pub(super) struct Overflow {
+pub(super) struct QueryTail {
     encoded: Vec<u8>,
     /// Length in bytes before percent-encoding.
-    bytes: usize,
+    unencoded_len: usize,
     reservation: Reservation,
 }
 
-impl Overflow {
+impl QueryTail {
     /// Number of copies of the query string in memory at once: `encoded` and the handler's decoded copy.
     const COPIES: u64 = 2;
 
     fn push(&mut self, bytes: &[u8]) -> Result<()> {
-        self.bytes += bytes.len();
-        if self.bytes > QUERY_OVERFLOW_BYTES_MAX {
+        self.unencoded_len += bytes.len();
+        if self.unencoded_len > QUERY_OVERFLOW_BYTES_MAX {
             return Err(Error::TooLarge { bytes_max: QUERY_OVERFLOW_BYTES_MAX as u64 });
         }
         let before = self.encoded.len();
@@ -61,10 +61,10 @@ pub(super) struct RequestLine {
     /// The part that the next byte belongs to. `None` between request lines.
     part: Option<Part>,
     /// Bytes of this line passed to hyper so far.
-    passed: usize,
+    bytes_passed: usize,
     /// The part of the query string that is too long for hyper. After an error, the rest of the query string
     /// is discarded.
-    overflow: Option<Result<Overflow>>,
+    query_tail: Option<Result<QueryTail>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,13 +88,13 @@ impl RequestLine {
             if end.is_some_and(|end| !bytes[..end].iter().any(|byte| needs_encoding(*byte))) {
                 return None;
             }
-            (self.part, self.passed) = (Some(Part::Method), 0);
+            (self.part, self.bytes_passed) = (Some(Part::Method), 0);
         }
         let (mut encoded, mut rest) = (Vec::new(), bytes);
         while let Some(part) = self.part {
-            if part == Part::Query && self.passed + encoded.len() >= REQUEST_LINE_BYTES_MAX {
+            if part == Part::Query && self.bytes_passed + encoded.len() >= REQUEST_LINE_BYTES_MAX {
                 let end = rest.iter().position(u8::is_ascii_whitespace).unwrap_or(rest.len());
-                self.push_overflow(&rest[..end], pool);
+                self.push_query_tail(&rest[..end], pool);
                 rest = &rest[end..];
             }
             let Some((&byte, after)) = rest.split_first() else { break };
@@ -108,23 +108,23 @@ impl RequestLine {
                 _ => Some(part),
             };
         }
-        self.passed += encoded.len();
+        self.bytes_passed += encoded.len();
         encoded.extend_from_slice(rest);
         Some(encoded)
     }
 
     /// Takes the end of the query string of the request that hyper has just parsed. Returns `None` if hyper
     /// received the whole URL.
-    pub(crate) fn take_overflow(&mut self) -> Option<Result<Overflow>> {
-        self.overflow.take()
+    pub(crate) fn take_query_tail(&mut self) -> Option<Result<QueryTail>> {
+        self.query_tail.take()
     }
 
-    fn push_overflow(&mut self, bytes: &[u8], pool: &Pool) {
-        let new = || Ok(Overflow { encoded: Vec::new(), bytes: 0, reservation: pool.empty() });
-        if let Ok(overflow) = self.overflow.get_or_insert_with(new)
-            && let Err(error) = overflow.push(bytes)
+    fn push_query_tail(&mut self, bytes: &[u8], pool: &Pool) {
+        let new = || Ok(QueryTail { encoded: Vec::new(), unencoded_len: 0, reservation: pool.empty() });
+        if let Ok(query_tail) = self.query_tail.get_or_insert_with(new)
+            && let Err(error) = query_tail.push(bytes)
         {
-            self.overflow = Some(Err(error));
+            self.query_tail = Some(Err(error));
         }
     }
 }

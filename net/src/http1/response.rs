@@ -79,7 +79,7 @@ impl ResponseBody {
     /// is wrapped in [`WithholdLastByte`] for that version.
     pub(super) fn start(self, active: ActiveRequest, version: Version) -> Self {
         let is_chunked = matches!(self.kind, Kind::Chunks(_)) && version != Version::HTTP_10;
-        active.0.hangup.response_started(is_chunked);
+        active.0.disconnect_detector.response_started(is_chunked);
         let kind = match self.kind {
             Kind::Chunks(chunks) if !is_chunked => {
                 Kind::Chunks(Box::pin(WithholdLastByte::new(chunks, Rc::clone(&active.0))))
@@ -184,7 +184,7 @@ impl Stream for WithholdLastByte {
         while self.ready.is_empty() {
             let polled = self.chunks.poll_next(cx);
             let should_release = match &polled {
-                Poll::Pending => self.connection.hangup.is_input_exhausted(),
+                Poll::Pending => self.connection.disconnect_detector.is_input_exhausted(),
                 Poll::Ready(chunk) => !matches!(chunk, Some(Err(_))),
             };
             let released = if should_release { std::mem::take(&mut self.withheld) } else { Bytes::new() };

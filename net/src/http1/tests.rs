@@ -396,7 +396,7 @@ fn idle_time_counts_from_accept_not_from_the_last_tick() {
 }
 
 #[test]
-fn finishing_closes_an_idle_connection() {
+fn shutdown_closes_an_idle_connection() {
     block_on(async {
         let (_client, server) = pair(1, Faults::default());
         let connections = Connections::new(Pool::new(0), || 0);
@@ -404,7 +404,7 @@ fn finishing_closes_an_idle_connection() {
         let serve = connections.serve(server, |_, request| echo((*pool).clone(), 1, request));
         let (served, ()) = zip(serve, async {
             futures_lite::future::yield_now().await;
-            connections.finish();
+            connections.begin_shutdown();
         })
         .await;
         served.unwrap();

@@ -45,10 +45,10 @@ struct Call {
     /// Request size in bytes. It is stored separately because the body is freed once it has been sent.
     size: u32,
     /// Number of request bytes already framed.
-    sent: usize,
+    framed_bytes: usize,
     stage: Stage,
     response_window: ResponseWindow,
-    control: Option<ControlFrame>,
+    pending_control: Option<ControlFrame>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,7 +114,14 @@ impl ClientState {
         let response_window = ResponseWindow::new(request.window);
         self.calls.insert(
             stream,
-            Call { request, size, sent: 0, stage: Stage::Queued, response_window, control: None },
+            Call {
+                request,
+                size,
+                framed_bytes: 0,
+                stage: Stage::Queued,
+                response_window,
+                pending_control: None,
+            },
         );
         Some(stream)
     }
@@ -128,7 +135,7 @@ impl ClientState {
     pub fn is_sent(&self, stream: u32) -> bool {
         self.calls
             .get(&stream)
-            .is_none_or(|call| call.stage == Stage::Started && call.sent == call.size as usize)
+            .is_none_or(|call| call.stage == Stage::Started && call.framed_bytes == call.size as usize)
     }
 
     /// Cancels a call. A request that has not been sent completely has no effect on the server.
@@ -142,7 +149,7 @@ impl ClientState {
             Stage::Started => {
                 call.stage = Stage::Canceled;
                 call.request.body = Vec::new();
-                if call.control.replace(ControlFrame::Reset).is_none() {
+                if call.pending_control.replace(ControlFrame::Reset).is_none() {
                     self.pending_control.push(stream);
                 }
             }
@@ -156,7 +163,7 @@ impl ClientState {
             return;
         };
         if let Some(total) = call.response_window.grant(bytes)
-            && call.control.replace(ControlFrame::Credit(total)).is_none()
+            && call.pending_control.replace(ControlFrame::Credit(total)).is_none()
         {
             self.pending_control.push(stream);
         }
@@ -215,7 +222,7 @@ impl ClientState {
         while self.wire.has_capacity()
             && let Some(stream) = self.pending_control.pop()
         {
-            match self.calls.get_mut(&stream).and_then(|call| call.control.take()) {
+            match self.calls.get_mut(&stream).and_then(|call| call.pending_control.take()) {
                 Some(ControlFrame::Credit(total)) => {
                     self.wire.write_frame(Header::new(Kind::Credit, stream, total), [&[]; 2]);
                 }
@@ -228,7 +235,7 @@ impl ClientState {
         }
         self.admit_queued();
         while self.wire.has_capacity()
-            && let Some(stream) = self.send_queue.next()
+            && let Some(stream) = self.send_queue.pop()
         {
             self.write_request_frame(stream, now_ms);
         }
@@ -253,7 +260,7 @@ impl ClientState {
     /// Writes the next frame of a request. Does nothing if the call has ended in the meantime.
     fn write_request_frame(&mut self, stream: u32, now_ms: u64) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
-        let rest = call.request.body.get(call.sent..).unwrap_or_default();
+        let rest = call.request.body.get(call.framed_bytes..).unwrap_or_default();
         match call.stage {
             Stage::Admitted => {
                 let deadline_ms = call.request.deadline_ms;
@@ -268,16 +275,16 @@ impl ClientState {
                 let first = &rest[..rest.len().min(PAYLOAD_BYTES_MAX - CALL_HEAD_BYTES)];
                 self.wire.write_frame(header, [&head, first]);
                 call.stage = Stage::Started;
-                call.sent = first.len();
+                call.framed_bytes = first.len();
             }
             Stage::Started => {
                 let next = &rest[..rest.len().min(PAYLOAD_BYTES_MAX)];
                 self.wire.write_frame(Header::new(Kind::Data, stream, 0), [next, &[]]);
-                call.sent += next.len();
+                call.framed_bytes += next.len();
             }
             Stage::Queued | Stage::Canceled => return,
         }
-        if call.sent < call.size as usize {
+        if call.framed_bytes < call.size as usize {
             self.send_queue.push(stream);
         } else {
             call.request.body = Vec::new();

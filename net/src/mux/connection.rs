@@ -37,9 +37,9 @@ pub struct FramedConnection {
     pinged_ms: Option<u64>,
     is_ping_due: bool,
     /// Argument of the PING to reply to. Only the most recent PING gets a reply.
-    pong: Option<u32>,
+    pending_pong: Option<u32>,
     /// The reason for a GOAWAY that has been queued but not yet written to `output`.
-    goaway: Option<CloseReason>,
+    pending_goaway: Option<CloseReason>,
     /// Whether a GOAWAY has ever been queued. At most one is sent.
     is_going_away: bool,
 }
@@ -55,8 +55,8 @@ impl FramedConnection {
             last_received_ms: now_ms,
             pinged_ms: None,
             is_ping_due: false,
-            pong: None,
-            goaway: None,
+            pending_pong: None,
+            pending_goaway: None,
             is_going_away: false,
         }
     }
@@ -102,7 +102,7 @@ impl FramedConnection {
             self.unread.start = payload.end;
             self.payload = payload;
             match received.header.kind {
-                Kind::Ping => self.pong = Some(received.header.argument),
+                Kind::Ping => self.pending_pong = Some(received.header.argument),
                 Kind::Pong | Kind::Ignorable => {}
                 _ => return Ok(Some(received.header)),
             }
@@ -130,13 +130,13 @@ impl FramedConnection {
 
     /// Writes pending connection-level frames: PONG, PING and GOAWAY.
     pub(crate) fn write_control_frames(&mut self) {
-        if let Some(number) = self.pong.take() {
+        if let Some(number) = self.pending_pong.take() {
             self.write_frame(Header::new(Kind::Pong, 0, number), [&[]; 2]);
         }
         if std::mem::take(&mut self.is_ping_due) {
             self.write_frame(Header::new(Kind::Ping, 0, self.last_received_ms as u32), [&[]; 2]);
         }
-        if let Some(reason) = self.goaway.take() {
+        if let Some(reason) = self.pending_goaway.take() {
             self.write_frame(Header::new(Kind::Goaway, 0, reason.number()), [&[]; 2]);
         }
     }
@@ -162,7 +162,7 @@ impl FramedConnection {
     pub(crate) fn go_away(&mut self, reason: CloseReason) {
         if !self.is_going_away {
             self.is_going_away = true;
-            self.goaway = Some(reason);
+            self.pending_goaway = Some(reason);
         }
     }
 

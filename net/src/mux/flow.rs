@@ -72,7 +72,7 @@ impl ResponseWindow {
     }
 
     /// Applies a cumulative grant from the peer. A smaller total is stale and is ignored.
-    pub(crate) fn raise(&mut self, total: u32) {
+    pub(crate) fn apply_grant(&mut self, total: u32) {
         if total.wrapping_sub(self.granted) <= u32::MAX / 2 {
             self.granted = total;
         }
@@ -107,7 +107,7 @@ impl SendQueue {
         if is_urgent(stream) { self.urgent.push_back(stream) } else { self.normal.push_back(stream) }
     }
 
-    pub(crate) fn next(&mut self) -> Option<u32> {
+    pub(crate) fn pop(&mut self) -> Option<u32> {
         self.urgent.pop_front().or_else(|| self.normal.pop_front())
     }
 }
@@ -139,8 +139,8 @@ mod tests {
             let before = sender.granted;
             let total = receiver.grant(1 << 29);
             assert!(total.is_some());
-            sender.raise(total.unwrap_or_default());
-            sender.raise(before);
+            sender.apply_grant(total.unwrap_or_default());
+            sender.apply_grant(before);
             assert_eq!(sender.available(), 1 << 29);
         }
     }

@@ -262,7 +262,7 @@ impl Handshake {
 
     /// Takes the bytes to send now. They must be sent even after an error, because they may hold the
     /// rejection.
-    pub fn output(&mut self) -> Vec<u8> {
+    pub fn take_output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.output)
     }
 
@@ -415,7 +415,7 @@ mod tests {
         loop {
             let mut made_progress = false;
             for side in 0..2 {
-                let output = sides[side].output();
+                let output = sides[side].take_output();
                 made_progress |= !output.is_empty();
                 pipes[side].extend(output);
                 let needed = sides[side].bytes_needed();

@@ -31,10 +31,10 @@ struct Call {
     /// Response chunks (application messages) that have not been completely written as frames.
     chunks: VecDeque<Vec<u8>>,
     /// Number of bytes of the first chunk already framed.
-    sent: usize,
+    framed_bytes: usize,
     response_window: ResponseWindow,
     /// How the response ends, or `None` if it has not been ended yet.
-    end: Option<Completion>,
+    completion: Option<Completion>,
     /// Whether the stream is in `ServerState::send_queue`.
     is_scheduled: bool,
     is_canceled: bool,
@@ -109,12 +109,12 @@ impl ServerState {
                 Kind::Data => {
                     let length = self.wire.payload().len() as u32;
                     call.remaining = call.remaining.checked_sub(length).ok_or(CloseReason::Malformed)?;
-                    if call.end.is_none() {
+                    if call.completion.is_none() {
                         return Ok(Some(ServerEvent::RequestData { stream }));
                     }
                 }
                 Kind::Credit => {
-                    call.response_window.raise(argument);
+                    call.response_window.apply_grant(argument);
                     self.schedule(stream);
                 }
                 Kind::Reset => {
@@ -150,9 +150,9 @@ impl ServerState {
             remaining,
             deadline_ms,
             chunks,
-            sent,
+            framed_bytes: sent,
             response_window,
-            end,
+            completion: end,
             is_scheduled,
             is_canceled,
         };
@@ -170,7 +170,7 @@ impl ServerState {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         call.is_canceled = true;
         call.chunks.clear();
-        call.sent = 0;
+        call.framed_bytes = 0;
         if call.remaining > 0 {
             self.end(stream, Some(ResetCode::Canceled));
         }
@@ -184,7 +184,8 @@ impl ServerState {
 
     /// Queues a response chunk. Returns `false` if the call has been canceled or has ended.
     pub fn send(&mut self, stream: u32, chunk: Vec<u8>) -> bool {
-        let Some(call) = self.calls.get_mut(&stream).filter(|call| !call.is_canceled && call.end.is_none())
+        let Some(call) =
+            self.calls.get_mut(&stream).filter(|call| !call.is_canceled && call.completion.is_none())
         else {
             return false;
         };
@@ -197,11 +198,11 @@ impl ServerState {
 
     /// Ends a response after its queued chunks. If `code` is set, discards the chunks and resets the stream.
     pub fn end(&mut self, stream: u32, code: Option<ResetCode>) {
-        let Some(call) = self.calls.get_mut(&stream).filter(|call| call.end.is_none()) else { return };
-        call.end = Some(code.map_or(Completion::Success, Completion::Reset));
+        let Some(call) = self.calls.get_mut(&stream).filter(|call| call.completion.is_none()) else { return };
+        call.completion = Some(code.map_or(Completion::Success, Completion::Reset));
         if code.is_some() {
             call.chunks.clear();
-            call.sent = 0;
+            call.framed_bytes = 0;
         }
         self.schedule(stream);
     }
@@ -233,7 +234,7 @@ impl ServerState {
         self.now_ms = now_ms;
         self.wire.write_control_frames();
         while self.wire.has_capacity()
-            && let Some(stream) = self.send_queue.next()
+            && let Some(stream) = self.send_queue.pop()
         {
             self.write_response_frame(stream);
         }
@@ -248,14 +249,14 @@ impl ServerState {
     fn write_response_frame(&mut self, stream: u32) {
         let Some(call) = self.calls.get_mut(&stream) else { return };
         call.is_scheduled = false;
-        let is_ended = match (call.chunks.front(), call.end) {
+        let is_ended = match (call.chunks.front(), call.completion) {
             (_, Some(Completion::Reset(code))) => {
                 self.wire.write_frame(Header::new(Kind::Reset, stream, code.number()), [&[]; 2]);
                 true
             }
             (Some(chunk), end) => {
                 let max_len = PAYLOAD_BYTES_MAX.min(call.response_window.available() as usize);
-                let rest = &chunk[call.sent..];
+                let rest = &chunk[call.framed_bytes..];
                 let next = &rest[..rest.len().min(max_len)];
                 if next.is_empty() {
                     // Wait for the client to grant more credit.
@@ -268,10 +269,10 @@ impl ServerState {
                 self.wire.write_frame(Header { flags, ..Header::new(Kind::Data, stream, 0) }, [next, &[]]);
                 let spent = call.response_window.spend(next.len());
                 assert!(spent.is_ok(), "BUG: sent more response bytes than the client granted");
-                call.sent += next.len();
+                call.framed_bytes += next.len();
                 if ends_chunk {
                     call.chunks.pop_front();
-                    call.sent = 0;
+                    call.framed_bytes = 0;
                 }
                 is_last
             }
@@ -281,7 +282,7 @@ impl ServerState {
             }
             (None, None) => return,
         };
-        let has_more = !call.chunks.is_empty() || (call.end.is_some() && !is_ended);
+        let has_more = !call.chunks.is_empty() || (call.completion.is_some() && !is_ended);
         if call.chunks.is_empty() {
             self.drained.push(stream);
         }

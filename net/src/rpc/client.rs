@@ -48,7 +48,7 @@ struct ClientSide {
 #[derive(Default)]
 struct ResponseBuffer {
     chunks: VecDeque<Vec<u8>>,
-    partial: Vec<u8>,
+    partial_chunk: Vec<u8>,
     /// Whether the caller wants the response as one message. All of it then accumulates in `partial_chunk`.
     is_unary: bool,
     /// `None` until the response has ended or failed.
@@ -62,7 +62,7 @@ impl ResponseBuffer {
         // A partial chunk counts only if complete chunks are waiting. Otherwise a chunk larger than the
         // window could never finish.
         let buffered: usize = self.chunks.iter().map(Vec::len).sum();
-        let buffered = if buffered == 0 { 0 } else { buffered + self.partial.len() };
+        let buffered = if buffered == 0 { 0 } else { buffered + self.partial_chunk.len() };
         RESPONSE_WINDOW_BYTES.saturating_sub(u32::try_from(buffered).unwrap_or(u32::MAX))
     }
 
@@ -136,14 +136,14 @@ impl From<ResetCode> for RequestError {
 impl ClientSide {
     fn on_data(&mut self, stream: u32, ends_chunk: bool, is_last: bool) {
         let Some(response) = self.responses.get_mut(&stream) else { return };
-        response.partial.extend_from_slice(self.mux.payload());
-        if response.partial.len() > CHUNK_BYTES_MAX {
+        response.partial_chunk.extend_from_slice(self.mux.payload());
+        if response.partial_chunk.len() > CHUNK_BYTES_MAX {
             let too_long = format!("response exceeds the limit of {CHUNK_BYTES_MAX} bytes");
             self.mux.cancel(stream);
             return self.end_response(stream, Err(RequestError::Unknown(too_long)));
         }
-        if ends_chunk && !response.is_unary && !response.partial.is_empty() {
-            let chunk = std::mem::take(&mut response.partial);
+        if ends_chunk && !response.is_unary && !response.partial_chunk.is_empty() {
+            let chunk = std::mem::take(&mut response.partial_chunk);
             response.chunks.push_back(chunk);
             response.wake();
         }
@@ -288,7 +288,7 @@ impl PendingResponse {
     pub async fn read_all(&mut self) -> Result<Vec<u8>, RequestError> {
         self.next().await?;
         let response = self.shared.with(|side| side.responses.remove(&self.stream));
-        Ok(response.map(|response| response.partial).unwrap_or_default())
+        Ok(response.map(|response| response.partial_chunk).unwrap_or_default())
     }
 
     /// Returns whether the server may have received the complete request. An incomplete request has no

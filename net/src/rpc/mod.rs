@@ -33,7 +33,7 @@ pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake)
     let protocol_error = |error: HandshakeError| Error::Protocol(error.to_string());
     loop {
         let needed = handshake.bytes_needed();
-        let output = handshake.output();
+        let output = handshake.take_output();
         if !output.is_empty() {
             stream.write_all(&output).await?;
             stream.flush().await?;
@@ -52,7 +52,7 @@ pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake)
         }
         if let Err(error) = handshake.receive(&bytes) {
             // Send the rejection to the peer on a best-effort basis.
-            let _ = stream.write_all(&handshake.output()).await;
+            let _ = stream.write_all(&handshake.take_output()).await;
             let _ = stream.close().await;
             return Err(protocol_error(error));
         }

@@ -196,7 +196,7 @@ impl Server {
     }
 
     /// Asks the client to start no new calls. The client closes the connection once it has all its responses.
-    pub fn finish(&self) {
+    pub fn begin_shutdown(&self) {
         self.0.update(|side| side.mux.wire.go_away(CloseReason::GoingAway));
     }
 }

@@ -110,7 +110,7 @@ impl Datagrams {
 }
 
 /// Makes the kernel attach its drop count to each datagram.
-pub(crate) fn count_drops(socket: BorrowedFd<'_>) -> io::Result<()> {
+pub(crate) fn enable_drop_counting(socket: BorrowedFd<'_>) -> io::Result<()> {
     let on: libc::c_int = 1;
     // SAFETY: the option takes an int, and gets a pointer to one and its size.
     let result = unsafe {
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn kernel_drops_are_counted() {
         let (sender, receiver) = pair();
-        count_drops(receiver.as_fd()).expect("failed to enable drop counting");
+        enable_drop_counting(receiver.as_fd()).expect("failed to enable drop counting");
         let mut sent = 0u32;
         for _ in 0..5_000 {
             sender.send(&[0; 1_000]).expect("failed to send a datagram");

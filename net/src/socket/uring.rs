@@ -82,7 +82,7 @@ pub fn bind_udp(address: SocketAddr, read_buffer_bytes: usize) -> io::Result<Own
     }
     socket.bind(&SockAddr::from(address))?;
     let socket = OwnedFd::from(socket);
-    super::udp::count_drops(socket.as_fd())?;
+    super::udp::enable_drop_counting(socket.as_fd())?;
     Ok(socket)
 }
 

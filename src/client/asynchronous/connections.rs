@@ -80,10 +80,10 @@ impl Request {
     pub fn spawn<T: Send + 'static>(
         &self,
         start: Instant,
-        step: impl FnOnce(&Lease) -> T + Send + 'static,
+        job: impl FnOnce(&Lease) -> T + Send + 'static,
     ) -> Result<Task<T>, Error> {
         let lease = Arc::clone(&self.0);
-        let task = self.0.connections.threads.spawn(start, move || step(&lease));
+        let task = self.0.connections.threads.spawn(start, move || job(&lease));
         task.map_err(|error| Error::unavailable(format!("failed to start a thread: {error}")))
     }
 }

@@ -64,7 +64,7 @@ impl Client {
 
     /// Writes points in one request. See [`crate::Client::write`].
     pub async fn write<P: Borrow<Point>>(&self, points: impl IntoIterator<Item = P>) -> Result<(), Error> {
-        let lines = self.0.lines(points)?;
+        let lines = self.0.encode_points(points)?;
         self.write_lines(lines).await
     }
 
@@ -75,7 +75,8 @@ impl Client {
         let mut start = Instant::now();
         loop {
             let lines = Arc::clone(&lines);
-            let try_once = move |client: crate::Client| client.write_lines_for(&lines, Duration::ZERO);
+            let try_once =
+                move |client: crate::Client| client.write_lines_with_retries(&lines, Duration::ZERO);
             let Err(error) = send(&self.0, start, try_once).await else { return Ok(()) };
             start =
                 retries.next_delay(&error).and_then(|wait| Instant::now().checked_add(wait)).ok_or(error)?;
@@ -110,7 +111,7 @@ impl Query {
         let parts = request.spawn(queued_at, begin)?.join().await?;
         let reader = PartReader { parts: Arc::new(Mutex::new(parts)), pending: None, request };
         let values = Vec::new().into_iter();
-        Ok(Rows { reader: Some(reader), series: Series::default(), values, read_row: row::read })
+        Ok(Rows { reader: Some(reader), series: Series::default(), values, deserialize_row: row::read })
     }
 
     /// Deprecated alias of [`execute`](Self::execute).
@@ -133,7 +134,7 @@ pub struct Rows<T> {
     /// The series of the current rows. Its values have been moved to `values`.
     series: Series,
     values: vec::IntoIter<Vec<Value>>,
-    read_row: fn(&Series, Vec<Value>) -> Result<T, Error>,
+    deserialize_row: fn(&Series, Vec<Value>) -> Result<T, Error>,
 }
 
 impl<T> Rows<T> {
@@ -142,7 +143,7 @@ impl<T> Rows<T> {
     pub async fn next(&mut self) -> Option<Result<T, Error>> {
         loop {
             if let Some(values) = self.values.next() {
-                return Some((self.read_row)(&self.series, values));
+                return Some((self.deserialize_row)(&self.series, values));
             }
             match self.reader.as_mut()?.next().await {
                 Ok(Some(mut series)) => {
@@ -221,7 +222,7 @@ impl Writer {
     ///
     /// If the future is dropped before it completes, the point is not buffered.
     pub async fn write(&self, point: &Point) -> Result<(), Error> {
-        let line = self.0.line(point)?;
+        let line = self.0.encode_point(point)?;
         self.0.wait_until_async(|state| self.0.try_accept(state, &line)).await
     }
 

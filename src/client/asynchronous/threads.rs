@@ -15,7 +15,7 @@ use std::{io, thread};
 pub(super) const THREADS_MAX: usize = 32;
 
 /// How long a thread waits for another job before it exits.
-const IDLE_MAX: Duration = Duration::from_secs(2);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -35,9 +35,9 @@ struct Shared {
 struct State {
     jobs: BTreeMap<JobKey, Job>,
     next_sequence: u64,
-    threads: usize,
+    thread_count: usize,
     /// Threads that are running a job.
-    busy: usize,
+    busy_threads: usize,
     is_closed: bool,
 }
 
@@ -54,11 +54,11 @@ impl ThreadPool {
             let _ = sender.send(panic::catch_unwind(AssertUnwindSafe(work)));
         });
         let mut state = self.0.state();
-        if state.threads - state.busy <= state.jobs.len() && state.threads < THREADS_MAX {
+        if state.thread_count - state.busy_threads <= state.jobs.len() && state.thread_count < THREADS_MAX {
             let shared = Arc::clone(&self.0);
             match thread::Builder::new().name("tidemark-client".to_owned()).spawn(move || shared.run_jobs()) {
-                Ok(_) => state.threads += 1,
-                Err(error) if state.threads == 0 => return Err(error),
+                Ok(_) => state.thread_count += 1,
+                Err(error) if state.thread_count == 0 => return Err(error),
                 // An existing thread will run the job.
                 Err(_) => {}
             }
@@ -82,13 +82,13 @@ impl Shared {
     fn run_jobs(&self) {
         while let Some(job) = self.next_job() {
             job();
-            self.state().busy -= 1;
+            self.state().busy_threads -= 1;
         }
     }
 
     /// Waits until a job is due. Returns `None` if the thread should exit.
     fn next_job(&self) -> Option<Job> {
-        let idle_until = Instant::now() + IDLE_MAX;
+        let idle_until = Instant::now() + IDLE_TIMEOUT;
         let mut state = self.state();
         loop {
             let now = Instant::now();
@@ -96,14 +96,14 @@ impl Shared {
                 Some((start, _)) if *start <= now => break,
                 Some((start, _)) => *start,
                 None if state.is_closed || idle_until <= now => {
-                    state.threads -= 1;
+                    state.thread_count -= 1;
                     return None;
                 }
                 None => idle_until,
             };
             state = self.changed.wait_timeout(state, until - now).unwrap_or_else(PoisonError::into_inner).0;
         }
-        state.busy += 1;
+        state.busy_threads += 1;
         let job = state.jobs.pop_first().map(|(_, job)| job);
         if !state.jobs.is_empty() {
             // This thread may have been the only one that knew when the next job is due.
@@ -163,7 +163,7 @@ mod tests {
         };
         let mut tasks: Vec<_> = (0..500).map(spawn).collect();
         assert_eq!(started.iter().take(THREADS_MAX).max(), Some(THREADS_MAX - 1));
-        assert_eq!(pool.0.state().threads, THREADS_MAX);
+        assert_eq!(pool.0.state().thread_count, THREADS_MAX);
 
         let last = tasks.pop().unwrap();
         drop(tasks);

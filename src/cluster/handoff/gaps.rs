@@ -4,7 +4,8 @@
 //!    These come from the hybrid logical clock (HLC) and order the versions of a row.
 //! 2. The gap is reported to that node as soon as it is reachable ([`RpcMethod::ReportGaps`]), and the node
 //!    persists it.
-//! 3. The node fetches all writes in that range from every other owner ([`fetch_newer`]). Higher versions
+//! 3. The node fetches all writes in that range from every other owner ([`fetch_missing_writes`]). Higher
+//! versions
 //!    win, so fetching too much or twice is harmless. Meanwhile, all nodes retain row versions from the start
 //!    of the gap.
 //! 4. The other owner may itself still be waiting for hints. In that case the node fetches again once that
@@ -16,7 +17,7 @@
 //! core takes it over. A gap costs a few dozen bytes per shard and node, however many hints were dropped.
 //! If the record is corrupt, any node may be missing any write, so every replica gets a gap over all time.
 //!
-//! [`fetch_newer`]: crate::cluster::repair::shard_copy::fetch_newer
+//! [`fetch_missing_writes`]: crate::cluster::repair::shard_copy::fetch_newer
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -440,7 +441,7 @@ impl<D: Disk> HintQueues<D> {
             // Give an open-ended gap an end once every node knows the shard's current owners, because all
             // later writes are sent to this node.
             if local.gap.until == OPEN_ENDED
-                && shard.is_some_and(|shard| shard.epoch <= (inner.context.common_index)())
+                && shard.is_some_and(|shard| shard.epoch <= (inner.context.all_applied_index)())
             {
                 let until = (inner.context.hlc_now)().saturating_add(GAP_LEAD_NS);
                 gaps.recorded

@@ -40,7 +40,7 @@ use tidemark_meta::View;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::Nodes;
-use super::repair::shard_copy::fetch_newer;
+use super::repair::shard_copy::fetch_missing_writes;
 use super::replication::gap::{Gap, GapRecorder};
 use super::replication::remote_write::ReplicaService;
 use crate::cores::{Cores, GapTimestamps, TaggedStats};
@@ -125,7 +125,8 @@ pub(crate) struct HintContext {
     /// Handles [`RpcMethod::Write`](super::RpcMethod::Write) locally. A node can have hints for itself,
     /// because its own cores may reject a write.
     pub write_locally: LocalWriteFn,
-    /// Fetches a shard's writes in a range of write timestamps from another node; see [`fetch_newer`].
+    /// Fetches a shard's writes in a range of write timestamps from another node; see
+    /// [`fetch_missing_writes`].
     pub fetch: FetchFn,
     /// Returns the write timestamp below which a node has received all direct writes and hints, according to
     /// its last status report.
@@ -133,7 +134,7 @@ pub(crate) struct HintContext {
     /// Returns the current time of the hybrid logical clock (HLC), which issues write timestamps.
     pub hlc_now: Rc<dyn Fn() -> u64>,
     /// Returns the metadata index that every node has applied, including unreachable ones.
-    pub common_index: Rc<dyn Fn() -> u64>,
+    pub all_applied_index: Rc<dyn Fn() -> u64>,
 }
 
 /// See [`HintContext::fetch`].
@@ -149,8 +150,8 @@ impl HintContext {
         let (fetch_cores, fetch_nodes, progress_source) = (cores.clone(), Rc::clone(&nodes), cores.clone());
         let (clock_cores, index_cores) = (cores.clone(), cores.clone());
         Self {
-            common_index: Rc::new(move || index_cores.cluster_progress().all_applied_index),
-            hlc_now: Rc::new(move || clock_cores.version().0),
+            all_applied_index: Rc::new(move || index_cores.cluster_progress().all_applied_index),
+            hlc_now: Rc::new(move || clock_cores.next_version().0),
             runtime: cores.runtime().clone(),
             view: cores.view().clone(),
             nodes,
@@ -161,7 +162,9 @@ impl HintContext {
             }),
             fetch: Rc::new(move |shard, node, timestamp_range| {
                 let (cores, nodes) = (fetch_cores.clone(), Rc::clone(&fetch_nodes));
-                Box::pin(async move { fetch_newer(&cores, &*nodes, shard, node, timestamp_range).await })
+                Box::pin(
+                    async move { fetch_missing_writes(&cores, &*nodes, shard, node, timestamp_range).await },
+                )
             }),
             received_until: Rc::new(move |node| {
                 let progress = progress_source.cluster_progress();
@@ -319,7 +322,7 @@ impl<D: Disk> HintQueues<D> {
     /// Drops a queue's oldest segment after durably recording the resulting gaps.
     async fn drop_oldest_segment(&self, queue: &Queue<D>, reason: &str) -> Result<()> {
         let _guard = self.0.drop_lock.lock().await;
-        let Some((first, gaps)) = queue.oldest_segment().await? else { return Ok(()) };
+        let Some((first, gaps)) = queue.seal_oldest_segment().await? else { return Ok(()) };
         self.0.gaps.record(queue.node, &gaps).await?;
         queue.drop_oldest(first, reason).await
     }

@@ -232,7 +232,7 @@ impl<D: Disk> Queue<D> {
     }
 
     /// Returns the inclusive range of unacknowledged records, or `None` if there are none.
-    pub(crate) fn unsent(&self) -> Option<(u64, u64)> {
+    pub(crate) fn unacknowledged_range(&self) -> Option<(u64, u64)> {
         let (next, end) = (self.next_unacknowledged.get(), self.journal.next_sequence());
         (next < end).then(|| (next, end - 1))
     }
@@ -247,7 +247,7 @@ impl<D: Disk> Queue<D> {
     /// Marks all records up to and including `through` as delivered.
     pub(crate) async fn acknowledge(&self, through: u64) -> Result<()> {
         self.next_unacknowledged.set(self.next_unacknowledged.get().max(through + 1));
-        if self.unsent().is_none() {
+        if self.unacknowledged_range().is_none() {
             // The queue is empty, so free all of its disk space.
             self.journal.roll_to_empty().await?;
         }
@@ -275,7 +275,7 @@ impl<D: Disk> Queue<D> {
 
     /// Seals the oldest segment, and returns its first sequence number and the gaps that dropping it would
     /// leave.
-    pub(crate) async fn oldest_segment(&self) -> Result<Option<(u64, Vec<Gap>)>> {
+    pub(crate) async fn seal_oldest_segment(&self) -> Result<Option<(u64, Vec<Gap>)>> {
         if self.segments.borrow().len() == 1 {
             self.journal.roll().await?;
         }
@@ -312,7 +312,7 @@ impl<D: Disk> Queue<D> {
     }
 
     /// Returns true if all writes in the oldest segment are older than `time_ns`.
-    pub(crate) fn is_older_than(&self, time_ns: i64) -> bool {
+    pub(crate) fn oldest_segment_predates(&self, time_ns: i64) -> bool {
         self.segments.borrow().front().is_some_and(|oldest| (oldest.writes.newest() as i64) < time_ns)
     }
 

@@ -81,19 +81,21 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     loop {
         queue
             .appended
-            .until(|| queue.unsent().is_some() || queue.is_closed() || queues.is_orphaned(&queue))
+            .until(|| {
+                queue.unacknowledged_range().is_some() || queue.is_closed() || queues.is_orphaned(&queue)
+            })
             .await;
         if queue.is_closed() {
             return;
         }
-        if queue.unsent().is_none() {
+        if queue.unacknowledged_range().is_none() {
             return queues.remove(&queue).await;
         }
         if runtime.monotonic_ns() >= next_purge_ns {
             next_purge_ns = runtime.monotonic_ns() + limits.purge_interval.as_nanos() as u64;
             let oldest_ns =
                 retention_time(runtime.wall_ns()).saturating_sub(limits.age_max.as_nanos() as i64);
-            while queue.is_older_than(oldest_ns)
+            while queue.oldest_segment_predates(oldest_ns)
                 && queues.drop_oldest_segment(&queue, "max-age exceeded").await.is_ok()
             {}
         }
@@ -169,7 +171,7 @@ impl<D: Disk> HintQueues<D> {
 
     /// Replays the queue's current contents and returns the outcome of the last RPC.
     async fn send(&self, queue: &Queue<D>) -> Result<ReplayOutcome> {
-        let Some((first, last)) = queue.unsent() else { return Ok(ReplayOutcome::Accepted) };
+        let Some((first, last)) = queue.unacknowledged_range() else { return Ok(ReplayOutcome::Accepted) };
         let mut records = queue.read((first, last)).await?;
         let (mut hints, mut bytes, mut rejections) = (Vec::new(), 0, 0);
         loop {
@@ -332,7 +334,7 @@ impl<D: Disk> HintQueues<D> {
 
     /// Retries every hint in a queue of oversized hints, and removes the delivered ones at its front.
     async fn retry_oversized(&self, queue: &Queue<D>, delivered: &mut Delivered) -> Result<ReplayOutcome> {
-        let Some((first, last)) = queue.unsent() else { return Ok(ReplayOutcome::Accepted) };
+        let Some((first, last)) = queue.unacknowledged_range() else { return Ok(ReplayOutcome::Accepted) };
         delivered.retain(|(sequence, _)| *sequence >= first);
         let mut records = queue.read((first, last)).await?;
         let (mut rejected, mut too_large) = (0, 0);

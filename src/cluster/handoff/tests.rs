@@ -190,7 +190,7 @@ impl Fixture {
             (Rc::clone(&self.cluster), Rc::clone(&self.cluster), Rc::clone(&self.cluster));
         let runtime = self.runtime.clone();
         let context = HintContext {
-            common_index: Rc::new(|| u64::MAX),
+            all_applied_index: Rc::new(|| u64::MAX),
             hlc_now: Rc::new(move || runtime.wall_ns() as u64),
             runtime: self.runtime.clone(),
             view: self.view.clone(),

@@ -64,8 +64,12 @@ pub(crate) async fn initialize<D: Disk>(
 /// Sends this node's timestamp to the peers and observes theirs. Returns true if any peer returned one.
 async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> bool {
     let exchange_with = async |address: &String| {
-        let request =
-            nodes.call_at(address.clone(), RpcMethod::SyncClock, encode(&cores.version().0), RPC_TIMEOUT);
+        let request = nodes.call_at(
+            address.clone(),
+            RpcMethod::SyncClock,
+            encode(&cores.next_version().0),
+            RPC_TIMEOUT,
+        );
         let response = cores.runtime().timeout(RPC_TIMEOUT, request).await?.ok()?;
         decode_exact::<Option<u64>>(&response).ok()?.inspect(|timestamp| cores.observe_timestamp(*timestamp))
     };
@@ -78,7 +82,7 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     let timestamp = decode_exact(body).ok()?;
     Some(encode(&cores.map(|cores| {
         cores.observe_timestamp(timestamp);
-        cores.version().0
+        cores.next_version().0
     })))
 }
 
@@ -86,7 +90,7 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
 pub(crate) async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
     let (mut journal, mut has_failed) = (None, false);
     loop {
-        let (meta, now) = (cores.view().current(), cores.version().0);
+        let (meta, now) = (cores.view().current(), cores.next_version().0);
         if meta.nodes.len() < 2 {
             cores.view().wait_for_index(meta.index + 1).await;
             continue;

@@ -64,7 +64,7 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
                 })
             });
         let Some(comparison) = &mut current else { continue };
-        let delay_ns = match comparison.step(&cores, &*nodes).await {
+        let delay_ns = match comparison.advance(&cores, &*nodes).await {
             ComparisonStatus::InProgress => continue,
             ComparisonStatus::Postponed => RETRY_INTERVAL_NS,
             ComparisonStatus::Done => RECHECK_INTERVAL_NS,
@@ -113,7 +113,7 @@ impl Comparison {
     }
 
     /// Requests the missing digests. Once all have arrived, compares them and repairs a confirmed mismatch.
-    async fn step(&mut self, cores: &Cores, nodes: &dyn Nodes) -> ComparisonStatus {
+    async fn advance(&mut self, cores: &Cores, nodes: &dyn Nodes) -> ComparisonStatus {
         for owner in
             self.owners.iter().filter(|owner| !self.digests.contains_key(owner)).copied().collect::<Vec<_>>()
         {

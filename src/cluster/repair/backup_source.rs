@@ -104,7 +104,7 @@ pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> Ba
             None => unreachable.push(node),
         }
     }
-    let (timestamp, runtime) = (cores.version().0, cores.runtime());
+    let (timestamp, runtime) = (cores.next_version().0, cores.runtime());
     let deadline_ns = runtime.monotonic_ns() + REPLICATION_TIMEOUT.as_nanos() as u64;
     while runtime.monotonic_ns() < deadline_ns {
         let progress = cores.cluster_progress();
@@ -123,7 +123,7 @@ pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> Ba
 
 /// Makes a replica that has all writes below `backup_timestamp` flush the shard to files. If the timestamp is
 /// 0, any replica qualifies. Returns that replica's node and the encoded manifest, which lists the files.
-pub(crate) async fn list(
+pub(crate) async fn flush_and_list_files(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
     shard: ShardRef,

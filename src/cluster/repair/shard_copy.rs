@@ -230,18 +230,18 @@ pub(crate) async fn run(
     let (mut last_check_ns, mut retry_at_ns, mut backoff) = (0, 0, INITIAL_BACKOFF);
     let (mut write_drain, mut query_drain) =
         (DrainTracker::new(WRITE_DRAIN_TIME), DrainTracker::new(QUERY_DRAIN_TIME));
-    let mut has_more = false;
+    let mut has_just_copied = false;
     loop {
-        if !has_more {
+        if !has_just_copied {
             runtime.housekeeping_tick().await;
         }
-        has_more = false;
+        has_just_copied = false;
         let (cluster_meta, now_ns) = (cores.view().current(), runtime.monotonic_ns());
         if cluster_meta.nodes.len() < 2 {
             continue;
         }
-        let known_index = cores.cluster_progress().reachable_applied_index;
-        let drained_index = query_drain.drained_index(known_index, now_ns);
+        let applied_index = cores.cluster_progress().reachable_applied_index;
+        let drained_index = query_drain.advance(applied_index, now_ns);
         if meta_store.leader() == Leader::Local
             && now_ns >= last_check_ns + PLACEMENT_INTERVAL.as_nanos() as u64
         {
@@ -254,15 +254,15 @@ pub(crate) async fn run(
                 let _ = cores.propose(command).await;
             }
         }
-        let index = write_drain.drained_index(known_index, now_ns);
-        let Some(shard) =
-            next_shard_to_copy(&cluster_meta, NodeId(cores.node()), index).filter(|_| now_ns >= retry_at_ns)
+        let write_drained_index = write_drain.advance(applied_index, now_ns);
+        let Some(shard) = next_shard_to_copy(&cluster_meta, NodeId(cores.node()), write_drained_index)
+            .filter(|_| now_ns >= retry_at_ns)
         else {
             continue;
         };
         let fetching = {
             let (cores, nodes, record_gaps) = (cores.clone(), Rc::clone(&nodes), Rc::clone(&record_gaps));
-            async move { fetch(&cores, &*nodes, shard, &record_gaps).await }
+            async move { copy_shard(&cores, &*nodes, shard, &record_gaps).await }
         };
         // Only the copy runs as background work, so that polling does not keep the core from idling.
         let Some(fetched) = runtime.run(Priority::Background, fetching).await else { return };
@@ -272,7 +272,7 @@ pub(crate) async fn run(
                 let ShardRef { shard, group } = shard;
                 let committed =
                     cores.propose(Command::FinishCopy { group, shard, node: NodeId(cores.node()) }).await;
-                has_more = committed.is_ok();
+                has_just_copied = committed.is_ok();
                 backoff = INITIAL_BACKOFF;
             }
             Err(reason) => {
@@ -329,7 +329,7 @@ impl DrainTracker {
 
     /// Records that all nodes know `index`, and returns the highest index known for the full drain time,
     /// or 0.
-    fn drained_index(&mut self, index: u64, now_ns: u64) -> u64 {
+    fn advance(&mut self, index: u64, now_ns: u64) -> u64 {
         if self.indices.back().is_none_or(|(newest_index, _)| *newest_index < index) {
             self.indices.push_back((index, now_ns));
         }
@@ -342,7 +342,7 @@ impl DrainTracker {
 }
 
 /// Copies a shard from another owner and returns the number of bytes fetched.
-async fn fetch(
+async fn copy_shard(
     cores: &Cores,
     nodes: &dyn Nodes,
     shard: ShardRef,
@@ -374,7 +374,7 @@ async fn fetch(
         .await
         .map_err(to_message)?;
     let ShardRef { shard, group } = shard;
-    let until = if progress.all_applied_index < info.epoch { OPEN_ENDED } else { cores.version().0 };
+    let until = if progress.all_applied_index < info.epoch { OPEN_ENDED } else { cores.next_version().0 };
     let gap = Gap { shard, group, since: watermark.0, until };
     record_gaps(nodes.local_id(), vec![gap]).await.map_err(to_message)?;
     Ok(fetched_bytes)
@@ -383,7 +383,7 @@ async fn fetch(
 /// Fetches the writes in an inclusive range of HLC timestamps from `node`. Returns the timestamp below which
 /// that node had received all writes pushed to it, or `u64::MAX` if the local replica already has the whole
 /// range.
-pub(crate) async fn fetch_newer(
+pub(crate) async fn fetch_missing_writes(
     cores: &Cores,
     nodes: &dyn Nodes,
     shard: ShardRef,
@@ -539,7 +539,7 @@ mod tests {
     fn drain_periods_of_successive_indexes_overlap() {
         const SECOND: u64 = 1_000_000_000;
         let mut tracker = DrainTracker::new(WRITE_DRAIN_TIME);
-        let mut drained_at = |second: u64, index| tracker.drained_index(index, second * SECOND);
+        let mut drained_at = |second: u64, index| tracker.advance(index, second * SECOND);
         assert_eq!(drained_at(1, 5), 0);
         assert_eq!(drained_at(5, 7), 0);
         assert_eq!(drained_at(11, 7), 5);

@@ -207,7 +207,7 @@ impl ReplicaService {
 
     /// Durably records the gaps that a peer reports. The response is empty if recording fails. Returns `None`
     /// if the request cannot be decoded or there is no gap recorder.
-    pub(crate) async fn report_gaps(&self, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn serve_report_gaps(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (node, gaps) = binary::decode_exact(body).ok()?;
         let recorded = self.record_gaps.as_ref()?(node, gaps).await;
         Some(if recorded.is_ok() { vec![0] } else { Vec::new() })

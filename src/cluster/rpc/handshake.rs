@@ -65,7 +65,7 @@ impl Handshaker {
     }
 
     /// Builds this node's side of a handshake, with a new nonce.
-    fn identity(&self) -> Result<Identity, Error> {
+    fn new_handshake_identity(&self) -> Result<Identity, Error> {
         let (cluster, NodeId(node)) = self.auth.identity.get();
         Ok(Identity {
             cluster,
@@ -92,7 +92,8 @@ impl Handshaker {
                 let name = name.trim_start_matches('[').trim_end_matches(']');
                 stream = Box::new(Tls::connect(stream, Arc::clone(&tls.client), name).await?);
             }
-            let handshake = Handshake::dial(self.identity()?, self.auth.secret.clone(), lane, expected.0);
+            let handshake =
+                Handshake::dial(self.new_handshake_identity()?, self.auth.secret.clone(), lane, expected.0);
             let negotiated = perform_handshake(&mut stream, handshake).await?;
             Ok((stream, negotiated))
         };
@@ -109,7 +110,7 @@ impl Handshaker {
             if let Some(tls) = &self.auth.tls {
                 stream = Box::new(Tls::accept(stream, Arc::clone(&tls.server)).await?);
             }
-            let handshake = Handshake::accept(self.identity()?, self.auth.secret.clone());
+            let handshake = Handshake::accept(self.new_handshake_identity()?, self.auth.secret.clone());
             let negotiated = perform_handshake(&mut stream, handshake).await?;
             Ok((stream, negotiated))
         };

@@ -22,7 +22,7 @@ impl Default for LogRateLimiter {
 
 impl LogRateLimiter {
     /// Returns true if `reason` should be logged now, and if so suppresses it for the next minute.
-    pub(crate) fn should_log(&self, reason: &str, wall_ns: i64) -> bool {
+    pub(crate) fn try_acquire(&self, reason: &str, wall_ns: i64) -> bool {
         let (slot, now_ms) = (xxh3_64(reason.as_bytes()) as usize % SLOTS, wall_ns as u64 / 1_000_000);
         let is_due = now_ms.abs_diff(self.0.get(slot)) >= INTERVAL_MS;
         if is_due {
@@ -40,10 +40,10 @@ mod tests {
     fn reason_is_logged_once_a_minute_across_cores() {
         let (limiter, minute_ns) = (LogRateLimiter::default(), 60_000_000_000);
         let other_core_limiter = limiter.clone();
-        assert!(limiter.should_log("a", 100 * minute_ns) && limiter.should_log("b", 100 * minute_ns));
+        assert!(limiter.try_acquire("a", 100 * minute_ns) && limiter.try_acquire("b", 100 * minute_ns));
         assert!(
-            !other_core_limiter.should_log("a", 101 * minute_ns - 1_000_000)
-                && other_core_limiter.should_log("a", 101 * minute_ns)
+            !other_core_limiter.try_acquire("a", 101 * minute_ns - 1_000_000)
+                && other_core_limiter.try_acquire("a", 101 * minute_ns)
         );
     }
 }

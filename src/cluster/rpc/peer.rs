@@ -214,7 +214,7 @@ impl Link {
                 State::Failing(reason) => return Err(reason.clone()),
                 State::Idle | State::Dialing { .. } => {}
             }
-            self.changed.after(self.changed.count()).await;
+            self.changed.wait_after(self.changed.count()).await;
         }
     }
 
@@ -282,19 +282,19 @@ impl Link {
         self.set_state(State::Open(Rc::new(client)));
         let connected_at_ms = self.handshaker.runtime.monotonic_ms();
         let result = io_task.await;
-        let is_current =
+        let is_still_active_connection =
             matches!(&*self.state.borrow(), State::Open(client) if client.close_reason().is_some());
         if let Err(error) = result {
             let reason = format!("{address}: {error}");
             self.log_failure(&reason);
-            if is_current {
+            if is_still_active_connection {
                 self.set_state(State::Failing(reason));
             }
         }
         // Reconnect immediately to find out whether the node is still up. If the connection was short-lived,
         // wait for the next tick to avoid a busy loop.
         let lasted_ms = self.handshaker.runtime.monotonic_ms() - connected_at_ms;
-        if is_current && self.lane == Lane::LowLatency && lasted_ms > STABLE_MS {
+        if is_still_active_connection && self.lane == Lane::LowLatency && lasted_ms > STABLE_MS {
             self.open();
         }
     }
@@ -310,7 +310,7 @@ impl Link {
     }
 
     fn log_failure(&self, reason: &str) {
-        if self.handshaker.auth.log_limiter.should_log(reason, self.handshaker.runtime.wall_ns()) {
+        if self.handshaker.auth.log_limiter.try_acquire(reason, self.handshaker.runtime.wall_ns()) {
             tracing::info!(node = self.node.0, reason, "connection to a peer node failed");
         }
     }

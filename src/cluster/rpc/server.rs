@@ -94,9 +94,9 @@ impl Server {
     }
 
     /// Stops accepting connections and signals peers to send no new requests. In-flight requests complete.
-    pub(crate) fn finish(&self) {
+    pub(crate) fn begin_shutdown(&self) {
         self.shutdown_sender.take();
-        self.for_each_connection(server::Server::finish);
+        self.for_each_connection(server::Server::begin_shutdown);
     }
 
     fn for_each_connection(&self, action: impl Fn(&server::Server)) {
@@ -107,7 +107,7 @@ impl Server {
 
     fn log_rejection(&self, peer: &str, reason: &str) {
         // Limit by reason only, because each retry comes from a different port.
-        if self.handshaker.auth.log_limiter.should_log(reason, self.handshaker.runtime.wall_ns()) {
+        if self.handshaker.auth.log_limiter.try_acquire(reason, self.handshaker.runtime.wall_ns()) {
             tracing::warn!(peer = peer, reason = reason, "rejected a connection to the RPC port");
         }
     }

@@ -42,7 +42,7 @@ impl CompactionLogger {
 }
 
 /// Runs snapshots, compactions and scrubs in small increments, one at a time, until the store closes.
-pub(crate) async fn background<D: Disk>(store: Store<D>, runtime: Runtime) {
+pub(crate) async fn run_background_work<D: Disk>(store: Store<D>, runtime: Runtime) {
     let mut logger = CompactionLogger::default();
     loop {
         log_field_corruption(&store);

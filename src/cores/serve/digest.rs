@@ -75,7 +75,9 @@ impl<D: Disk> Server<D> {
 
     async fn compute_digest(&self, shard: ShardRef) -> Result<DigestStatus> {
         let runtime = self.cores.runtime();
-        let Some(mut reader) = self.store.digest(shard).await? else { return Ok(DigestStatus::Uncompacted) };
+        let Some(mut reader) = self.store.start_digest(shard).await? else {
+            return Ok(DigestStatus::Uncompacted);
+        };
         loop {
             let started_ns = runtime.monotonic_ns();
             if let Some(digest) = reader.step().await? {

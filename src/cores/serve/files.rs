@@ -12,7 +12,7 @@ use super::Server;
 use crate::cores::file_request::{FileRequest, READ_BYTES_MAX};
 
 impl<D: Disk> Server<D> {
-    pub(super) async fn file(self: &Rc<Self>, request: FileRequest) -> Result<Vec<u8>> {
+    pub(super) async fn serve_file_request(self: &Rc<Self>, request: FileRequest) -> Result<Vec<u8>> {
         match request {
             FileRequest::Put { shard, name, offset, bytes } => {
                 self.store.put_part(shard, name, offset, &bytes).await?;

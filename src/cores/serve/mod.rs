@@ -27,12 +27,12 @@ use super::handle::RequestHandler;
 use super::message::Message;
 use super::{CoreRequest, Cores};
 
-pub(super) use background::{background, log_field_corruption, log_removal_notice};
+pub(super) use background::{log_field_corruption, log_removal_notice, run_background_work};
 pub(crate) use server::Server;
 pub use services::NodeServices;
 
 /// Dispatches incoming messages. Never waits for anything except the mailbox.
-pub(super) async fn drain<D: Disk>(
+pub(super) async fn run_mailbox_loop<D: Disk>(
     mailbox: flume::Receiver<Message>,
     server: Rc<Server<D>>,
     runtime: Runtime,
@@ -67,9 +67,9 @@ pub(super) async fn propagate_read_only<D: Disk>(store: Store<D>, cores: Cores) 
 
 /// Installs each committed metadata version on all cores, in order, and removes dropped shards. Runs as its
 /// own task on core 0, so that a cancelled caller cannot interrupt it.
-pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, applied: flume::Receiver<MetaUpdate>) {
-    while let Ok(MetaUpdate { mut meta, mut dropped_shards }) = applied.recv_async().await {
-        for newer in applied.drain() {
+pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, updates: flume::Receiver<MetaUpdate>) {
+    while let Ok(MetaUpdate { mut meta, mut dropped_shards }) = updates.recv_async().await {
+        for newer in updates.drain() {
             meta = newer.meta;
             dropped_shards.extend(newer.dropped_shards);
         }
@@ -77,7 +77,7 @@ pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, applied: flu
         if meta.nodes.len() > 1 {
             dropped_shards.extend(previous_meta.shards_moved_away_in(&meta, NodeId(server.cores.node())));
         }
-        server.install(meta).await;
+        server.install_metadata(meta).await;
         if !dropped_shards.is_empty() {
             let dropped = dropped_shards.into_iter().map(|(group, shard)| ShardRef { shard, group });
             server.spawn_drop_shards(dropped.collect());

@@ -125,7 +125,7 @@ impl<D: Disk> Server<D> {
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::InstallMetadata(meta) => {
-                self.install_local(meta);
+                self.install_metadata_locally(meta);
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::PendingReplication => CoreReply::PendingReplication(self.pending_replication()),
@@ -134,7 +134,7 @@ impl<D: Disk> Server<D> {
             }
             CoreRequest::UpdateProgress(progress) => {
                 self.store.set_watermark(progress.watermark);
-                self.store.retain_wal_since(self.cores.version().0, progress.replicated_until);
+                self.store.retain_wal_since(self.cores.next_version().0, progress.replicated_until);
                 self.drop_corrupt_replicas(&progress);
                 self.cores.set_cluster_progress(progress);
                 CoreReply::Done(Ok(()))
@@ -148,11 +148,13 @@ impl<D: Disk> Server<D> {
             CoreRequest::CheckWritable => CoreReply::Done(self.store.check_writable().await),
             CoreRequest::Queries => CoreReply::Queries(self.services.queries()),
             CoreRequest::KillQuery { id } => CoreReply::Killed(self.services.kill_query(id)),
-            CoreRequest::ExchangeLate(request) => CoreReply::Late(self.services.exchange_late(request)),
+            CoreRequest::ExchangeLateWatches(request) => {
+                CoreReply::Late(self.services.exchange_late(request))
+            }
             CoreRequest::RunContinuousQueries { database, name, time } => CoreReply::ContinuousQueriesRun(
                 self.services.run_continuous_queries(database, name, time).await,
             ),
-            CoreRequest::CountSenders(is_enabled) => {
+            CoreRequest::CountClientRequests(is_enabled) => {
                 CoreReply::Senders(self.services.count_senders(is_enabled))
             }
             CoreRequest::TaggedStats => CoreReply::Tagged(self.services.tagged_stats()),
@@ -169,7 +171,7 @@ impl<D: Disk> Server<D> {
             CoreRequest::History { since_ms } => {
                 CoreReply::History(Box::new(self.services.history(since_ms)))
             }
-            CoreRequest::File(request) => CoreReply::File(self.file(request).await),
+            CoreRequest::File(request) => CoreReply::File(self.serve_file_request(request).await),
             CoreRequest::ShardStats(shards) => CoreReply::Shards(self.store.shard_stats(&shards).await),
         }
     }
@@ -268,13 +270,13 @@ impl<D: Disk> Server<D> {
 
     /// Installs newer metadata on all cores. This core goes last, so that once a version is visible here, all
     /// other cores have it too.
-    pub(super) async fn install(&self, meta: Arc<ClusterMeta>) {
+    pub(super) async fn install_metadata(&self, meta: Arc<ClusterMeta>) {
         self.cores.broadcast(|| CoreRequest::InstallMetadata(Arc::clone(&meta))).await;
-        self.install_local(meta);
+        self.install_metadata_locally(meta);
     }
 
     /// Installs newer metadata on this core.
-    fn install_local(&self, meta: Arc<ClusterMeta>) {
+    fn install_metadata_locally(&self, meta: Arc<ClusterMeta>) {
         if meta.nodes.len() > 1 && self.cores.view().current().nodes.len() == 1 {
             // Other nodes can now send writes, and some may arrive out of order. Reset the watermark, the
             // timestamp below which the store assumes that no more writes will arrive.
@@ -286,7 +288,7 @@ impl<D: Disk> Server<D> {
     }
 
     fn pending_replication(&self) -> Option<PendingReplication> {
-        let (timestamp, oldest_pending) = (self.cores.version().0, self.cores.in_flight().oldest());
+        let (timestamp, oldest_pending) = (self.cores.next_version().0, self.cores.in_flight().oldest());
         let replicated_until = oldest_pending.values().copied().fold(timestamp, u64::min);
         let (received, gaps) = (self.received.borrow().clone(), self.services.gaps());
         let mut pending = PendingReplication {

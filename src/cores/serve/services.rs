@@ -9,7 +9,8 @@ use super::observer::WriteObserver;
 use crate::cores::CoreStats;
 use crate::cores::in_flight::GapTimestamps;
 use crate::cores::request::{
-    KillOutcome, LateExchange, LateReport, NodeHistory, QueryInfo, SenderCount, StatementStats, TaggedStats,
+    ClientRequestCount, KillOutcome, LateExchange, LateReport, NodeHistory, QueryInfo, StatementStats,
+    TaggedStats,
 };
 
 /// Operations of the higher layers that other cores can request.
@@ -45,7 +46,7 @@ pub trait NodeServices: 'static {
     /// success.
     fn hint_other_owners(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
     /// Starts or stops counting requests per client, and returns the counts so far.
-    fn count_senders(&self, is_enabled: bool) -> Vec<SenderCount>;
+    fn count_senders(&self, is_enabled: bool) -> Vec<ClientRequestCount>;
     /// Returns statistics per listener, destination or database.
     fn tagged_stats(&self) -> Vec<TaggedStats>;
     fn statement_stats(&self) -> Vec<StatementStats>;

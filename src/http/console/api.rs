@@ -10,7 +10,7 @@ use tidemark_net::http1::{RequestBody, ResponseBody};
 use super::super::reply::{self, JSON};
 use super::super::{Head, Http};
 use crate::error::ApiError;
-use crate::statement::node_status::Topic;
+use crate::statement::node_status::ReportKind;
 
 pub(crate) const PATH_PREFIX: &str = "/ui/api/";
 
@@ -33,11 +33,11 @@ impl Http {
             }
             "health" => {
                 let since_ms = head.parameters.get("since").parse().unwrap_or_default();
-                Topic::Health { since_ms }
+                ReportKind::Health { since_ms }
             }
-            "warnings" => Topic::Warnings,
-            "statements" => Topic::Statements,
-            "queries" => Topic::Queries,
+            "warnings" => ReportKind::Warnings,
+            "statements" => ReportKind::Statements,
+            "queries" => ReportKind::Queries,
             _ => return Err(ApiError::not_found(format!("unknown console endpoint: {name}"))),
         };
         self.authorize_topic(topic, user.as_ref())?;
@@ -47,10 +47,10 @@ impl Http {
 
     /// Allows every user to read node health, which `/metrics` also exposes. The other reports contain query
     /// texts and require an administrator.
-    fn authorize_topic(&self, topic: Topic, user: Option<&UserInfo>) -> Result<(), ApiError> {
+    fn authorize_topic(&self, topic: ReportKind, user: Option<&UserInfo>) -> Result<(), ApiError> {
         let is_allowed = match user {
             None => !self.config.http.auth_enabled,
-            Some(user) => user.admin || matches!(topic, Topic::Health { .. }),
+            Some(user) => user.admin || matches!(topic, ReportKind::Health { .. }),
         };
         if is_allowed { Ok(()) } else { Err(ApiError::forbidden("error authorizing admin access")) }
     }

@@ -20,7 +20,7 @@ pub(crate) const PATH_PREFIX: &str = "/ui/";
 pub(crate) use api::PATH_PREFIX as API_PREFIX;
 
 /// The Content Security Policy. It allows only the console's own files and connections to this server.
-const POLICY: HeaderValue = HeaderValue::from_static(
+const CONTENT_SECURITY_POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
 );
@@ -28,7 +28,7 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 struct File {
     name: &'static str,
     content_type: &'static str,
-    plain: &'static [u8],
+    uncompressed: &'static [u8],
     gzip: &'static [u8],
     etag: &'static str,
 }
@@ -38,7 +38,7 @@ macro_rules! file {
         File {
             name: $name,
             content_type: $content_type,
-            plain: include_bytes!(concat!("dist/", $name)),
+            uncompressed: include_bytes!(concat!("dist/", $name)),
             gzip: include_bytes!(concat!(env!("OUT_DIR"), "/", $name, ".gz")),
             etag: include_str!(concat!(env!("OUT_DIR"), "/", $name, ".etag")),
         }
@@ -108,7 +108,7 @@ fn file_response(file: &File, request_headers: &HeaderMap) -> Response<ResponseB
         reply
     } else {
         let content_type = HeaderValue::from_static(file.content_type);
-        reply::with_body(200, content_type, if accepts_gzip { file.gzip } else { file.plain })
+        reply::with_body(200, content_type, if accepts_gzip { file.gzip } else { file.uncompressed })
     };
     let headers = reply.headers_mut();
     if accepts_gzip && !is_cached {
@@ -123,7 +123,7 @@ fn file_response(file: &File, request_headers: &HeaderMap) -> Response<ResponseB
     ] {
         headers.insert(name, HeaderValue::from_static(value));
     }
-    headers.insert(header::CONTENT_SECURITY_POLICY, POLICY);
+    headers.insert(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY);
     reply
 }
 
@@ -147,7 +147,7 @@ mod tests {
     fn files_honor_accept_encoding_and_etag() {
         let plain = file_response(&FILES[0], &HeaderMap::new());
         assert!(!plain.headers().contains_key(header::CONTENT_ENCODING));
-        assert_eq!(plain.headers()[header::CONTENT_SECURITY_POLICY], POLICY);
+        assert_eq!(plain.headers()[header::CONTENT_SECURITY_POLICY], CONTENT_SECURITY_POLICY);
         let gzip = file_response(&FILES[0], &headers(&[(header::ACCEPT_ENCODING, "gzip, br")]));
         assert_eq!(gzip.headers()[header::CONTENT_ENCODING], "gzip");
         let tag = gzip.headers()[header::ETAG].to_str().unwrap();
@@ -156,6 +156,6 @@ mod tests {
             (cached.status(), &cached.headers()[header::ETAG]),
             (StatusCode::NOT_MODIFIED, &gzip.headers()[header::ETAG])
         );
-        assert!(FILES.iter().all(|file| file.gzip.len() < file.plain.len()));
+        assert!(FILES.iter().all(|file| file.gzip.len() < file.uncompressed.len()));
     }
 }

@@ -47,7 +47,7 @@ impl Http {
         head: &Head,
         body: RequestBody,
     ) -> Result<Description, ApiError> {
-        let form = self.form(head, body).await?.unwrap_or_default();
+        let form = self.read_form(head, body).await?.unwrap_or_default();
         let text = form.get("q").trim_start_matches('\u{feff}').trim().to_owned();
         let parameters = parse_bound_parameters(form.get("params"))
             .map_err(|error| ApiError::bad_request(format!("error parsing query parameters: {error}")))?;

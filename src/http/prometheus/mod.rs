@@ -23,7 +23,7 @@ use tidemark_query::error::{QueryError, Result as QueryResult};
 use tidemark_query::result::{Cell, ResultSink, Series};
 
 use super::rejects::senders;
-use super::write::Target;
+use super::write::WriteTarget;
 use super::{Head, Http, reply};
 use crate::auth::privilege;
 use crate::cores::counters;
@@ -33,10 +33,10 @@ use crate::write::{WriteError, WriteRequest, WriteSummary};
 use message::{Label, LabelMatcher, MatcherKind, Query, ReadRequest, ReadResponse, Sample, TimeSeries};
 
 /// The label that holds a metric's name.
-const NAME: &str = "__name__";
+const METRIC_NAME_LABEL: &str = "__name__";
 
 /// Measurement of samples without a name.
-const NO_NAME: &str = "prom_metric_not_specified";
+const UNNAMED_METRIC_MEASUREMENT: &str = "prom_metric_not_specified";
 
 const FIELD: &[u8] = b"value";
 
@@ -66,15 +66,15 @@ impl Http {
         let counters = self.cores.counters();
         counters::add(&counters.prometheus_writes, 1);
         let user = self.authenticate(head).await?;
-        check_message(head.header(CONTENT_TYPE))?;
-        let target = Target {
+        check_content_type(head.header(CONTENT_TYPE))?;
+        let target = WriteTarget {
             database: head.parameters.get("db"),
             retention_policy: head.parameters.get("rp"),
             precision: Precision::Nanosecond,
         };
         let consistency = self.authorize_target(head, &target, user).await?;
         let (bytes, _reservation) = self.snappy_body(head, body).await?;
-        let message = message::WriteRequest::decode(bytes).map_err(bad_message)?;
+        let message = message::WriteRequest::decode(bytes).map_err(decode_error)?;
         let request = self.write_request(&target, consistency, head);
         self.record_write_result(self.write_series(head, &request, &message.timeseries).await)?;
         Ok(reply::no_content())
@@ -92,7 +92,7 @@ impl Http {
         let mut dropped = 0;
         for series in timeseries {
             let series_id =
-                points.series(name(&series.labels).as_bytes(), series.labels.iter().map(Label::tag));
+                points.series(metric_name(&series.labels).as_bytes(), series.labels.iter().map(Label::tag));
             for sample in &series.samples {
                 if sample.value.is_finite() {
                     let timestamp = sample.timestamp.saturating_mul(1_000_000);
@@ -138,7 +138,7 @@ impl Http {
         let cancellation = body.cancellation();
         let (bytes, reservation) = self.snappy_body(head, body).await?;
         cancellation.allow();
-        let request = ReadRequest::decode(bytes).map_err(bad_message)?;
+        let request = ReadRequest::decode(bytes).map_err(decode_error)?;
         drop(reservation);
         let [query] = request.queries.as_slice() else {
             return Err(ApiError::bad_request(
@@ -146,7 +146,8 @@ impl Http {
             ));
         };
         let (database, policy) = (head.parameters.get("db"), head.parameters.get("rp"));
-        let (statement, names) = select(query, database, policy).map_err(ApiError::bad_request)?;
+        let (statement, name_matchers) =
+            to_select_statement(query, database, policy).map_err(ApiError::bad_request)?;
         let context = RequestContext { database: database.to_owned(), user, ..RequestContext::default() };
         let statement = context.resolve(statement);
         if self.config.http.auth_enabled {
@@ -154,7 +155,7 @@ impl Http {
             privilege::authorize(std::slice::from_ref(&statement), context.user.as_ref(), &meta)
                 .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
         }
-        let mut sink = SeriesSink { names, reservation: self.bodies.empty(), series: Vec::new() };
+        let mut sink = SeriesSink { name_matchers, reservation: self.body_pool.empty(), series: Vec::new() };
         self.executor
             .execute(&statement, &context, &mut sink)
             .await
@@ -177,16 +178,16 @@ impl Http {
         let limit = self.config.http.max_body_size.0;
         // The decoded message needs about as much memory again as its bytes.
         let needed = 2 * length as u64;
-        if (limit > 0 && length as u64 > limit) || compressed.reserved() + needed > self.bodies.limit() {
+        if (limit > 0 && length as u64 > limit) || compressed.reserved() + needed > self.body_pool.limit() {
             return Err(ApiError::body_too_large());
         }
-        let reservation = self.bodies.try_reserve(needed)?;
+        let reservation = self.body_pool.try_reserve(needed)?;
         let bytes = snap::raw::Decoder::new().decompress_vec(&compressed).map_err(decompress_error)?;
         Ok((bytes.into(), reservation))
     }
 }
 
-fn bad_message(error: prost::DecodeError) -> ApiError {
+fn decode_error(error: prost::DecodeError) -> ApiError {
     ApiError::bad_request(error.to_string())
 }
 
@@ -225,7 +226,7 @@ impl WriteTotals {
 }
 
 /// Rejects remote write 2.0, which uses the same headers but would decode as an empty 1.0 message.
-fn check_message(content_type: &str) -> Result<(), ApiError> {
+fn check_content_type(content_type: &str) -> Result<(), ApiError> {
     let mut parameters = content_type.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
     let proto = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("proto"));
     match proto.map(|(_, value)| value.trim().trim_matches('"')) {
@@ -241,8 +242,12 @@ fn check_message(content_type: &str) -> Result<(), ApiError> {
 }
 
 /// Returns the metric name.
-fn name(labels: &[Label]) -> &str {
-    labels.iter().rev().find(|label| label.name == NAME).map_or(NO_NAME, |label| &label.value)
+fn metric_name(labels: &[Label]) -> &str {
+    labels
+        .iter()
+        .rev()
+        .find(|label| label.name == METRIC_NAME_LABEL)
+        .map_or(UNNAMED_METRIC_MEASUREMENT, |label| &label.value)
 }
 
 impl Label {
@@ -282,13 +287,17 @@ impl NameMatcher {
 
 /// Translates a remote read query into a SELECT statement. Also returns the matchers on the metric name,
 /// because the FROM clause can express only one of them; the caller must filter the result by all of them.
-fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec<NameMatcher>), String> {
+fn to_select_statement(
+    query: &Query,
+    database: &str,
+    policy: &str,
+) -> Result<(Statement, Vec<NameMatcher>), String> {
     let mut name = MeasurementName::Regex(Regex { pattern: ".*".to_owned() });
-    let (mut conditions, mut names) = (Vec::new(), Vec::new());
+    let (mut conditions, mut name_matchers) = (Vec::new(), Vec::new());
     for matcher in &query.matchers {
         let kind = MatcherKind::try_from(matcher.kind)
             .map_err(|_| format!("unknown match type {}", matcher.kind))?;
-        if matcher.name != NAME {
+        if matcher.name != METRIC_NAME_LABEL {
             conditions.push(condition(matcher, kind)?);
             continue;
         }
@@ -300,7 +309,7 @@ fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec
             }
             _ => {}
         }
-        names.push(NameMatcher::new(matcher, kind)?);
+        name_matchers.push(NameMatcher::new(matcher, kind)?);
     }
     let time = |op, ms: i64| Expr::binary(op, Expr::var("time"), Expr::Time(ms.saturating_mul(1_000_000)));
     conditions.push(time(BinaryOp::GreaterEqual, query.start_timestamp_ms));
@@ -319,7 +328,7 @@ fn select(query: &Query, database: &str, policy: &str) -> Result<(Statement, Vec
         dimensions: vec![Dimension { expr: Expr::Wildcard(WildcardKind::All) }],
         ..SelectStatement::default()
     }));
-    Ok((statement, names))
+    Ok((statement, name_matchers))
 }
 
 fn condition(matcher: &LabelMatcher, kind: MatcherKind) -> Result<Expr, String> {
@@ -344,7 +353,7 @@ fn anchored(pattern: &str) -> Result<Regex, String> {
 
 /// Collects query results as Prometheus series. Their memory is reserved from the request buffer pool.
 struct SeriesSink {
-    names: Vec<NameMatcher>,
+    name_matchers: Vec<NameMatcher>,
     reservation: Reservation,
     series: Vec<TimeSeries>,
 }
@@ -352,7 +361,7 @@ struct SeriesSink {
 impl ResultSink for SeriesSink {
     async fn series(&mut self, chunk: Series) -> QueryResult<()> {
         let [times, values] = chunk.values.as_slice() else { return Ok(()) };
-        if !self.names.iter().all(|matcher| matcher.matches(&chunk.name)) {
+        if !self.name_matchers.iter().all(|matcher| matcher.matches(&chunk.name)) {
             return Ok(());
         }
         let labels = labels(&chunk);
@@ -386,10 +395,11 @@ impl ResultSink for SeriesSink {
 /// Returns the sorted labels of a series: its tags, plus its measurement as the metric name.
 fn labels(series: &Series) -> Vec<Label> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let tags = series.tags.iter().filter(|(name, value)| !value.is_empty() && name != NAME.as_bytes());
+    let tags =
+        series.tags.iter().filter(|(name, value)| !value.is_empty() && name != METRIC_NAME_LABEL.as_bytes());
     let mut labels: Vec<_> =
         tags.map(|(name, value)| Label { name: text(name), value: text(value) }).collect();
-    labels.push(Label { name: NAME.to_owned(), value: text(&series.name) });
+    labels.push(Label { name: METRIC_NAME_LABEL.to_owned(), value: text(&series.name) });
     labels.sort();
     labels
 }
@@ -403,9 +413,10 @@ mod tests {
         for content_type in
             ["", "application/x-protobuf", "application/x-protobuf; proto=\"prometheus.WriteRequest\""]
         {
-            assert_eq!(check_message(content_type), Ok(()), "{content_type}");
+            assert_eq!(check_content_type(content_type), Ok(()), "{content_type}");
         }
-        let error = check_message("application/x-protobuf;proto=io.prometheus.write.v2.Request").unwrap_err();
+        let error =
+            check_content_type("application/x-protobuf;proto=io.prometheus.write.v2.Request").unwrap_err();
         assert_eq!(error.status, 415);
         assert!(error.text.contains("protobuf_message: prometheus.WriteRequest"), "{error}");
     }
@@ -418,10 +429,12 @@ mod tests {
             value: value.to_owned(),
         };
         let query = |matchers| Query { start_timestamp_ms: 1000, end_timestamp_ms: 2000, matchers };
-        let text = |matchers| select(&query(matchers), "db", "").map(|(statement, _)| statement.to_string());
+        let text = |matchers| {
+            to_select_statement(&query(matchers), "db", "").map(|(statement, _)| statement.to_string())
+        };
         assert_eq!(
             text(vec![
-                matcher(MatcherKind::Equal, NAME, "up"),
+                matcher(MatcherKind::Equal, METRIC_NAME_LABEL, "up"),
                 matcher(MatcherKind::NotEqual, "job", "x"),
                 matcher(MatcherKind::Matches, "instance", "a|b"),
             ])

@@ -7,11 +7,11 @@ type Operand = (Expr, usize);
 
 impl Parser<'_> {
     pub(super) fn parse_expr(&mut self) -> Result<Expr> {
-        Ok(self.parse_operands()?.0)
+        Ok(self.parse_expr_with_height()?.0)
     }
 
     /// Parses a whole expression and returns it with the height of its tree.
-    fn parse_operands(&mut self) -> Result<Operand> {
+    fn parse_expr_with_height(&mut self) -> Result<Operand> {
         let mut operands = vec![self.parse_operand()?];
         let mut operators = Vec::new();
         loop {
@@ -45,7 +45,7 @@ impl Parser<'_> {
         let lexeme = self.next();
         let leaf = match lexeme.token {
             Token::OpenParen => {
-                let (inner, height) = self.descend(Self::parse_operands)?;
+                let (inner, height) = self.descend(Self::parse_expr_with_height)?;
                 let end = self.next();
                 if end.token != Token::CloseParen {
                     return Err(ParseError::expected(&end, &[")"]));
@@ -139,7 +139,7 @@ impl Parser<'_> {
                         }
                         self.unread();
                     }
-                    let (argument, height) = self.parse_operands()?;
+                    let (argument, height) = self.parse_expr_with_height()?;
                     height_max = height_max.max(height);
                     args.push(argument);
                 }

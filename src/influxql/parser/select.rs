@@ -7,9 +7,9 @@ use crate::time_zone::Zone;
 
 impl Parser<'_> {
     /// Parses the rest of a statement after the SELECT keyword.
-    pub(super) fn parse_select(&mut self, target_is_required: bool) -> Result<SelectStatement> {
+    pub(super) fn parse_select(&mut self, requires_into: bool) -> Result<SelectStatement> {
         let fields = self.parse_fields()?;
-        let target = self.parse_target(target_is_required)?;
+        let target = self.parse_target(requires_into)?;
         self.expect(Token::From)?;
         let sources = self.parse_sources(true)?;
         let condition = self.parse_condition()?;

@@ -219,9 +219,10 @@ fn is_leap(year: i64) -> bool {
 /// Returns the number of days from 1970-01-01 to the first day of the month.
 fn days_before(year: i64, month: i64) -> i64 {
     const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
-    let last = year - 1;
+    let previous_year = year - 1;
     // 477 is the number of leap years before 1970.
-    let leap_days = last.div_euclid(4) - last.div_euclid(100) + last.div_euclid(400) - 477;
+    let leap_days =
+        previous_year.div_euclid(4) - previous_year.div_euclid(100) + previous_year.div_euclid(400) - 477;
     (year - 1970) * 365
         + leap_days
         + DAYS_BEFORE_MONTH[month as usize - 1]

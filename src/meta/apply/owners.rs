@@ -67,16 +67,16 @@ pub(crate) fn add_owners(meta: &mut ClusterMeta, unreachable: &[NodeId]) -> Outc
             return;
         }
         let group = Arc::make_mut(group);
-        let mut load: BTreeMap<NodeId, (usize, u64)> =
+        let mut count_and_next_slot: BTreeMap<NodeId, (usize, u64)> =
             nodes.iter().map(|node| (*node, (0, group.id.0))).collect();
         for owner in group.shards.iter().flat_map(|shard| &shard.owners) {
-            let (count, next_slot) = load.entry(owner.node).or_default();
+            let (count, next_slot) = count_and_next_slot.entry(owner.node).or_default();
             *count += 1;
             *next_slot = owner.slot.wrapping_add(1).max(*next_slot);
         }
         for shard in &mut group.shards {
             while shard.owners.len() < replicas {
-                let candidates = load
+                let candidates = count_and_next_slot
                     .iter_mut()
                     .filter(|(node, _)| !unreachable.contains(node) && !shard.has_replica_on(**node));
                 let Some((node, (count, next_slot))) = candidates.min_by_key(|(_, (count, _))| *count) else {

@@ -197,7 +197,7 @@ impl<D: Disk> Driver<D> {
                 self.send_proposals();
             }
             self.publish_status();
-            if self.may_stop() {
+            if self.poll_stop() {
                 let result = self.store.close().await;
                 if let Some((reply, _)) = self.stop_request.take() {
                     let _ = reply.send(result);
@@ -625,7 +625,7 @@ impl<D: Disk> Driver<D> {
 
     /// Returns whether a requested stop can proceed. On the leader, this first starts a leadership transfer
     /// and returns `false` until the transfer completes or times out.
-    fn may_stop(&mut self) -> bool {
+    fn poll_stop(&mut self) -> bool {
         let Some(since_ns) = self.stop_request.as_ref().map(|(_, since_ns)| *since_ns) else { return false };
         let has_timed_out = self.now_ns() >= since_ns + nanos(TRANSFER_TIMEOUT);
         has_timed_out || self.has_failed() || !self.is_leader() || !self.transfer_leadership()

@@ -92,7 +92,7 @@ impl Proposals {
     pub(crate) fn resolve_from_snapshot(&mut self, state_machine: &StateMachine) {
         for (sequence, mut pending) in std::mem::take(&mut self.pending) {
             let committed = state_machine.find_committed(ProposalId { proposer: self.proposer, sequence });
-            match committed.map(|committed| committed.outcome) {
+            match committed.map(|committed| committed.object_id) {
                 None => {
                     self.pending.insert(sequence, pending);
                 }

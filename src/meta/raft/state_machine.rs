@@ -40,12 +40,12 @@ pub(crate) struct CommittedProposal {
     id: ProposalId,
     /// The id of the object that the command created or found ([`Outcome::id`], 0 if there is none), or
     /// `None` if the command was rejected.
-    pub outcome: Option<u64>,
+    pub object_id: Option<u64>,
 }
 
 binary_struct!(ProposalId { proposer, sequence });
 binary_struct!(Proposal { id, command });
-binary_struct!(CommittedProposal { id, outcome });
+binary_struct!(CommittedProposal { id, object_id });
 
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct StateMachine {
@@ -98,7 +98,7 @@ impl StateMachine {
             self.committed.pop_front();
         }
         let id = outcome.as_ref().ok().map(|outcome| outcome.id);
-        self.committed.push_back(CommittedProposal { id: proposal.id, outcome: id });
+        self.committed.push_back(CommittedProposal { id: proposal.id, object_id: id });
         Some(outcome)
     }
 

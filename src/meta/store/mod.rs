@@ -122,7 +122,7 @@ impl<D: Disk> Store<D> {
         };
         let (state, log) = match replayed.state {
             Some(state) => (state, replayed.log),
-            None => initial_state(member, replayed.meta, mode),
+            None => initial_state(member, replayed.legacy_meta, mode),
         };
         Ok((store, state, log, report))
     }
@@ -177,7 +177,7 @@ fn entries_record(hard_state: &HardState, entries: &[Entry]) -> Vec<u8> {
 #[derive(Default)]
 struct ReplayState {
     /// Metadata from records of releases without clustering.
-    meta: ClusterMeta,
+    legacy_meta: ClusterMeta,
     state: Option<SnapshotState>,
     snapshot_bytes: u64,
     log: Log,
@@ -189,10 +189,10 @@ impl ReplayState {
         match (*kind, self.state.is_some()) {
             (KIND_COMMAND, false) => {
                 let command = codec::decode_command(rest)?;
-                apply(&mut self.meta, &command)
+                apply(&mut self.legacy_meta, &command)
                     .map_err(|_| Malformed("failed to replay a stored metadata command"))?;
             }
-            (KIND_META, false) => self.meta = codec::decode_meta(rest)?,
+            (KIND_META, false) => self.legacy_meta = codec::decode_meta(rest)?,
             (KIND_SNAPSHOT, _) => {
                 let SnapshotHeader { member, index, term, log_index, log_term } =
                     BinaryCodec::take(&mut rest)?;

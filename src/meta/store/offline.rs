@@ -27,7 +27,7 @@ pub async fn read<D: Disk>(disk: D, dir: &str) -> OfflineMeta {
     let (mut replayed, mut result) = (ReplayState::default(), OfflineMeta::default());
     result.error = replay_journal(disk, dir, &mut replayed, &mut result.report).await.err();
     result.meta = match replayed.state.take() {
-        None => Arc::new(replayed.meta),
+        None => Arc::new(replayed.legacy_meta),
         Some(state) => apply_committed(state, &replayed).unwrap_or_else(|(meta, malformed)| {
             result.error.get_or_insert(corrupted(dir, malformed));
             meta

@@ -68,33 +68,33 @@ impl CsvEncoder {
             for cells in &series.values {
                 self.out.push(b',');
                 match cells {
-                    Cells::Times(times) => self.time(times[row], series.zone),
+                    Cells::Times(times) => self.write_time(times[row], series.zone),
                     Cells::Typed(column) => match &column.data {
                         ColumnData::String(values) if column.is_present(row) => {
                             put_text(&mut self.out, &escape_for_spreadsheet(self.options, values.get(row)));
                         }
                         _ => put_value(&mut self.out, column, row),
                     },
-                    Cells::Mixed(cells) => self.cell(&cells[row], series.zone),
+                    Cells::Mixed(cells) => self.write_cell(&cells[row], series.zone),
                 }
             }
             self.out.push(b'\n');
         }
     }
 
-    fn time(&mut self, time: i64, zone: Option<Zone>) {
+    fn write_time(&mut self, time: i64, zone: Option<Zone>) {
         if self.options.is_for_spreadsheet && self.options.epoch.is_none() {
             put_local_time(&mut self.out, time, zone, b' ');
             return;
         }
-        let time = self.options.epoch.map_or(time, |epoch| time / epoch.unit);
+        let time = self.options.epoch.map_or(time, |epoch| time / epoch.unit_ns);
         self.out.extend_from_slice(itoa::Buffer::new().format(time).as_bytes());
     }
 
-    fn cell(&mut self, cell: &Cell, zone: Option<Zone>) {
+    fn write_cell(&mut self, cell: &Cell, zone: Option<Zone>) {
         match cell {
             Cell::Null | Cell::List(_) => {}
-            Cell::Time(time) => self.time(*time, zone),
+            Cell::Time(time) => self.write_time(*time, zone),
             Cell::Float(value) if value.is_finite() => put_go_float(&mut self.out, *value, false),
             Cell::Float(_) => {}
             Cell::Integer(value) => self.out.extend_from_slice(itoa::Buffer::new().format(*value).as_bytes()),

@@ -17,7 +17,7 @@ pub struct JsonEncoder {
     pub(super) out: Vec<u8>,
     indenter: Option<Indenter>,
     /// The ID of the statement in progress.
-    statement: Option<u64>,
+    statement_id: Option<u64>,
     results_written: usize,
     /// The offset in `out` where the current statement starts, so that an error can replace its output.
     /// `None` once any of that output has been sent.
@@ -43,7 +43,7 @@ impl JsonEncoder {
             options,
             out: Vec::new(),
             indenter: pretty.then(Indenter::default),
-            statement: None,
+            statement_id: None,
             results_written: 0,
             statement_offset: None,
             current_series: None,
@@ -58,7 +58,7 @@ impl JsonEncoder {
 
     pub(crate) fn begin_statement(&mut self, id: u64) {
         self.statement_offset = Some(self.out.len());
-        self.statement = Some(id);
+        self.statement_id = Some(id);
         self.begin_result(id);
     }
 
@@ -112,7 +112,7 @@ impl JsonEncoder {
     }
 
     pub(crate) fn series(&mut self, series: &Series) {
-        let Some(id) = self.statement else { return };
+        let Some(id) = self.statement_id else { return };
         let mut at = 0;
         let rows = series.rows();
         if self.current_series.as_ref().is_some_and(|open| !open.header.is_same_series(series)) {
@@ -141,7 +141,7 @@ impl JsonEncoder {
             if let Some(size) = chunk_size {
                 row_count = row_count.min(size.max(1) - rows_written);
             }
-            self.rows(series, at, at + row_count);
+            self.write_rows(series, at, at + row_count);
             if let Some(open) = &mut self.current_series {
                 open.rows += row_count;
             }
@@ -198,7 +198,7 @@ impl JsonEncoder {
         self.current_series = Some(OpenSeries { header, rows: 0, truncated: false });
     }
 
-    fn rows(&mut self, series: &Series, from: usize, to: usize) {
+    fn write_rows(&mut self, series: &Series, from: usize, to: usize) {
         let mut has_rows = self.current_series.as_ref().is_some_and(|open| open.rows > 0);
         for row in from..to {
             self.out.extend_from_slice(if has_rows { b",[" } else { b",\"values\":[[" });
@@ -208,18 +208,18 @@ impl JsonEncoder {
                     self.out.push(b',');
                 }
                 match cells {
-                    Cells::Times(times) => self.time(times[row], series.zone),
+                    Cells::Times(times) => self.write_time(times[row], series.zone),
                     Cells::Typed(column) => put_value(&mut self.out, column, row),
-                    Cells::Mixed(cells) => self.cell(&cells[row], series.zone),
+                    Cells::Mixed(cells) => self.write_cell(&cells[row], series.zone),
                 }
             }
             self.out.push(b']');
         }
     }
 
-    fn time(&mut self, time: i64, zone: Option<Zone>) {
+    fn write_time(&mut self, time: i64, zone: Option<Zone>) {
         match self.options.epoch {
-            Some(epoch) => put_integer(&mut self.out, time / epoch.unit),
+            Some(epoch) => put_integer(&mut self.out, time / epoch.unit_ns),
             None => {
                 self.out.push(b'"');
                 put_rfc3339(&mut self.out, time, zone);
@@ -228,10 +228,10 @@ impl JsonEncoder {
         }
     }
 
-    fn cell(&mut self, cell: &Cell, zone: Option<Zone>) {
+    fn write_cell(&mut self, cell: &Cell, zone: Option<Zone>) {
         match cell {
             Cell::Null => self.out.extend_from_slice(b"null"),
-            Cell::Time(time) => self.time(*time, zone),
+            Cell::Time(time) => self.write_time(*time, zone),
             Cell::Float(value) => put_float(&mut self.out, *value),
             Cell::Integer(value) => put_integer(&mut self.out, *value),
             Cell::Unsigned(value) => put_unsigned(&mut self.out, *value),
@@ -262,7 +262,7 @@ impl JsonEncoder {
     }
 
     pub(crate) fn end_statement(&mut self, error: Option<&str>) {
-        let Some(id) = self.statement.take() else { return };
+        let Some(id) = self.statement_id.take() else { return };
         if error.is_some()
             && !self.is_chunked()
             && let Some(at) = self.statement_offset

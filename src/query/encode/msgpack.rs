@@ -17,7 +17,7 @@ pub struct MessagePackEncoder {
     out: Vec<u8>,
     /// The encoded results of the incomplete document.
     results: Vec<Vec<u8>>,
-    statement: u64,
+    statement_id: u64,
     series: Vec<PendingSeries>,
     messages: Vec<(String, String)>,
     /// Approximate size of the incomplete document.
@@ -39,7 +39,7 @@ impl MessagePackEncoder {
             options,
             out: Vec::new(),
             results: Vec::new(),
-            statement: 0,
+            statement_id: 0,
             series: Vec::new(),
             messages: Vec::new(),
             pending_bytes: 0,
@@ -59,7 +59,7 @@ impl MessagePackEncoder {
     }
 
     pub(crate) fn begin_statement(&mut self, id: u64) {
-        self.statement = id;
+        self.statement_id = id;
     }
 
     pub(crate) fn message(&mut self, level: &str, text: &str) {
@@ -96,16 +96,16 @@ impl MessagePackEncoder {
             if row >= series.rows() {
                 break;
             }
-            let epoch = self.options.epoch.map(|epoch| epoch.unit);
+            let epoch_unit_ns = self.options.epoch.map(|epoch_unit_ns| epoch_unit_ns.unit_ns);
             if let Some(pending) = self.series.last_mut() {
                 pending.rows += 1;
                 let before = pending.bytes.len();
                 put_array(&mut pending.bytes, series.values.len() as u32);
                 for cells in &series.values {
                     match cells {
-                        Cells::Times(times) => put_time(&mut pending.bytes, times[row], epoch),
+                        Cells::Times(times) => put_time(&mut pending.bytes, times[row], epoch_unit_ns),
                         Cells::Typed(column) => put_value(&mut pending.bytes, column, row),
-                        Cells::Mixed(cells) => put_cell(&mut pending.bytes, &cells[row], epoch),
+                        Cells::Mixed(cells) => put_cell(&mut pending.bytes, &cells[row], epoch_unit_ns),
                     }
                 }
                 self.pending_bytes += (pending.bytes.len() - before) as u64;
@@ -152,7 +152,7 @@ impl MessagePackEncoder {
         let members = 2 + u8::from(!messages.is_empty()) + u8::from(partial);
         out.push(0x80 | members);
         put_str(&mut out, b"statement_id");
-        put_integer(&mut out, self.statement as i64);
+        put_integer(&mut out, self.statement_id as i64);
         if !messages.is_empty() {
             put_str(&mut out, b"messages");
             put_array(&mut out, messages.len() as u32);
@@ -314,8 +314,8 @@ fn put_float(out: &mut Vec<u8>, value: f64) {
     out.extend_from_slice(&value.to_bits().to_be_bytes());
 }
 
-fn put_time(out: &mut Vec<u8>, time: i64, epoch: Option<i64>) {
-    if let Some(unit) = epoch {
+fn put_time(out: &mut Vec<u8>, time: i64, epoch_unit_ns: Option<i64>) {
+    if let Some(unit) = epoch_unit_ns {
         put_integer(out, time / unit);
         return;
     }
@@ -338,10 +338,10 @@ fn put_value(out: &mut Vec<u8>, column: &Column, row: usize) {
     }
 }
 
-fn put_cell(out: &mut Vec<u8>, cell: &Cell, epoch: Option<i64>) {
+fn put_cell(out: &mut Vec<u8>, cell: &Cell, epoch_unit_ns: Option<i64>) {
     match cell {
         Cell::Null => out.push(0xc0),
-        Cell::Time(time) => put_time(out, *time, epoch),
+        Cell::Time(time) => put_time(out, *time, epoch_unit_ns),
         Cell::Float(value) => put_float(out, *value),
         Cell::Integer(value) => put_integer(out, *value),
         Cell::Unsigned(value) => put_unsigned(out, *value),

@@ -36,7 +36,7 @@ impl Format {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Epoch {
     /// The unit in nanoseconds.
-    pub unit: i64,
+    pub unit_ns: i64,
 }
 
 impl Epoch {
@@ -51,7 +51,7 @@ impl Epoch {
             "h" => 3_600_000_000_000,
             _ => 1,
         };
-        Some(Self { unit })
+        Some(Self { unit_ns: unit })
     }
 }
 

@@ -190,7 +190,7 @@ impl Regrouper {
                 let before = keyed.len();
                 keyed.extend(times.iter().enumerate().map(|(row, time)| (key(*time), before + row)));
                 is_ordered &= keyed[before.saturating_sub(1)..].is_sorted();
-                control.charge(times.len() as u64 * CELL_NS).await?;
+                control.consume_cpu_budget(times.len() as u64 * CELL_NS).await?;
             }
             // Rows are already sorted, except for the few calls that return the timestamps of selected
             // points.
@@ -214,7 +214,7 @@ impl Regrouper {
                 None => _ = PeekMut::pop(head),
             }
             if sequence.len().is_multiple_of(ROWS_PER_YIELD) {
-                control.charge(ROWS_PER_YIELD as u64 * MERGE_ROW_NS).await?;
+                control.consume_cpu_budget(ROWS_PER_YIELD as u64 * MERGE_ROW_NS).await?;
             }
         }
         Ok(sequence)
@@ -269,7 +269,7 @@ impl Regrouper {
         while rows_after_offset < plan.merged_rows_max {
             iterations += 1;
             if iterations % ROWS_PER_YIELD == 0 {
-                control.charge((ROWS_PER_YIELD as u64) * CELL_NS).await?;
+                control.consume_cpu_budget((ROWS_PER_YIELD as u64) * CELL_NS).await?;
             }
             let next = sequence.get(at).map(row_of);
             let mut current = next.filter(|next| self.is_same_series(next.0, batch));
@@ -348,7 +348,7 @@ impl Regrouper {
         let mut times = Vec::with_capacity(sequence.len());
         for merged_row in sequence {
             if times.len() % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
-                control.charge((ROWS_PER_YIELD * (columns.len() + 1)) as u64 * CELL_NS).await?;
+                control.consume_cpu_budget((ROWS_PER_YIELD * (columns.len() + 1)) as u64 * CELL_NS).await?;
             }
             match merged_row {
                 MergedRow::Row { batch, row } => {

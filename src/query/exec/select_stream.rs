@@ -127,7 +127,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         if self.current_series.as_ref().is_none_or(|state| state.series != *batch.series()) {
             self.finish_series().await?;
             self.begin_series(batch.series().clone())?;
-            self.control.charge(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
+            self.control.consume_cpu_budget(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
         }
         let Some(state) = &mut self.current_series else { return Ok(()) };
         if state.is_limit_reached {
@@ -140,7 +140,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 if let Some(calls) = &plan.partials {
                     for &at in call_indexes {
                         state.calls[at].push_partials(calls, &windows, &partials);
-                        self.control.charge(CALL_SETUP_NS + CALL_NS * windows.len() as u64).await?;
+                        self.control
+                            .consume_cpu_budget(CALL_SETUP_NS + CALL_NS * windows.len() as u64)
+                            .await?;
                     }
                 }
             }
@@ -158,7 +160,9 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 if plan.calls.is_empty() {
                     return self.emit_raw(batch).await;
                 }
-                self.control.charge(CALL_NS * (batch.times.len() * call_indexes.len()) as u64).await?;
+                self.control
+                    .consume_cpu_budget(CALL_NS * (batch.times.len() * call_indexes.len()) as u64)
+                    .await?;
                 for &at in call_indexes {
                     let (call, termination) = (&mut state.calls[at], &mut self.terminations[at]);
                     if termination.is_ended || call.has_enough_results(plan) {
@@ -171,7 +175,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                             // output there.
                             termination.is_ended = true;
                             let mut before = batch.clone();
-                            before.slice(0..row);
+                            before.retain_range(0..row);
                             call.push(plan, &before.times, &before.columns, &plan.aux);
                         }
                     }
@@ -274,7 +278,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         for (call, termination) in calls.into_iter().zip(&mut self.terminations) {
             let result = call.finish(apply_fill, rows_needed, windows_max, termination, &self.control).await;
             call_results.push(result.map_err(|error| window_limit_error(error, windows_max, &limits))?);
-            self.control.charge(CALL_SETUP_NS).await?;
+            self.control.consume_cpu_budget(CALL_SETUP_NS).await?;
         }
         self.control.track_memory(-tracked_bytes)?;
         // OFFSET and LIMIT apply to each call's results before the calls are joined into rows. There are two
@@ -329,7 +333,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             return Ok(());
         }
         if count < times.len() {
-            self.control.charge(CELL_NS * columns.len() as u64).await?;
+            self.control.consume_cpu_budget(CELL_NS * columns.len() as u64).await?;
             times = times[skip..skip + count].to_vec();
             columns = columns.iter().map(|column| rows::slice(column, skip..skip + count)).collect();
         }
@@ -371,7 +375,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         times: Vec<i64>,
         columns: Vec<Column>,
     ) -> Result<()> {
-        self.control.charge(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
+        self.control.consume_cpu_budget(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
         let tag = |dimension: usize, _row: usize| series.tags.get(dimension).map_or(&[][..], Vec::as_slice);
         let columns = project(self.plan, &tag, &times, columns);
         self.ready_batches.push_back(RowBatch { series: series.clone(), times, columns });

@@ -27,7 +27,7 @@ use super::{SelectStream, go_heap};
 use crate::control::Control;
 use crate::error::Result;
 use crate::plan::types::Type;
-use crate::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource, SubqueryRead};
+use crate::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource, SubquerySource};
 use crate::rows::{self, RowBatch, SeriesId};
 use crate::source::DataSource;
 use crate::window::{MAX_TIME, MIN_TIME};
@@ -115,7 +115,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             drop(stream);
             // `charge` yields when the time slice is used up. Ignore its cancellation error, because the
             // cleanup must finish.
-            let _ = self.control.charge(CLOSE_NS).await;
+            let _ = self.control.consume_cpu_budget(CLOSE_NS).await;
         }
     }
 
@@ -165,13 +165,13 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             stream.next_row += 1;
             let rows = stream.head_len();
             if stream.next_row >= rows {
-                control.charge(MERGE_ROW_NS * (rows - first) as u64).await?;
+                control.consume_cpu_budget(MERGE_ROW_NS * (rows - first) as u64).await?;
                 let mut head = stream.head.take();
                 stream.next_row = 0;
                 if let Some(InputBatch::Rows(batch)) = &mut head
                     && first > 0
                 {
-                    batch.slice(first..rows);
+                    batch.retain_range(first..rows);
                 }
                 // InfluxDB pushes a source's next row onto the heap before the next pop.
                 stream.load_head(plan, *storage, control).await?;
@@ -187,7 +187,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             });
             if heap[0] != current {
                 let (stream, end) = (&streams[current], streams[current].next_row);
-                control.charge(MERGE_ROW_NS * (end - first) as u64).await?;
+                control.consume_cpu_budget(MERGE_ROW_NS * (end - first) as u64).await?;
                 let Some(InputBatch::Rows(batch)) = &stream.head else { return Ok(None) };
                 return Ok(Some(InputBatch::Rows(RowBatch {
                     series: batch.series.clone(),
@@ -256,7 +256,7 @@ enum SourceState<'a, D: DataSource> {
         leading_windows: Option<LeadingWindows>,
     },
     Subquery {
-        subquery: &'a SubqueryRead,
+        subquery: &'a SubquerySource,
         stream: Box<SelectStream<'a, D>>,
         /// The current series and the number of rows that it may still return. Set only if the planner pushed
         /// a LIMIT down, which restricts the subquery to the first `subquery.prefix.rows` rows of each
@@ -374,7 +374,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                             None
                         }
                         Some(fetched) => {
-                            control.charge(INPUT_NS * plan.inputs.len() as u64).await?;
+                            control.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
                             let mut fetched = scan_chunk_to_input(scan, plan, fetched);
                             if let (Some(top_input_limit), InputBatch::Rows(batch)) =
                                 (top_input_limit, &mut fetched)
@@ -402,7 +402,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                         // Drop the rows beyond `prefix.rows`. Each function stops there, so those rows may be
                         // incomplete.
                         let rows = rows_left.min(batch.times.len() as u64);
-                        batch.slice(0..rows as usize);
+                        batch.retain_range(0..rows as usize);
                         *series_rows_left = Some((batch.series.clone(), rows_left - rows));
                     }
                     subquery_rows_to_input(subquery, plan, batch).map(InputBatch::Rows)
@@ -499,7 +499,7 @@ fn scan_chunk_to_input(scan: &MeasurementScan, plan: &Plan, merged: MergedChunk)
 
 /// Converts a subquery's rows to the outer query's input columns. Returns `None` if no row matches the outer
 /// WHERE clause.
-fn subquery_rows_to_input(subquery: &SubqueryRead, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
+fn subquery_rows_to_input(subquery: &SubquerySource, plan: &Plan, mut batch: RowBatch) -> Option<RowBatch> {
     if let Some(filter) = &subquery.filter {
         let selected = filter.select(&batch.times, &batch.columns);
         if selected.count() < batch.times.len() {

@@ -33,7 +33,7 @@ pub(crate) fn fill_value_or_zero(fill: Fill, field_type: FieldType) -> Option<Va
 }
 
 /// Rows processed between yield checks.
-const STEP_ROWS: u64 = 1024;
+const YIELD_CHECK_ROWS: u64 = 1024;
 /// Estimated cost of one row, in nanoseconds.
 const ROW_NS: u64 = 30;
 
@@ -47,12 +47,12 @@ pub(crate) struct Filler {
     /// Maximum number of windows to add; 0 means unlimited.
     buckets_max: u64,
     /// The length of a window in ns; `None` if `points` need no filling.
-    every: Option<i64>,
+    interval_ns: Option<i64>,
     /// The start of the next window, and the time zone's UTC offset at that time.
     next_start: i64,
-    offset: i64,
+    utc_offset: i64,
     /// The start of the last window in the query's sort order.
-    end: i64,
+    last_window_start: i64,
     /// The next row of `points`.
     row: usize,
     /// The number of empty windows filled so far.
@@ -69,10 +69,10 @@ impl Filler {
             windows,
             ascending: true,
             buckets_max: 0,
-            every: None,
+            interval_ns: None,
             next_start: 0,
-            offset: 0,
-            end: 0,
+            utc_offset: 0,
+            last_window_start: 0,
             row: 0,
             windows_added: 0,
         }
@@ -112,8 +112,8 @@ impl Filler {
                 return Ok(filler);
             }
         }
-        (filler.every, filler.end) = (Some(interval.every), end);
-        (filler.next_start, filler.offset) = (expected, windows.zone_offset(expected));
+        (filler.interval_ns, filler.last_window_start) = (Some(interval.every), end);
+        (filler.next_start, filler.utc_offset) = (expected, windows.zone_offset(expected));
         Ok(filler)
     }
 
@@ -145,15 +145,15 @@ impl Filler {
     /// Returns up to `count` more rows, or all points at once if they need no filling. Returns no rows once
     /// the series is exhausted.
     pub(crate) async fn next(&mut self, count: u64, control: &Control) -> Result<Points> {
-        let Some(every) = self.every else { return Ok(self.points.drain()) };
+        let Some(every) = self.interval_ns else { return Ok(self.points.drain()) };
         let points = &self.points;
         let aux: Vec<FieldType> = points.aux.iter().map(Column::field_type).collect();
         let mut out = Points::empty(points.values.field_type(), &aux);
         for rows in 1..=count {
-            if rows % STEP_ROWS == 0 {
-                control.charge(STEP_ROWS * ROW_NS).await?;
+            if rows % YIELD_CHECK_ROWS == 0 {
+                control.consume_cpu_budget(YIELD_CHECK_ROWS * ROW_NS).await?;
             }
-            let (expected, end) = (self.next_start, self.end);
+            let (expected, end) = (self.next_start, self.last_window_start);
             let inside = if self.ascending { expected <= end } else { expected >= end && end > MIN_TIME };
             match points.times.get(self.row) {
                 None if !inside => break,
@@ -172,7 +172,7 @@ impl Filler {
                     out.push(expected, self.missing_value(every));
                 }
             }
-            self.windows.step(&mut self.next_start, &mut self.offset, self.ascending);
+            self.windows.step(&mut self.next_start, &mut self.utc_offset, self.ascending);
         }
         Ok(out)
     }

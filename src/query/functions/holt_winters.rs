@@ -41,7 +41,7 @@ const SEASON_MAX: usize = 1024;
 /// Estimated cost of evaluating the model for one point, in nanoseconds.
 const POINT_NS: usize = 20;
 /// Points evaluated between yield checks.
-const STEP_POINTS: usize = 1024;
+const YIELD_CHECK_POINTS: usize = 1024;
 
 /// Returns the forecast for one series, preceded by the fitted points if requested. The input may have gaps.
 pub(crate) async fn forecast(
@@ -164,8 +164,8 @@ impl Model {
         let mut out = Vec::with_capacity(length);
         out.push(value);
         for window in 1..length {
-            if window % STEP_POINTS == 0 {
-                control.charge((POINT_NS * STEP_POINTS) as u64).await?;
+            if window % YIELD_CHECK_POINTS == 0 {
+                control.consume_cpu_budget((POINT_NS * YIELD_CHECK_POINTS) as u64).await?;
             }
             let at = (2 * window - 2).checked_rem(self.season);
             let seasonal = at.map_or(1.0, |at| seasons[at]);
@@ -180,22 +180,23 @@ impl Model {
             damping += power(phi, window);
             out.push(value);
         }
-        control.charge((POINT_NS * (length % STEP_POINTS + rest.len())) as u64).await?;
+        control.consume_cpu_budget((POINT_NS * (length % YIELD_CHECK_POINTS + rest.len())) as u64).await?;
         Ok(out)
     }
 
     /// Returns the sum of the squared errors of the fit.
-    async fn error(&self, parameters: &mut [f64], control: &Control) -> Result<f64> {
+    async fn sum_squared_errors(&self, parameters: &mut [f64], control: &Control) -> Result<f64> {
         let fitted = self.run(parameters, self.series.len(), control).await?;
         let mut error = 0.0;
-        for (fitted, values) in fitted.chunks(STEP_POINTS).zip(self.series.chunks(STEP_POINTS)) {
+        for (fitted, values) in fitted.chunks(YIELD_CHECK_POINTS).zip(self.series.chunks(YIELD_CHECK_POINTS))
+        {
             for (fit, value) in fitted.iter().zip(values).filter(|(_, value)| !value.is_nan()) {
                 if fit.is_nan() {
                     return Ok(f64::INFINITY);
                 }
                 error += (fit - value) * (fit - value);
             }
-            control.charge(values.len() as u64).await?;
+            control.consume_cpu_budget(values.len() as u64).await?;
         }
         Ok(error)
     }
@@ -230,14 +231,14 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
     }));
     let mut errors = Vec::with_capacity(n + 1);
     for vertex in &mut vertices {
-        errors.push(model.error(vertex, control).await?);
+        errors.push(model.sum_squared_errors(vertex, control).await?);
     }
     for _ in 0..ITERATIONS_MAX {
         let (best, second, worst) = rank_vertices(&errors);
         let mut center = vec![0.0; n];
         for (_, vertex) in vertices.iter().enumerate().filter(|(at, _)| *at != worst) {
             center.iter_mut().zip(vertex).for_each(|(sum, x)| *sum += x);
-            control.charge(n as u64).await?;
+            control.consume_cpu_budget(n as u64).await?;
         }
         center.iter_mut().for_each(|sum| *sum /= size);
         // Moves from the centroid toward `point` by `factor`.
@@ -246,20 +247,20 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
         };
         let mut reflected: Vec<f64> =
             center.iter().zip(&vertices[worst]).map(|(center, x)| center + (center - x)).collect();
-        let error = model.error(&mut reflected, control).await?;
+        let error = model.sum_squared_errors(&mut reflected, control).await?;
         if error < errors[second] && error >= errors[best] {
             (vertices[worst], errors[worst]) = (reflected.clone(), error);
         }
         if error < errors[best] {
             let mut expanded = towards(&reflected, 2.0);
-            let expanded_error = model.error(&mut expanded, control).await?;
+            let expanded_error = model.sum_squared_errors(&mut expanded, control).await?;
             (vertices[worst], errors[worst]) =
                 if expanded_error < error { (expanded, expanded_error) } else { (reflected.clone(), error) };
         }
         if error >= errors[second] {
             let is_outside = error < errors[worst];
             let mut contracted = towards(if is_outside { &reflected } else { &vertices[worst] }, 0.5);
-            let contracted_error = model.error(&mut contracted, control).await?;
+            let contracted_error = model.sum_squared_errors(&mut contracted, control).await?;
             if contracted_error < errors[worst] {
                 (vertices[worst], errors[worst]) = (contracted, contracted_error);
             } else {
@@ -267,8 +268,8 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
                 for (_, vertex) in vertices.iter_mut().enumerate().filter(|(at, _)| *at != best) {
                     vertex.iter_mut().zip(&anchor).for_each(|(x, anchor)| *x = anchor + (*x - anchor) / 2.0);
                 }
-                errors[worst] = model.error(&mut vertices[worst], control).await?;
-                errors[second] = model.error(&mut vertices[second], control).await?;
+                errors[worst] = model.sum_squared_errors(&mut vertices[worst], control).await?;
+                errors[second] = model.sum_squared_errors(&mut vertices[second], control).await?;
             }
         }
         let average = errors.iter().sum::<f64>() / (size + 1.0);
@@ -280,7 +281,7 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
     }
     let (best, ..) = rank_vertices(&errors);
     let parameters = vertices[best].clone();
-    Ok((model.error(&mut vertices[best], control).await?, parameters))
+    Ok((model.sum_squared_errors(&mut vertices[best], control).await?, parameters))
 }
 
 /// Returns the indexes of the smallest, second largest and largest errors.

@@ -33,7 +33,7 @@ struct Sorter<'a> {
 }
 
 #[derive(PartialEq)]
-enum Hint {
+enum SortedHint {
     Unknown,
     Increasing,
     Decreasing,
@@ -65,14 +65,14 @@ impl Sorter<'_> {
                 bad_pivots_left -= 1;
             }
             let (mut pivot, mut hint) = self.choose_pivot(start, end);
-            if hint == Hint::Decreasing {
+            if hint == SortedHint::Decreasing {
                 self.rows[start..end].reverse();
                 pivot = (end - 1) - (pivot - start);
-                hint = Hint::Increasing;
+                hint = SortedHint::Increasing;
             }
             if was_balanced
                 && was_partitioned
-                && hint == Hint::Increasing
+                && hint == SortedHint::Increasing
                 && self.partial_insertion_sort(start, end)
             {
                 return;
@@ -231,7 +231,7 @@ impl Sorter<'_> {
         }
     }
 
-    fn choose_pivot(&self, start: usize, end: usize) -> (usize, Hint) {
+    fn choose_pivot(&self, start: usize, end: usize) -> (usize, SortedHint) {
         let quarter = (end - start) / 4;
         let (mut a, mut b, mut c) = (start + quarter, start + quarter * 2, start + quarter * 3);
         let mut swaps = 0;
@@ -242,9 +242,9 @@ impl Sorter<'_> {
         }
         let pivot = self.median(a, b, c, &mut swaps);
         let hint = match swaps {
-            0 => Hint::Increasing,
-            SWAPS_MAX => Hint::Decreasing,
-            _ => Hint::Unknown,
+            0 => SortedHint::Increasing,
+            SWAPS_MAX => SortedHint::Decreasing,
+            _ => SortedHint::Unknown,
         };
         (pivot, hint)
     }

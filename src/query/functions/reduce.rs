@@ -128,7 +128,7 @@ impl Reducer {
                 return;
             }
             if self.window != Some((start, end)) {
-                self.close();
+                self.close_window();
                 self.window = Some((start, end));
             }
             self.accumulate(times, values, aux, rows);
@@ -137,7 +137,7 @@ impl Reducer {
 
     /// Closes the last window of the series.
     pub(crate) fn finish(&mut self) {
-        self.close();
+        self.close_window();
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -176,7 +176,7 @@ impl Reducer {
     }
 
     /// Closes the current window and appends its results to `out`.
-    fn close(&mut self) {
+    fn close_window(&mut self) {
         let Some((start, _)) = self.window.take() else { return };
         let start = if start <= crate::window::MIN_TIME { 0 } else { start };
         let accumulator = std::mem::take(&mut self.accumulator);

@@ -28,7 +28,7 @@ impl Planner<'_> {
         is_sole_selector: bool,
         inputs: &mut Inputs,
     ) -> Result<Option<CallPlan>> {
-        let integer = |at: usize| match call.args.get(at) {
+        let integer_argument = |at: usize| match call.args.get(at) {
             Some(Expr::Integer(value)) => *value,
             _ => 0,
         };
@@ -48,20 +48,25 @@ impl Planner<'_> {
             "difference" | "non_negative_difference" => {
                 Some(Transform::Difference { non_negative: name != "difference" })
             }
-            "moving_average" => Some(Transform::MovingAverage { size: integer(1).max(1) as usize }),
+            "moving_average" => Some(Transform::MovingAverage { size: integer_argument(1).max(1) as usize }),
             "cumulative_sum" => Some(Transform::CumulativeSum),
             "elapsed" => Some(Transform::Elapsed { unit: unit(1) }),
             "integral" => Some(Transform::Integral { unit: unit(1_000_000_000) }),
             _ => {
-                let hold = call.args.get(2).map(|_| integer(2)).filter(|hold| *hold >= 0);
+                let hold = call.args.get(2).map(|_| integer_argument(2)).filter(|hold| *hold >= 0);
                 let warmup = match call.args.get(3) {
                     Some(Expr::String(text)) if text == "simple" => Some(Warmup::Simple),
                     Some(Expr::String(text)) if text == "exponential" => Some(Warmup::Exponential),
                     Some(Expr::String(_)) => Some(Warmup::None),
                     _ => None,
                 };
-                Technical::by_name(name, integer(1).max(1) as usize, hold.map(|hold| hold as usize), warmup)
-                    .map(Transform::Technical)
+                Technical::by_name(
+                    name,
+                    integer_argument(1).max(1) as usize,
+                    hold.map(|hold| hold as usize),
+                    warmup,
+                )
+                .map(Transform::Technical)
             }
         };
         if let Some(transform) = transform {
@@ -83,7 +88,7 @@ impl Planner<'_> {
                 return Ok(None);
             };
             if !transform.accepts(input_type) {
-                return Err(unsupported(name, input_type));
+                return Err(unsupported_type_error(name, input_type));
             }
             let output = transform.output(input_type);
             return Ok(Some(CallPlan {
@@ -96,11 +101,11 @@ impl Planner<'_> {
                 return Ok(None);
             };
             if !matches!(input_type, FieldType::Float | FieldType::Integer | FieldType::Unsigned) {
-                return Err(unsupported(name, input_type));
+                return Err(unsupported_type_error(name, input_type));
             }
             let params = HoltWinters {
-                horizon: integer(1).clamp(0, 1 << 20) as usize,
-                season: integer(2).clamp(0, 1 << 20) as usize,
+                horizon: integer_argument(1).clamp(0, 1 << 20) as usize,
+                season: integer_argument(2).clamp(0, 1 << 20) as usize,
                 with_fit: name == "holt_winters_with_fit",
                 interval: every.unwrap_or(1),
             };
@@ -125,18 +130,18 @@ impl Planner<'_> {
             "distinct" => Reduce::Distinct,
             "percentile" => Reduce::Percentile(match call.args.get(1) {
                 Some(Expr::Number(percentile)) => *percentile,
-                _ => integer(1) as f64,
+                _ => integer_argument(1) as f64,
             }),
-            "sample" => Reduce::Sample(integer(1).clamp(1, 1 << 24) as usize),
-            "top" => Reduce::Top(integer(call.args.len() - 1).clamp(1, 1 << 24) as usize),
-            "bottom" => Reduce::Bottom(integer(call.args.len() - 1).clamp(1, 1 << 24) as usize),
+            "sample" => Reduce::Sample(integer_argument(1).clamp(1, 1 << 24) as usize),
+            "top" => Reduce::Top(integer_argument(call.args.len() - 1).clamp(1, 1 << 24) as usize),
+            "bottom" => Reduce::Bottom(integer_argument(call.args.len() - 1).clamp(1, 1 << 24) as usize),
             _ => return Err(QueryError::statement(format!("undefined function {name}()"))),
         };
         let Some((input, input_type)) = self.plan_argument(argument, windows, inputs)? else {
             return Ok(None);
         };
         if !function.accepts(input_type) {
-            return Err(unsupported(name, input_type));
+            return Err(unsupported_type_error(name, input_type));
         }
         let keeps_point_times = matches!(function, Reduce::Sample(_) | Reduce::Top(_) | Reduce::Bottom(_));
         let unfilled = keeps_point_times || matches!(function, Reduce::Distinct);
@@ -220,7 +225,7 @@ pub(super) fn widen_read_range(node: &CallNode, read_range: &mut (i64, i64)) {
     }
 }
 
-fn unsupported(name: &str, input: FieldType) -> QueryError {
+fn unsupported_type_error(name: &str, input: FieldType) -> QueryError {
     let type_name = match input {
         FieldType::Float => "float",
         FieldType::Integer => "integer",

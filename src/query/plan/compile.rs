@@ -13,7 +13,7 @@ use tidemark_influxql::ast::{Call, Expr, Field, Fill, Measurement, SelectStateme
 use tidemark_influxql::time_zone::Zone;
 
 use super::columns::expr_text;
-use super::condition::{self, Bounds, TimeContext, go_type, reduce};
+use super::condition::{self, Bounds, TimeContext, fold_constants, go_type};
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
 use crate::error::{QueryError, Result};
@@ -138,7 +138,7 @@ impl Compiler {
                 }
                 continue;
             }
-            let expr = reduce(&field.expr, None)?;
+            let expr = fold_constants(&field.expr, None)?;
             self.field_count += 1;
             let mut wildcard_allowed = true;
             self.check_expr(&expr, &mut wildcard_allowed)?;
@@ -662,7 +662,7 @@ fn compile_dimensions(
 }
 
 fn reduce_dimension(expr: &Expr) -> Result<Expr> {
-    reduce(expr, None)
+    fold_constants(expr, None)
 }
 
 fn window_offset(offset: &Expr, every: i64, time_context: TimeContext) -> Result<i64> {

@@ -70,9 +70,9 @@ pub(crate) fn is_simple(condition: &Expr) -> bool {
 fn split_expr(condition: &Expr, time_context: TimeContext) -> Result<(Option<Expr>, Bounds)> {
     match condition {
         Expr::Binary(binary) if matches!(binary.op, BinaryOp::And | BinaryOp::Or) => {
-            let (left, left_time) = split_expr(&binary.left, time_context)?;
-            let (right, right_time) = split_expr(&binary.right, time_context)?;
-            let time = left_time.intersect(right_time);
+            let (left, left_bounds) = split_expr(&binary.left, time_context)?;
+            let (right, right_bounds) = split_expr(&binary.right, time_context)?;
+            let time = left_bounds.intersect(right_bounds);
             Ok((
                 match (left, right) {
                     (Some(left), Some(right)) => Some(Expr::binary(binary.op, left, right)),
@@ -95,7 +95,7 @@ fn split_expr(condition: &Expr, time_context: TimeContext) -> Result<(Option<Exp
                 };
                 return Ok((None, time_range(op, &binary.left, time_context)?));
             }
-            Ok((Some(reduce(condition, Some(time_context))?), Bounds::default()))
+            Ok((Some(fold_constants(condition, Some(time_context))?), Bounds::default()))
         }
         Expr::Paren(inner) => {
             let (expr, time) = split_expr(inner, time_context)?;
@@ -114,7 +114,7 @@ fn time_range(op: BinaryOp, value: &Expr, time_context: TimeContext) -> Result<B
     {
         value = time_literal_expr(text, time_context.zone)?;
     }
-    let time = match reduce(&value, Some(time_context))? {
+    let time = match fold_constants(&value, Some(time_context))? {
         Expr::Time(time) | Expr::Duration(time) | Expr::Integer(time) => time,
         Expr::Number(number) => number as i64,
         other => {
@@ -192,7 +192,7 @@ fn time_literal_expr(text: &str, zone: Option<Zone>) -> Result<Expr> {
 }
 
 /// Folds constant expressions. Also evaluates `now()` if `time_context` is set.
-pub(crate) fn reduce(expr: &Expr, time_context: Option<TimeContext>) -> Result<Expr> {
+pub(crate) fn fold_constants(expr: &Expr, time_context: Option<TimeContext>) -> Result<Expr> {
     Ok(match expr {
         Expr::Call(call) => {
             if let Some(time_context) = time_context
@@ -203,7 +203,7 @@ pub(crate) fn reduce(expr: &Expr, time_context: Option<TimeContext>) -> Result<E
             }
             let mut args = Vec::with_capacity(call.args.len());
             for argument in &call.args {
-                args.push(reduce(argument, time_context)?);
+                args.push(fold_constants(argument, time_context)?);
             }
             let all_numbers = !args.is_empty()
                 && args.iter().all(|a| matches!(a, Expr::Number(_) | Expr::Integer(_) | Expr::Unsigned(_)));
@@ -213,14 +213,19 @@ pub(crate) fn reduce(expr: &Expr, time_context: Option<TimeContext>) -> Result<E
             }
             call
         }
-        Expr::Paren(inner) => match reduce(inner, time_context)? {
+        Expr::Paren(inner) => match fold_constants(inner, time_context)? {
             inner @ Expr::Binary(_) => Expr::Paren(Box::new(inner)),
             inner => inner,
         },
         Expr::Binary(binary) => {
-            let left = reduce(&binary.left, time_context)?;
-            let right = reduce(&binary.right, time_context)?;
-            match fold(binary.op, &left, &right, time_context.and_then(|time_context| time_context.zone))? {
+            let left = fold_constants(&binary.left, time_context)?;
+            let right = fold_constants(&binary.right, time_context)?;
+            match fold_binary(
+                binary.op,
+                &left,
+                &right,
+                time_context.and_then(|time_context| time_context.zone),
+            )? {
                 Some(folded) => folded,
                 None => Expr::binary(binary.op, left, right),
             }
@@ -230,7 +235,7 @@ pub(crate) fn reduce(expr: &Expr, time_context: Option<TimeContext>) -> Result<E
 }
 
 /// Evaluates an operation on two literals. Returns `None` if it cannot be folded.
-fn fold(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<Option<Expr>> {
+fn fold_binary(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<Option<Expr>> {
     use BinaryOp::{
         Add, And, Divide, Equal, Greater, GreaterEqual, Less, LessEqual, Multiply, NotEqual, Or, Subtract,
     };
@@ -266,7 +271,7 @@ fn fold(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<O
             _ => None,
         },
         (Expr::Time(a), Expr::Integer(b)) if matches!(op, Add | Subtract) => {
-            fold(op, &Expr::Time(*a), &Expr::Duration(*b), zone)?
+            fold_binary(op, &Expr::Time(*a), &Expr::Duration(*b), zone)?
         }
         (Expr::Time(a), Expr::Time(b)) => match op {
             Subtract => Some(Expr::Duration(a.saturating_sub(*b))),
@@ -302,7 +307,7 @@ fn fold(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<O
         (Expr::String(a), Expr::String(b)) => match op {
             Add => Some(Expr::String(format!("{a}{b}"))),
             Equal | NotEqual if is_time_literal(a) && is_time_literal(b) => {
-                fold(op, &time_literal_expr(a, zone)?, &time_literal_expr(b, zone)?, zone)?
+                fold_binary(op, &time_literal_expr(a, zone)?, &time_literal_expr(b, zone)?, zone)?
             }
             Equal | NotEqual => compare(a.cmp(b)),
             _ => None,
@@ -310,12 +315,12 @@ fn fold(op: BinaryOp, left: &Expr, right: &Expr, zone: Option<Zone>) -> Result<O
         (Expr::String(a), other @ (Expr::Duration(_) | Expr::Time(_) | Expr::Integer(_)))
             if is_time_literal(a) =>
         {
-            fold(op, &time_literal_expr(a, zone)?, other, zone)?
+            fold_binary(op, &time_literal_expr(a, zone)?, other, zone)?
         }
         (other @ (Expr::Duration(_) | Expr::Time(_) | Expr::Integer(_)), Expr::String(b))
             if is_time_literal(b) =>
         {
-            fold(op, other, &time_literal_expr(b, zone)?, zone)?
+            fold_binary(op, other, &time_literal_expr(b, zone)?, zone)?
         }
         (
             Expr::Integer(_) | Expr::Number(_) | Expr::Unsigned(_),

@@ -27,5 +27,5 @@ pub(crate) mod where_clause;
 
 pub(crate) use planner::plan;
 pub(crate) use tree::{
-    CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, SubqueryRead,
+    CallInput, CallNode, CallPlan, MeasurementScan, Output, Plan, PlannedSource, SubquerySource,
 };

@@ -22,7 +22,7 @@ use super::rewrite::{
     Resolved, ResolvedMeasurement, ResolvedSource, collect_calls, collect_refs, type_in_schema,
     type_in_sources,
 };
-use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubqueryRead};
+use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
 use super::types::{Type, is_selector};
 use super::where_clause::{split_condition, with_field_types};
 use crate::control::Control;
@@ -55,8 +55,8 @@ pub(super) struct Planner<'a> {
 impl Planner<'_> {
     /// Records the CPU cost of one pass over `fields` fields, and yields if the time slice is used up. Fails
     /// if the query was canceled.
-    async fn charge(&self, fields: usize) -> Result<()> {
-        self.control.charge(FIELD_NS * fields as u64).await
+    async fn consume_cpu_budget(&self, fields: usize) -> Result<()> {
+        self.control.consume_cpu_budget(FIELD_NS * fields as u64).await
     }
 
     /// Plans one SELECT that groups by the tags in `dimensions`. If it is a subquery, the first
@@ -73,14 +73,14 @@ impl Planner<'_> {
         for field in &resolved.fields {
             // Type errors in the select list are reported even if no data matches.
             resolved.type_of(&field.expr)?;
-            self.charge(1).await?;
+            self.consume_cpu_budget(1).await?;
         }
         let mut statement = compiled.statement.clone();
         statement.fields.clone_from(&resolved.fields);
         let fields = output_fields(&statement);
-        self.charge(2 * fields.len()).await?;
+        self.consume_cpu_budget(2 * fields.len()).await?;
         let names = column_names(&fields, None);
-        self.charge(fields.len()).await?;
+        self.consume_cpu_budget(fields.len()).await?;
         let windows = Windows {
             interval: compiled.interval,
             zone: compiled.zone,
@@ -104,16 +104,16 @@ impl Planner<'_> {
                 same_text.push(call_exprs.len());
                 call_exprs.push(expr);
             }
-            self.charge(1).await?;
+            self.consume_cpu_budget(1).await?;
         }
         refs.sort();
         refs.dedup();
-        self.charge(refs.len()).await?;
+        self.consume_cpu_budget(refs.len()).await?;
         let mut inputs = Inputs::default();
         // The auxiliary columns are the first inputs, in the same order.
         for var in &refs {
             inputs.get_or_insert(&var.name, self.var_type(var));
-            self.charge(1).await?;
+            self.consume_cpu_budget(1).await?;
         }
         let mut aux: Vec<usize> = (0..inputs.list.len()).collect();
         let selected_aux_count = aux.len();
@@ -123,7 +123,7 @@ impl Planner<'_> {
         let mut call_positions: Vec<Option<usize>> = Vec::new();
         for expr in &call_exprs {
             let Expr::Call(call) = expr else { continue };
-            self.charge(1).await?;
+            self.consume_cpu_budget(1).await?;
             if resolved.type_of(expr)? == Type::Unknown {
                 call_positions.push(None);
                 continue;
@@ -171,7 +171,7 @@ impl Planner<'_> {
                     &column_index,
                 )?)),
             });
-            self.charge(1).await?;
+            self.consume_cpu_budget(1).await?;
         }
         outputs.extend(point_tags.iter().filter_map(|tag| {
             let input = inputs.get(&tag.name, Type::Tag)?;
@@ -212,7 +212,7 @@ impl Planner<'_> {
                 }
             }
         }
-        self.charge(inputs.list.len() + calls.len()).await?;
+        self.consume_cpu_budget(inputs.list.len() + calls.len()).await?;
         Ok(Plan {
             partials: Partials::for_calls(&calls, &aux, &inputs.list, &sources, read_range, windows),
             inputs: inputs.list,
@@ -330,7 +330,7 @@ impl Planner<'_> {
                 columns.push(column);
                 columns.len() - 1
             }));
-            self.charge(1).await?;
+            self.consume_cpu_budget(1).await?;
         }
         if !has_field {
             return Ok(None);
@@ -357,7 +357,7 @@ impl Planner<'_> {
         inputs: &[Input],
         dimensions: &[String],
         read_range: (i64, i64),
-    ) -> Result<Option<SubqueryRead>> {
+    ) -> Result<Option<SubquerySource>> {
         // The subquery groups by the outer query's tags, then by its own. A subquery without function calls,
         // LIMIT or OFFSET can ignore its own GROUP BY tags, because its rows are merged in time order for
         // each outer tag set either way.
@@ -440,6 +440,6 @@ impl Planner<'_> {
         statement.soffset = statement.soffset.saturating_add(outer.soffset);
         let planner = Planner { resolved: &widened, ..*self };
         let plan = planner.plan(inner_dimensions, dimensions.len(), &outer_tags).await?;
-        Ok(Some(SubqueryRead { plan, filter, positions, prefix: None }))
+        Ok(Some(SubquerySource { plan, filter, positions, prefix: None }))
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn is_time_literal(text: &str) -> bool {
 /// in UTC if `zone` is `None`.
 pub(crate) fn time_literal(text: &str, zone: Option<Zone>) -> Result<i64> {
     let (local, offset) = parse(text).ok_or_else(|| QueryError::statement("invalid timestamp string"))?;
-    nanos(match (offset, zone) {
+    to_unix_nanos(match (offset, zone) {
         (Some(offset), _) => local - offset,
         (None, Some(zone)) => zone.to_utc(local),
         (None, None) => local,
@@ -96,7 +96,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-fn nanos(utc: NaiveDateTime) -> Result<i64> {
+fn to_unix_nanos(utc: NaiveDateTime) -> Result<i64> {
     let utc = utc.and_utc();
     let text = || utc.format("%Y-%m-%dT%H:%M:%SZ");
     let value = utc.timestamp() as i128 * 1_000_000_000 + utc.timestamp_subsec_nanos() as i128;

@@ -66,7 +66,7 @@ pub(crate) struct Plan {
 #[derive(Debug)]
 pub(crate) enum PlannedSource {
     Measurement(Box<MeasurementScan>),
-    Subquery(Box<SubqueryRead>),
+    Subquery(Box<SubquerySource>),
 }
 
 /// The scan of one measurement.
@@ -84,7 +84,7 @@ pub(crate) struct MeasurementScan {
 
 /// A subquery and the mapping from its output columns to the outer query's inputs.
 #[derive(Debug)]
-pub(crate) struct SubqueryRead {
+pub(crate) struct SubquerySource {
     pub plan: Plan,
     /// The outer query's condition, evaluated on the subquery's output columns.
     pub filter: Option<ColumnExpr>,

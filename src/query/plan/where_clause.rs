@@ -14,19 +14,21 @@ use crate::tag_filter::regex_filter;
 
 /// Annotates each name that is a field in any source with its type, so that all sources treat it as a field.
 pub(crate) fn with_field_types<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
-    let kind_of = |var: &VarRef| {
+    let missing_field_type = |var: &VarRef| {
         let kind = type_in_sources(sources, var);
         (var.data_type.is_none() && !var.is_time() && kind != Type::Tag).then(|| data_type(kind))?
     };
-    let mut is_typed = true;
-    condition.walk(&mut |expr| is_typed &= !matches!(expr, Expr::VarRef(var) if kind_of(var).is_some()));
-    if is_typed {
+    let mut is_fully_typed = true;
+    condition.walk(&mut |expr| {
+        is_fully_typed &= !matches!(expr, Expr::VarRef(var) if missing_field_type(var).is_some())
+    });
+    if is_fully_typed {
         return Cow::Borrowed(condition);
     }
     let mut typed = condition.clone();
     typed.walk_mut(&mut |expr| {
         if let Expr::VarRef(var) = expr
-            && let Some(kind) = kind_of(var)
+            && let Some(kind) = missing_field_type(var)
         {
             var.data_type = Some(kind);
         }

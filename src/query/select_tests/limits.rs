@@ -4,7 +4,7 @@ use super::*;
 use crate::error::QueryError;
 
 #[test]
-fn call_with_values_only_beyond_the_limit_is_filled() {
+fn call_without_values_within_the_limit_is_filled() {
     let source = source("m v=1 10\nm v=2 20\nm v=3 30\nm w=4 40", "");
     let clauses = "FROM m WHERE time >= 10s AND time < 60s GROUP BY time(10s)";
     let rows = values(&source, &format!("SELECT count(v), count(w), last(w) {clauses} LIMIT 2"));

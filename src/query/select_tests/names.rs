@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn fill_applies_to_fixed_type_functions_of_missing_fields() {
+fn fill_applies_to_mean_and_count_of_missing_fields() {
     let source = two_policies();
     let calls = "mean(nothing), count(nothing) + 1, last(nothing), derivative(last(nothing)), mean(v)";
     let clauses = "FROM m WHERE time >= 0s AND time < 40s GROUP BY time(20s)";

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn consecutive_windows_without_a_percentile_end_the_result() {
+fn consecutive_windows_without_a_percentile_truncate_output() {
     // Each word is a series and each letter a window: V has a percentile, E has too few points for one, and N
     // has no points. The expected output lists each series' window numbers, with `-` after a null window.
     for (series, clauses, expected) in [

@@ -180,7 +180,7 @@ pub async fn measurements(
     if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
         return Err(QueryError::statement("SHOW MEASUREMENTS doesn't support time in WHERE clause"));
     }
-    let (scope, qualified) = scope(statement, context, meta, user)?;
+    let (scope, has_policy_columns) = scope(statement, context, meta, user)?;
     let sources: Vec<Source> = statement.source.iter().cloned().map(Source::Measurement).collect();
     let names = MeasurementFilter::new(&sources)?;
     let mut rows = BTreeSet::new();
@@ -198,7 +198,7 @@ pub async fn measurements(
             if let Some(matching) = &matching {
                 measurement_names.retain(|name| matching.contains(name));
             }
-            rows.extend(measurement_names.into_iter().map(|name| match qualified {
+            rows.extend(measurement_names.into_iter().map(|name| match has_policy_columns {
                 true => {
                     vec![name, database.clone().into_bytes(), policy.retention_policy.clone().into_bytes()]
                 }
@@ -208,7 +208,8 @@ pub async fn measurements(
     }
     let rows = rows.into_iter().map(|row| row.into_iter().map(Cell::String).collect());
     let page = Page { limit: statement.limit, offset: statement.offset };
-    let columns: &[&str] = if qualified { &["name", "database", "retention policy"] } else { &["name"] };
+    let columns: &[&str] =
+        if has_policy_columns { &["name", "database", "retention policy"] } else { &["name"] };
     send_page(sink, context.yield_budget, ChunkSplit::Never, b"measurements", columns, rows, page).await
 }
 

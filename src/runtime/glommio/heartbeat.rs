@@ -80,7 +80,7 @@ impl Heartbeat {
 
     /// Waits until the core's uptime is a multiple of `interval`, or until an idle core gets work.
     async fn wait_aligned(&self, interval: Duration) {
-        let delay = until_multiple(self.started.elapsed(), interval);
+        let delay = time_until_next_multiple(self.started.elapsed(), interval);
         futures_lite::future::or(self.wait_for_work(), glommio::timer::sleep(delay)).await;
     }
 
@@ -99,7 +99,7 @@ impl Heartbeat {
     }
 }
 
-fn until_multiple(uptime: Duration, interval: Duration) -> Duration {
+fn time_until_next_multiple(uptime: Duration, interval: Duration) -> Duration {
     interval - Duration::from_nanos((uptime.as_nanos() % interval.as_nanos()) as u64)
 }
 
@@ -112,10 +112,13 @@ mod tests {
     #[test]
     fn ticks_are_aligned_regardless_of_when_the_wait_starts() {
         for uptime in [0, 1, 499_999_999, 999_999_999].map(Duration::from_nanos) {
-            assert_eq!(until_multiple(uptime, HOUSEKEEPING_INTERVAL), HOUSEKEEPING_INTERVAL - uptime);
+            assert_eq!(
+                time_until_next_multiple(uptime, HOUSEKEEPING_INTERVAL),
+                HOUSEKEEPING_INTERVAL - uptime
+            );
         }
         assert_eq!(
-            until_multiple(IDLE_INTERVAL * 7 + HOUSEKEEPING_INTERVAL, IDLE_INTERVAL),
+            time_until_next_multiple(IDLE_INTERVAL * 7 + HOUSEKEEPING_INTERVAL, IDLE_INTERVAL),
             IDLE_INTERVAL - HOUSEKEEPING_INTERVAL
         );
     }

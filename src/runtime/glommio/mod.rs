@@ -83,7 +83,7 @@ const FIRST_SLICE: Duration = Duration::from_secs(3600);
 /// glommio allows at most 1,000 shares. On a core that is saturated with writes, a long query (one that has
 /// run for more than 8 ms) gets one seventh of the time, the same as background work. With 400 shares it got
 /// two fifths, which delayed writes.
-fn shares(priority: Priority) -> (Shares, Latency) {
+fn queue_settings(priority: Priority) -> (Shares, Latency) {
     match priority {
         Priority::Control => (Shares::Static(1000), Latency::Matters(DEFAULT_SLICE)),
         Priority::Ingest => (Shares::Static(600), Latency::Matters(DEFAULT_SLICE)),
@@ -99,7 +99,7 @@ static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The production [`RuntimeBackend`] of one core.
 struct Core {
     queues: [TaskQueueHandle; 5],
-    random: Cell<u64>,
+    rng_state: Cell<u64>,
     /// The ticker for queries, followed by the ticker for other work.
     tickers: [Rc<Ticker>; 2],
     spinner: Rc<Spinner>,
@@ -112,7 +112,7 @@ impl Core {
     fn new(seed: u64) -> Self {
         let executor = glommio::executor();
         let queues = Priority::ALL.map(|priority| {
-            let (shares, latency) = shares(priority);
+            let (shares, latency) = queue_settings(priority);
             executor.create_task_queue(shares, latency, priority.name())
         });
         let queue = queues[Priority::Control as usize];
@@ -121,7 +121,7 @@ impl Core {
         let spinner = Spinner::new(queues[Priority::Interactive as usize], Rc::clone(&other_work_ticker));
         let tickers = [Ticker::for_queries(queue, &other_work_ticker), other_work_ticker];
         let (random, is_marked_long) = (Cell::new(seed), Rc::default());
-        Self { spinner, heartbeat, queues, random, tickers, is_marked_long }
+        Self { spinner, heartbeat, queues, rng_state: random, tickers, is_marked_long }
     }
 
     fn short_query(&self, task: LocalFuture<()>, ticker: &Rc<Ticker>) -> ShortQuery {
@@ -247,8 +247,8 @@ impl RuntimeBackend for Core {
     }
 
     fn random(&self) -> u64 {
-        let state = self.random.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
-        self.random.set(state);
+        let state = self.rng_state.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
+        self.rng_state.set(state);
         super::mix(state)
     }
 

@@ -139,7 +139,7 @@ impl Ticker {
         spawn_into(self.queue, async move {
             let alarm = Alarm::new(1);
             while ticker.generation.get() == generation
-                && let Some(delay) = ticker.next_delay()
+                && let Some(delay) = ticker.advance()
             {
                 alarm.set(delay * 2);
                 glommio::timer::sleep(delay).await;
@@ -156,7 +156,7 @@ impl Ticker {
     }
 
     /// Advances the idle time and returns the delay until the next tick, or `None` if the timer should stop.
-    fn next_delay(&self) -> Option<Duration> {
+    fn advance(&self) -> Option<Duration> {
         let idle = self.idle.get();
         let is_linked_active = self.linked.as_ref().is_some_and(|linked| linked.is_active.get());
         let delay = if is_linked_active { self.interval } else { self.interval.max(idle / 2) };
@@ -233,10 +233,10 @@ mod tests {
         let tasks = [(); 2].map(|()| TickerGuard::new(Rc::clone(&ticker)));
         let [first, _second] = tasks;
         ticker.mark_idle();
-        assert_eq!(ticker.next_delay(), Some(TICK));
+        assert_eq!(ticker.advance(), Some(TICK));
         drop(first);
         ticker.mark_idle();
-        assert_eq!(ticker.next_delay(), None);
+        assert_eq!(ticker.advance(), None);
     }
 
     #[test]
@@ -245,7 +245,7 @@ mod tests {
         let queries = Ticker::for_queries(TaskQueueHandle::default(), &other_work_ticker);
         let delays = || {
             queries.idle.set(Duration::ZERO);
-            std::iter::from_fn(|| queries.next_delay()).collect::<Vec<_>>()
+            std::iter::from_fn(|| queries.advance()).collect::<Vec<_>>()
         };
         let idle_delays = delays();
         assert!(idle_delays.is_sorted() && idle_delays.starts_with(&[QUERY_TICK; 3]), "{idle_delays:?}");
@@ -255,7 +255,7 @@ mod tests {
         );
         other_work_ticker.is_active.set(true);
         assert_eq!(delays(), vec![QUERY_TICK; 40]);
-        assert_eq!(std::iter::from_fn(|| other_work_ticker.next_delay()).collect::<Vec<_>>(), [TICK; 2]);
+        assert_eq!(std::iter::from_fn(|| other_work_ticker.advance()).collect::<Vec<_>>(), [TICK; 2]);
         assert!(!other_work_ticker.is_active.get() && !queries.is_active.get());
     }
 }

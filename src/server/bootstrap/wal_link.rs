@@ -37,9 +37,9 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
     let with_path = |error: io::Error| format!("cannot update the WAL link {}: {error}", link.display());
     let wal = fs::canonicalize(wal)
         .map_err(|error| format!("cannot resolve WAL directory {}: {error}", wal.display()))?;
-    let is_empty = wal_ids(&wal).is_empty() && !is_new;
+    let is_unexpectedly_empty = wal_ids(&wal).is_empty() && !is_new;
     if fs::canonicalize(link).is_ok_and(|target| target == wal) {
-        if is_empty {
+        if is_unexpectedly_empty {
             return Err(format!(
                 "the WAL directory {} is unexpectedly empty: is its disk mounted? To start anyway \
                  and lose the writes in the WAL, create a directory named 0 in it",
@@ -55,7 +55,7 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
     };
     if let Some(previous_wal) = previous_wal {
         let is_link = previous_wal != link;
-        if is_empty || !(wal_ids(link).is_empty() || is_link && is_copy(link, &wal)) {
+        if is_unexpectedly_empty || !(wal_ids(link).is_empty() || is_link && is_copy(link, &wal)) {
             let advice = match is_link {
                 true => format!(
                     ". If this data directory is a copy, leave the original's WAL where it is: copy it \

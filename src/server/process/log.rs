@@ -26,7 +26,7 @@ pub(crate) struct LineWriter {
     /// The queue of lines. An empty line is a flush marker.
     lines: flume::Sender<String>,
     /// Receives one message each time the thread reaches a flush marker.
-    written: flume::Receiver<()>,
+    flushed_receiver: flume::Receiver<()>,
     /// When logging to a file, its path and the channel that passes a reopened file to the thread.
     file: Option<(PathBuf, flume::Sender<File>)>,
 }
@@ -54,7 +54,7 @@ impl LineWriter {
                 let _ = out.write_all(line.as_bytes());
             }
         })?;
-        Ok(Self { lines, written, file: file.map(|path| (path.to_owned(), reopen)) })
+        Ok(Self { lines, flushed_receiver: written, file: file.map(|path| (path.to_owned(), reopen)) })
     }
 
     /// Reopens the file after log rotation. On error, the old file stays in use.
@@ -72,7 +72,7 @@ impl LineWriter {
     /// Waits, with a timeout, until all queued lines are written.
     pub(crate) fn drain(&self) {
         if self.lines.send_timeout(String::new(), DRAIN_TIMEOUT).is_ok() {
-            let _ = self.written.recv_timeout(DRAIN_TIMEOUT);
+            let _ = self.flushed_receiver.recv_timeout(DRAIN_TIMEOUT);
         }
     }
 }
@@ -108,9 +108,9 @@ impl Drop for EventWriter {
 }
 
 #[derive(Clone)]
-struct Events(flume::Sender<String>);
+struct EventWriterFactory(flume::Sender<String>);
 
-impl MakeWriter<'_> for Events {
+impl MakeWriter<'_> for EventWriterFactory {
     type Writer = EventWriter;
 
     fn make_writer(&self) -> EventWriter {
@@ -134,7 +134,7 @@ pub(crate) fn start(config: &Logging, recent: RecentWarnings) -> std::io::Result
         .with_target("tidemark", level)
         .with_target("tidemark_engine", level)
         .with_target("tidemark_net", level);
-    let events = Events(writer.sender());
+    let events = EventWriterFactory(writer.sender());
     let layer = match config.format.as_str() {
         "json" => tracing_subscriber::fmt::layer().json().with_writer(events).with_filter(targets).boxed(),
         log_format if log_format == "console" || log_format == "auto" && std::io::stderr().is_terminal() => {

@@ -16,13 +16,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(2);
 const BAR_WIDTH: usize = 40;
 
 /// Reports progress until dropped.
-pub(crate) struct Progress {
+pub(crate) struct ReplayProgressReporter {
     /// Dropping this sender stops the reporting thread.
-    end: Option<mpsc::Sender<()>>,
+    stop: Option<mpsc::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Progress {
+impl ReplayProgressReporter {
     pub(crate) fn watch(gauges: ReplayGauges) -> Self {
         let (end, ended) = mpsc::channel();
         let thread = std::thread::Builder::new().name("progress".to_owned()).spawn(move || {
@@ -30,25 +30,25 @@ impl Progress {
                 return;
             }
             match std::io::stderr().is_terminal() {
-                true => draw(&gauges, &ended),
-                false => log(&gauges, &ended),
+                true => draw_until_stopped(&gauges, &ended),
+                false => log_until_stopped(&gauges, &ended),
             }
         });
         // If the thread cannot be spawned, startup continues without progress reports.
-        Self { end: Some(end), thread: thread.ok() }
+        Self { stop: Some(end), thread: thread.ok() }
     }
 }
 
-impl Drop for Progress {
+impl Drop for ReplayProgressReporter {
     fn drop(&mut self) {
-        drop(self.end.take());
+        drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
 }
 
-fn draw(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
+fn draw_until_stopped(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
     let mut is_drawn = false;
     loop {
         let (read, total) = (gauges.read.sum(), gauges.total.sum());
@@ -77,7 +77,7 @@ fn bar(read: u64, total: u64) -> String {
     )
 }
 
-fn log(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
+fn log_until_stopped(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
     let started = Instant::now();
     while ended.recv_timeout(LOG_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let (bytes_read, bytes_total) = (gauges.read.sum(), gauges.total.sum());

@@ -80,7 +80,13 @@ pub(crate) fn for_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
     let section = &config.nodes;
     let is_enabled = !section.certificate.as_os_str().is_empty();
     is_enabled
-        .then(|| TlsPolicy::new(&config.tls)?.nodes(&section.certificate, &section.private_key, &section.ca))
+        .then(|| {
+            TlsPolicy::new(&config.tls)?.for_node_connections(
+                &section.certificate,
+                &section.private_key,
+                &section.ca,
+            )
+        })
         .transpose()
 }
 
@@ -90,8 +96,8 @@ const SYSTEM_CERTIFICATES: [&str; 3] =
 
 impl TlsPolicy {
     fn new(tls: &Tls) -> Result<Self, String> {
-        let min = version(&tls.min_version, "min-version")?.unwrap_or(2);
-        let max = version(&tls.max_version, "max-version")?.unwrap_or(3);
+        let min = parse_minor_version(&tls.min_version, "min-version")?.unwrap_or(2);
+        let max = parse_minor_version(&tls.max_version, "max-version")?.unwrap_or(3);
         let versions: Vec<_> =
             [(2, &TLS12), (3, &TLS13)].iter().filter(|(n, _)| (min..=max).contains(n)).map(|v| v.1).collect();
         if versions.is_empty() {
@@ -165,7 +171,7 @@ impl TlsPolicy {
     }
 
     /// Builds a mutual TLS configuration in which both ends present certificates signed by `ca`.
-    fn nodes(&self, certificate: &Path, key: &Path, ca: &Path) -> Result<NodeTls, String> {
+    fn for_node_connections(&self, certificate: &Path, key: &Path, ca: &Path) -> Result<NodeTls, String> {
         let mut trusted = rustls::RootCertStore::empty();
         if trusted.add_parsable_certificates(pem::certificates(ca)?).0 == 0 {
             return Err(format!("{}: no certificate", ca.display()));
@@ -193,10 +199,10 @@ impl TlsPolicy {
     }
 }
 
-type Certificate = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// Loads a certificate chain and its key. If `key` is empty, the key is read from the certificate file.
-fn certificate_and_key(certificate: &Path, key: &Path) -> Result<Certificate, String> {
+fn certificate_and_key(certificate: &Path, key: &Path) -> Result<ChainAndKey, String> {
     let key = if key.as_os_str().is_empty() { certificate } else { key };
     Ok((pem::certificates(certificate)?, pem::private_key(key)?))
 }
@@ -241,7 +247,7 @@ impl ServerCertVerifier for InsecureVerifier {
 }
 
 /// Parses a TLS version into its minor number (2 for `tls1.2`). Older versions are unsupported.
-fn version(text: &str, key: &str) -> Result<Option<u8>, String> {
+fn parse_minor_version(text: &str, key: &str) -> Result<Option<u8>, String> {
     match text.to_ascii_lowercase().as_str() {
         "" => Ok(None),
         "tls1.2" => Ok(Some(2)),

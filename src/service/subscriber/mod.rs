@@ -44,7 +44,7 @@ pub(crate) struct Settings {
 
 /// Identifies a queue: a whole ANY subscription, or one destination of an ALL subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Subscription {
+struct QueueKey {
     database: String,
     retention_policy: String,
     name: String,
@@ -61,7 +61,7 @@ struct DestinationStats {
 
 /// A subscription queue and its statistics.
 struct Queue {
-    subscription: Subscription,
+    subscription: QueueKey,
     /// The sending end of the queue, into which the write path copies written points.
     tap: Tap,
     /// One entry per URL, in the order of `subscription.urls`.
@@ -103,7 +103,7 @@ impl Subscriber {
         self.writer.taps.replace(queues.iter().map(|queue| queue.tap.clone()).collect());
     }
 
-    fn start(&self, subscription: Subscription) -> Option<Queue> {
+    fn start(&self, subscription: QueueKey) -> Option<Queue> {
         let parsed: Result<Vec<_>, _> = subscription.urls.iter().map(|url| Destination::parse(url)).collect();
         let destinations = match parsed {
             Ok(destinations) if !destinations.is_empty() => destinations,
@@ -174,12 +174,12 @@ impl Subscriber {
 }
 
 /// Returns the queues that the metadata requires.
-fn required_queues(meta: &ClusterMeta) -> Vec<Subscription> {
+fn required_queues(meta: &ClusterMeta) -> Vec<QueueKey> {
     let mut queues = Vec::new();
     for database in &meta.databases {
         for policy in &database.retention_policies {
             for info in &policy.subscriptions {
-                let queue_for = |urls: &[String]| Subscription {
+                let queue_for = |urls: &[String]| QueueKey {
                     database: database.name.clone(),
                     retention_policy: policy.name.clone(),
                     name: info.name.clone(),
@@ -220,7 +220,7 @@ fn without_credentials(url: &str) -> String {
 struct QueueSender {
     cores: Cores,
     settings: Settings,
-    subscription: Subscription,
+    subscription: QueueKey,
     destinations: Vec<Destination>,
     stats: Vec<Rc<DestinationStats>>,
     queued_bytes: Rc<Cell<u64>>,

@@ -16,7 +16,7 @@ pub(crate) struct Column {
 
 impl Formatter for Column {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
-        response.results.iter().try_for_each(|result| self.result(result, out))
+        response.results.iter().try_for_each(|result| self.write_result(result, out))
     }
 
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()> {
@@ -29,7 +29,7 @@ impl Column {
         Self { is_terminal, writer: Tabwriter::default(), previous: Series::default(), results_written: 0 }
     }
 
-    fn result(&mut self, result: &StatementResult, out: &mut dyn Write) -> io::Result<()> {
+    fn write_result(&mut self, result: &StatementResult, out: &mut dyn Write) -> io::Result<()> {
         for message in &result.messages {
             writeln!(out, "{}: {}.", message.level, message.text)?;
         }

@@ -14,7 +14,7 @@ pub(crate) struct Csv {
 
 impl Formatter for Csv {
     fn write_chunk(&mut self, response: QueryResponse, out: &mut dyn Write) -> io::Result<()> {
-        response.results.iter().try_for_each(|result| self.result(result, out))
+        response.results.iter().try_for_each(|result| self.write_result(result, out))
     }
 
     fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {
@@ -23,7 +23,7 @@ impl Formatter for Csv {
 }
 
 impl Csv {
-    fn result(&mut self, result: &StatementResult, out: &mut dyn Write) -> io::Result<()> {
+    fn write_result(&mut self, result: &StatementResult, out: &mut dyn Write) -> io::Result<()> {
         let is_continued = result.series.first().is_some_and(|first| first.continues(&self.previous));
         if let Some(first) = result.series.first().filter(|_| !is_continued) {
             self.previous = first.header();

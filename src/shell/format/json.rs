@@ -117,7 +117,7 @@ impl Writer {
         let mut list = Container::default();
         list.open(self, '[');
         for item in items {
-            list.next(self);
+            list.begin_element(self);
             write(self, item);
         }
         list.close(self, ']');
@@ -144,7 +144,7 @@ impl Container {
         writer.depth += 1;
     }
 
-    fn next(&mut self, writer: &mut Writer) {
+    fn begin_element(&mut self, writer: &mut Writer) {
         if self.count > 0 {
             writer.text.push(',');
         }
@@ -153,7 +153,7 @@ impl Container {
     }
 
     fn key(&mut self, writer: &mut Writer, name: &str) {
-        self.next(writer);
+        self.begin_element(writer);
         push_json_string(name, &mut writer.text);
         writer.text.push_str(if writer.pretty { ": " } else { ":" });
     }

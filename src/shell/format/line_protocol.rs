@@ -35,7 +35,7 @@ impl LineProtocol {
         Self { source, schemas: HashMap::new() }
     }
 
-    fn series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
+    fn write_series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
         // Results without timestamps, such as those of `SHOW`, cannot be written as points.
         let Some(time_index) = series.columns.iter().position(|column| column == "time") else {
             return writeln!(out, "# {}: skipped because it has no \"time\" column", series.name);
@@ -103,7 +103,7 @@ impl Formatter for LineProtocol {
             .results
             .iter()
             .flat_map(|result| &result.series)
-            .try_for_each(|series| self.series(series, out))
+            .try_for_each(|series| self.write_series(series, out))
     }
 
     fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {

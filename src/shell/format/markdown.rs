@@ -9,7 +9,7 @@ use crate::response::QueryResponse;
 #[derive(Default)]
 pub(crate) struct Markdown {
     /// The name and columns of the table being written.
-    current: Option<(String, Vec<String>)>,
+    current_table: Option<(String, Vec<String>)>,
 }
 
 impl Formatter for Markdown {
@@ -18,8 +18,8 @@ impl Formatter for Markdown {
         for series in response.results.iter().flat_map(|result| &result.series) {
             let (columns, tags) = columns_with_tags(series);
             let table = (series.name.clone(), columns);
-            if self.current.as_ref() != Some(&table) {
-                if self.current.is_some() {
+            if self.current_table.as_ref() != Some(&table) {
+                if self.current_table.is_some() {
                     writeln!(out)?;
                 }
                 if !series.name.is_empty() {
@@ -27,7 +27,7 @@ impl Formatter for Markdown {
                 }
                 write_row(&table.1, out)?;
                 writeln!(out, "|{}", "---|".repeat(table.1.len()))?;
-                self.current = Some(table);
+                self.current_table = Some(table);
             }
             for row in &series.values {
                 write_row(&row_with_tags(series, row, &tags), out)?;
@@ -37,7 +37,7 @@ impl Formatter for Markdown {
     }
 
     fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {
-        self.current = None;
+        self.current_table = None;
         Ok(())
     }
 }

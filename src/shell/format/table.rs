@@ -23,9 +23,9 @@ pub(crate) struct Table {
     /// The terminal width in columns.
     width: Option<usize>,
     borders: &'static Borders,
-    current: Option<CurrentTable>,
+    current_table: Option<CurrentTable>,
     vertical: Vertical,
-    rows: u64,
+    row_count: u64,
 }
 
 /// The table that is being written.
@@ -35,7 +35,7 @@ struct CurrentTable {
     widths: Vec<usize>,
     /// For each column, whether every cell so far is numeric or empty. Such columns are aligned right.
     is_number: Vec<bool>,
-    has_header: bool,
+    is_header_written: bool,
     /// Rows that have not been written yet.
     block: Vec<Vec<String>>,
 }
@@ -55,9 +55,9 @@ impl Table {
         Self {
             width,
             borders: if is_terminal { &BOX } else { &ASCII },
-            current: None,
+            current_table: None,
             vertical: Vertical::default(),
-            rows: 0,
+            row_count: 0,
         }
     }
 }
@@ -69,39 +69,39 @@ impl Formatter for Table {
             .results
             .iter()
             .flat_map(|result| &result.series)
-            .try_for_each(|series| self.series(series, out))
+            .try_for_each(|series| self.write_series(series, out))
     }
 
     fn finish(&mut self, out: &mut dyn Write) -> io::Result<()> {
         self.close(out)?;
-        if self.rows > 0 {
-            writeln!(out, "({} {})", self.rows, if self.rows == 1 { "row" } else { "rows" })?;
+        if self.row_count > 0 {
+            writeln!(out, "({} {})", self.row_count, if self.row_count == 1 { "row" } else { "rows" })?;
         }
-        self.rows = 0;
+        self.row_count = 0;
         Ok(())
     }
 }
 
 impl Table {
-    fn series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
+    fn write_series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
         let (columns, tags) = columns_with_tags(series);
         let is_same = |table: &CurrentTable| table.name == series.name && table.columns == columns;
-        let mut table = match self.current.take() {
+        let mut table = match self.current_table.take() {
             Some(table) if is_same(&table) => table,
             other => {
-                self.current = other;
+                self.current_table = other;
                 self.close(out)?;
                 CurrentTable {
                     name: series.name.clone(),
                     widths: columns.iter().map(|column| escape_controls(column).width()).collect(),
                     is_number: vec![true; columns.len()],
                     columns,
-                    has_header: false,
+                    is_header_written: false,
                     block: Vec::new(),
                 }
             }
         };
-        self.rows += series.values.len() as u64;
+        self.row_count += series.values.len() as u64;
         for row in &series.values {
             let row = row_with_tags(series, row, &tags);
             for (at, cell) in row.iter().enumerate().take(table.widths.len()) {
@@ -113,13 +113,13 @@ impl Table {
                 self.write_block(&mut table, out)?;
             }
         }
-        self.current = Some(table);
+        self.current_table = Some(table);
         Ok(())
     }
 
     /// Writes the remaining rows of the current table.
     fn close(&mut self, out: &mut dyn Write) -> io::Result<()> {
-        match self.current.take() {
+        match self.current_table.take() {
             Some(mut table) => self.write_block(&mut table, out),
             None => Ok(()),
         }
@@ -133,8 +133,8 @@ impl Table {
                 .iter()
                 .try_for_each(|row| self.vertical.write_row(&table.name, &table.columns, row, out));
         }
-        if !table.has_header && !rows.is_empty() {
-            table.has_header = true;
+        if !table.is_header_written && !rows.is_empty() {
+            table.is_header_written = true;
             self.write_header(table, out)?;
         }
         rows.iter().try_for_each(|row| self.write_row(table, row, out))

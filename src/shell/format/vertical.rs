@@ -10,7 +10,7 @@ use crate::response::{QueryResponse, Series};
 
 #[derive(Default)]
 pub(crate) struct Vertical {
-    rows: u64,
+    rows_written: u64,
 }
 
 impl Formatter for Vertical {
@@ -20,7 +20,7 @@ impl Formatter for Vertical {
             .results
             .iter()
             .flat_map(|result| &result.series)
-            .try_for_each(|series| self.series(series, out))
+            .try_for_each(|series| self.write_series(series, out))
     }
 
     fn finish(&mut self, _: &mut dyn Write) -> io::Result<()> {
@@ -29,7 +29,7 @@ impl Formatter for Vertical {
 }
 
 impl Vertical {
-    fn series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
+    fn write_series(&mut self, series: &Series, out: &mut dyn Write) -> io::Result<()> {
         let (columns, tags) = columns_with_tags(series);
         series.values.iter().try_for_each(|row| {
             self.write_row(&series.name, &columns, &row_with_tags(series, row, &tags), out)
@@ -44,8 +44,8 @@ impl Vertical {
         cells: &[String],
         out: &mut dyn Write,
     ) -> io::Result<()> {
-        self.rows += 1;
-        let title = format!("-[ {} ]- {}", self.rows, escape_controls(name));
+        self.rows_written += 1;
+        let title = format!("-[ {} ]- {}", self.rows_written, escape_controls(name));
         writeln!(out, "{}", title.trim_end())?;
         let columns: Vec<_> = columns.iter().map(|column| escape_controls(column)).collect();
         let width = columns.iter().map(|column| column.width()).max().unwrap_or_default();

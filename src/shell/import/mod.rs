@@ -34,7 +34,7 @@ use lines::{LineKind, Lines};
 use rejects::Rejects;
 use resume::Position;
 use source::Source;
-use statements::{Outcome, Statements};
+use statements::{Outcome, StatementRunner};
 
 /// Maximum number of lines in a batch, as in `influx`.
 const BATCH_LINES: usize = 5_000;
@@ -60,7 +60,7 @@ struct Import<'a> {
     position: Position,
     resume_path: Option<std::path::PathBuf>,
     batch: Batch,
-    statements: Statements,
+    statements: StatementRunner,
     /// True once a `# DDL` heading or a statement has been read.
     has_statements: bool,
     /// True if lines that are not valid UTF-8 are accepted (`-raw`).
@@ -155,7 +155,7 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         position,
         resume_path,
         batch: Batch::default(),
-        statements: Statements::default(),
+        statements: StatementRunner::default(),
         is_raw: flags.raw,
         started: Instant::now(),
         last_write: Instant::now(),
@@ -177,7 +177,7 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 fn format_path_error(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::NotFound => format!("open {}: no such file or directory", path.display()),
-        _ => format!("{}: {error}", path.display()),
+        _ => format!("failed to read {}: {error}", path.display()),
     }
 }
 
@@ -200,7 +200,7 @@ impl Import<'_> {
                 self.apply_heading(heading);
             } else if !matches!(line.trim_ascii_start().first(), None | Some(b'#')) {
                 match self.position.is_dml || self.detect_line_protocol(&line)? {
-                    true => self.add(&line, kind)?,
+                    true => self.add_to_batch(&line, kind)?,
                     false => self.run_statements(&line)?,
                 }
             }
@@ -254,7 +254,7 @@ impl Import<'_> {
         Ok(true)
     }
 
-    fn add(&mut self, line: &[u8], kind: LineKind) -> Result {
+    fn add_to_batch(&mut self, line: &[u8], kind: LineKind) -> Result {
         if kind == LineKind::Terminated {
             self.batch.add(line);
             return Ok(());
@@ -281,12 +281,12 @@ impl Import<'_> {
         let points = self.position.inserted + self.position.failed;
         if is_resumable && points > self.points_saved {
             self.points_saved = points;
-            self.save()?;
+            self.save_position()?;
         }
         Ok(())
     }
 
-    fn save(&self) -> Result {
+    fn save_position(&self) -> Result {
         match &self.resume_path {
             Some(path) => resume::save(path, &self.position).map_err(|error| format_path_error(path, &error)),
             None => Ok(()),
@@ -304,12 +304,12 @@ impl Import<'_> {
         self.position.commands += 1;
         for part in statement::split(&text) {
             let outcome = self.statements.run(self.connection, part.trim());
-            self.report(number, outcome.map_err(|failure| failure.to_string())?);
+            self.record_outcome(number, outcome.map_err(|failure| failure.to_string())?);
         }
         Ok(())
     }
 
-    fn report(&mut self, line: u64, outcome: Outcome) {
+    fn record_outcome(&mut self, line: u64, outcome: Outcome) {
         match outcome {
             Outcome::Succeeded => {}
             Outcome::Skipped(note) => self.warn(&format!("note: line {line}: {note}")),
@@ -474,7 +474,7 @@ impl Import<'_> {
                 if self.resume_path.is_none() || position.offset == 0 {
                     return Err(error);
                 }
-                self.save().map_err(|save_error| {
+                self.save_position().map_err(|save_error| {
                     format!("{error}; failed to save the resume position: {save_error}")
                 })?;
                 Err(format!(

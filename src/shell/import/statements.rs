@@ -21,12 +21,12 @@ pub(crate) enum Outcome {
 
 /// Runs statements, and remembers the retention policies that each database had before the import.
 #[derive(Default)]
-pub(crate) struct Statements {
+pub(crate) struct StatementRunner {
     /// For each database, the names of its policies before the import, or the error from listing them.
     existing_policies: HashMap<String, Result<Vec<String>, String>>,
 }
 
-impl Statements {
+impl StatementRunner {
     /// Runs one statement. Fails if the server is unreachable or the user interrupts.
     pub(crate) fn run(&mut self, connection: &Connection, text: &str) -> Result<Outcome, RequestError> {
         let statements = match parse_query(text, &Parameters::new()) {

@@ -99,7 +99,7 @@ impl Deletes {
     }
 
     async fn run_on_cluster(&self, target: DeleteTarget) -> Result<()> {
-        let (coordinator, version) = (self.local_node(), self.cores.version());
+        let (coordinator, version) = (self.local_node(), self.cores.next_version());
         // The nodes that hold data are not known until the delete commits, so track it as an in-flight write
         // to every node. This keeps this node's `replicated_until` below the delete's version until the
         // delete is done.
@@ -110,15 +110,15 @@ impl Deletes {
         let id = self.cores.propose(start_command).await?.id;
         let meta = self.cores.view().current();
         let is_single_node = meta.nodes.len() < 2;
-        let holders =
+        let pending_nodes =
             meta.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.remaining);
         // If the delete is not pending, the database has been dropped.
-        let holders = holders.map_or(&[][..], |remaining| remaining);
-        let requests = holders.iter().map(|node| self.run_on_node(*node, version, &target)).collect();
+        let pending_nodes = pending_nodes.map_or(&[][..], |remaining| remaining);
+        let requests = pending_nodes.iter().map(|node| self.run_on_node(*node, version, &target)).collect();
         let (outcomes, ()) =
-            zip(join_all(requests), self.run_on_non_holders(holders, version, &target)).await;
+            zip(join_all(requests), self.run_on_non_holders(pending_nodes, version, &target)).await;
         let (mut applied_nodes, mut fatal_error) = (Vec::new(), None);
-        for (node, outcome) in holders.iter().zip(outcomes) {
+        for (node, outcome) in pending_nodes.iter().zip(outcomes) {
             match outcome {
                 Ok(()) => applied_nodes.push(*node),
                 Err(RemoteError::Fatal(error)) => fatal_error = Some(error),

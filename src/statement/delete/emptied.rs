@@ -81,11 +81,11 @@ pub(crate) async fn types_to_free(
             drops_measurements: true,
         };
         // Each delete costs two metadata commands, so adjacent groups share one.
-        let continues = |last: &&mut DeleteTarget| {
+        let is_adjacent = |last: &&mut DeleteTarget| {
             (last.retention_policy, &last.measurements, last.time.end)
                 == (Some(policy), &next.measurements, time.start)
         };
-        match deletes.last_mut().filter(continues) {
+        match deletes.last_mut().filter(is_adjacent) {
             Some(last) => last.time.end = time.end,
             None => deletes.push(next),
         }

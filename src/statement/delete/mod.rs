@@ -22,7 +22,7 @@ pub(crate) async fn delete(
     source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
-    remove(&statement.sources, statement.condition.as_ref(), request, source, environment).await
+    delete_matching(&statement.sources, statement.condition.as_ref(), request, source, environment).await
 }
 
 pub(crate) async fn drop_series(
@@ -34,7 +34,7 @@ pub(crate) async fn drop_series(
     if statement.condition.as_ref().is_some_and(Expr::mentions_time) {
         return Err(QueryError::statement("DROP SERIES doesn't support time in WHERE clause"));
     }
-    remove(&statement.sources, statement.condition.as_ref(), request, source, environment).await
+    delete_matching(&statement.sources, statement.condition.as_ref(), request, source, environment).await
 }
 
 pub(crate) async fn drop_measurement(
@@ -58,11 +58,11 @@ pub(crate) async fn drop_measurement(
 }
 
 /// Implements DELETE and DROP SERIES, which apply to every retention policy of the request's database.
-async fn remove(
+async fn delete_matching(
     sources: &[Source],
     condition: Option<&Expr>,
     request: &ShowContext<'_>,
-    source: &impl DataSource,
+    data_source: &impl DataSource,
     environment: &impl Environment,
 ) -> Result<()> {
     let meta = environment.meta();
@@ -70,14 +70,14 @@ async fn remove(
         return Err(QueryError::statement(format!("database not found: {}", request.database)));
     };
     let condition = Condition::for_delete(condition, request)?;
-    let measurements = measurements(sources, database, source, request).await?;
+    let measurements = measurements(sources, database, data_source, request).await?;
     if measurements.as_ref().is_some_and(Vec::is_empty) || condition.time().is_empty() {
         return Ok(());
     }
     let series = match &condition.expr {
         None => None,
         Some(expr) => {
-            reject_field_conditions(expr, measurements.as_deref(), database, source, request).await?;
+            reject_field_conditions(expr, measurements.as_deref(), database, data_source, request).await?;
             reject_non_string_comparisons(expr)?;
             Some(tag_filter(expr, &|_| false)?)
         }
@@ -98,7 +98,7 @@ async fn remove(
 async fn measurements(
     sources: &[Source],
     database: &DatabaseInfo,
-    source: &impl DataSource,
+    data_source: &impl DataSource,
     request: &ShowContext<'_>,
 ) -> Result<Option<Vec<Vec<u8>>>> {
     if sources.is_empty() {
@@ -117,8 +117,8 @@ async fn measurements(
     }
     if has_pattern {
         let names = MeasurementFilter::new(sources)?;
-        for location in source.policies(&database.name)? {
-            measurement_names.extend(schema::measurements(source, &location, &names, request).await?);
+        for location in data_source.policies(&database.name)? {
+            measurement_names.extend(schema::measurements(data_source, &location, &names, request).await?);
         }
     }
     measurement_names.sort_unstable();

@@ -160,7 +160,7 @@ struct Backup<'a> {
     target: Target,
     directory: &'a OwnedDirectory,
     /// Rate limit in bytes per second, or 0 for no limit.
-    rate: u64,
+    bytes_per_second: u64,
     /// The hybrid logical clock timestamp of the backup. A replica must have all earlier writes before it
     /// serves a shard.
     hlc_timestamp: u64,
@@ -250,7 +250,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let mut backup = Backup {
         target,
         directory: &directory,
-        rate,
+        bytes_per_second: rate,
         hlc_timestamp,
         unreachable,
         started,
@@ -459,10 +459,15 @@ impl Backup<'_> {
     }
 
     /// Downloads the files listed in a manifest, saves the manifest, and deletes obsolete files.
-    fn fetch_files(&mut self, replica: ShardReplica, bytes: &[u8], dir: &str) -> Result<(), ShardError> {
+    fn fetch_files(
+        &mut self,
+        replica: ShardReplica,
+        manifest_bytes: &[u8],
+        dir: &str,
+    ) -> Result<(), ShardError> {
         let shard_path = self.directory.path().join(dir);
         fs::create_dir_all(&shard_path).map_err(failed_to("create directory", &shard_path))?;
-        let manifest = Manifest::from_bytes(bytes);
+        let manifest = Manifest::from_bytes(manifest_bytes);
         let manifest = manifest
             .map_err(|(_, reason)| ShardError::Unavailable(format!("invalid shard manifest: {reason}")))?;
         for file in &manifest.files {
@@ -479,7 +484,7 @@ impl Backup<'_> {
             self.fetch_file(replica, (file.id, file.bytes), &path)?;
             self.verify_file(&format!("{dir}/{}", file_name(file.id))).map_err(ShardError::Unavailable)?;
         }
-        save(&shard_path, MANIFEST, bytes)?;
+        save(&shard_path, MANIFEST, manifest_bytes)?;
         let names = manifest.files.iter().map(|file| file_name(file.id)).chain([MANIFEST.to_owned()]);
         let current: HashSet<String> = names.map(|name| format!("{dir}/{name}")).collect();
         Ok(self.directory.delete(dir, |name| !current.contains(name))?)
@@ -549,8 +554,8 @@ impl Backup<'_> {
 
     /// Sleeps until the average download rate since the start is within the limit.
     fn throttle(&self) {
-        if self.rate > 0 {
-            let due = Duration::from_secs_f64(self.downloaded_bytes as f64 / self.rate as f64);
+        if self.bytes_per_second > 0 {
+            let due = Duration::from_secs_f64(self.downloaded_bytes as f64 / self.bytes_per_second as f64);
             std::thread::sleep(due.saturating_sub(self.started.elapsed()));
         }
     }

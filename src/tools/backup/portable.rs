@@ -21,14 +21,14 @@ use crate::{Result, failed_to};
 pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
     let unpacked = native_dir.join("influxdb");
     write_tsm_files(meta, native_dir, ".", &unpacked)?;
-    let time = unused_file_prefix(dir)?;
+    let file_prefix = unused_file_prefix(dir)?;
     let mut files = Vec::new();
     for database in &meta.databases {
         for policy in &database.retention_policies {
             for group in policy.live_groups() {
                 let prefix = format!("{}/{}/{}", database.name, policy.name, group.id);
                 let (shard_dir, file_name) =
-                    (unpacked.join("data").join(&prefix), format!("{time}.s{}.tar.gz", group.id));
+                    (unpacked.join("data").join(&prefix), format!("{file_prefix}.s{}.tar.gz", group.id));
                 if fs::read_dir(&shard_dir).map_err(failed_to("list", &shard_dir))?.next().is_none() {
                     continue;
                 }
@@ -47,13 +47,13 @@ pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result
     }
     let (metadata, locked_out) = to_influxdb_meta(meta)?;
     let inner = metadata.encode_to_vec();
-    let (size, file_name) = (inner.len(), format!("{time}.meta"));
+    let (size, file_name) = (inner.len(), format!("{file_prefix}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };
     let path = dir.join(&file_name);
     write_private(&path, &outer.encode_to_vec())?;
     let meta = json!({ "fileName": file_name, "size": size });
     let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
-    let path = dir.join(format!("{time}.manifest"));
+    let path = dir.join(format!("{file_prefix}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
     Ok(locked_out)
 }

@@ -54,11 +54,11 @@ impl NameMapping {
         Ok(names)
     }
 
-    fn database<'a>(&'a self, database: &'a DatabaseInfo) -> &'a str {
+    fn target_database_name<'a>(&'a self, database: &'a DatabaseInfo) -> &'a str {
         if self.new_database.is_empty() { &database.name } else { &self.new_database }
     }
 
-    fn policy<'a>(&'a self, policy: &'a RetentionPolicyInfo) -> &'a str {
+    fn target_policy_name<'a>(&'a self, policy: &'a RetentionPolicyInfo) -> &'a str {
         if self.new_policy.is_empty() { &policy.name } else { &self.new_policy }
     }
 
@@ -128,13 +128,14 @@ impl Restore<'_> {
     fn create_schema(&self) -> Result<()> {
         let target_meta = self.target.metadata()?;
         for database in &self.source.databases {
-            let name = self.names.database(database).to_owned();
+            let name = self.names.target_database_name(database).to_owned();
             if target_meta.database(&name).is_none() {
                 self.target.propose(&Command::CreateDatabase { name, spec: None, autocreate: false })?;
             }
         }
         for (database, policy) in self.policies() {
-            let (database_name, name) = (self.names.database(database), self.names.policy(policy));
+            let (database_name, name) =
+                (self.names.target_database_name(database), self.names.target_policy_name(policy));
             let existing = target_meta.database(database_name);
             if existing.is_some_and(|info| info.retention_policy(name).is_some()) {
                 continue;
@@ -165,7 +166,8 @@ impl Restore<'_> {
 
     fn restore_data(&self) -> Result<()> {
         let required_ranges = |(database, policy): (&DatabaseInfo, &RetentionPolicyInfo)| {
-            let (database, policy_name) = (self.names.database(database), self.names.policy(policy));
+            let (database, policy_name) =
+                (self.names.target_database_name(database), self.names.target_policy_name(policy));
             policy
                 .live_groups()
                 .map(|group| RequiredRange {
@@ -178,7 +180,8 @@ impl Restore<'_> {
         let ranges: Vec<RequiredRange> = self.policies().flat_map(required_ranges).collect();
         let target_meta = ensure_shard_groups(&self.target, &ranges)?;
         for (database, policy) in self.policies() {
-            let (database_name, policy_name) = (self.names.database(database), self.names.policy(policy));
+            let (database_name, policy_name) =
+                (self.names.target_database_name(database), self.names.target_policy_name(policy));
             let target_policy = target_meta.retention_policy(database_name, policy_name);
             let target_policy = target_policy
                 .ok_or_else(|| format!("retention policy {database_name}.{policy_name} no longer exists"))?;

@@ -25,12 +25,12 @@ const WRITER_BYTES_MAX: usize = 24 << 20;
 pub(crate) struct ShardWriters {
     disk: BlockingDisk,
     /// Prefix of the file names.
-    name: String,
+    file_prefix: String,
     /// The open files of each shard, indexed by the shard's position in the shard group.
     shards: Vec<Vec<OpenFile>>,
     /// Indexes of the shard and the open file for the current series.
     current: (usize, usize),
-    files: Vec<ShardFile>,
+    finished_files: Vec<ShardFile>,
     files_created: usize,
 }
 
@@ -56,7 +56,14 @@ fn to_message(error: tidemark_engine::Error) -> String {
 impl ShardWriters {
     pub(crate) fn new(disk: BlockingDisk, name: &str, shards: usize) -> Self {
         let shards = (0..shards).map(|_| Vec::new()).collect();
-        Self { disk, name: name.to_owned(), shards, current: (0, 0), files: Vec::new(), files_created: 0 }
+        Self {
+            disk,
+            file_prefix: name.to_owned(),
+            shards,
+            current: (0, 0),
+            finished_files: Vec::new(),
+            files_created: 0,
+        }
     }
 
     /// Starts a new series in a file of the shard that `hash`, the hash of the series key, selects.
@@ -94,7 +101,7 @@ impl ShardWriters {
         let writer = &mut self.shards[self.current.0][self.current.1].writer;
         let columns: SmallVec<[(FieldId, &Column); INLINE_FIELDS]> = columns
             .iter()
-            .map(|(name, field_type, column)| (writer.field(name, *field_type), *column))
+            .map(|(name, field_type, column)| (writer.intern_field(name, *field_type), *column))
             .collect();
         writer.write_rows(times, &columns).await.map_err(to_message)
     }
@@ -102,7 +109,7 @@ impl ShardWriters {
     async fn create_file(&mut self, shard: usize) -> Result<OpenFile> {
         let number = self.files_created;
         self.files_created += 1;
-        let name = format!("{}-{number}.tsm", self.name);
+        let name = format!("{}-{number}.tsm", self.file_prefix);
         let writer = TsmWriter::create(&self.disk, &name, Temperature::Hot).await.map_err(to_message)?;
         Ok(OpenFile { writer, file: ShardFile { shard, name, number }, last_key: Vec::new() })
     }
@@ -111,7 +118,7 @@ impl ShardWriters {
         // Give the file no write versions, so that a point that the server already has takes precedence over
         // the uploaded one.
         if open_file.writer.finish((0, 0), (0, 0)).await.map_err(to_message)?.is_some() {
-            self.files.push(open_file.file);
+            self.finished_files.push(open_file.file);
         }
         Ok(())
     }
@@ -122,7 +129,7 @@ impl ShardWriters {
         for open_file in std::mem::take(&mut self.shards).into_iter().flatten() {
             self.finish_file(open_file).await?;
         }
-        self.files.sort_by_key(|file| std::cmp::Reverse(file.number));
-        Ok(self.files)
+        self.finished_files.sort_by_key(|file| std::cmp::Reverse(file.number));
+        Ok(self.finished_files)
     }
 }

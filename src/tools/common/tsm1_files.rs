@@ -110,7 +110,7 @@ struct Tsm1Writers {
 impl Tsm1Writers {
     /// Returns the index of an open file whose last key sorts before `first_key`. Starts a new file if there
     /// is no such file or if it is full.
-    fn find(&mut self, first_key: &[u8]) -> Result<usize> {
+    fn find_or_create(&mut self, first_key: &[u8]) -> Result<usize> {
         let candidate = self.open.iter().position(|(_, last)| last.as_slice() < first_key);
         match candidate {
             Some(at) if self.open[at].0.bytes() < FILE_BYTES_MAX => Ok(at),
@@ -197,7 +197,7 @@ pub(crate) async fn write(disk: &BlockingDisk, files: &[String], dir: &Path) -> 
                     key::join_into(&input.series.key, &input.schema.fields[field.0 as usize].name, &mut key);
                     let at = match writer_index {
                         Some(at) => at,
-                        None => *writer_index.insert(writers.find(&key)?),
+                        None => *writer_index.insert(writers.find_or_create(&key)?),
                     };
                     writers.add(at, &key, &decoded)?;
                     written += decoded.times.len() as u64;

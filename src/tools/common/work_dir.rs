@@ -46,11 +46,11 @@ binary_struct!(TaskRecord { fingerprint, measurements, data_loss_messages, notes
 /// change. Ids are never reused, so a policy that was dropped and created again does not match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PausedPolicy {
-    pub cluster: u64,
-    pub policy: u64,
+    pub cluster_id: u64,
+    pub policy_id: u64,
 }
 
-binary_struct!(PausedPolicy { cluster, policy });
+binary_struct!(PausedPolicy { cluster_id, policy_id });
 
 pub(crate) struct WorkDir {
     directory: OwnedDirectory,
@@ -168,7 +168,7 @@ impl WorkDir {
     }
 
     /// Loads the record of the named task. Returns `None` if it is missing or unreadable.
-    pub(crate) fn record(&self, name: &str) -> Option<TaskRecord> {
+    pub(crate) fn load_record(&self, name: &str) -> Option<TaskRecord> {
         binary::decode_exact(&fs::read(self.path().join(format!("{name}.record"))).ok()?).ok()
     }
 

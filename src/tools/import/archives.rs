@@ -66,11 +66,11 @@ pub(crate) fn find(dir: &Path) -> Result<Option<Backups>> {
     names.sort();
     let manifests: Vec<&String> = names.iter().filter(|name| name.ends_with(".manifest")).collect();
     if !manifests.is_empty() {
-        return portable(dir, &manifests).map(Some);
+        return read_portable(dir, &manifests).map(Some);
     }
     let is_meta = |name: &&String| name.strip_prefix("meta.").is_some_and(is_number);
     match names.iter().rfind(is_meta) {
-        Some(meta) => legacy(dir, meta, &names).map(Some),
+        Some(meta) => read_legacy(dir, meta, &names).map(Some),
         None => Ok(None),
     }
 }
@@ -79,7 +79,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
+fn read_portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
     let (mut shards, mut notes, mut missing) = (BTreeMap::<u64, Vec<PathBuf>>::new(), Vec::new(), Vec::new());
     let mut metadata = None;
     for name in manifests {
@@ -107,7 +107,7 @@ fn portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
     Ok(Backups { metadata, shards, notes, missing_files: missing }.warn_if_merged())
 }
 
-fn legacy(dir: &Path, meta: &str, names: &[String]) -> Result<Backups> {
+fn read_legacy(dir: &Path, meta: &str, names: &[String]) -> Result<Backups> {
     let path = dir.join(meta);
     let bytes = fs::read(&path).map_err(failed_to("read", &path))?;
     let metadata = read_legacy_meta(&bytes)

@@ -57,7 +57,7 @@ pub(crate) fn convert(
     let scratch = work.path().join(&name);
     let unpacked = unpack(&task.group.shards, work, &name, &mut diagnostics)?;
     let inputs = Inputs::open(&unpacked.shards, &scratch, &mut diagnostics)?;
-    let (mut fields, has_out_of_range) = scan_fields(&inputs, task.time, task.group.time());
+    let (mut fields, has_out_of_range) = scan_fields(&inputs, task.time, task.group.time_range());
     let accepted = target.register_fields(&task.target, &fields.definitions())?;
     fields.apply_types(&accepted);
 
@@ -147,7 +147,7 @@ fn scan_fields(inputs: &Inputs, time: TimeRange, group_range: TimeRange) -> (Fie
             let input_and_type =
                 |part: &super::merged_input::Part<'_>| Some((part.input, part.values.type_within(time)?));
             if let Some((input, field_type)) = field.parts.iter().rev().find_map(input_and_type) {
-                fields.measurement(&name, &mut last_measurement_index).record_field(
+                fields.get_or_insert_measurement(&name, &mut last_measurement_index).record_field(
                     &field.name,
                     field_type,
                     input,
@@ -182,12 +182,12 @@ async fn write(
         let (hash, name, mut is_series_started) =
             (series_key::hash(key), series_key::measurement(key), false);
         for span in series_reader::spans(&series, task.time) {
-            let measurement = fields.measurement(&name, &mut last_measurement_index);
+            let measurement = fields.get_or_insert_measurement(&name, &mut last_measurement_index);
             let mut span_columns = Vec::with_capacity(series.fields.len());
             for (field_index, field) in series.fields.iter().enumerate() {
                 let Some(state) = measurement.fields.get_mut(&field.name) else { continue };
                 let mut decoded =
-                    reader.field(&series, field, span, state.field_type, &mut rejected, diagnostics);
+                    reader.read_field(&series, field, span, state.field_type, &mut rejected, diagnostics);
                 for (time, value) in rejected.drain(..) {
                     let reason = match value.field_type() == state.field_type {
                         true => "value is not a finite number".to_owned(),
@@ -292,7 +292,7 @@ pub(crate) fn uncovered_time(
 ) -> Result<Option<i64>> {
     let unpacked = unpack(&group.shards, work, task, &mut Diagnostics::default())?;
     let inputs = Inputs::open(&unpacked.shards, &work.path().join(task), &mut Diagnostics::default())?;
-    Ok(find_uncovered_time(&inputs, group.time(), covered))
+    Ok(find_uncovered_time(&inputs, group.time_range(), covered))
 }
 
 fn find_uncovered_time(inputs: &Inputs, group_range: TimeRange, covered: &[TimeRange]) -> Option<i64> {

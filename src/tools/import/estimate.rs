@@ -35,16 +35,16 @@ pub(crate) fn estimate_size(groups: &[SourceGroup]) -> Estimate {
 fn estimate_values(path: &Path) -> Result<u64, Corruption> {
     let (file, mut buffer, mut times) = (TsmFile::open(path)?, ReadAheadBuffer::default(), Vec::new());
     let mut keys = file.keys();
-    let (mut full_blocks, mut last_blocks, mut sampled) = (0, 0, 0);
+    let (mut full_blocks, mut key_count, mut sampled) = (0, 0, 0);
     while keys.next()? {
         full_blocks += keys.entries.len() as u64 - 1;
-        last_blocks += 1;
-        if let Some(entry) = keys.entries.last().filter(|_| last_blocks <= SAMPLES) {
+        key_count += 1;
+        if let Some(entry) = keys.entries.last().filter(|_| key_count <= SAMPLES) {
             // Ignore corrupt blocks here, because the import reports them.
             let block = buffer.block(&file, entry).ok().and_then(|bytes| Block::open(bytes).ok());
             let read = block.map(|block| Decoder::default().times(block.times, &mut times));
             sampled += u64::from(read.is_some_and(|read| read.is_ok()));
         }
     }
-    Ok(full_blocks * BLOCK_VALUES + last_blocks * times.len() as u64 / sampled.max(1))
+    Ok(full_blocks * BLOCK_VALUES + key_count * times.len() as u64 / sampled.max(1))
 }

@@ -95,7 +95,11 @@ pub(crate) struct Fields {
 impl Fields {
     /// Returns the named measurement, adding it if necessary. `last_index` caches the previous result's
     /// index, because adjacent series usually share a measurement.
-    pub(crate) fn measurement(&mut self, name: &[u8], last_index: &mut usize) -> &mut Measurement {
+    pub(crate) fn get_or_insert_measurement(
+        &mut self,
+        name: &[u8],
+        last_index: &mut usize,
+    ) -> &mut Measurement {
         if self.measurements.get(*last_index).is_none_or(|existing| existing.name != name) {
             *last_index = match self.by_name.get(name) {
                 Some(at) => *at,
@@ -127,7 +131,7 @@ impl Fields {
     pub(crate) fn apply_types(&mut self, accepted: &[FieldDefinition]) {
         let mut last_index = 0;
         for definition in accepted {
-            let measurement = self.measurement(&definition.measurement, &mut last_index);
+            let measurement = self.get_or_insert_measurement(&definition.measurement, &mut last_index);
             if let Some(state) = measurement.fields.get_mut(&definition.field) {
                 state.field_type = definition.field_type;
             }

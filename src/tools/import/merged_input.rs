@@ -73,11 +73,11 @@ impl Inputs {
     /// Reads one shard's WAL segments into memory, spilling to temporary TSM files above `WAL_BYTES_MAX`. A
     /// delete in a later segment also applies to the files already spilled from this WAL.
     fn add_wal(&mut self, segments: &[PathBuf], scratch: &Path, diagnostics: &mut Diagnostics) -> Result<()> {
-        let first = self.inputs.len();
+        let first_spilled = self.inputs.len();
         let mut cache = Cache::default();
         for path in segments {
             let bytes = fs::read(path).map_err(failed_to("read", path))?;
-            let spilled = &mut self.inputs[first..];
+            let spilled = &mut self.inputs[first_spilled..];
             let added = cache.add(&bytes, |(key, from, to)| {
                 for input in spilled.iter_mut() {
                     if let Input::File { deleted, .. } = input {
@@ -110,13 +110,13 @@ impl Inputs {
 
     /// Writes cached WAL data to TSM files. A key whose type changed needs one file per run of the same type.
     fn spill(&mut self, cache: Cache, scratch: &Path) -> Result<()> {
-        let parts = cache.keys.values().map(Vec::len).max().unwrap_or(0);
-        for part in 0..parts {
+        let max_runs = cache.keys.values().map(Vec::len).max().unwrap_or(0);
+        for run_index in 0..max_runs {
             let path = scratch.with_extension(format!("wal{}", self.spill_files.len()));
             let mut writer = TsmWriter::create(&path).map_err(failed_to("create", &path))?;
             self.spill_files.push(path.clone());
             for (key, run) in &cache.keys {
-                let Some(run) = run.get(part) else { continue };
+                let Some(run) = run.get(run_index) else { continue };
                 let TimedValues { times, values } = run.sorted_and_deduplicated();
                 if !writer.add(key, &times, &values).map_err(failed_to("write", &path))? {
                     return Err(format!("{}: the WAL has too many values for one series", path.display()));

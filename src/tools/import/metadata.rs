@@ -75,7 +75,7 @@ pub(crate) fn create_schema(
 fn record_paused(target: &Target, work: &WorkDir, database: &str, policy: &str) -> Result<()> {
     let meta = target.metadata()?;
     let created = meta.retention_policy(database, policy);
-    let paused = created.map(|created| PausedPolicy { cluster: meta.cluster_id, policy: created.id.0 });
+    let paused = created.map(|created| PausedPolicy { cluster_id: meta.cluster_id, policy_id: created.id.0 });
     work.update_paused_policies(|policies| policies.extend(paused))
 }
 
@@ -103,13 +103,14 @@ pub(crate) fn adopt_legacy_policies(
                 .filter(|group| group.database == database.name && group.policy == policy.name);
             let has_target_only_history = current.live_groups().any(|target_group| {
                 let would_expire = target_group.end < now.saturating_sub(policy.duration);
-                would_expire && !imported.clone().any(|group| group.time().overlaps(&target_group.range()))
+                would_expire
+                    && !imported.clone().any(|group| group.time_range().overlaps(&target_group.range()))
             });
             if current.duration == 0
                 && current.shard_group_duration == policy.group_duration
                 && !has_target_only_history
             {
-                paused.push(PausedPolicy { cluster: meta.cluster_id, policy: current.id.0 });
+                paused.push(PausedPolicy { cluster_id: meta.cluster_id, policy_id: current.id.0 });
             }
         }
     }
@@ -255,7 +256,7 @@ fn resume_retention(
     notes: &mut Vec<String>,
 ) -> Result<()> {
     let Some(current) = meta.retention_policy(database, &policy.name) else { return Ok(()) };
-    let id = PausedPolicy { cluster: meta.cluster_id, policy: current.id.0 };
+    let id = PausedPolicy { cluster_id: meta.cluster_id, policy_id: current.id.0 };
     let is_paused = work.paused_policies()?.contains(&id);
     if current.duration == 0 && policy.duration != 0 {
         if is_paused {

@@ -149,14 +149,14 @@ impl Importer<'_> {
             .map(|group| RequiredRange {
                 database: group.database.clone(),
                 policy: group.policy.clone(),
-                time: group.time(),
+                time: group.time_range(),
             })
             .collect();
         let meta = ensure_shard_groups(self.target, &ranges)?;
         let mut tasks = Vec::new();
         for group in &self.source.groups {
             let Some(policy) = meta.retention_policy(&group.database, &group.policy) else { continue };
-            tasks.extend(tasks_within(group, policy, group.time()));
+            tasks.extend(tasks_within(group, policy, group.time_range()));
         }
         let mut completed = self.run_tasks(tasks, &meta)?;
 
@@ -229,7 +229,7 @@ impl Importer<'_> {
         let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskRecord>, Duration)>();
         let mut completed = Vec::with_capacity(task_count);
         for task in tasks {
-            let saved_record = self.work.record(&task.name());
+            let saved_record = self.work.load_record(&task.name());
             match saved_record.filter(|record| record.fingerprint == task.group.fingerprint()) {
                 Some(record) => completed.push((task, record)),
                 None => _ = jobs.send(task),

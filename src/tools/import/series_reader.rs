@@ -58,7 +58,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a field's values within `span`, sorted by time and coerced to `target_type`. Values that cannot
     /// be coerced are appended to `rejected`.
-    pub(crate) fn field(
+    pub(crate) fn read_field(
         &mut self,
         series: &Series<'_>,
         field: &FieldParts<'_>,
@@ -71,7 +71,7 @@ impl<'a> Reader<'a> {
         for part in &field.parts {
             match &part.values {
                 Values::Blocks { field_type, entries } => {
-                    let mut decoded = self.blocks(part.input, *field_type, entries, span, diagnostics);
+                    let mut decoded = self.read_blocks(part.input, *field_type, entries, span, diagnostics);
                     if let Input::File { deleted, .. } = self.inputs.get(part.input)
                         && !deleted.is_empty()
                     {
@@ -101,7 +101,7 @@ impl<'a> Reader<'a> {
 
     /// Decodes the values within `span` from one input's blocks. A corrupt block is recorded in `diagnostics`
     /// and skipped.
-    fn blocks(
+    fn read_blocks(
         &mut self,
         input: usize,
         field_type: FieldType,
@@ -114,7 +114,7 @@ impl<'a> Reader<'a> {
         for (block_index, entry) in entries.iter().filter(|entry| overlaps(entry, span)).enumerate() {
             is_within &= entry.min_time >= span.start && entry.max_time < span.end;
             let before = decoded.times.len();
-            if let Err(corruption) = self.block(input, block_index, entry, &mut decoded) {
+            if let Err(corruption) = self.read_block(input, block_index, entry, &mut decoded) {
                 diagnostics.corruptions.push(corruption);
                 let valid_rows: Vec<usize> = (0..before).collect();
                 decoded = TimedValues {
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Decodes the field's block at `block_index` and appends it to `out`.
-    fn block(
+    fn read_block(
         &mut self,
         input: usize,
         block_index: usize,

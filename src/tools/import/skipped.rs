@@ -14,13 +14,13 @@ pub(crate) struct SkippedWriter {
     path: PathBuf,
     file: Option<BufWriter<File>>,
     /// The reason most recently written. It is not repeated for consecutive values.
-    reason: String,
+    last_reason: String,
     line: Vec<u8>,
 }
 
 impl SkippedWriter {
     pub(crate) fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), file: None, reason: String::new(), line: Vec::new() }
+        Self { path: path.to_owned(), file: None, last_reason: String::new(), line: Vec::new() }
     }
 
     /// Appends one value. `point` is its series key, field name and timestamp.
@@ -39,9 +39,9 @@ impl SkippedWriter {
             self.file = Some(file);
         }
         let Some(file) = &mut self.file else { return Ok(()) };
-        if self.reason != reason {
+        if self.last_reason != reason {
             writeln!(file, "# {}", reason.replace(['\n', '\r'], " "))?;
-            reason.clone_into(&mut self.reason);
+            reason.clone_into(&mut self.last_reason);
         }
         self.line.clear();
         self.line.extend_from_slice(series);

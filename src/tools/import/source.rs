@@ -57,7 +57,7 @@ impl SourceGroup {
         format!("{}.{} from {start}", self.database, self.policy)
     }
 
-    pub(crate) fn time(&self) -> TimeRange {
+    pub(crate) fn time_range(&self) -> TimeRange {
         TimeRange::new(self.start, self.end)
     }
 

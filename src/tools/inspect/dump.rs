@@ -5,7 +5,7 @@ use std::path::Path;
 
 use futures_lite::future::block_on;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::versions::is_version;
+use tidemark_engine::model::versions::is_version_column;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 
 use super::output::{CorruptionLog, ignore_broken_pipe};
@@ -32,15 +32,15 @@ pub(crate) fn run(path: &Path, with_values: bool) -> Result<bool> {
             }
         };
         match with_values {
-            true => values(&reader, &mut out, &mut corruptions).await,
-            false => index(&reader, &mut out, &mut corruptions).await,
+            true => write_values(&reader, &mut out, &mut corruptions).await,
+            false => write_index(&reader, &mut out, &mut corruptions).await,
         }
     });
     ignore_broken_pipe(written.and_then(|()| out.flush()))?;
     Ok(corruptions.is_empty())
 }
 
-async fn values(
+async fn write_values(
     reader: &TsmReader<BlockingDisk>,
     out: &mut dyn Write,
     corruptions: &mut CorruptionLog,
@@ -54,7 +54,7 @@ async fn values(
     .await
 }
 
-async fn index(
+async fn write_index(
     reader: &TsmReader<BlockingDisk>,
     out: &mut dyn Write,
     corruptions: &mut CorruptionLog,
@@ -99,7 +99,7 @@ async fn index(
                     for group in &groups {
                         for column in &group.columns {
                             let field = &schema.fields[column.shape.field.0 as usize];
-                            if !is_version(&field.name) {
+                            if !is_version_column(&field.name) {
                                 let name = String::from_utf8_lossy(&field.name);
                                 let values = group.rows - column.nulls;
                                 write!(out, "; {name} ({}): {values}", field.field_type.name())?;

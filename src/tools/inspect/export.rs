@@ -92,15 +92,15 @@ fn export_all(
         }
     }
     writeln!(out, "# DML")?;
-    let mut context = None;
+    let mut current_policy_id = None;
     for shard in shards {
         let Some(parents) = &shard.parents else {
             errln!("note: skipped {}, which is not in the metadata", shard.dir());
             continue;
         };
-        if context != Some(parents.policy.id) {
+        if current_policy_id != Some(parents.policy.id) {
             write_context(out, &parents.database.name, &parents.policy.name)?;
-            context = Some(parents.policy.id);
+            current_policy_id = Some(parents.policy.id);
         }
         let merged = scratch.0.join(format!("{}.tsm", shard.id));
         export_shard(layout, shard, &merged.to_string_lossy(), out, corruptions)?;

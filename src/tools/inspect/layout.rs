@@ -55,7 +55,7 @@ impl Shard {
     }
 
     /// Returns `database.policy` for display.
-    pub(crate) fn policy(&self) -> String {
+    pub(crate) fn policy_name(&self) -> String {
         match &self.parents {
             Some(parents) => format!("{}.{}", parents.database.name, parents.policy.name),
             None => "(not in metadata)".to_owned(),

@@ -8,7 +8,7 @@ use tidemark_cli::outln;
 use tidemark_engine::compact::file::file_name;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::series_key;
-use tidemark_engine::model::versions::is_version;
+use tidemark_engine::model::versions::is_version_column;
 use tidemark_engine::tsm::{BlockCache, SeriesEntry, TsmReader};
 
 use super::layout::{DataLayout, Shard};
@@ -78,7 +78,7 @@ pub(crate) fn by_group(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
             totals.series,
             totals.values,
             format_size(totals.bytes),
-            group_shards[0].policy()
+            group_shards[0].policy_name()
         );
         grand_totals.add(totals);
     }
@@ -98,7 +98,7 @@ pub(crate) fn by_group(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
 pub(crate) fn by_measurement(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
     let mut corruptions = print_header(layout);
     outln!("{:>9} {:>14} {:>10}  measurement", "blocks", "values", "size");
-    for policy_shards in shards.chunk_by(|a, b| a.policy() == b.policy()) {
+    for policy_shards in shards.chunk_by(|a, b| a.policy_name() == b.policy_name()) {
         let mut measurements = BTreeMap::new();
         for shard in policy_shards {
             for reader in open(layout, shard, &mut corruptions) {
@@ -107,7 +107,7 @@ pub(crate) fn by_measurement(layout: &DataLayout, shards: &[Shard]) -> Result<bo
                 }
             }
         }
-        let policy = policy_shards[0].policy();
+        let policy = policy_shards[0].policy_name();
         for (name, totals) in measurements {
             outln!(
                 "{:>9} {:>14} {:>10}  {policy}.{}",
@@ -157,16 +157,16 @@ async fn count_series(readers: &[Reader]) -> tidemark_engine::Result<u64> {
         return Ok(u64::from(reader.meta().series));
     }
     let mut cursors: Vec<_> = readers.iter().map(TsmReader::uncached_cursor).collect();
-    let (mut next, mut entry, mut series) = (BinaryHeap::new(), SeriesEntry::default(), 0);
+    let (mut heap, mut entry, mut series) = (BinaryHeap::new(), SeriesEntry::default(), 0);
     for (at, cursor) in cursors.iter_mut().enumerate() {
         if cursor.next_lazy(&mut entry).await?.is_some() {
-            next.push(Reverse((std::mem::take(&mut entry.key), at)));
+            heap.push(Reverse((std::mem::take(&mut entry.key), at)));
         }
     }
     let mut last = None;
-    while let Some(Reverse((key, at))) = next.pop() {
+    while let Some(Reverse((key, at))) = heap.pop() {
         if cursors[at].next_lazy(&mut entry).await?.is_some() {
-            next.push(Reverse((std::mem::take(&mut entry.key), at)));
+            heap.push(Reverse((std::mem::take(&mut entry.key), at)));
         }
         if last.as_ref() != Some(&key) {
             series += 1;
@@ -181,7 +181,7 @@ async fn add_measurements(
     measurements: &mut BTreeMap<Vec<u8>, Totals>,
 ) -> tidemark_engine::Result<()> {
     let schema = reader.schema().await?;
-    let is_field = |field: u32| !is_version(&schema.fields[field as usize].name);
+    let is_field = |field: u32| !is_version_column(&schema.fields[field as usize].name);
     let (mut cursor, mut series) = (reader.uncached_cursor(), SeriesEntry::default());
     let mut name = Vec::new();
     while cursor.next_into(&mut series).await? {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use tidemark_engine::Error;
 use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_engine::model::versions::is_version;
+use tidemark_engine::model::versions::is_version_column;
 use tidemark_engine::tsm::{
     BlockRows, ColumnSelection, FieldId, Schema, SeriesCursor, SeriesEntry, TsmReader,
 };
@@ -93,7 +93,7 @@ impl SeriesRows<'_> {
     pub(crate) fn put_lines(&self, time_filter: impl Fn(i64) -> bool, lines: &mut Vec<u8>) {
         let name_of = |field: FieldId| self.schema.fields[field.0 as usize].name.as_slice();
         let columns = self.rows.columns.iter().map(|(field, column)| (name_of(*field), column));
-        let mut columns: Vec<_> = columns.filter(|(name, _)| !is_version(name)).collect();
+        let mut columns: Vec<_> = columns.filter(|(name, _)| !is_version_column(name)).collect();
         columns.sort_by_key(|(name, _)| *name);
         let mut values = Vec::with_capacity(columns.len());
         for (at, time) in self.rows.times.iter().enumerate().filter(|(_, time)| time_filter(**time)) {

@@ -31,7 +31,7 @@ pub(crate) fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
     let (started, mut totals, mut corruptions) =
         (Instant::now(), Totals::default(), CorruptionLog::default());
     layout.corruptions.iter().for_each(|corruption| corruptions.report(corruption));
-    let mut replayed = HashMap::new();
+    let mut flushed_sequences = HashMap::new();
     for group_shards in shards.chunk_by(|a, b| a.group == b.group) {
         let (corruptions_before, files_before, bytes_before) = (corruptions.0, totals.files, totals.bytes);
         for shard in group_shards {
@@ -40,7 +40,7 @@ pub(crate) fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
                     check_file(layout, shard, file, &mut totals, &mut corruptions);
                 }
                 report_unused_files(layout, shard, &manifest);
-                replayed.insert(shard.id, manifest.replayed);
+                flushed_sequences.insert(shard.id, manifest.replayed);
             }
         }
         let group = group_shards[0].group;
@@ -48,7 +48,7 @@ pub(crate) fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
         report_journal(layout, types, &mut corruptions);
         outln!(
             "{}, group {group}: {} files, {}, {}",
-            group_shards[0].policy(),
+            group_shards[0].policy_name(),
             totals.files - files_before,
             format_size(totals.bytes - bytes_before),
             match corruptions.0 - corruptions_before {
@@ -59,7 +59,7 @@ pub(crate) fn run(layout: &DataLayout, shards: &[Shard]) -> Result<bool> {
     }
     if !layout.is_backup {
         for wal in layout.numeric_entries("wal")? {
-            block_on(check_wal(layout, wal, &replayed, &mut corruptions));
+            block_on(check_wal(layout, wal, &flushed_sequences, &mut corruptions));
         }
     }
     outln!(
@@ -142,7 +142,7 @@ fn report_journal(
 async fn check_wal(
     layout: &DataLayout,
     wal: u64,
-    replayed: &HashMap<u64, Vec<(u64, u64)>>,
+    flushed_sequences: &HashMap<u64, Vec<(u64, u64)>>,
     corruptions: &mut CorruptionLog,
 ) {
     let mut replay = match WalReplay::open(layout.disk.clone(), wal, WalOptions::default()).await {
@@ -154,7 +154,7 @@ async fn check_wal(
         match replay.next().await {
             Ok(Some(group)) => {
                 for entry in &group.entries {
-                    let flushed = replayed.get(&entry.shard().0);
+                    let flushed = flushed_sequences.get(&entry.shard().0);
                     let flushed = flushed.and_then(|flushed| flushed.iter().find(|(id, _)| *id == wal));
                     unflushed += u64::from(flushed.is_none_or(|(_, sequence)| group.sequence > *sequence));
                 }

@@ -58,8 +58,7 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
     let original_disk = layout.disk.clone();
     layout.disk = layout.disk.with_overlay(overlay_dir);
     let mut shards = layout.shards_in_metadata();
-    shards
-        .retain(|shard| shard.parents.as_ref().is_some_and(|shard_ids| shard_ids.group.deleted_at.is_none()));
+    shards.retain(|shard| shard.parents.as_ref().is_some_and(|parents| parents.group.deleted_at.is_none()));
     for shard in &shards {
         if layout.manifest(shard, &mut CorruptionLog::default()).is_none() {
             // Without a manifest the shard's files are unusable, but the WALs still have its newest rows.
@@ -72,8 +71,8 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
     // In a cluster, rows may have arrived out of order. A watermark of 0 makes the write with the newest HLC
     // timestamp win, instead of the last one in the WAL.
     let watermark = if layout.metadata.nodes.len() > 1 { 0 } else { STANDALONE_WATERMARK };
-    let shard_ids = shards.iter().map(|shard| shard.id).collect();
-    match block_on(replay(&layout.disk, wals, shard_ids, watermark)) {
+    let parents = shards.iter().map(|shard| shard.id).collect();
+    match block_on(replay(&layout.disk, wals, parents, watermark)) {
         Ok(corruptions) => {
             let describe = |corruption: Corruption| {
                 format!("{}/{}", layout.root.display(), describe_corruption(&corruption))
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn last_write_wins_standalone_and_newest_in_cluster() {
+    fn standalone_keeps_last_write_and_cluster_keeps_newest_hlc() {
         let value = |number| ColumnData::Integer(vec![number]);
         assert_eq!(block_on(surviving_value([10, 20], STANDALONE_WATERMARK)), value(20));
         assert_eq!(block_on(surviving_value([20, 10], STANDALONE_WATERMARK)), value(10));

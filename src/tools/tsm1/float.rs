@@ -24,11 +24,11 @@ pub(crate) fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> 
     padded.clear();
     padded.extend_from_slice(bytes);
     padded.extend_from_slice(&[0; PADDING]);
-    let (mut bits, end) = (BitReader { bytes: padded, at: 0 }, bytes.len() * 8);
+    let (mut bits, end) = (BitReader { bytes: padded, bit_offset: 0 }, bytes.len() * 8);
     let mut value = bits.take(64);
     let (mut width, mut shift) = (0, 0);
     loop {
-        if bits.at > end {
+        if bits.bit_offset > end {
             return Err(Malformed("float block has no end marker"));
         }
         if value == END_MARKER {
@@ -37,13 +37,13 @@ pub(crate) fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> 
         out.push(f64::from_bits(value));
         let head = bits.peek(13);
         if head >> 12 == 0 {
-            bits.at += 1;
+            bits.bit_offset += 1;
             continue;
         }
         if head >> 11 & 1 == 0 {
-            bits.at += 2;
+            bits.bit_offset += 2;
         } else {
-            bits.at += 13;
+            bits.bit_offset += 13;
             let lead = (head >> 6 & 31) as u32;
             width = match head & 63 {
                 0 => 64,
@@ -57,14 +57,14 @@ pub(crate) fn decode(bytes: &[u8], padded: &mut Vec<u8>, out: &mut Vec<f64>) -> 
 
 struct BitReader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    bit_offset: usize,
 }
 
 impl BitReader<'_> {
     #[inline(always)]
     fn take(&mut self, count: u32) -> u64 {
         let bits = self.peek(count);
-        self.at += count as usize;
+        self.bit_offset += count as usize;
         bits
     }
 
@@ -72,7 +72,7 @@ impl BitReader<'_> {
     /// before the padding.
     #[inline(always)]
     fn peek(&self, count: u32) -> u64 {
-        let (byte, shift) = (self.at / 8, self.at % 8);
+        let (byte, shift) = (self.bit_offset / 8, self.bit_offset % 8);
         let Some(word) = self.bytes.get(byte..byte + 9) else { return 0 };
         let high =
             u64::from_be_bytes([word[0], word[1], word[2], word[3], word[4], word[5], word[6], word[7]]);

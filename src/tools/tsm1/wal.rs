@@ -77,13 +77,13 @@ impl Cache {
                 Err(_) if is_torn(segment, offset) => return Ok(SegmentEnd::Torn { offset }),
                 Err(error) => return Err((offset, error)),
             };
-            self.entry(kind, &decompressed, &mut on_delete).map_err(|error| (offset, error))?;
+            self.apply_entry(kind, &decompressed, &mut on_delete).map_err(|error| (offset, error))?;
         }
         self.decompressed = decompressed;
         Ok(SegmentEnd::Complete)
     }
 
-    fn entry(&mut self, kind: u8, bytes: &[u8], on_delete: &mut impl FnMut(Delete<'_>)) -> Result<()> {
+    fn apply_entry(&mut self, kind: u8, bytes: &[u8], on_delete: &mut impl FnMut(Delete<'_>)) -> Result<()> {
         let mut bytes = ByteReader(bytes);
         match kind {
             1 => {

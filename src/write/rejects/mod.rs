@@ -99,7 +99,7 @@ pub struct RejectCollector {
     sender: flume::Sender<QueuedWrite>,
     receiver: flume::Receiver<QueuedWrite>,
     /// Estimated size of the queued writes.
-    bytes: Rc<Cell<usize>>,
+    queued_bytes: Rc<Cell<usize>>,
     /// Set by [`RejectCollector::run`], before the core accepts writes.
     meta_view: Rc<OnceCell<View>>,
 }
@@ -108,7 +108,7 @@ impl Default for RejectCollector {
     fn default() -> Self {
         // `QUEUE_BYTES_MAX` bounds this channel.
         let (sender, receiver) = flume::unbounded();
-        Self { sender, receiver, bytes: Rc::default(), meta_view: Rc::default() }
+        Self { sender, receiver, queued_bytes: Rc::default(), meta_view: Rc::default() }
     }
 }
 
@@ -161,10 +161,10 @@ impl RejectCollector {
 
     fn add(&self, request: &WriteRequest<'_>, bytes: usize, build: impl FnOnce() -> (Payload, Senders)) {
         let bytes = bytes + ENTRY_OVERHEAD_BYTES;
-        if self.bytes.get() + bytes > QUEUE_BYTES_MAX {
+        if self.queued_bytes.get() + bytes > QUEUE_BYTES_MAX {
             return;
         }
-        self.bytes.set(self.bytes.get() + bytes);
+        self.queued_bytes.set(self.queued_bytes.get() + bytes);
         let (payload, senders) = build();
         let queued = QueuedWrite {
             payload,
@@ -179,7 +179,7 @@ impl RejectCollector {
             now: request.now,
             unsigned: request.unsigned,
             validate_keys: request.validate_keys,
-            _reservation: QueueReservation(Rc::clone(&self.bytes), bytes),
+            _reservation: QueueReservation(Rc::clone(&self.queued_bytes), bytes),
         };
         let _ = self.sender.send(queued);
     }
@@ -277,7 +277,7 @@ mod tests {
         }
         assert_eq!(rejects.receiver.len(), 3);
         drop(rejects.receiver.drain());
-        assert_eq!(rejects.bytes.get(), 0);
+        assert_eq!(rejects.queued_bytes.get(), 0);
         (0..100_000)
             .for_each(|_| rejects.record_lines(&request(""), &parse_failure(), b"m", Senders::default));
         assert!(rejects.receiver.len() < 10_000);

@@ -247,7 +247,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
         let authority = AuthorityClient { coordinator: self, peers, deadline_ns };
         for (index, mut routed) in batches.into_iter().enumerate() {
-            let check_result = field_types::check(&mut routed, &types, &authority).await;
+            let check_result = field_types::remove_conflicting_rows(&mut routed, &types, &authority).await;
             let check_result = check_result.and_then(|outcome| {
                 self.retry_filter.check(&mut routed, consistency, &*peers.nodes).map(|()| outcome)
             });

@@ -123,7 +123,7 @@ async fn tsm_file(temperature: Temperature) -> Vec<u8> {
             for row in 0..300 {
                 column.push((row % 5 != at as i64).then(|| value(field_type, row)).as_ref());
             }
-            columns.push((writer.field(format!("f{at}").as_bytes(), field_type), column));
+            columns.push((writer.intern_field(format!("f{at}").as_bytes(), field_type), column));
         }
         let columns: Vec<_> = columns.iter().map(|(field, column)| (*field, column)).collect();
         writer.write_rows(&times, &columns).await.expect("failed to write");

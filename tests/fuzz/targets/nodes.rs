@@ -44,7 +44,7 @@ pub fn handshake(bytes: &[u8]) {
             if handshake.receive(received).is_err() {
                 break;
             }
-            assert!(handshake.output().len() < 200, "the handshake response is too long");
+            assert!(handshake.take_output().len() < 200, "the handshake response is too long");
             rest = after;
         }
     }
@@ -52,14 +52,14 @@ pub fn handshake(bytes: &[u8]) {
 
 pub fn handshake_seeds() -> Vec<Vec<u8>> {
     let [mut client, mut server] = handshakes();
-    let hello = client.output();
+    let hello = client.take_output();
     let mut rest = &hello[..];
     while server.bytes_needed() <= rest.len() && !rest.is_empty() {
         let (received, after) = rest.split_at(server.bytes_needed());
         server.receive(received).expect("the server rejected the handshake");
         rest = after;
     }
-    vec![hello, server.output()]
+    vec![hello, server.take_output()]
 }
 
 /// Corrects the lengths and checksums of the frames in `bytes`.

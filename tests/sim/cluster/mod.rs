@@ -180,7 +180,7 @@ impl World {
         let is_first = !self.is_bootstrapped.replace(true);
         let others = (0..NODES).filter(|other| *other != node_index && !is_first);
         let join: Vec<String> = others.map(|other| SocketAddr::new(host(other), 8088).to_string()).collect();
-        let machine = self.simulation.machine();
+        let machine = self.simulation.add_machine();
         machine.set_clock_ahead(self.slots.borrow()[node_index].clock_ahead_ns);
         let config = MemberConfig {
             network: self.network.clone(),

@@ -17,7 +17,7 @@ const ROW_HEADER_MAX: usize = 5 + 5 + 10 + 5;
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
     /// Space for the header, followed by the series table. Empty until the first series is added.
-    head: Vec<u8>,
+    header_and_series: Vec<u8>,
     series_count: u32,
     shapes: Vec<u8>,
     shape_count: u32,
@@ -27,7 +27,7 @@ pub struct BatchBuilder {
     row_count: u32,
     /// The previous series key and row, for prefix compression and delta encoding.
     previous_key: Vec<u8>,
-    previous: RowBase,
+    previous_row: RowBase,
     /// Minimum and maximum timestamp. Valid only if there are rows.
     time_span: (i64, i64),
     /// Size of the previous batch, used as a capacity hint for the next.
@@ -41,29 +41,30 @@ impl BatchBuilder {
 
     /// Returns the size in bytes that the finished batch will have.
     pub(crate) fn byte_len(&self) -> usize {
-        self.head.len().max(HEADER_BYTES) + self.shapes.len() + self.rows_length
+        self.header_and_series.len().max(HEADER_BYTES) + self.shapes.len() + self.rows_length
     }
 
     /// Adds a series that is not in the table yet and returns its position.
     #[inline]
     pub fn add_series(&mut self, hash: u64, key: &[u8]) -> u32 {
         debug_assert_eq!(hash, series_key::hash(key), "BUG: hash does not match the series key");
-        if self.head.is_empty() {
-            self.begin();
+        if self.header_and_series.is_empty() {
+            self.reserve_header();
         }
         let shared = shared_prefix(&self.previous_key, key);
         let rest = &key[shared..];
-        self.head.extend_from_slice(&hash.to_le_bytes());
+        self.header_and_series.extend_from_slice(&hash.to_le_bytes());
         match (shared, rest.len()) {
             // Write two one-byte varints at once.
             (0..0x80, 0..0x80) => {
-                self.head.extend_from_slice(&(shared as u16 | (rest.len() as u16) << 8).to_le_bytes());
+                self.header_and_series
+                    .extend_from_slice(&(shared as u16 | (rest.len() as u16) << 8).to_le_bytes());
             }
-            _ => {
-                [shared, rest.len()].into_iter().for_each(|length| put_varint(&mut self.head, length as u64))
-            }
+            _ => [shared, rest.len()]
+                .into_iter()
+                .for_each(|length| put_varint(&mut self.header_and_series, length as u64)),
         }
-        self.head.extend_from_slice(rest);
+        self.header_and_series.extend_from_slice(rest);
         self.previous_key.truncate(shared);
         self.previous_key.extend_from_slice(rest);
         self.series_count += 1;
@@ -101,12 +102,12 @@ impl BatchBuilder {
         }
         let out = &mut self.rows[self.rows_length..];
         let mut length = 0;
-        let series_delta = i64::from(series) - i64::from(self.previous.series);
-        let time_delta = timestamp.wrapping_sub(self.previous.timestamp);
+        let series_delta = i64::from(series) - i64::from(self.previous_row.series);
+        let time_delta = timestamp.wrapping_sub(self.previous_row.timestamp);
         let numbers = [zigzag(series_delta), u64::from(shape), zigzag(time_delta), values.len() as u64];
         write_varints(out, &mut length, numbers);
         copy_values(&mut out[length..length + values.len()], values);
-        self.previous = RowBase { series: series.wrapping_add(1), timestamp };
+        self.previous_row = RowBase { series: series.wrapping_add(1), timestamp };
         self.time_span =
             extend_time_span(if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.time_span }, timestamp);
         self.rows_length += length + values.len();
@@ -114,20 +115,20 @@ impl BatchBuilder {
     }
 
     #[cold]
-    fn begin(&mut self) {
-        self.head.reserve(self.capacity_hint.max(HEADER_BYTES));
-        self.head.resize(HEADER_BYTES, 0);
+    fn reserve_header(&mut self) {
+        self.header_and_series.reserve(self.capacity_hint.max(HEADER_BYTES));
+        self.header_and_series.resize(HEADER_BYTES, 0);
     }
 
     /// Returns the finished batch and resets the builder. `hlc_timestamp` and `node` form the batch's
     /// version, which decides conflicts between writes.
     pub fn finish(&mut self, hlc_timestamp: u64, node: u64) -> Batch {
-        if self.head.is_empty() {
-            self.begin();
+        if self.header_and_series.is_empty() {
+            self.reserve_header();
         }
         let length = self.byte_len();
         // Reuse the buffer that holds the series table, because keys dominate a batch with many series.
-        let mut bytes = std::mem::take(&mut self.head);
+        let mut bytes = std::mem::take(&mut self.header_and_series);
         let series_bytes = bytes.len() - HEADER_BYTES;
         let header = Header {
             length: length as u32,
@@ -151,7 +152,7 @@ impl BatchBuilder {
                 shape_length(&bytes[at..])
             }),
             rows_at: (HEADER_BYTES + series_bytes + self.shapes.len()) as u32,
-            times: if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.time_span },
+            time_span: if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.time_span },
             bytes,
         };
         self.capacity_hint = length;
@@ -160,11 +161,11 @@ impl BatchBuilder {
     }
 
     pub fn clear(&mut self) {
-        self.head.clear();
+        self.header_and_series.clear();
         self.shapes.clear();
         self.rows_length = 0;
         self.previous_key.clear();
-        self.previous = RowBase::default();
+        self.previous_row = RowBase::default();
         (self.series_count, self.shape_count, self.row_count) = (0, 0, 0);
     }
 }

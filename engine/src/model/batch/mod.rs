@@ -49,7 +49,7 @@ pub struct Batch {
     /// Offset of the first row.
     rows_at: u32,
     /// Minimum and maximum timestamp, or `EMPTY_TIME_SPAN` if there are no rows.
-    times: (i64, i64),
+    time_span: (i64, i64),
 }
 
 /// A shape in a batch: a measurement and the ordered list of fields that a row has.
@@ -94,8 +94,8 @@ impl Batch {
             return Err(BatchError("shape table has the wrong length"));
         }
         let mut batch =
-            Self { bytes, shape_offsets: shapes, rows_at: rows_at as u32, times: EMPTY_TIME_SPAN };
-        batch.times = batch.check_rows(&header)?;
+            Self { bytes, shape_offsets: shapes, rows_at: rows_at as u32, time_span: EMPTY_TIME_SPAN };
+        batch.time_span = batch.check_rows(&header)?;
         Ok(batch)
     }
 
@@ -112,7 +112,7 @@ impl Batch {
             }
             if row.shape != last_shape {
                 (last_shape, fixed_length) = (row.shape, fixed_values_length(self.shape(row.shape)));
-                integer_fields = integer_count(self.shape(row.shape));
+                integer_fields = field_count_if_all_integers(self.shape(row.shape));
             }
             let is_valid = fixed_length == Some(row.values.len())
                 || integer_fields.is_some_and(|count| are_integers(row.values, count));
@@ -198,7 +198,7 @@ impl Batch {
 
     /// Returns the minimum and maximum timestamp, or `(i64::MAX, i64::MIN)` if there are no rows.
     pub fn times(&self) -> (i64, i64) {
-        self.times
+        self.time_span
     }
 
     /// Returns a reader over the series table, in position order.
@@ -366,7 +366,7 @@ pub fn peek_header(batch: &[u8]) -> Option<(u64, u64)> {
 }
 
 /// Returns the shape's field count if all of its fields are integers.
-fn integer_count(shape: ShapeRef<'_>) -> Option<usize> {
+fn field_count_if_all_integers(shape: ShapeRef<'_>) -> Option<usize> {
     let mut types = shape.fields().map(|(field_type, _)| field_type);
     let are_integers = types.all(|field_type| matches!(field_type, FieldType::Integer | FieldType::Unsigned));
     are_integers.then(|| shape.fields().count())

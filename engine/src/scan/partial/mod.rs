@@ -107,7 +107,7 @@ impl PartialTable {
             let mut rows: [Range<usize>; kernel::INTERLEAVED_RANGES] = Default::default();
             let mut count = 0;
             for run in runs.by_ref().take(kernel::INTERLEAVED_RANGES) {
-                (slots[count], rows[count]) = (self.slot(run.start), run.rows);
+                (slots[count], rows[count]) = (self.get_or_create_slot(run.start), run.rows);
                 count += 1;
             }
             if count == 0 {
@@ -126,7 +126,7 @@ impl PartialTable {
 
     /// Returns the slot of the window that starts at `start`, creating it if necessary.
     #[inline]
-    pub(crate) fn slot(&mut self, start: i64) -> usize {
+    pub(crate) fn get_or_create_slot(&mut self, start: i64) -> usize {
         for candidate in [self.last_slot, self.last_slot + 1] {
             if self.window_starts.get(candidate) == Some(&start) {
                 self.last_slot = candidate;
@@ -227,7 +227,7 @@ impl PartialTable {
     /// Merges a range of windows from another table's result for the same calls.
     fn merge(&mut self, windows: &[i64], partials: &[PartialColumn], range: Range<usize>) {
         for row in range {
-            let slot = self.slot(windows[row]);
+            let slot = self.get_or_create_slot(windows[row]);
             for (state, partial) in self.states.iter_mut().zip(partials) {
                 state.merge(slot, partial, row);
                 if partial.tied && partial.times.get(row).copied() == state.selected_time(slot) {
@@ -247,7 +247,7 @@ impl PartialTable {
             order.reverse();
         }
         let windows = order.iter().map(|slot| self.window_starts[*slot]).collect();
-        let partials = self.states.iter_mut().map(|state| state.take(&order)).collect();
+        let partials = self.states.iter_mut().map(|state| state.build_column(&order)).collect();
         (windows, partials)
     }
 }
@@ -466,15 +466,15 @@ impl State {
     }
 
     /// Builds the result column, with one row for each slot in `order`.
-    fn take(&mut self, order: &[usize]) -> PartialColumn {
+    fn build_column(&mut self, order: &[usize]) -> PartialColumn {
         let mut bits = Bitmap::default();
         order.iter().for_each(|slot| bits.push(self.is_present(*slot)));
         let present = (bits.count() != order.len()).then_some(bits);
         let (data, times) = match self {
             Self::Count(counts) => (ColumnData::Integer(pick(counts, order)), Vec::new()),
-            Self::SumFloat(totals) => (ColumnData::Float(totals.take(order)), Vec::new()),
-            Self::SumInteger(totals) => (ColumnData::Integer(totals.take(order)), Vec::new()),
-            Self::SumUnsigned(totals) => (ColumnData::Unsigned(totals.take(order)), Vec::new()),
+            Self::SumFloat(totals) => (ColumnData::Float(totals.values_in_order(order)), Vec::new()),
+            Self::SumInteger(totals) => (ColumnData::Integer(totals.values_in_order(order)), Vec::new()),
+            Self::SumUnsigned(totals) => (ColumnData::Unsigned(totals.values_in_order(order)), Vec::new()),
             Self::Float(current) => {
                 (ColumnData::Float(pick(&current.values, order)), pick(&current.times, order))
             }
@@ -524,7 +524,7 @@ impl<T: Copy + Default> Totals<T> {
 
     /// Returns the totals in the given slot order. Slots without a value hold zero, which is how a [`Column`]
     /// stores absent rows.
-    fn take(&self, order: &[usize]) -> Vec<T> {
+    fn values_in_order(&self, order: &[usize]) -> Vec<T> {
         order
             .iter()
             .map(|slot| if self.present.get(*slot) { self.values[*slot] } else { T::default() })

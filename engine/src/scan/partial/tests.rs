@@ -162,7 +162,7 @@ fn descending_result_omits_empty_windows() {
 }
 
 #[test]
-fn tie_is_reported_until_a_better_timestamp_arrives() {
+fn equal_timestamp_flag_is_cleared_by_a_better_timestamp() {
     let calls = [PartialKind::First, PartialKind::Last].map(|kind| PartialCall { column: 0, kind });
     let ties = |series: &[(i64, i64)]| {
         let mut table = PartialTable::new(None, 0, &calls, &[FieldType::Integer]);

@@ -141,7 +141,11 @@ impl MatchedSeries {
 
     /// Returns the part of [`bytes`](Self::bytes) that [`drop_blocks`](Self::drop_blocks) frees.
     pub(crate) fn blocks_bytes(&self) -> usize {
-        self.locations.iter().filter_map(|location| location.blocks.as_ref()).map(LazyBlockList::bytes).sum()
+        self.locations
+            .iter()
+            .filter_map(|location| location.blocks.as_ref())
+            .map(LazyBlockList::memory_bytes)
+            .sum()
     }
 
     /// Drops the block indexes. They are looked up again when needed.
@@ -266,7 +270,7 @@ impl<D: Disk> Sources<D> {
                     continue;
                 }
                 let schema = file.reader.schema().await?;
-                if schema.measurement(measurement).is_none() {
+                if schema.measurement_id(measurement).is_none() {
                     continue;
                 }
                 let mut fields: HashMap<Vec<u8>, Vec<FieldId>> = HashMap::new();
@@ -305,7 +309,7 @@ impl<D: Disk> Sources<D> {
         for at in self.access_order(access) {
             let file = match &self.sources[at] {
                 Source::Cache(cache) => {
-                    let sorted = cache.sorted(&self.yield_budget).await;
+                    let sorted = cache.sorted_series(&self.yield_budget).await;
                     let positions = cache.measurement_series(&sorted, &self.measurement);
                     inputs[at] = SeriesInput::Cache { positions, next: 0 };
                     continue;
@@ -592,7 +596,7 @@ impl<D: Disk> Sources<D> {
     pub(crate) async fn for_each_cached_key(&self, mut visit: impl FnMut(&[u8])) {
         for source in &self.sources {
             let Source::Cache(cache) = source else { continue };
-            let sorted = cache.sorted(&self.yield_budget).await;
+            let sorted = cache.sorted_series(&self.yield_budget).await;
             for position in cache.measurement_series(&sorted, &self.measurement) {
                 if cache.row_count(position) > 0 {
                     cache.with_key(position, &mut visit);

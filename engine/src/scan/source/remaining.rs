@@ -51,7 +51,7 @@ impl<D: Disk> Sources<D> {
         fields: &mut BTreeSet<(Vec<u8>, FieldType)>,
     ) -> Result<()> {
         let mut add = |name: &Vec<u8>, field_type| {
-            if !versions::is_version(name) {
+            if !versions::is_version_column(name) {
                 fields.insert((name.clone(), field_type));
             }
         };

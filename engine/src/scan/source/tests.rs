@@ -34,7 +34,7 @@ async fn write_file(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource
         writer.begin_series(key).expect("failed to begin a series");
         let mut column = Column::empty(FieldType::Integer);
         column.push(Some(&Value::Integer(number * 100 + at as i64)));
-        let field = writer.field(b"f", FieldType::Integer);
+        let field = writer.intern_field(b"f", FieldType::Integer);
         writer.write_rows(&[number], &[(field, &column)]).await.expect("failed to write the file");
     }
     writer.finish((1, 1), (1, 1)).await.expect("failed to finish the file");

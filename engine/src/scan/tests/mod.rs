@@ -158,7 +158,7 @@ async fn write_file(
                 let mut column = Column::empty(field_type);
                 part.iter().for_each(|row| column.push(row.1.get(name)));
                 if part.iter().any(|row| row.1.contains_key(name)) {
-                    columns.push((writer.field(name.as_bytes(), field_type), column));
+                    columns.push((writer.intern_field(name.as_bytes(), field_type), column));
                 }
             }
             let columns: Vec<_> = columns.iter().map(|(field, column)| (*field, column)).collect();
@@ -584,11 +584,11 @@ fn rows_without_a_field_of_the_requested_type_are_dropped() {
 }
 
 #[test]
-fn newest_rows_of_long_cached_series_are_read_separately() {
+fn newest_cached_rows_are_read_without_copying_the_series() {
     block_on(async {
         let mut checked_count = 0;
         for cache in build_shards(&plain_writes(300)).await.into_iter().map(|shard| shard.cache) {
-            for &position in cache.sorted(&YieldBudget::new()).await.iter() {
+            for &position in cache.sorted_series(&YieldBudget::new()).await.iter() {
                 let rows = cache.read(position, ReadSelection::ALL, &YieldBudget::new()).await;
                 let rows = rows.expect("series is missing from the cache");
                 let fields: Vec<Vec<u8>> = rows.fields.iter().map(|field| field.name.clone()).collect();
@@ -610,11 +610,11 @@ fn newest_rows_of_long_cached_series_are_read_separately() {
 }
 
 #[test]
-fn first_rows_of_long_cached_series_are_read_separately() {
+fn oldest_cached_rows_are_read_without_copying_the_series() {
     block_on(async {
         let (yield_budget, mut checked_count) = (YieldBudget::new(), 0);
         for cache in build_shards(&plain_writes(1_500)).await.into_iter().map(|shard| shard.cache) {
-            for &position in cache.sorted(&yield_budget).await.iter() {
+            for &position in cache.sorted_series(&yield_budget).await.iter() {
                 let all_rows = cache
                     .read(position, ReadSelection::ALL, &yield_budget)
                     .await

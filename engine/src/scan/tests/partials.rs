@@ -147,7 +147,7 @@ async fn disk_with_large_blocks(blocks: i64) -> SimDisk {
     let mut writer =
         TsmWriter::create(&disk, "data/1.tsm", Temperature::Hot).await.expect("failed to create the file");
     writer.begin_series(&key(0)).expect("failed to begin a series");
-    let fields = [writer.field(b"f", FieldType::Float), writer.field(b"i", FieldType::Integer)];
+    let fields = [writer.intern_field(b"f", FieldType::Float), writer.intern_field(b"i", FieldType::Integer)];
     for block in 0..blocks {
         let times: Vec<i64> = (0..1_000).map(|row| block * 1_000 + row).collect();
         let mut columns = [Column::empty(FieldType::Float), Column::empty(FieldType::Integer)];

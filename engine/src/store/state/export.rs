@@ -14,5 +14,5 @@ pub(in crate::store) struct Export<D: Disk> {
     pub is_temporary: bool,
     pub files: Rc<Vec<Rc<ShardFile<D>>>>,
     /// When the export expires. Each read extends this time.
-    pub until_ns: u64,
+    pub expires_at_ns: u64,
 }

@@ -126,7 +126,7 @@ pub(super) struct Inner<D: Disk> {
     pub is_closed: Cell<bool>,
     /// The latest time that a caller passed to a write, a delete or [`Store::background_step`]. The store
     /// never reads a clock itself.
-    pub now_ns: Cell<u64>,
+    pub latest_time_ns: Cell<u64>,
     /// The replication watermark; see [`Store::set_watermark`].
     pub watermark: Cell<u64>,
     /// The stored writes that are not yet below the watermark. Empty on a node without peers.
@@ -136,7 +136,7 @@ pub(super) struct Inner<D: Disk> {
     /// Maps hybrid logical clock (HLC) timestamps to WAL sequence numbers, to find recent writes.
     pub hlc_index: RefCell<HlcIndex>,
     /// The last writes of `orphan_wals`, kept in case they must be replicated again.
-    pub orphan_writes: RefCell<OrphanWalWrites>,
+    pub orphan_wal_writes: RefCell<OrphanWalWrites>,
     /// The highest HLC timestamp in the WALs replayed at startup.
     pub max_replayed_hlc: Cell<u64>,
     /// When this core's WAL was last written.

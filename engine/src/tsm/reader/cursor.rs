@@ -30,7 +30,7 @@ pub struct SeriesCursor<D: Disk> {
     /// Series with smaller keys are skipped.
     start_key: Vec<u8>,
     /// Continuation pages that lie outside this range are skipped.
-    time: TimeRange,
+    time_range: TimeRange,
 }
 
 impl<D: Disk> TsmReader<D> {
@@ -51,7 +51,7 @@ impl<D: Disk> TsmReader<D> {
             index_in_page: 0,
             key: Vec::new(),
             start_key: from.to_vec(),
-            time: TimeRange::ALL,
+            time_range: TimeRange::ALL,
         }
     }
 
@@ -59,7 +59,7 @@ impl<D: Disk> TsmReader<D> {
     /// individual blocks are not filtered.
     pub async fn find(&self, key: &[u8], time: TimeRange) -> Result<Option<SeriesEntry>> {
         let mut cursor = self.cursor(key);
-        cursor.time = time;
+        cursor.time_range = time;
         Ok(cursor.next().await?.filter(|series| series.key == key))
     }
 
@@ -67,7 +67,7 @@ impl<D: Disk> TsmReader<D> {
     pub(crate) async fn series_at(&self, position: u32, time: TimeRange) -> Result<Option<SeriesEntry>> {
         let Some(page_index) = self.inner.top.page_for_position(position) else { return Ok(None) };
         let mut cursor = self.cursor(b"");
-        (cursor.page_index, cursor.time) = (page_index, time);
+        (cursor.page_index, cursor.time_range) = (page_index, time);
         cursor.skip_to(position).await?;
         Ok(cursor.next().await?.filter(|series| series.position == position))
     }
@@ -82,7 +82,7 @@ impl<D: Disk> SeriesCursor<D> {
 
     /// Reads the next series into `series`, reusing its buffers. Returns false at the end.
     pub async fn next_into(&mut self, series: &mut SeriesEntry) -> Result<bool> {
-        let Some((page, entries)) = self.step(series).await? else { return Ok(false) };
+        let Some((page, entries)) = self.advance(series).await? else { return Ok(false) };
         self.list_blocks(&page, entries, series).await?;
         Ok(true)
     }
@@ -96,7 +96,7 @@ impl<D: Disk> SeriesCursor<D> {
     /// Reads the next series' key and position into `series`, and returns its block entries undecoded.
     /// Returns `None` at the end.
     pub async fn next_lazy(&mut self, series: &mut SeriesEntry) -> Result<Option<LazyBlockList>> {
-        let Some((page, entries)) = self.step(series).await? else { return Ok(None) };
+        let Some((page, entries)) = self.advance(series).await? else { return Ok(None) };
         let continuation =
             if entries.end < page.series_end() { None } else { self.skip_continuation(series).await? };
         Ok(Some(LazyBlockList { page, entries, continuation }))
@@ -119,15 +119,19 @@ impl<D: Disk> SeriesCursor<D> {
             self.next_page();
         }
         let intermediate_pages = first..last;
-        let Some(page) = self.load().await? else { return Ok(None) };
-        let (entries, next) = self.step_continuation(&page, series)?;
+        let Some(page) = self.current_page().await? else { return Ok(None) };
+        let (entries, next) = self.decode_continuation(&page, series)?;
         (self.offset, self.index_in_page) = (next, 1);
         Ok(Some(Rc::new(Continuation { intermediate_pages, page, entries })))
     }
 
     /// Reads the continuation of `series` at the start of a newly loaded page. Returns the byte range of its
     /// entries and the offset of the next series.
-    fn step_continuation(&mut self, page: &IndexPage, series: &SeriesEntry) -> Result<(Range<usize>, usize)> {
+    fn decode_continuation(
+        &mut self,
+        page: &IndexPage,
+        series: &SeriesEntry,
+    ) -> Result<(Range<usize>, usize)> {
         let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
         step.filter(|_| self.key == series.key)
             .ok_or_else(|| self.reader.corrupted(page.offset, "index page: continuation key mismatch"))
@@ -135,10 +139,10 @@ impl<D: Disk> SeriesCursor<D> {
 
     /// Advances to the next series and sets its key and position. Returns its page and the byte range of its
     /// entries.
-    async fn step(&mut self, series: &mut SeriesEntry) -> Result<Option<(Rc<IndexPage>, Range<usize>)>> {
+    async fn advance(&mut self, series: &mut SeriesEntry) -> Result<Option<(Rc<IndexPage>, Range<usize>)>> {
         series.blocks.clear();
         loop {
-            let Some(page) = self.load().await? else { return Ok(None) };
+            let Some(page) = self.current_page().await? else { return Ok(None) };
             let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
             let Some((entries, next)) = step else {
                 self.next_page();
@@ -177,12 +181,14 @@ impl<D: Disk> SeriesCursor<D> {
                 return Ok(());
             }
             // Skip pages that hold only this series and are outside the requested time range.
-            if entry.series == 0 && (entry.max_time < self.time.start || entry.min_time >= self.time.end) {
+            if entry.series == 0
+                && (entry.max_time < self.time_range.start || entry.min_time >= self.time_range.end)
+            {
                 self.next_page();
                 continue;
             }
-            let Some(page) = self.load().await? else { return Ok(()) };
-            let (entries, next) = self.step_continuation(&page, series)?;
+            let Some(page) = self.current_page().await? else { return Ok(()) };
+            let (entries, next) = self.decode_continuation(&page, series)?;
             self.reader.or_corrupt(page.offset, page.blocks(entries, &mut series.blocks))?;
             (self.offset, self.index_in_page) = (next, 1);
             if next < page.series_end() {
@@ -193,7 +199,7 @@ impl<D: Disk> SeriesCursor<D> {
     }
 
     async fn skip_to(&mut self, position: u32) -> Result<()> {
-        let Some(page) = self.load().await? else { return Ok(()) };
+        let Some(page) = self.current_page().await? else { return Ok(()) };
         while page.first_position + self.index_in_page < position {
             let step = self.reader.or_corrupt(page.offset, page.decode_series(self.offset, &mut self.key))?;
             let Some((_, next)) = step else { break };
@@ -203,7 +209,7 @@ impl<D: Disk> SeriesCursor<D> {
     }
 
     /// Returns the current page, reading it if necessary, or `None` after the last page.
-    async fn load(&mut self) -> Result<Option<Rc<IndexPage>>> {
+    async fn current_page(&mut self) -> Result<Option<Rc<IndexPage>>> {
         if self.page.is_none() {
             if self.page_index >= self.reader.inner.top.pages.len() {
                 return Ok(None);

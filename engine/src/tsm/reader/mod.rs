@@ -19,7 +19,7 @@ use super::key_set::{FingerprintCache, SeriesFingerprint};
 use super::open_file::OpenFile;
 use super::schema::{Schema, TagPageEntry};
 use super::statistics::Statistics;
-use super::tag_key::{KEY_PREFIX_BYTES, TagKey, key_prefix};
+use super::tag_key::{KEY_PREFIX_BYTES, TagIndexKey, key_prefix};
 use super::tag_page::{TagPage, visit_page};
 use crate::checksum;
 use crate::codec::DecodeError;
@@ -100,7 +100,7 @@ struct Continuation {
 
 impl LazyBlockList {
     /// Returns the memory usage in bytes. A page's size is divided evenly among its series.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let bytes_per_series = |page: &IndexPage| page.bytes.len() / page.series.max(1) as usize;
         let rest = self
             .continuation
@@ -461,11 +461,11 @@ impl<D: Disk> TsmReader<D> {
         schema: &Schema,
         at: usize,
         page: &[u8],
-        mut visit: impl FnMut(TagKey<'_>, &Positions) -> u64,
+        mut visit: impl FnMut(TagIndexKey<'_>, &Positions) -> u64,
     ) -> Result<u64> {
         let (mut positions, mut sum) = (Vec::new(), 0);
         let visited = visit_page(page, |key, bytes| {
-            let key = TagKey::parse(key)?;
+            let key = TagIndexKey::parse(key)?;
             if !schema.contains(&key) {
                 return Err(DecodeError("tag page: unknown tag key"));
             }
@@ -481,7 +481,7 @@ impl<D: Disk> TsmReader<D> {
     /// Returns the positions of all series of a measurement.
     pub async fn measurement_positions(&self, measurement: &[u8]) -> Result<Positions> {
         let schema = self.schema().await?;
-        let Some(measurement_id) = schema.measurement(measurement) else { return Ok(Vec::new()) };
+        let Some(measurement_id) = schema.measurement_id(measurement) else { return Ok(Vec::new()) };
         self.find_postings(&schema, &key_prefix(measurement_id, None)).await
     }
 
@@ -578,7 +578,7 @@ impl<D: Disk> TsmReader<D> {
 /// Returns the prefix that all values of a tag key have in the tag pages, or `None` if the file does not
 /// have the tag key.
 fn tag_prefix(schema: &Schema, measurement: &[u8], key: &[u8]) -> Option<[u8; KEY_PREFIX_BYTES]> {
-    let measurement_id = schema.measurement(measurement)?;
+    let measurement_id = schema.measurement_id(measurement)?;
     let keys = &schema.measurements[measurement_id as usize].tag_keys;
     let at = keys.iter().position(|other| other == key)?;
     Some(key_prefix(measurement_id, Some(at as u16)))

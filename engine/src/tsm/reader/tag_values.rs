@@ -66,7 +66,7 @@ impl<D: Disk> TagValues<D> {
                 self.key.clear();
                 continue;
             }
-            let step = self.step();
+            let step = self.next_entry();
             if self.or_corrupt(step)? {
                 break;
             }
@@ -84,7 +84,7 @@ impl<D: Disk> TagValues<D> {
 
     /// Advances to the page's next entry and returns whether it belongs to the tag key. If the entry belongs
     /// to a later tag key, ends the iteration.
-    fn step(&mut self) -> Result<bool, DecodeError> {
+    fn next_entry(&mut self) -> Result<bool, DecodeError> {
         let mut rest = &self.page.bytes[self.at..];
         let positions = take_entry(&mut rest, &mut self.key)?;
         self.at = self.page.bytes.len() - rest.len();

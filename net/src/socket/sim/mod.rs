@@ -67,14 +67,14 @@ struct Wire {
     /// The network link for each direction.
     links: Option<[Rc<Link>; 2]>,
     faults: Faults,
-    random: u64,
+    rng_state: u64,
 }
 
 impl Wire {
     /// Returns the next pseudorandom number (SplitMix64).
     fn random(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.random;
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.rng_state;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
@@ -108,7 +108,7 @@ pub fn pair(seed: u64, faults: Faults) -> (Pipe, Pipe) {
 }
 
 fn pair_over(seed: u64, faults: Faults, links: Option<[Rc<Link>; 2]>) -> (Pipe, Pipe) {
-    let wire = Rc::new(RefCell::new(Wire { directions: Default::default(), links, faults, random: seed }));
+    let wire = Rc::new(RefCell::new(Wire { directions: Default::default(), links, faults, rng_state: seed }));
     let client = Pipe { wire: Rc::clone(&wire), side: 0, peer: Peer::Simulated(seed) };
     (client, Pipe { wire, side: 1, peer: Peer::Simulated(seed) })
 }
@@ -134,7 +134,7 @@ impl Drop for Pipe {
     }
 }
 
-fn reset() -> io::Error {
+fn connection_reset_error() -> io::Error {
     io::Error::from(io::ErrorKind::ConnectionReset)
 }
 
@@ -162,7 +162,7 @@ impl AsyncRead for Pipe {
         let max_len = wire.chunk_len(buffer.len());
         let from = &mut wire.directions[1 - self.side];
         if from.is_cut {
-            return Poll::Ready(Err(reset()));
+            return Poll::Ready(Err(connection_reset_error()));
         }
         if from.bytes.is_empty() {
             if from.is_closed {
@@ -191,7 +191,7 @@ impl AsyncWrite for Pipe {
         let cut_after = wire.faults.cut_after_bytes;
         let to = &mut wire.directions[self.side];
         if to.is_cut || to.is_closed {
-            return Poll::Ready(Err(reset()));
+            return Poll::Ready(Err(connection_reset_error()));
         }
         let free_bytes = PIPE_BYTES_MAX - to.bytes.len();
         if free_bytes == 0 {

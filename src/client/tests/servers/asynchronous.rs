@@ -12,7 +12,7 @@ use futures_lite::future::{block_on, poll_once, zip};
 use tidemark_client::asynchronous::Writer;
 use tidemark_client::{Client, Error, Point, WriterOptions};
 
-use crate::mock::{Listener, Mock, http_response, read};
+use crate::mock::{Listener, Mock, http_response, read_request};
 
 fn point(number: i64) -> Point {
     Point::new("m").field("v", number).time_ns(number)
@@ -164,7 +164,7 @@ fn consecutive_requests_share_a_connection() {
         let mut stream = listener.accept();
         drop(listener);
         for body in ["", &chunk(1, false), &chunk(1, false), ""] {
-            read(&mut BufReader::new(&stream));
+            read_request(&mut BufReader::new(&stream));
             let response = http_response(200, "", body).replace("Connection: close\r\n", "");
             stream.write_all(response.as_bytes()).unwrap();
         }

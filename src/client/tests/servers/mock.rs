@@ -28,7 +28,7 @@ impl Mock {
         let serving = thread::spawn(move || {
             let serve = |response: String| {
                 let (mut stream, _) = listener.accept().unwrap();
-                let request = read(&mut BufReader::new(&stream));
+                let request = read_request(&mut BufReader::new(&stream));
                 stream.write_all(response.as_bytes()).unwrap();
                 request
             };
@@ -65,7 +65,7 @@ impl Listener {
     /// Waits for a connection and reads one request from it.
     pub fn request(&self) -> (TcpStream, RecordedRequest) {
         let stream = self.accept();
-        let request = read(&mut BufReader::new(&stream));
+        let request = read_request(&mut BufReader::new(&stream));
         (stream, request)
     }
 }
@@ -76,7 +76,7 @@ pub fn http_response(status: u16, headers: &str, body: &str) -> String {
     format!("HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}")
 }
 
-pub fn read(stream: &mut impl BufRead) -> RecordedRequest {
+pub fn read_request(stream: &mut impl BufRead) -> RecordedRequest {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         assert!(stream.read_line(&mut head).unwrap() > 0, "truncated request: {head}");

@@ -96,7 +96,7 @@ fn artifact_path(name: &str) -> PathBuf {
 }
 
 /// Runs an example and returns its standard output.
-fn example(name: &str, arguments: &[&str]) -> String {
+fn run_example(name: &str, arguments: &[&str]) -> String {
     let program = artifact_path("examples").join(name);
     assert!(
         program.exists(),
@@ -111,7 +111,7 @@ fn example(name: &str, arguments: &[&str]) -> String {
 #[test]
 fn examples_write_import_and_query() {
     let server = Server::start();
-    assert_eq!(example("sensor", &[&server.url, "3"]), "3 samples are stored\n");
+    assert_eq!(run_example("sensor", &[&server.url, "3"]), "3 samples are stored\n");
     let counted = Client::new(&server.url).database("machines").query("SELECT count(running) FROM load");
     assert_eq!(counted.rows::<(i64, u32)>().unwrap().next(), Some(Ok((0, 3))));
 
@@ -121,9 +121,9 @@ fn examples_write_import_and_query() {
         "time,city,temperature\n3600,Oslo,-3.5\n3660,Oslo,-4.5\n10800,Oslo,1\n7200,San José,21\n",
     )
     .unwrap();
-    let imported = example("importer", &[&server.url, "weather", "air", table.to_str().unwrap()]);
+    let imported = run_example("importer", &[&server.url, "weather", "air", table.to_str().unwrap()]);
     assert_eq!(imported, "imported 4 rows\n");
-    let output = example("dashboard", &[&server.url, "weather", "3600", "14400"]);
+    let output = run_example("dashboard", &[&server.url, "weather", "3600", "14400"]);
     assert_eq!(output.lines().count(), 6, "{output}");
     for line in ["3600 Oslo: -4.0 °C\n", "7200 Oslo: –\n", "10800 Oslo: 1.0 °C\n", "7200 San José: 21.0 °C\n"]
     {
@@ -282,11 +282,11 @@ fn large_results_parameters_and_write_errors() {
     let rows = rows.unwrap();
     assert_eq!((rows.len(), rows[0], rows[9_998]), (9_999, (2, 2, true), (19_998, 19_998, true)));
 
-    let wrong = client.write([Point::new("m").field("n", "text").time_ns(1)]).unwrap_err();
+    let conflict = client.write([Point::new("m").field("n", "text").time_ns(1)]).unwrap_err();
     assert!(
-        matches!(&wrong, Error::Partial { message, dropped: Some(1) }
+        matches!(&conflict, Error::Partial { message, dropped: Some(1) }
             if message.contains("field type conflict")),
-        "{wrong:?}"
+        "{conflict:?}"
     );
     let missing = Client::new(&server.url).database("none").write([point(1)]).unwrap_err();
     assert!(matches!(missing, Error::Refused { status: 404, .. }), "{missing:?}");

@@ -124,11 +124,11 @@ fn retries_stop_at_the_time_limit() {
 fn invalid_point_or_url_sends_nothing() {
     let mock = Mock::new(vec![]);
     let client = Client::new(&mock.url).database("d");
-    let wrong = client.write([point(), Point::new("")]);
-    assert!(matches!(wrong, Err(Error::Invalid(_))), "{wrong:?}");
+    let result = client.write([point(), Point::new("")]);
+    assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
     assert!(mock.requests().is_empty());
     for address in ["", "http://", "http://a b", "ftp://127.0.0.1"] {
-        let wrong = Client::new(address).write([point()]);
-        assert!(matches!(wrong, Err(Error::Invalid(_))), "{address:?}: {wrong:?}");
+        let result = Client::new(address).write([point()]);
+        assert!(matches!(result, Err(Error::Invalid(_))), "{address:?}: {result:?}");
     }
 }

@@ -48,7 +48,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(200);
 const LAG_THRESHOLD_NS: u64 = 1_000_000_000;
 
 /// A status older than this is stale, and its node is assumed to be down.
-const ABSENT_NS: u64 = 3_000_000_000;
+const STATUS_TTL_NS: u64 = 3_000_000_000;
 
 /// The computed progress expires this long after polling began, so that a process that was paused does not
 /// act on outdated progress when it resumes.
@@ -111,14 +111,14 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
             }
             tracker.is_in_minority = tracker
                 .detect_minority(&cluster_meta, runtime.monotonic_ns(), |node| nodes.has_stopped(node));
-            let progress = tracker.compute_progress(&cluster_meta, runtime.monotonic_ns(), is_reachable);
+            let progress = tracker.update_progress(&cluster_meta, runtime.monotonic_ns(), is_reachable);
             let unreachable = unreachable_nodes(&cluster_meta, local_node, &*nodes, runtime.monotonic_ns());
             let (has_leader, valid_until_ns) =
                 (meta_store.leader() != Leader::Unknown, Some(polled_ns + PROGRESS_TTL_NS));
             publish_progress(&cores, ClusterProgress { has_leader, unreachable, valid_until_ns, ..progress })
                 .await;
             for (node, since) in tracker.nodes_to_re_replicate(runtime.monotonic_ns(), is_reachable) {
-                let timestamp = cores.version().0;
+                let timestamp = cores.next_version().0;
                 let is_reachable = node == local_node || is_reachable(node);
                 match re_replicate(&cores, node, since).await {
                     Ok(count) => {
@@ -286,7 +286,7 @@ impl Member {
     fn fresh_status(&self, now_ns: u64) -> Option<&ReplicationStatus> {
         self.status
             .as_ref()
-            .filter(|(_, received_ns)| now_ns < received_ns + ABSENT_NS)
+            .filter(|(_, received_ns)| now_ns < received_ns + STATUS_TTL_NS)
             .map(|(status, _)| status)
     }
 }
@@ -302,7 +302,7 @@ impl WatermarkTracker {
             replicated_until,
             is_dormant: false,
             has_restarted: false,
-            next_check_ns: self.startup.monotonic_ns + ABSENT_NS,
+            next_check_ns: self.startup.monotonic_ns + STATUS_TTL_NS,
             recovered_ns: None,
         }
     }
@@ -315,7 +315,7 @@ impl WatermarkTracker {
             None => status.incarnation > member.replicated_until,
         };
         let was_down = |(previous, received_ns): &(ReplicationStatus, u64)| {
-            previous.incarnation != status.incarnation || now_ns > received_ns + ABSENT_NS
+            previous.incarnation != status.incarnation || now_ns > received_ns + STATUS_TTL_NS
         };
         if member.status.as_ref().is_some_and(was_down) {
             member.recovered_ns = Some(now_ns);
@@ -326,7 +326,7 @@ impl WatermarkTracker {
         if !member.has_restarted {
             member.replicated_until = status.replicated_until;
         }
-        member.next_check_ns = now_ns + ABSENT_NS;
+        member.next_check_ns = now_ns + STATUS_TTL_NS;
         member.is_dormant = false;
         member.status = Some((status, now_ns));
         self.members.insert(from, member);
@@ -370,12 +370,12 @@ impl WatermarkTracker {
     /// Resumes re-replication checks for a dormant node from which new writes have arrived.
     fn wake(&mut self, node: NodeId, now_ns: u64) {
         if let Some(member) = self.members.get_mut(&node) {
-            (member.is_dormant, member.next_check_ns) = (false, now_ns + ABSENT_NS);
+            (member.is_dormant, member.next_check_ns) = (false, now_ns + STATUS_TTL_NS);
         }
     }
 
     /// Advances the watermark, updates the catch-up state, and returns the progress to publish to the cores.
-    fn compute_progress(
+    fn update_progress(
         &mut self,
         meta: &ClusterMeta,
         now_ns: u64,
@@ -396,7 +396,7 @@ impl WatermarkTracker {
         let ceilings = self.statuses().map(|status| status.ceiling);
         self.watermark = self.watermark.max(missing.chain(ceilings).fold(received_until, u64::min));
         if !self.has_caught_up {
-            let is_absent = |node| !is_reachable(node) && now_ns >= self.startup.monotonic_ns + ABSENT_NS;
+            let is_absent = |node| !is_reachable(node) && now_ns >= self.startup.monotonic_ns + STATUS_TTL_NS;
             let mut others = self.members.iter().filter(|(node, _)| **node != self.local_node);
             let all_have_reported = others.all(|(node, member)| member.status.is_some() || is_absent(*node));
             self.has_received_hints =
@@ -419,7 +419,7 @@ impl WatermarkTracker {
         for (node, member) in &mut self.members {
             // A node that has just recovered may appear up to date only because its backlog was not reported
             // yet.
-            let has_just_recovered = member.recovered_ns.is_some_and(|since| now_ns < since + ABSENT_NS);
+            let has_just_recovered = member.recovered_ns.is_some_and(|since| now_ns < since + STATUS_TTL_NS);
             if !has_just_recovered && !behind.contains(node) {
                 member.recovered_ns = None;
             }
@@ -429,11 +429,12 @@ impl WatermarkTracker {
         if !self.has_received_hints {
             recovering.push(self.local_node);
         }
-        let tracked =
+        let coordinators =
             self.members.iter().filter(|(node, member)| **node != self.local_node || member.has_restarted);
-        let (dormant, tracked): (Vec<_>, Vec<_>) = tracked.partition(|(_, member)| member.is_dormant);
+        let (dormant, coordinators): (Vec<_>, Vec<_>) =
+            coordinators.partition(|(_, member)| member.is_dormant);
         let replicated_until =
-            tracked.iter().map(|(_, member)| member.replicated_until).min().unwrap_or(u64::MAX);
+            coordinators.iter().map(|(_, member)| member.replicated_until).min().unwrap_or(u64::MAX);
         let reachable =
             self.members.iter().filter(|(node, _)| **node == self.local_node || is_reachable(**node));
         let reachable_applied_index = reachable.map(|(_, member)| member.index()).min().unwrap_or(0);

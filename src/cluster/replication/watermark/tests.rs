@@ -72,7 +72,7 @@ impl Case {
     /// Returns the watermark in seconds and the nodes that are behind.
     fn progress_at(&mut self, second: u64, unreachable: &[u64]) -> (u64, Vec<u64>) {
         let progress =
-            self.0.compute_progress(&cluster_meta(5), second * SECOND, |node| !unreachable.contains(&node.0));
+            self.0.update_progress(&cluster_meta(5), second * SECOND, |node| !unreachable.contains(&node.0));
         (progress.watermark / SECOND, progress.behind.into_iter().map(|node| node.0).collect())
     }
 
@@ -99,7 +99,7 @@ fn starting_node_is_behind_until_all_peers_report_no_backlog() {
 }
 
 #[test]
-fn node_with_its_hints_ranks_above_one_still_waiting() {
+fn staleness_decreases_as_starting_node_catches_up() {
     let mut case = Case::new();
     case.receive(101, &[(1, &[]), (2, &[])]);
     for (pending, others_replicated_until, expected) in [(&[(1, 99)][..], 99, 2), (&[], 99, 1), (&[], 101, 0)]
@@ -110,7 +110,7 @@ fn node_with_its_hints_ranks_above_one_still_waiting() {
         };
         case.0.record_status(NodeId(3), report, 101 * SECOND);
         assert_eq!(
-            case.0.compute_progress(&cluster_meta(5), 101 * SECOND, |_| true).staleness_of(NodeId(1)),
+            case.0.update_progress(&cluster_meta(5), 101 * SECOND, |_| true).staleness_of(NodeId(1)),
             expected
         );
     }
@@ -142,7 +142,7 @@ fn unreachable_node_holds_watermark_until_removed() {
     assert_eq!(case.progress_at(130, &[3]), (110, vec![]));
     let mut without_third = cluster_meta(5);
     without_third.nodes.pop();
-    assert_eq!(case.0.compute_progress(&without_third, 130 * SECOND, |_| true).watermark, 130 * SECOND);
+    assert_eq!(case.0.update_progress(&without_third, 130 * SECOND, |_| true).watermark, 130 * SECOND);
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn gap_holds_back_watermark() {
     let gaps = GapTimestamps { since, versions_from };
     case.receive(120, &[(1, &[]), (3, &[])]);
     case.0.record_status(NodeId(2), ReplicationStatus { gaps, ..status(120, &[]) }, 120 * SECOND);
-    let progress = case.0.compute_progress(&cluster_meta(5), 120 * SECOND, |_| true);
+    let progress = case.0.update_progress(&cluster_meta(5), 120 * SECOND, |_| true);
     assert_eq!(
         (progress.watermark, progress.arrived_until, progress.behind),
         (112 * SECOND, 120 * SECOND, vec![NodeId(3)])
@@ -190,7 +190,7 @@ fn minority_is_detected_unless_peers_are_known_to_be_stopped() {
 fn stale_metadata_holds_back_watermark() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
-    let progress = case.0.compute_progress(&cluster_meta(4), 110 * SECOND, |_| true);
+    let progress = case.0.update_progress(&cluster_meta(4), 110 * SECOND, |_| true);
     assert_eq!((progress.watermark, progress.behind), (0, vec![NodeId(1)]));
     assert_eq!(case.progress_at(110, &[]), (110, vec![]));
 }
@@ -215,14 +215,14 @@ fn writes_of_stopped_node_are_re_replicated_once() {
     );
     assert_eq!(case.re_replications(202, &[3]), [(2, 110)]);
     assert_eq!(
-        case.0.compute_progress(&cluster_meta(5), 202 * SECOND, |_| true).replicated_until,
+        case.0.update_progress(&cluster_meta(5), 202 * SECOND, |_| true).replicated_until,
         110 * SECOND,
         "peers must still retain versions"
     );
     case.0.record_re_replication(NodeId(2), 1, 202 * SECOND, 202 * SECOND, true);
     assert_eq!(case.re_replications(203, &[3]), []);
     assert_eq!(
-        case.0.compute_progress(&cluster_meta(5), 203 * SECOND, |_| true).replicated_until,
+        case.0.update_progress(&cluster_meta(5), 203 * SECOND, |_| true).replicated_until,
         202 * SECOND
     );
 }
@@ -247,7 +247,7 @@ fn restarted_node_re_replicates_for_itself_and_restarted_peers() {
 }
 
 #[test]
-fn writes_of_unobserved_incarnation_are_re_replicated() {
+fn new_writes_from_dormant_node_are_re_replicated() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
     case.0.record_re_replication(NodeId(3), 0, 113 * SECOND, 113 * SECOND, false);

@@ -204,7 +204,7 @@ fn shutdown_completes_in_flight_rpcs() {
         let stopping = async {
             runtime.sleep(Duration::from_millis(500)).await;
             network.stop_listening(SocketAddr::new(host(2), 8088));
-            node_2.server.finish();
+            node_2.server.begin_shutdown();
             runtime.sleep(Duration::from_millis(100)).await;
             let later = node_1.peers.call(NodeId(2), RpcMethod::Write, vec![1; 10], TIMEOUT).await;
             assert!(matches!(later, Err(RpcError::NotSent(_))), "{later:?}");

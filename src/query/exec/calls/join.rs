@@ -55,7 +55,7 @@ pub(crate) async fn join(
         };
         times.push(time);
         if times.len().is_multiple_of(POINTS_PER_YIELD) {
-            control.charge((POINTS_PER_YIELD * calls.len()) as u64 * POINT_NS).await?;
+            control.consume_cpu_budget((POINTS_PER_YIELD * calls.len()) as u64 * POINT_NS).await?;
         }
         for (((call, at), column), termination) in
             calls.iter().zip(&mut at).zip(&mut columns).zip(terminations.iter_mut())

@@ -301,7 +301,7 @@ async fn push_in_batches(
     for start in (0..points.times.len()).step_by(POINTS_PER_YIELD) {
         let end = (start + POINTS_PER_YIELD).min(points.times.len());
         push(&points.times[start..end], &points.values.slice(start, end));
-        control.charge((end - start) as u64 * POINT_NS).await?;
+        control.consume_cpu_budget((end - start) as u64 * POINT_NS).await?;
     }
     Ok(())
 }

@@ -104,7 +104,8 @@ pub(crate) async fn open_meta<D: Disk>(
         (meta, _) = opened.map_err(error_text)?;
     }
     let has_data = !data_disk.list("data").await.map_err(error_text)?.is_empty();
-    let identity = identity(runtime, data_disk, &meta.current(), meta.member(), has_data).await?;
+    let identity =
+        load_or_create_identity(runtime, data_disk, &meta.current(), meta.member(), has_data).await?;
     let startup = Startup { runtime, meta: &meta, descriptor, identity };
     let member_identity = match &peers {
         Some(peers) => {
@@ -126,11 +127,11 @@ pub(crate) async fn open_meta<D: Disk>(
 
 /// Loads the node's identity, or creates one without saving it. `member` is the Raft member ID of the local
 /// meta store, and `has_data` is whether the data directory contains shards.
-async fn identity<D: Disk>(
+async fn load_or_create_identity<D: Disk>(
     runtime: &Runtime,
     disk: &D,
     metadata: &ClusterMeta,
-    member: u64,
+    raft_member_id: u64,
     has_data: bool,
 ) -> Result<Identity> {
     let saved = Identity::load(disk).await.map_err(error_text)?;
@@ -144,7 +145,7 @@ async fn identity<D: Disk>(
     // The first startup may have stopped after registering this node in the metadata but before saving the
     // identity. Reuse the registered token and ID, so that the node is not registered twice.
     if let [only] = &metadata.members[..]
-        && only.member == member
+        && only.member == raft_member_id
     {
         return Ok(Identity { token: only.token, cluster: 0, node: only.node });
     }
