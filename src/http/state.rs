@@ -49,7 +49,7 @@ pub(crate) struct Http {
 
 impl Http {
     pub(crate) fn new(dependencies: HttpDependencies, access_log: Option<AccessLog>) -> Self {
-        let HttpDependencies { cores, config, writer, executor, credentials, connections, body_pool: bodies } =
+        let HttpDependencies { cores, config, writer, executor, credentials, connections, body_pool } =
             dependencies;
         let extra_headers = config.http.headers.iter().filter_map(|(name, value)| {
             let name = HeaderName::from_bytes(name.as_bytes()).ok()?;
@@ -67,7 +67,7 @@ impl Http {
             executor,
             credentials,
             connections,
-            body_pool: bodies,
+            body_pool,
             access_log,
         }
     }
