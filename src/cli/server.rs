@@ -112,7 +112,7 @@ pub struct ConfigArgs {
 pub struct BackupArgs {
     /// Where to write the backup. It may hold an earlier backup of the same server, and unrelated files.
     /// `DIRECTORY/data` may be a symbolic link. A rerun deletes from the backup whatever the server has
-    /// dropped, and fails if its database, policy or end time excludes a part of the earlier backup.
+    /// dropped, and fails if `-database`, `-retention` or `-end` excludes a part of the earlier backup.
     #[arg(value_name = "DIRECTORY", value_parser = path)]
     pub dir: PathBuf,
     /// HTTP address of the server. Any node of a cluster provides a backup of the whole cluster. Default:

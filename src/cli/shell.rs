@@ -85,7 +85,7 @@ pub struct Flags {
     /// Limit the import to this many points per second. 0 means no limit.
     #[arg(long, value_name = "POINTS", default_value = "0")]
     pub pps: i64,
-    /// Continue an interrupted import of the same file. That import must also have used `-resume`.
+    /// Continue an interrupted import of the same file, and save the position after every batch.
     #[arg(long)]
     pub resume: bool,
     /// Write lines that the server rejects to this file, with the reasons. The file can be imported again.

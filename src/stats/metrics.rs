@@ -91,8 +91,10 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("wal_live_limit_bytes_now", "size limit of the WAL in bytes", |store| store.wal_bytes_max_now),
     ("wal_segments_now", "WAL segments in use", |store| store.wal_segments_now),
     ("wal_spares_now", "spare WAL segments ready for use", |store| store.wal_spares_now),
-    ("wal_records_replayed", "WAL records replayed at startup", |store| store.wal_records_replayed),
-    ("wal_entries_replayed", "WAL entries replayed at startup", |store| store.wal_entries_replayed),
+    ("wal_records_replayed", "WAL group commits replayed at startup", |store| store.wal_records_replayed),
+    ("wal_entries_replayed", "WAL entries (such as writes and deletes) replayed at startup", |store| {
+        store.wal_entries_replayed
+    }),
     ("wal_corruptions", "corruptions found in the WAL at startup", |store| store.wal_corruptions),
     (
         "backlog_bytes_now",
@@ -109,7 +111,7 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("write_pool_refused", "allocations rejected by the write pool", |store| store.write_pool_rejections),
     ("index_pool_bytes_now", "bytes of the index pool in use", |store| store.index_pool_used_now),
     ("index_pool_limit_bytes_now", "size limit of the index pool in bytes", |store| store.index_pool_max_now),
-    ("index_pool_refused", "writes rejected by the index pool", |store| store.index_pool_rejections),
+    ("index_pool_refused", "writes rejected by a full index pool", |store| store.index_pool_rejections),
     ("query_pool_bytes_now", "bytes of the query pool in use", |store| store.query_pool_used_now),
     ("query_pool_limit_bytes_now", "size limit of the query pool in bytes", |store| store.query_pool_max_now),
     ("query_pool_refused", "allocations rejected by the query pool", |store| store.query_pool_rejections),
@@ -117,8 +119,10 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("block_cache_limit_bytes_now", "size limit of the block cache in bytes", |store| {
         store.block_cache_max_now
     }),
-    ("block_cache_hits", "blocks and pages served from the block cache", |store| store.block_cache_hits),
-    ("block_cache_misses", "blocks and pages read from disk", |store| store.block_cache_misses),
+    ("block_cache_hits", "TSM data and index reads served from the block cache", |store| {
+        store.block_cache_hits
+    }),
+    ("block_cache_misses", "TSM data and index reads that went to disk", |store| store.block_cache_misses),
     // snapshots and compaction
     ("snapshots", "cache snapshots written to TSM files", |store| store.snapshots),
     ("snapshot_rows", "rows written by cache snapshots", |store| store.snapshot_rows),
