@@ -32,8 +32,8 @@ fn batches(series: usize, count: usize) -> Vec<Batch> {
         .map(|_| {
             let mut builder = BatchBuilder::new();
             let mut positions = vec![u32::MAX; series];
-            let shape =
-                builder.add_shape(b"cpu", names.iter().map(|name| (FieldType::Integer, name.as_bytes())));
+            let layout =
+                builder.add_layout(b"cpu", names.iter().map(|name| (FieldType::Integer, name.as_bytes())));
             let mut values = Vec::new();
             for _ in 0..ROWS {
                 let host = row % series;
@@ -47,7 +47,7 @@ fn batches(series: usize, count: usize) -> Vec<Batch> {
                     put_value(&mut values, &Value::Integer((rng_state >> 57) as i64 % 100));
                 }
                 let time = 1_700_000_000_000_000_000 + (row / series) as i64 * 10_000_000_000;
-                builder.add_row(positions[host], shape, time, &values);
+                builder.add_row(positions[host], layout, time, &values);
                 row += 1;
             }
             builder.finish(1, 1)

@@ -5,7 +5,7 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use tidemark_engine::codec::{FloatHint, Temperature, Values, decode_column, encode_column, timestamp};
+use tidemark_engine::codec::{CompressionTier, FloatHint, Values, decode_column, encode_column, timestamp};
 use tidemark_engine::model::{ColumnData, FieldType, kernel};
 use tsz::stream::{BufferedReader, BufferedWriter};
 use tsz::{DataPoint, Decode, Encode, StdDecoder, StdEncoder};
@@ -97,7 +97,7 @@ fn times() -> Vec<(&'static str, Vec<i64>)> {
     ]
 }
 
-fn tidemark_encode(values: Values<'_>, temperature: Temperature) -> Vec<u8> {
+fn tidemark_encode(values: Values<'_>, temperature: CompressionTier) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode_column(values, temperature, &mut FloatHint::default(), &mut bytes);
     bytes
@@ -199,7 +199,7 @@ fn bench_aggregate(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: Fi
 fn bench(criterion: &mut Criterion) {
     let config = pco::ChunkConfig::default().with_compression_level(PCO_LEVEL);
     for (case, values) in integers().into_iter().map(|(name, values)| (format!("integer_{name}"), values)) {
-        for (codec, temperature) in [("hot", Temperature::Hot), ("cold", Temperature::Cold)] {
+        for (codec, temperature) in [("hot", CompressionTier::Hot), ("cold", CompressionTier::Cold)] {
             let encode = || tidemark_encode(Values::Integer(&values), temperature);
             bench_codec(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Integer, bytes, COUNT).expect("failed to decode"));
@@ -208,7 +208,7 @@ fn bench(criterion: &mut Criterion) {
         bench_aggregate(
             criterion,
             &case,
-            &tidemark_encode(Values::Integer(&values), Temperature::Hot),
+            &tidemark_encode(Values::Integer(&values), CompressionTier::Hot),
             FieldType::Integer,
         );
         bench_codec(
@@ -226,7 +226,7 @@ fn bench(criterion: &mut Criterion) {
         });
     }
     for (case, values) in floats().into_iter().map(|(name, values)| (format!("float_{name}"), values)) {
-        for (codec, temperature) in [("hot", Temperature::Hot), ("cold", Temperature::Cold)] {
+        for (codec, temperature) in [("hot", CompressionTier::Hot), ("cold", CompressionTier::Cold)] {
             let encode = || tidemark_encode(Values::Float(&values), temperature);
             bench_codec(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Float, bytes, COUNT).expect("failed to decode"));
@@ -235,7 +235,7 @@ fn bench(criterion: &mut Criterion) {
         bench_aggregate(
             criterion,
             &case,
-            &tidemark_encode(Values::Float(&values), Temperature::Hot),
+            &tidemark_encode(Values::Float(&values), CompressionTier::Hot),
             FieldType::Float,
         );
         bench_codec(

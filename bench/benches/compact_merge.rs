@@ -41,7 +41,7 @@ impl Workload {
     fn batch(&self, at: usize, walk: &mut [i64]) -> Batch {
         let names: Vec<String> = (0..self.fields).map(|n| format!("usage_{n}")).collect();
         let mut builder = BatchBuilder::new();
-        let shape = builder.add_shape(b"cpu", names.iter().map(|name| (self.field_type, name.as_bytes())));
+        let layout = builder.add_layout(b"cpu", names.iter().map(|name| (self.field_type, name.as_bytes())));
         let mut values = Vec::new();
         let mut seed = at as u64;
         for host in 0..self.series {
@@ -71,7 +71,7 @@ impl Workload {
                 );
             }
             let timestamp = 1_700_000_000_000_000_000 + at as i64 * 10 * SECOND as i64;
-            builder.add_row(series, shape, timestamp, &values);
+            builder.add_row(series, layout, timestamp, &values);
         }
         builder.finish(at as u64 + 1, 1)
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use tidemark::write::router::Router;
 use tidemark_engine::model::{ShardGroupId, ShardId};
-use tidemark_line_protocol::{Flow, Options, Parser, Point, Precision, Rejection, Scratch, Sink, Step};
+use tidemark_line_protocol::{Options, Parser, Point, Precision, Rejection, Scratch, Sink, SinkAction, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 const LINES: usize = 10_000;
@@ -110,9 +110,9 @@ fn with_strings(hosts: usize) -> String {
 struct CountingSink(u64);
 
 impl Sink for CountingSink {
-    fn point(&mut self, point: &Point<'_>) -> Flow {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         self.0 += black_box(point.values.len() as u64);
-        Flow::Continue
+        SinkAction::Continue
     }
 
     fn reject(&mut self, _line: u32, _reason: &Rejection<'_>) {}

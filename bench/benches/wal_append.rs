@@ -96,7 +96,7 @@ fn batch(points: u64) -> Batch {
     let mut values = Vec::new();
     let mut state = 1u64;
     let names: Vec<String> = (0..10).map(|field| format!("usage_{field}")).collect();
-    let shape = builder.add_shape(b"cpu", names.iter().map(|name| (FieldType::Integer, name.as_bytes())));
+    let layout = builder.add_layout(b"cpu", names.iter().map(|name| (FieldType::Integer, name.as_bytes())));
     for host in 0..points {
         let key = format!(
             "cpu,arch=x64,datacenter=eu-west-1{},hostname=host_{host},os=Ubuntu16.04LTS,rack={},\
@@ -111,7 +111,7 @@ fn batch(points: u64) -> Batch {
             state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
             put_varint(&mut values, zigzag((state >> 57) as i64));
         }
-        builder.add_row(series, shape, 1_451_606_400_000_000_000, &values);
+        builder.add_row(series, layout, 1_451_606_400_000_000_000, &values);
     }
     builder.finish(1, 1)
 }

@@ -6,7 +6,7 @@
 use std::hint::black_box;
 
 use futures_lite::future::block_on;
-use tidemark_engine::codec::{FloatHint, Temperature, Values, boolean, float, integer, timestamp};
+use tidemark_engine::codec::{CompressionTier, FloatHint, Values, boolean, float, integer, timestamp};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{Column, ColumnData, FieldType};
@@ -62,7 +62,7 @@ impl Random {
 fn main() {
     bench_codecs();
     for (hosts, rows, fields) in [(100, 8640, 10), (4000, 300, 10), (200_000, 5, 1), (1000, 60, 10)] {
-        for temperature in [Temperature::Hot, Temperature::Cold] {
+        for temperature in [CompressionTier::Hot, CompressionTier::Cold] {
             bench_file(hosts, rows, fields, temperature);
         }
     }
@@ -183,7 +183,7 @@ fn bench_codecs() {
     black_box(Values::Boolean(&flags));
 }
 
-fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Temperature) {
+fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: CompressionTier) {
     let mut random = Random(362436069);
     let disk = SimDisk::new(1);
     let mut keys: Vec<(Vec<u8>, usize)> = (0..hosts)

@@ -18,7 +18,7 @@ pub(crate) const CACHE_GENERATION_BYTES_MAX: u64 = 3 << 30;
 /// Maximum bytes of batches waiting to be applied to a core's caches after startup. In the cache, a batch
 /// takes up to 12 times its size if every row has a different series. Dividing by 24 therefore limits the
 /// result to half of [`CACHE_GENERATION_BYTES_MAX`].
-pub(crate) const BACKLOG_BYTES_MAX: u64 = CACHE_GENERATION_BYTES_MAX / 24;
+pub(crate) const DEFERRED_WRITE_BYTES_MAX: u64 = CACHE_GENERATION_BYTES_MAX / 24;
 
 /// Maximum cells (rows × columns) in a chunk of more than one row: 2 MB. Columns reserve a slot for every
 /// field in every row, so wide, sparse rows would otherwise use far more memory than their values. A full TSM

@@ -33,12 +33,12 @@ pub struct Reservation {
 /// Tracks an object's memory use in a pool. Unlike a [`Reservation`], it may exceed the limit. The bytes are
 /// released on drop.
 #[derive(Debug)]
-pub(crate) struct Charge {
+pub(crate) struct MemoryCharge {
     pool: Pool,
     bytes: u64,
 }
 
-impl Charge {
+impl MemoryCharge {
     pub(crate) fn new(pool: &Pool) -> Self {
         Self { pool: pool.clone(), bytes: 0 }
     }
@@ -55,7 +55,7 @@ impl Charge {
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
         self.pool.release(self.bytes);
     }

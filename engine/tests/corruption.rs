@@ -3,7 +3,7 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::Error;
-use tidemark_engine::codec::Temperature;
+use tidemark_engine::codec::CompressionTier;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::tsm::{BlockCache, Scrub, TsmReader};
@@ -37,7 +37,7 @@ fn check(disk: &SimDisk, expected: &Contents, context: &str) -> bool {
 #[test]
 fn bit_flips_are_detected_or_harmless() {
     // Cold files differ only in their column encoding, so a sample of their bytes is enough.
-    for (temperature, byte_stride) in [(Temperature::Hot, 1), (Temperature::Cold, 7)] {
+    for (temperature, byte_stride) in [(CompressionTier::Hot, 1), (CompressionTier::Cold, 7)] {
         let disk = disk();
         write(&disk, temperature);
         let (expected, length) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk).len());
@@ -56,7 +56,7 @@ fn bit_flips_are_detected_or_harmless() {
 #[test]
 fn truncation_is_detected() {
     let disk = disk();
-    write(&disk, Temperature::Hot);
+    write(&disk, CompressionTier::Hot);
     let (expected, bytes) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk));
     for length in (0..bytes.len()).step_by(3) {
         disk.put_file(PATH, bytes[..length].to_vec());
@@ -81,7 +81,7 @@ async fn scrub_counts(reader: TsmReader<SimDisk>) -> (usize, usize) {
 #[test]
 fn scrub_detects_corruption_and_continues() {
     let disk = disk();
-    write(&disk, Temperature::Hot);
+    write(&disk, CompressionTier::Hot);
     let length = file_bytes(&disk).len();
     let mut detected = 0;
     for at in (0..length - 4096).step_by(97) {

@@ -99,7 +99,7 @@ fn failed_read_returns_an_error_and_store_stays_writable() {
     let history = run_workload(&disk);
     let allowed_states = valid_states(&history.borrow());
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
-    run(&store, store.views(&[])).expect("failed to drain the backlog");
+    run(&store, store.read_views(&[])).expect("failed to replay the WAL");
     let mut errors = 0;
     for at in 0..60 {
         disk.fail_read(at);

@@ -7,7 +7,7 @@
 use std::path::PathBuf;
 
 use futures_lite::future::block_on;
-use tidemark_engine::codec::Temperature;
+use tidemark_engine::codec::CompressionTier;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 
@@ -36,7 +36,7 @@ fn read_file(disk: &SimDisk, bytes: Vec<u8>) -> Contents {
 #[test]
 fn tsm_output_matches_the_golden_file() {
     let disk = disk();
-    write(&disk, Temperature::Hot);
+    write(&disk, CompressionTier::Hot);
     let written = file_bytes(&disk);
     let expected = read_file(&disk, written.clone());
     let old = golden("format1.tsm", &written);
@@ -48,7 +48,7 @@ fn tsm_output_matches_the_golden_file() {
 #[test]
 fn float_summation_order_affects_only_statistics() {
     let disk = disk();
-    write(&disk, Temperature::Hot);
+    write(&disk, CompressionTier::Hot);
     let expected = read_file(&disk, file_bytes(&disk));
     for name in ["format1_sums_in_order.tsm", "format1_sums_in_quarters.tsm"] {
         let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);

@@ -249,7 +249,7 @@ fn snapshots_after_writes(ranges: &[(i64, i64)]) -> (Vec<bool>, Vec<TimeRange>) 
             snapshotted.push(store.stats().snapshots > before);
         }
         assert_eq!(normalized(read_all(&store).await.expect("read failed")), normalized(model.clone()));
-        let views = store.views(&shards()).await.expect("read failed");
+        let views = store.read_views(&shards()).await.expect("read failed");
         (snapshotted, views.iter().flat_map(|view| view.files.iter()).map(|file| file.time_range()).collect())
     });
     let store = block_on(open(&disk.crash(), small())).expect("open failed");
@@ -298,10 +298,10 @@ fn rows_rejected_by_the_cache_are_not_acknowledged() {
         let mut builder = BatchBuilder::new();
         let key = SeriesKey::build(b"m0", &[(b"t", &vec![b'x'; 140_000])]);
         let series = builder.add_series(key.hash(), &key.0);
-        let shape = builder.add_shape(b"m0", [(FieldType::Float, b"f0".as_slice())].into_iter());
+        let layout = builder.add_layout(b"m0", [(FieldType::Float, b"f0".as_slice())].into_iter());
         let mut values = Vec::new();
         put_value(&mut values, &Value::Float(1.0));
-        builder.add_row(series, shape, 5, &values);
+        builder.add_row(series, layout, 5, &values);
         let batch = builder.finish(1, 1);
         let shard = shards()[0];
         let write = ShardWrite { shard: shard.shard, group: shard.group, batch };

@@ -171,10 +171,10 @@ impl RowPattern {
                 let fields: Vec<_> =
                     self.fields(row).into_iter().map(|at| (name(at), value(at, row + seed))).collect();
                 let types = fields.iter().map(|(name, value)| (value.field_type(), name.as_slice()));
-                let shape = builder.add_shape(b"m", types);
+                let layout = builder.add_layout(b"m", types);
                 let mut values = Vec::new();
                 fields.iter().for_each(|(_, value)| put_value(&mut values, value));
-                builder.add_row(series, shape, self.time(row), &values);
+                builder.add_row(series, layout, self.time(row), &values);
             }
             let write =
                 ShardWrite { shard: ShardId(10), group: ShardGroupId(1), batch: builder.finish(now, 1) };
@@ -196,7 +196,7 @@ impl RowPattern {
 /// allocate space for every field in every row. All caches must be empty.
 async fn read_files(store: &Store<SimDisk>) -> Result<Model, Error> {
     let mut model = Model::new();
-    for view in store.views(&shards()).await? {
+    for view in store.read_views(&shards()).await? {
         assert!(view.cache.is_empty());
         for file in view.files.iter() {
             let reader = file.reader().await?;
@@ -241,7 +241,7 @@ async fn count_values(store: &Store<SimDisk>, fields: u64, descending: bool) -> 
         budget_bytes: store.pools().query.max(),
         series_max: 0,
     };
-    let views = store.views(&shards()).await?;
+    let views = store.read_views(&shards()).await?;
     let mut scan = Scan::start(views, request, Some(store.pools().query.reserve(0)?)).await?;
     let mut values = 0;
     while let Some(chunk) = scan.next().await? {

@@ -275,7 +275,7 @@ fn run_replica(replica: &mut Replica<'_>, steps: &[Step], seed: u64) -> Store<Si
 /// Returns the contents of a fully compacted store with no events in flight. Asserts that no versions or
 /// tombstones remain.
 async fn read_compacted(store: &Store<SimDisk>) -> Model {
-    for view in store.views(&shards()).await.expect("failed to get shard views") {
+    for view in store.read_views(&shards()).await.expect("failed to get shard views") {
         assert!(view.files.len() <= 1 && view.tombstones.is_empty());
         assert!(
             view.files.iter().all(|file| file.entry.versions.is_none()),

@@ -59,7 +59,7 @@ fn a_dropped_shard_is_removed_after_its_last_query() {
     let store = open_store(&disk);
     run(&store, async {
         write_in_minute(&store, 1).await;
-        let views = store.views(&shards()).await.expect("read failed");
+        let views = store.read_views(&shards()).await.expect("read failed");
         store.drop_shard(shards()[0]).await.expect("failed to drop shard");
         run_background_until(&store, 2 * MINUTE, 3 * MINUTE).await;
         assert_eq!(read_views(&views).await.expect("read failed").len(), 1);
@@ -113,12 +113,12 @@ fn failed_removals_are_retried_without_blocking_writes() {
 fn large_write() -> ShardWrite {
     let (key, mut builder, mut random) = (SeriesKey::build(b"m", &[]), BatchBuilder::new(), 1_u64);
     let series = builder.add_series(key.hash(), &key.0);
-    let shape = builder.add_shape(b"m", [(FieldType::Unsigned, &b"v"[..])].into_iter());
+    let layout = builder.add_layout(b"m", [(FieldType::Unsigned, &b"v"[..])].into_iter());
     for time in 0..200_000 {
         random = (random ^ random >> 29).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut values = Vec::new();
         put_value(&mut values, &Value::Unsigned(random));
-        builder.add_row(series, shape, time, &values);
+        builder.add_row(series, layout, time, &values);
     }
     ShardWrite { shard: shards()[0].shard, group: shards()[0].group, batch: builder.finish(1, 1) }
 }

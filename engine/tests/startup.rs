@@ -1,6 +1,6 @@
 //! Tests that deferring WAL replay at startup is invisible to clients.
 //!
-//! The *backlog* holds the durable writes that have not yet been applied to the caches after startup.
+//! After startup, writes are deferred until the WAL has been replayed into the caches.
 
 use futures_lite::future::block_on;
 use tidemark_engine::disk::sim::SimDisk;
@@ -69,7 +69,7 @@ fn writes_during_deferred_replay_win_over_replayed_rows() {
 }
 
 #[test]
-fn delete_applies_to_rows_in_the_backlog() {
+fn delete_applies_to_rows_not_yet_replayed() {
     let (disk, _) = crashed_disk_after_writes(2, 3);
     let store = block_on(open(&disk, options(0, &[0]))).expect("open failed");
     run(&store, async {

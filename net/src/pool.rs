@@ -62,7 +62,8 @@ impl Pool {
         if self.0.waiting.borrow().is_empty() && self.try_acquire(bytes) {
             return Ok(Reservation { pool: self.clone(), bytes });
         }
-        let ticket = Ticket { pool: self, number: self.0.next_ticket.replace(self.0.next_ticket.get() + 1) };
+        let ticket =
+            QueuePosition { pool: self, number: self.0.next_ticket.replace(self.0.next_ticket.get() + 1) };
         poll_fn(|cx| {
             let mut waiting = self.0.waiting.borrow_mut();
             let is_first = waiting.front().is_some_and(|(number, _)| *number == ticket.number);
@@ -96,12 +97,12 @@ impl Pool {
 }
 
 /// A position in the wait queue, released when the waiting future completes or is dropped.
-struct Ticket<'a> {
+struct QueuePosition<'a> {
     pool: &'a Pool,
     number: u64,
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for QueuePosition<'_> {
     fn drop(&mut self) {
         self.pool.0.waiting.borrow_mut().retain(|(number, _)| *number != self.number);
         self.pool.wake_first();

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[derive(Debug, PartialEq, Deserialize)]
-    struct Air {
+    struct AirQuality {
         time: i64,
         city: String,
         mean: Option<f64>,
@@ -165,9 +165,9 @@ mod tests {
     #[test]
     fn columns_and_tags_map_to_fields_by_name() {
         let row = |mean| vec![Value::Integer(7), mean, Value::from("indoor")];
-        let air = |mean| Air { time: 7, city: "Oslo".into(), mean, kind: Kind::Indoor };
-        assert_eq!(read::<Air>(&series(), row(Value::Integer(20))), Ok(air(Some(20.0))));
-        assert_eq!(read::<Air>(&series(), row(Value::Null)), Ok(air(None)));
+        let air = |mean| AirQuality { time: 7, city: "Oslo".into(), mean, kind: Kind::Indoor };
+        assert_eq!(read::<AirQuality>(&series(), row(Value::Integer(20))), Ok(air(Some(20.0))));
+        assert_eq!(read::<AirQuality>(&series(), row(Value::Null)), Ok(air(None)));
         let tuple = read::<(i64, f64, String)>(&series(), row(Value::Float(0.5)));
         assert_eq!(tuple, Ok((7, 0.5, "indoor".to_owned())));
         let all = read::<BTreeMap<String, Value>>(&series(), row(Value::Float(0.5))).unwrap();
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn type_mismatch_error_names_the_column() {
         let row = vec![Value::Integer(7), Value::from("warm"), Value::from("indoor")];
-        let error = read::<Air>(&series(), row).unwrap_err().to_string();
+        let error = read::<AirQuality>(&series(), row).unwrap_err().to_string();
         assert!(error.contains("column \"mean\"") && error.contains("warm"), "{error}");
     }
 }

@@ -8,7 +8,7 @@
 //! node field breaks the tie.
 
 use tidemark_engine::model::{NodeId, Version};
-use tidemark_runtime::Gauges;
+use tidemark_runtime::SharedAtomics;
 
 /// Bits of a version's node field that hold the node id, which starts at 1. The core index is stored above
 /// them.
@@ -24,15 +24,15 @@ pub(crate) fn node_of((_, node): Version) -> NodeId {
 pub(super) struct SharedClock {
     /// Per core, the offset in nanoseconds from monotonic time that puts the clock past every timestamp that
     /// the core has observed. All cores use the greatest offset.
-    offsets: Gauges,
+    offsets: SharedAtomics,
     /// The last timestamp that each core issued. Monotonic time alone cannot order versions, because its
     /// resolution is milliseconds on some machines.
-    last_issued: Gauges,
+    last_issued: SharedAtomics,
 }
 
 impl SharedClock {
     pub(crate) fn new(cores: usize) -> Self {
-        Self { offsets: Gauges::new(cores), last_issued: Gauges::new(cores) }
+        Self { offsets: SharedAtomics::new(cores), last_issued: SharedAtomics::new(cores) }
     }
 }
 

@@ -15,8 +15,8 @@ use tidemark_engine::scan::request::ScanRequest;
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, ShardInfo, View};
 use tidemark_net::pool::{Pool, Reservation};
-use tidemark_net::socket::uring::Accepted;
-use tidemark_runtime::{Gauges, LocalFuture, Runtime};
+use tidemark_net::socket::uring::AcceptedConnection;
+use tidemark_runtime::{LocalFuture, Runtime, SharedAtomics};
 
 use super::calls::{PendingReply, RunToCompletion};
 use super::cancellation::CancelledWork;
@@ -142,12 +142,12 @@ impl Cores {
     }
 
     /// Returns the number of connections assigned to each core.
-    pub(crate) fn connections(&self) -> &Gauges {
+    pub(crate) fn connections(&self) -> &SharedAtomics {
         &self.0.gauges.connections
     }
 
     /// Returns each core's most recent count of idle connections.
-    pub(crate) fn idle_connections(&self) -> &Gauges {
+    pub(crate) fn idle_connections(&self) -> &SharedAtomics {
         &self.0.gauges.idle_connections
     }
 
@@ -163,7 +163,7 @@ impl Cores {
     }
 
     /// Returns the number of running queries on each core.
-    pub(crate) fn query_counts(&self) -> &Gauges {
+    pub(crate) fn query_counts(&self) -> &SharedAtomics {
         &self.0.gauges.queries
     }
 
@@ -290,7 +290,7 @@ impl Cores {
         if self.0.runtime.is_lightly_loaded() {
             for core in self.0.last_scan_cores.borrow().iter() {
                 // If the core is gone, the scan itself reports the error.
-                let _ = self.0.mailboxes[*core].send(Message::ScanExpected);
+                let _ = self.0.mailboxes[*core].send(Message::WakeForScan);
             }
         }
     }
@@ -349,7 +349,7 @@ impl Cores {
     }
 
     /// Transfers a connection to another core. The caller must update both cores' connection counts.
-    pub(crate) fn hand_over(&self, core: usize, connection: Accepted) {
+    pub(crate) fn hand_over(&self, core: usize, connection: AcceptedConnection) {
         // A closed mailbox means that the server is shutting down, so the connection is just closed.
         let _ = self.0.mailboxes[core].send(Message::Connection(connection));
     }

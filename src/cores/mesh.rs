@@ -1,6 +1,6 @@
 //! The mailboxes and shared gauges that connect the cores. They are created before the cores start.
 
-use tidemark_runtime::Gauges;
+use tidemark_runtime::SharedAtomics;
 
 use super::clock::SharedClock;
 use super::message::Message;
@@ -8,18 +8,18 @@ use super::message::Message;
 /// Values that cores read without sending a request. Each has one slot per core unless noted.
 #[derive(Clone)]
 pub(super) struct SharedGauges {
-    pub connections: Gauges,
-    pub idle_connections: Gauges,
+    pub connections: SharedAtomics,
+    pub idle_connections: SharedAtomics,
     /// Schema change counters.
-    pub schema_changes: Gauges,
+    pub schema_changes: SharedAtomics,
     /// Running queries.
-    pub queries: Gauges,
+    pub queries: SharedAtomics,
     pub clock: SharedClock,
     /// The hybrid logical clock (HLC) timestamp at which the node became ready. A single value for the whole
     /// node.
-    pub start_timestamp: Gauges,
+    pub start_timestamp: SharedAtomics,
     /// The persisted upper bound of the HLC. A single value for the whole node.
-    pub hlc_upper_bound: Gauges,
+    pub hlc_upper_bound: SharedAtomics,
 }
 
 /// One core's endpoint in the mesh.
@@ -37,13 +37,13 @@ impl MeshEndpoint {
         // core.
         let (senders, receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| flume::unbounded()).unzip();
         let gauges = SharedGauges {
-            connections: Gauges::new(cores),
-            idle_connections: Gauges::new(cores),
-            schema_changes: Gauges::new(cores),
-            queries: Gauges::new(cores),
+            connections: SharedAtomics::new(cores),
+            idle_connections: SharedAtomics::new(cores),
+            schema_changes: SharedAtomics::new(cores),
+            queries: SharedAtomics::new(cores),
             clock: SharedClock::new(cores),
-            start_timestamp: Gauges::new(1),
-            hlc_upper_bound: Gauges::new(1),
+            start_timestamp: SharedAtomics::new(1),
+            hlc_upper_bound: SharedAtomics::new(1),
         };
         let endpoint =
             |(core, receiver)| Self { core, senders: senders.clone(), receiver, gauges: gauges.clone() };

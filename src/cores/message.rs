@@ -2,7 +2,7 @@
 
 use tidemark_engine::Result;
 use tidemark_engine::scan::request::ScanRequest;
-use tidemark_net::socket::uring::Accepted;
+use tidemark_net::socket::uring::AcceptedConnection;
 
 use super::request::{CoreReply, CoreRequest};
 use super::scans::ScanBatch;
@@ -24,7 +24,7 @@ pub(super) enum Message {
         cancel: flume::Receiver<()>,
     },
     /// A scan is likely to follow. See [`super::Cores::prewake_scan_cores`].
-    ScanExpected,
+    WakeForScan,
     /// A connection for this core to serve.
-    Connection(Accepted),
+    Connection(AcceptedConnection),
 }

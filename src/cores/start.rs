@@ -17,17 +17,17 @@ use tidemark_engine::journal::{Corruption, Progress, ReplayReport};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::pool::PoolLimits;
 use tidemark_engine::store::{
-    ForeignEntry, LiveShards, Placement, RemovalNotice, ReplayedWal, Store, StoreOptions,
+    FileCleanupProblem, ForeignEntry, LiveShards, Placement, ReplayedWal, Store, StoreOptions,
 };
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, MetaStore, View};
-use tidemark_net::socket::uring::Accepted;
-use tidemark_runtime::{Gauges, Priority, Runtime};
+use tidemark_net::socket::uring::AcceptedConnection;
+use tidemark_runtime::{Priority, Runtime, SharedAtomics};
 
 use super::placement::type_authority_core;
 use super::serve::{
-    NodeServices, Server, follow_metadata, log_field_corruption, log_removal_notice, propagate_read_only,
-    run_background_work, run_mailbox_loop,
+    NodeServices, Server, follow_metadata, log_field_corruption, log_file_cleanup_problem,
+    propagate_read_only, run_background_work, run_mailbox_loop,
 };
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint};
 
@@ -45,13 +45,13 @@ pub struct CoreSetup {
 /// WAL replay progress in bytes per core. The cores update it, and the control thread reports it.
 #[derive(Clone)]
 pub struct ReplayGauges {
-    pub read: Gauges,
-    pub total: Gauges,
+    pub read: SharedAtomics,
+    pub total: SharedAtomics,
 }
 
 impl ReplayGauges {
     pub fn new(cores: usize) -> Self {
-        Self { read: Gauges::new(cores), total: Gauges::new(cores) }
+        Self { read: SharedAtomics::new(cores), total: SharedAtomics::new(cores) }
     }
 
     /// Returns the progress callback for one core's store.
@@ -167,7 +167,7 @@ pub struct Core<D: Disk> {
     store: Store<D>,
     runtime: Runtime,
     /// Connections transferred from other cores.
-    pub connections: flume::Receiver<Accepted>,
+    pub connections: flume::Receiver<AcceptedConnection>,
     pub barrier: StartupBarrier,
     /// Receives a message when the store's WAL commit loop has exited.
     commit_ended: flume::Receiver<()>,
@@ -345,7 +345,7 @@ async fn remove_dropped_shards<D: Disk>(store: &Store<D>, meta: &ClusterMeta, no
         tracing::info!(directory, "removed the remains of a dropped shard");
     }
     for directory in swept.foreign {
-        log_removal_notice(RemovalNotice::ForeignFiles { directory });
+        log_file_cleanup_problem(FileCleanupProblem::ForeignFiles { directory });
     }
     for error in swept.failed {
         tracing::warn!(%error, "failed to remove a dropped shard; the next startup tries again");

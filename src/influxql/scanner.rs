@@ -2,9 +2,8 @@
 //!
 //! Clients compare error messages, so positions match InfluxDB's exactly, including two quirks:
 //!
-//! - The reported position of EOF advances by one column after EOF is first read. It is therefore one higher
-//!   if the text ends in an unquoted identifier or whitespace, whose scans read ahead, than if it ends in a
-//!   quoted identifier or an operator.
+//! - The reported position of EOF advances by one column after EOF is first read. Scanning an unquoted
+//!   identifier or whitespace reads ahead, so an EOF after either is reported one column later.
 //! - A string or regex has the position of the character before it.
 //!
 //! `\r` and `\r\n` count as `\n`.

@@ -6,7 +6,8 @@
 //! 1. The predicted key is the one that followed the previous line's key last time. Verifying it takes a
 //!    single slice comparison. On a miss, the key is looked up by hash, and added as a new series if it has
 //!    no escapes.
-//! 2. The predicted shape is the series' previous shape. It takes one comparison per field name to verify,
+//! 2. The predicted row layout is the series' previous layout. It takes one comparison per field name to
+//! verify,
 //!    and gives the type of each value.
 //! 3. Integers and timestamps are converted eight digits at a time, which avoids branching on their varying
 //!    lengths.
@@ -15,18 +16,18 @@
 //! Possible errors, escapes and anything else unusual return [`FastResult::Fallback`], and the line is parsed
 //! again.
 //!
-//! A *shape* is a measurement plus the names and types of a line's fields, in order. A *raw key* is a series
-//! key exactly as the client sent it.
+//! A *row layout* is a measurement plus the names and types of a line's fields, in order. A *raw key* is a
+//! series key exactly as the client sent it.
 
 use tidemark_engine::model::{FieldType, series_key};
 
 use super::canonical::{Canonicalizer, KeyForm};
 use super::fast_state::{FastPath, Predictor};
-use super::pattern::{FieldPattern, ShapePattern};
+use super::pattern::{FieldPattern, RowLayoutPattern};
 use super::predict::{CachedTimestamp, EXPECTED_BYTES, ExpectedText};
 use super::structure::{DelimiterScanner, Delimiters};
 use super::tables::ParseCache;
-use super::{Flow, Options, Point, Scratch, Sink, number};
+use super::{Options, Point, Scratch, Sink, SinkAction, number};
 
 /// The result of trying the fast path on a line.
 pub(super) enum FastResult {
@@ -60,18 +61,18 @@ pub(super) fn read_line<S: Sink>(
     let series = cache.series_id(raw_key_id);
     let series_entry = cache.series(series);
     // Predicted IDs are stored plus 1, so that 0 means that there is no prediction.
-    let mut predicted_shape = cache.predictions[raw_key_id as usize].shape;
-    if predicted_shape == 0 {
-        // A new series has no previous shape, so try the previous line's shape. Its measurement is verified
-        // below.
-        predicted_shape = predictor.last_shape;
+    let mut predicted_layout = cache.predictions[raw_key_id as usize].layout;
+    if predicted_layout == 0 {
+        // A new series has no previous row layout, so try the previous line's layout. Its measurement is
+        // verified below.
+        predicted_layout = predictor.last_layout;
     }
-    // Try the predicted shape, then the shape that a series last switched to from it.
+    // Try the predicted row layout, then the layout that a series last switched to from it.
     for _ in 0..2 {
-        let Some(id) = predicted_shape.checked_sub(1) else { return FastResult::Fallback };
-        let shape = cache.shape(id);
-        if shape.measurement_id == series_entry.measurement_id
-            && let Some(pattern) = &shape.pattern
+        let Some(id) = predicted_layout.checked_sub(1) else { return FastResult::Fallback };
+        let layout = cache.layout(id);
+        if layout.measurement_id == series_entry.measurement_id
+            && let Some(pattern) = &layout.pattern
             && let Some(tail) = read_tail(body, fields_at, pattern, options, now, values, last_timestamp)
         {
             let point = Point {
@@ -79,18 +80,18 @@ pub(super) fn read_line<S: Sink>(
                 series,
                 hash: series_entry.hash,
                 key: cache.key(series),
-                shape,
+                layout,
                 timestamp: tail.timestamp,
                 values: &values[..tail.values_len],
                 text: &body[at..tail.end],
             };
-            if sink.point(&point) == Flow::Pause {
+            if sink.point(&point) == SinkAction::Pause {
                 return FastResult::Paused;
             }
             predictor.update(cache, raw_key_id, id);
             return FastResult::Accepted { next: tail.end + 1 };
         }
-        predicted_shape = predictor.next_series_shape.get(id as usize).copied().unwrap_or(0);
+        predicted_layout = predictor.next_series_layout.get(id as usize).copied().unwrap_or(0);
     }
     FastResult::Fallback
 }
@@ -168,7 +169,7 @@ pub(super) struct LineTail {
 pub(super) fn read_tail(
     body: &[u8],
     at: usize,
-    pattern: &ShapePattern,
+    pattern: &RowLayoutPattern,
     options: &Options,
     now: i64,
     values: &mut Vec<u8>,

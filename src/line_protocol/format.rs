@@ -37,7 +37,7 @@ pub(crate) fn put_row<'a>(
         put_field_key(out, name);
         out.push(b'=');
         let value = batch::take_value(&mut values, field_type)
-            .expect("BUG: row has fewer values than its shape has fields");
+            .expect("BUG: row has fewer values than its layout has fields");
         put_value(out, &value);
     }
     out.push(b' ');

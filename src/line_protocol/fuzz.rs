@@ -2,7 +2,7 @@
 
 use tidemark_engine::model::series_key;
 
-use super::{Flow, Options, Parser, Point, Rejection, Scratch, Sink, Step};
+use super::{Options, Parser, Point, Rejection, Scratch, Sink, SinkAction, Step};
 
 /// Parses a body with both the fast and the slow path and compares the results. This is the fuzzer's entry
 /// point.
@@ -40,25 +40,25 @@ struct ParseOutput {
 }
 
 impl Sink for ParseOutput {
-    fn point(&mut self, point: &Point<'_>) -> Flow {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         assert_eq!(point.hash, series_key::hash(point.key), "BUG: hash does not match the key");
         let mut rest = point.values;
-        for (field_type, _) in &point.shape.fields {
+        for (field_type, _) in &point.layout.fields {
             let length = tidemark_engine::model::batch::value_length(rest, *field_type);
             rest = &rest[length.expect("BUG: value fails to decode")..];
         }
-        assert!(rest.is_empty(), "BUG: more values than the shape has fields");
+        assert!(rest.is_empty(), "BUG: more values than the row layout has fields");
         self.points.push((
             point.line,
             point.key.to_vec(),
             point.hash,
-            point.shape.measurement.clone(),
-            point.shape.fields.iter().map(|(field_type, name)| (*field_type as u8, name.clone())).collect(),
+            point.layout.measurement.clone(),
+            point.layout.fields.iter().map(|(field_type, name)| (*field_type as u8, name.clone())).collect(),
             point.timestamp,
             point.values.to_vec(),
             point.text.to_vec(),
         ));
-        Flow::Continue
+        SinkAction::Continue
     }
 
     fn reject(&mut self, line: u32, reason: &Rejection<'_>) {

@@ -9,7 +9,7 @@
 //!   parse errors.
 //! - `uncached` is the fast path for clients that rarely repeat a series. It bypasses the series cache until
 //!   `reuse_sampler` detects repeats.
-//! - `tables` assigns a dense ID to each distinct series and shape (a measurement plus field names and
+//! - `tables` assigns a dense ID to each distinct series and row layout (a measurement plus field names and
 //!   types), so that a [`Sink`] can keep its state in vectors.
 //!
 //! Points from other protocols reach a sink through [`Points`].
@@ -51,5 +51,5 @@ pub use parse::{Parser, Step};
 pub use points::Points;
 pub use raw_key::KeyReader;
 pub use scratch::Scratch;
-pub use sink::{Flow, Point, Rejection, Sink, UNCACHED_SERIES};
-pub use tables::Shape;
+pub use sink::{Point, Rejection, Sink, SinkAction, UNCACHED_SERIES};
+pub use tables::RowLayout;

@@ -1,16 +1,16 @@
 //! The parser's main loop. It sends each line through the fast or slow path to a sink, and collects the
 //! errors.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use tidemark_engine::model::series_key;
 
 use super::encoding::{BYTE_ORDER_MARK, detect_utf16};
 use super::fast;
 use super::line::{self, Line, ParseError};
-use super::pattern::ShapePattern;
-use super::tables::{Shape, extend_signature, start_signature};
-use super::{Flow, KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Scratch, Sink, uncached};
+use super::pattern::RowLayoutPattern;
+use super::tables::{RowLayout, extend_signature, start_signature};
+use super::{KEY_BYTES_MAX, Options, Point, ROW_FIELDS_MAX, Rejection, Scratch, Sink, SinkAction, uncached};
 
 /// The size at which a body's error text stops growing. Further invalid lines are only counted.
 const ERROR_BYTES_MAX: usize = 1 << 20;
@@ -225,8 +225,8 @@ impl Parser {
             Err(reason) => return LineOutcome::Invalid(reason),
         };
         for (row, fields) in parsed.fields.chunks(ROW_FIELDS_MAX).enumerate() {
-            let shape = match self.encode(text, parsed, fields) {
-                Ok(shape) => shape,
+            let layout = match self.encode(text, parsed, fields) {
+                Ok(layout) => layout,
                 Err(reason) => return LineOutcome::Invalid(reason),
             };
             let cache = &self.scratch.cache;
@@ -236,17 +236,17 @@ impl Parser {
                 series,
                 hash: cache.series(series).hash,
                 key: cache.key(series),
-                shape: cache.shape(shape),
+                layout: cache.layout(layout),
                 timestamp: parsed.timestamp,
                 values: &self.scratch.values,
                 text,
             };
             let hash = point.hash;
-            if sink.point(&point) == Flow::Pause && row == 0 {
+            if sink.point(&point) == SinkAction::Pause && row == 0 {
                 return LineOutcome::Paused;
             }
             self.scratch.cache.record_uncached(hash);
-            self.scratch.fast.update_predictions(&mut self.scratch.cache, raw_key_id, shape);
+            self.scratch.fast.update_predictions(&mut self.scratch.cache, raw_key_id, layout);
         }
         LineOutcome::Consumed
     }
@@ -273,7 +273,7 @@ impl Parser {
         Ok(cache.add_alias(raw, hash, &self.scratch.key, &measurement))
     }
 
-    /// Encodes the values of `fields` into the scratch buffer and returns their shape ID.
+    /// Encodes the values of `fields` into the scratch buffer and returns their row layout ID.
     fn encode(&mut self, text: &[u8], parsed: &Line, fields: &[line::Field]) -> Result<u32, ParseError> {
         let Scratch { values, signature, cache, .. } = &mut self.scratch;
         values.clear();
@@ -286,17 +286,17 @@ impl Parser {
         }
         // The line may have had a `time` field or duplicate fields, which were removed. The pattern lists
         // only the remaining names, so the fast path never matches such a line.
-        Ok(cache.intern_shape(signature, || {
+        Ok(cache.intern_layout(signature, || {
             let names: Vec<_> = fields
                 .iter()
                 .map(|field| (field.field_type, line::unescape_name(&text[field.name.clone()]).into_owned()))
                 .collect();
-            Shape {
+            RowLayout {
                 id: 0,
                 signature: Vec::new(),
                 measurement: parsed.measurement_name(text).into_owned(),
                 measurement_id,
-                pattern: ShapePattern::new(&parsed.measurement_name(text), &names),
+                pattern: RowLayoutPattern::new(&parsed.measurement_name(text), &names),
                 fields: names,
             }
         }))

@@ -1,15 +1,15 @@
-//! Precomputed matchers with which the fast path checks that a line has a given shape.
+//! Precomputed matchers with which the fast path checks that a line has a given row layout.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use tidemark_engine::model::FieldType;
 
 use super::limits::FAST_NAME_BYTES_MAX;
 use super::predict::{EXPECTED_BYTES, ExpectedText};
 
-/// Matchers for the measurement and field names of a shape.
+/// Matchers for the measurement and field names of a row layout.
 #[derive(Debug, Clone)]
-pub(super) struct ShapePattern {
+pub(super) struct RowLayoutPattern {
     measurement: ExpectedText,
     /// True if the measurement needs no escapes and can be matched literally at the start of a line.
     is_literal: bool,
@@ -25,7 +25,7 @@ pub(super) struct FieldPattern {
     pub name: ExpectedText,
 }
 
-impl ShapePattern {
+impl RowLayoutPattern {
     /// Builds the pattern. Returns `None` if a field name needs escapes or is too long for the fast path.
     pub(crate) fn new(measurement: &[u8], fields: &[(FieldType, Vec<u8>)]) -> Option<Self> {
         let is_literal = |name: &[u8]| {
@@ -61,8 +61,8 @@ mod tests {
     #[test]
     fn field_name_that_needs_escapes_has_no_pattern() {
         for name in [b"a b".as_slice(), b"\ta", b"a,b", b""] {
-            assert!(ShapePattern::new(b"m", &[(FieldType::Float, name.to_vec())]).is_none());
+            assert!(RowLayoutPattern::new(b"m", &[(FieldType::Float, name.to_vec())]).is_none());
         }
-        assert!(ShapePattern::new(b"m", &[(FieldType::Float, b"a".to_vec())]).is_some());
+        assert!(RowLayoutPattern::new(b"m", &[(FieldType::Float, b"a".to_vec())]).is_some());
     }
 }

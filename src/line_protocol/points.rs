@@ -1,11 +1,11 @@
 //! Points that do not come from line protocol: those from Prometheus, Graphite, OpenTSDB, collectd, `SELECT
-//! INTO` and continuous queries. They get series and shape IDs like parsed lines, and go to a [`Sink`]
+//! INTO` and continuous queries. They get series and layout IDs like parsed lines, and go to a [`Sink`]
 //! without being formatted as text.
 //!
 //! A series key cannot represent a newline, or a backslash before a delimiter. Trailing backslashes are
 //! therefore trimmed from names, and a newline becomes the two characters `\n`.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use std::borrow::Cow;
 
@@ -14,8 +14,8 @@ use tidemark_engine::model::{TIME_MAX, TIME_MIN, Value, batch, series_key};
 use super::format::{put_point, put_row};
 use super::line::is_printable;
 use super::number::TIME_OUT_OF_RANGE;
-use super::tables::{ParseCache, Shape, extend_signature, start_signature};
-use super::{Flow, KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Rejection, Sink, Step};
+use super::tables::{ParseCache, RowLayout, extend_signature, start_signature};
+use super::{KEY_BYTES_MAX, Point, ROW_FIELDS_MAX, Rejection, Sink, SinkAction, Step};
 
 /// The approximate memory overhead of a row and of a series, excluding values and key.
 const ROW_BYTES: usize = size_of::<Row>();
@@ -43,7 +43,7 @@ pub struct Points {
     bytes: usize,
     /// Scratch buffer for the series key being built.
     key: Vec<u8>,
-    /// Scratch buffer for the bytes that identify the current row's shape.
+    /// Scratch buffer for the bytes that identify the current row's layout.
     signature: Vec<u8>,
 }
 
@@ -51,7 +51,7 @@ pub struct Points {
 enum Row {
     Point {
         series: u32,
-        shape: u32,
+        layout: u32,
         timestamp: i64,
         /// The offset and length in `values`.
         values: (u32, u32),
@@ -185,11 +185,12 @@ impl Points {
 
     fn end_row(&mut self, series: u32, timestamp: i64, start: usize) {
         let measurement_id = self.cache.series(series).measurement_id;
-        let Some(shape) = self.cache.find_shape(&self.signature).or_else(|| self.add_shape(measurement_id))
+        let Some(layout) =
+            self.cache.find_layout(&self.signature).or_else(|| self.add_layout(measurement_id))
         else {
-            let shape = Shape::from_signature(&[], measurement_id, &self.signature);
+            let layout = RowLayout::from_signature(&[], measurement_id, &self.signature);
             let mut values = &self.values[start..];
-            let fields = shape.field_refs().map_while(|(field_type, name)| {
+            let fields = layout.field_refs().map_while(|(field_type, name)| {
                 batch::take_value(&mut values, field_type).map(|value| (name, value))
             });
             let fields: Vec<_> = fields.collect();
@@ -200,20 +201,23 @@ impl Points {
         let length = self.values.len() - start;
         self.bytes += length + ROW_BYTES;
         let values = (start as u32, length as u32);
-        self.rows.push(Row::Point { series, shape, timestamp, values });
+        self.rows.push(Row::Point { series, layout, timestamp, values });
     }
 
-    /// Adds the shape for `self.signature`. Returns `None` if it has duplicate field names.
-    fn add_shape(&mut self, measurement_id: u32) -> Option<u32> {
-        let shape =
-            Shape::from_signature(self.cache.measurement(measurement_id), measurement_id, &self.signature);
-        let mut names: Vec<_> = shape.fields.iter().map(|(_, name)| name).collect();
+    /// Adds the row layout for `self.signature`. Returns `None` if it has duplicate field names.
+    fn add_layout(&mut self, measurement_id: u32) -> Option<u32> {
+        let layout = RowLayout::from_signature(
+            self.cache.measurement(measurement_id),
+            measurement_id,
+            &self.signature,
+        );
+        let mut names: Vec<_> = layout.fields.iter().map(|(_, name)| name).collect();
         names.sort_unstable();
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
             return None;
         }
         self.bytes += self.signature.len() + SERIES_BYTES;
-        Some(self.cache.intern_shape(&self.signature, || shape))
+        Some(self.cache.intern_layout(&self.signature, || layout))
     }
 
     fn add_rejection(&mut self, reason: String, key: Vec<u8>) -> u32 {
@@ -249,9 +253,9 @@ impl Points {
             Row::Rejected { line: (start, length), .. } => {
                 line.extend_from_slice(&self.rejected_lines[start as usize..][..length as usize]);
             }
-            Row::Point { series, shape, timestamp, values: (start, length) } => {
+            Row::Point { series, layout, timestamp, values: (start, length) } => {
                 let values = &self.values[start as usize..][..length as usize];
-                let fields = self.cache.shape(shape).field_refs();
+                let fields = self.cache.layout(layout).field_refs();
                 put_row(&mut line, self.cache.key(series), fields, values, timestamp);
             }
         }
@@ -311,18 +315,18 @@ impl Points {
                 Row::Rejected { reason, .. } => {
                     sink.reject(*at as u32, &Rejection::Other(&self.rejections[reason as usize].0))
                 }
-                Row::Point { series, shape, timestamp, values: (start, length) } => {
+                Row::Point { series, layout, timestamp, values: (start, length) } => {
                     let point = Point {
                         line: *at as u32,
                         series,
                         hash: self.cache.series(series).hash,
                         key: self.cache.key(series),
-                        shape: self.cache.shape(shape),
+                        layout: self.cache.layout(layout),
                         timestamp,
                         values: &self.values[start as usize..][..length as usize],
                         text: &[],
                     };
-                    if sink.point(&point) == Flow::Pause {
+                    if sink.point(&point) == SinkAction::Pause {
                         return Step::Paused;
                     }
                 }
@@ -352,12 +356,12 @@ mod tests {
     struct RecordingSink(Vec<String>);
 
     impl Sink for RecordingSink {
-        fn point(&mut self, point: &Point<'_>) -> Flow {
+        fn point(&mut self, point: &Point<'_>) -> SinkAction {
             assert_eq!(point.hash, series_key::hash(point.key));
             let mut line = Vec::new();
             point.put_line(&mut line);
             self.0.push(String::from_utf8(line).expect("the text is not UTF-8"));
-            Flow::Continue
+            SinkAction::Continue
         }
 
         fn reject(&mut self, line: u32, reason: &Rejection<'_>) {
@@ -461,13 +465,13 @@ mod tests {
     fn paused_point_is_offered_again() {
         struct PausingSink(u32, Vec<i64>);
         impl Sink for PausingSink {
-            fn point(&mut self, point: &Point<'_>) -> Flow {
+            fn point(&mut self, point: &Point<'_>) -> SinkAction {
                 self.0 += 1;
                 if self.0 % 2 == 1 {
-                    return Flow::Pause;
+                    return SinkAction::Pause;
                 }
                 self.1.push(point.timestamp);
-                Flow::Continue
+                SinkAction::Continue
             }
             fn reject(&mut self, _: u32, _: &Rejection<'_>) {}
         }

@@ -1,18 +1,18 @@
 //! The memory that a parser reuses from one body to the next.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use super::fast_state::FastPath;
 use super::line::Line;
 use super::tables::ParseCache;
 
-/// Buffers and cached series and shapes, reused across bodies. Each concurrent parser needs its own.
+/// Buffers and cached series and row layouts, reused across bodies. Each concurrent parser needs its own.
 #[derive(Debug, Default)]
 pub struct Scratch {
     pub(super) cache: ParseCache,
     pub(super) line: Line,
-    /// The slow path's buffers: the encoded field values, the bytes that identify the line's shape, and the
-    /// canonical series key.
+    /// The slow path's buffers: the encoded field values, the bytes that identify the line's row layout, and
+    /// the canonical series key.
     pub(super) values: Vec<u8>,
     pub(super) signature: Vec<u8>,
     pub(super) key: Vec<u8>,

@@ -1,11 +1,11 @@
 //! The output of the parser: points, rejections and the [`Sink`] that receives them.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use std::fmt;
 
 use super::format;
-use super::tables::Shape;
+use super::tables::RowLayout;
 
 /// The series ID of every point that is parsed without the series cache, which is bypassed for clients that
 /// rarely repeat a series. Two points with this ID may or may not belong to the same series.
@@ -22,10 +22,10 @@ pub struct Point<'a> {
     pub hash: u64,
     /// The canonical series key.
     pub key: &'a [u8],
-    pub shape: &'a Shape,
+    pub layout: &'a RowLayout,
     /// In nanoseconds, within the valid time range.
     pub timestamp: i64,
-    /// The field values in shape order, in batch encoding.
+    /// The field values in row layout order, in batch encoding.
     pub values: &'a [u8],
     /// The original line without its newline. Empty if the point did not come from line protocol.
     pub text: &'a [u8],
@@ -35,13 +35,13 @@ impl Point<'_> {
     /// Appends the point as a line with its timestamp in ns, without a newline.
     #[inline]
     pub fn put_line(&self, out: &mut Vec<u8>) {
-        format::put_row(out, self.key, self.shape.field_refs(), self.values, self.timestamp);
+        format::put_row(out, self.key, self.layout.field_refs(), self.values, self.timestamp);
     }
 }
 
 /// A [`Sink`]'s response to a point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flow {
+pub enum SinkAction {
     /// The sink consumed the point, by either accepting it or recording it as dropped.
     Continue,
     /// The sink did not consume the point. The parser returns, and offers the line again when it is resumed.
@@ -50,7 +50,7 @@ pub enum Flow {
 
 /// Receives the points of a body.
 pub trait Sink {
-    fn point(&mut self, point: &Point<'_>) -> Flow;
+    fn point(&mut self, point: &Point<'_>) -> SinkAction;
 
     /// Reports a well-formed line that cannot be stored.
     fn reject(&mut self, line: u32, reason: &Rejection<'_>);

@@ -1,42 +1,42 @@
-//! A cache of the series and shapes seen in recent bodies, with IDs assigned in order of appearance.
+//! A cache of the series and row layouts seen in recent bodies, with IDs assigned in order of appearance.
 //!
 //! Series are looked up by raw key (the key exactly as sent), because clients repeat those bytes. A raw key
 //! that is already canonical is stored once in the arena. For any other, the canonical form is stored too,
 //! and all raw keys of a series map to the same series ID. If the cache is too large at the start of a body,
 //! it is cleared.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use hashbrown::HashTable;
 use tidemark_engine::model::{FieldType, series_key};
 
-use super::pattern::ShapePattern;
+use super::pattern::RowLayoutPattern;
 use super::reuse_sampler::ReuseSampler;
 
 /// A distinct combination of a measurement and an ordered list of field names and types.
 #[derive(Debug, Clone)]
-pub struct Shape {
-    /// The zero-based shape ID.
+pub struct RowLayout {
+    /// The zero-based row layout ID.
     pub id: u32,
     /// The unescaped measurement name.
     pub measurement: Vec<u8>,
     pub(super) measurement_id: u32,
-    /// The bytes that uniquely identify this shape. See [`start_signature`].
+    /// The bytes that uniquely identify this row layout. See [`start_signature`].
     pub(super) signature: Vec<u8>,
     /// Type and unescaped name of each field.
     pub fields: Vec<(FieldType, Vec<u8>)>,
-    /// The fast path's matcher, or `None` if the fast path cannot match this shape.
-    pub(super) pattern: Option<ShapePattern>,
+    /// The fast path's matcher, or `None` if the fast path cannot match this row layout.
+    pub(super) pattern: Option<RowLayoutPattern>,
 }
 
-impl Shape {
+impl RowLayout {
     /// Returns the field types and names in the form that a batch expects.
     #[inline]
     pub fn field_refs(&self) -> impl ExactSizeIterator<Item = (FieldType, &[u8])> {
         self.fields.iter().map(|(field_type, name)| (*field_type, name.as_slice()))
     }
 
-    /// Builds a shape from a signature, without a fast path pattern.
+    /// Builds a row layout from a signature, without a fast path pattern.
     pub(super) fn from_signature(measurement: &[u8], measurement_id: u32, signature: &[u8]) -> Self {
         let (measurement, fields) = (measurement.to_vec(), decode_signature_fields(signature));
         Self { id: 0, measurement, measurement_id, signature: Vec::new(), fields, pattern: None }
@@ -74,11 +74,11 @@ pub(super) struct Series {
 pub(super) struct Prediction {
     /// The ID of the raw key on the following line, plus 1, or 0 if unknown.
     pub next: u32,
-    /// The ID of its last shape, plus 1, or 0 if unknown.
-    pub shape: u32,
+    /// The ID of its last row layout, plus 1, or 0 if unknown.
+    pub layout: u32,
 }
 
-/// Interns raw keys, series, measurements and shapes.
+/// Interns raw keys, series, measurements and row layouts.
 #[derive(Debug, Default)]
 pub(super) struct ParseCache {
     raw_keys: Vec<RawKey>,
@@ -90,8 +90,8 @@ pub(super) struct ParseCache {
     arena: Vec<u8>,
     measurements: Vec<Vec<u8>>,
     by_measurement: HashTable<u32>,
-    shapes: Vec<Shape>,
-    by_shape: HashTable<u32>,
+    layouts: Vec<RowLayout>,
+    by_layout: HashTable<u32>,
     /// Key lookup hits and misses since the cache last outgrew its size limit.
     hits: u32,
     misses: u32,
@@ -106,8 +106,8 @@ pub(super) struct ParseCache {
 const CACHE_BYTES_MAX: usize = 4 << 20;
 /// Series caching is disabled if the cache fills up with more than this many misses per hit.
 pub(super) const MISSES_PER_HIT_MAX: u32 = 4;
-/// The cache is also cleared if it holds more shapes than this.
-const CACHED_SHAPES_MAX: usize = 1_024;
+/// The cache is also cleared if it holds more row layouts than this.
+const CACHED_LAYOUTS_MAX: usize = 1_024;
 
 impl ParseCache {
     /// Prepares for a new body. If this clears the cache, IDs restart at 0.
@@ -125,7 +125,7 @@ impl ParseCache {
         if bytes > 4 * CACHE_BYTES_MAX {
             // Release the memory that an unusually large body allocated.
             *self = Self { reuse_sampler: self.reuse_sampler.take(), ..Self::default() };
-        } else if bytes > CACHE_BYTES_MAX || self.shapes.len() > CACHED_SHAPES_MAX {
+        } else if bytes > CACHE_BYTES_MAX || self.layouts.len() > CACHED_LAYOUTS_MAX {
             self.raw_keys.clear();
             self.predictions.clear();
             self.by_raw.clear();
@@ -133,8 +133,8 @@ impl ParseCache {
             self.arena.clear();
             self.measurements.clear();
             self.by_measurement.clear();
-            self.shapes.clear();
-            self.by_shape.clear();
+            self.layouts.clear();
+            self.by_layout.clear();
         }
     }
 
@@ -167,7 +167,7 @@ impl ParseCache {
         self.misses = self.misses.wrapping_add(1);
     }
 
-    /// Returns the approximate memory usage, excluding shapes.
+    /// Returns the approximate memory usage, excluding row layouts.
     fn bytes(&self) -> usize {
         self.arena.len()
             + self.raw_keys.len() * (size_of::<RawKey>() + size_of::<Prediction>() + size_of::<Series>() + 8)
@@ -216,8 +216,8 @@ impl ParseCache {
     }
 
     #[inline]
-    pub(crate) fn shape(&self, shape: u32) -> &Shape {
-        &self.shapes[shape as usize]
+    pub(crate) fn layout(&self, layout: u32) -> &RowLayout {
+        &self.layouts[layout as usize]
     }
 
     /// Returns the ID of the raw key `raw`, whose hash is `hash`.
@@ -287,22 +287,23 @@ impl ParseCache {
         at
     }
 
-    /// Returns the ID of the shape with this signature (see [`start_signature`]).
-    pub(crate) fn find_shape(&self, signature: &[u8]) -> Option<u32> {
+    /// Returns the ID of the row layout with this signature (see [`start_signature`]).
+    pub(crate) fn find_layout(&self, signature: &[u8]) -> Option<u32> {
         let hash = series_key::hash(signature);
-        self.by_shape.find(hash, |&at| self.shapes[at as usize].signature == signature).copied()
+        self.by_layout.find(hash, |&at| self.layouts[at as usize].signature == signature).copied()
     }
 
-    /// Returns the ID of the shape with this signature. If it is new, calls `make_shape` and assigns the ID.
-    pub(crate) fn intern_shape(&mut self, signature: &[u8], make_shape: impl FnOnce() -> Shape) -> u32 {
-        if let Some(at) = self.find_shape(signature) {
+    /// Returns the ID of the row layout with this signature. If it is new, calls `make_layout` and assigns
+    /// the ID.
+    pub(crate) fn intern_layout(&mut self, signature: &[u8], make_layout: impl FnOnce() -> RowLayout) -> u32 {
+        if let Some(at) = self.find_layout(signature) {
             return at;
         }
         let hash = series_key::hash(signature);
-        let id = self.shapes.len() as u32;
-        self.shapes.push(Shape { id, signature: signature.to_vec(), ..make_shape() });
-        let shapes = &self.shapes;
-        self.by_shape.insert_unique(hash, id, |&at| series_key::hash(&shapes[at as usize].signature));
+        let id = self.layouts.len() as u32;
+        self.layouts.push(RowLayout { id, signature: signature.to_vec(), ..make_layout() });
+        let layouts = &self.layouts;
+        self.by_layout.insert_unique(hash, id, |&at| series_key::hash(&layouts[at as usize].signature));
         id
     }
 }
@@ -312,7 +313,7 @@ fn has_no_double_backslash(raw: &[u8]) -> bool {
     backslashes.all(|at| raw.get(at + 1) != Some(&b'\\'))
 }
 
-/// Starts a signature, the byte string that identifies a shape, with the measurement ID.
+/// Starts a signature, the byte string that identifies a row layout, with the measurement ID.
 pub(super) fn start_signature(out: &mut Vec<u8>, measurement_id: u32) {
     out.extend_from_slice(&measurement_id.to_le_bytes());
 }
@@ -329,10 +330,10 @@ fn decode_signature_fields(mut signature: &[u8]) -> Vec<(FieldType, Vec<u8>)> {
     let mut fields = Vec::new();
     signature = &signature[size_of::<u32>()..];
     while let [field_type, rest @ ..] = signature {
-        let (length, rest) = rest.split_first_chunk().expect("BUG: truncated shape signature");
+        let (length, rest) = rest.split_first_chunk().expect("BUG: truncated row layout signature");
         let (name, rest) = rest.split_at(u32::from_le_bytes(*length) as usize);
         let field_type =
-            FieldType::from_byte(*field_type).expect("BUG: invalid field type in shape signature");
+            FieldType::from_byte(*field_type).expect("BUG: invalid field type in row layout signature");
         fields.push((field_type, name.to_vec()));
         signature = rest;
     }

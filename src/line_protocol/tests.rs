@@ -1,7 +1,7 @@
 //! Tests the parser against results recorded from InfluxDB and an independent parser, and compares its fast
 //! and slow paths.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use std::collections::BTreeMap;
 
@@ -29,10 +29,10 @@ struct Collector {
 }
 
 impl Sink for Collector {
-    fn point(&mut self, point: &Point<'_>) -> Flow {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         let mut values = point.values;
         let fields = point
-            .shape
+            .layout
             .fields
             .iter()
             .map(|(field_type, name)| {
@@ -41,12 +41,12 @@ impl Sink for Collector {
             .collect();
         self.points.push(OwnedPoint {
             key: point.key.to_vec(),
-            measurement: point.shape.measurement.clone(),
+            measurement: point.layout.measurement.clone(),
             fields,
             timestamp: point.timestamp,
             text: point.text.to_vec(),
         });
-        Flow::Continue
+        SinkAction::Continue
     }
 
     fn reject(&mut self, _line: u32, reason: &Rejection<'_>) {
@@ -390,13 +390,13 @@ fn error_text_size_is_bounded() {
 fn paused_line_is_offered_again() {
     struct PausingSink(Vec<i64>, bool);
     impl Sink for PausingSink {
-        fn point(&mut self, point: &Point<'_>) -> Flow {
+        fn point(&mut self, point: &Point<'_>) -> SinkAction {
             self.1 = !self.1;
             if self.1 {
-                return Flow::Pause;
+                return SinkAction::Pause;
             }
             self.0.push(point.timestamp);
-            Flow::Continue
+            SinkAction::Continue
         }
         fn reject(&mut self, _line: u32, _reason: &Rejection<'_>) {}
     }
@@ -458,7 +458,7 @@ fn any_body() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(fragment, 0..40).prop_map(|fragments| fragments.concat().into_bytes())
 }
 
-/// Generates bodies like those from monitoring agents, with repeated shapes and values of all lengths.
+/// Generates bodies like those from monitoring agents, with repeated row layouts and values of all lengths.
 fn typical_body() -> impl Strategy<Value = Vec<u8>> {
     let number = prop_oneof![
         any::<i64>().prop_map(|n| format!("{n}i")),
@@ -594,7 +594,7 @@ fn typical_lines_take_the_fast_path() {
             line(7)
         );
     };
-    // The first line of each shape and the last lines of the body take the slow path.
+    // The first line of each row layout and the last lines of the body take the slow path.
     check(&|at| format!("cpu,host=h{},region=eu user={}i,system=-{at}i {at}\n", at % 10, at % 100), 4);
     check(
         &|at| {
@@ -653,9 +653,9 @@ fn series_cache_is_disabled_until_series_repeat() {
 struct SeriesIdSink(Vec<u32>);
 
 impl Sink for SeriesIdSink {
-    fn point(&mut self, point: &Point<'_>) -> Flow {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         self.0.push(point.series);
-        Flow::Continue
+        SinkAction::Continue
     }
 
     fn reject(&mut self, _line: u32, _reason: &Rejection<'_>) {}

@@ -2,10 +2,10 @@
 //!
 //! With a million clients, each body contains different series. When the series cache fills up with few hits,
 //! the parser bypasses it and only canonicalizes and hashes each key, until `reuse_sampler` detects repeats.
-//! Shapes are still cached. As in `fast`, a line is either parsed exactly as the slow path would parse it, or
-//! left to the slow path.
+//! Row layouts are still cached. As in `fast`, a line is either parsed exactly as the slow path would parse
+//! it, or left to the slow path.
 //!
-//! A shape is a measurement plus the names and types of a line's fields, in order.
+//! A row layout is a measurement plus the names and types of a line's fields, in order.
 
 use tidemark_engine::model::series_key;
 
@@ -13,7 +13,7 @@ use super::canonical::{Canonicalizer, KeyForm};
 use super::fast::{FastResult, read_tail};
 use super::fast_state::FastPath;
 use super::structure::DelimiterScanner;
-use super::{Flow, Options, Point, Scratch, Sink, UNCACHED_SERIES};
+use super::{Options, Point, Scratch, Sink, SinkAction, UNCACHED_SERIES};
 
 /// Tries to parse the line at `at` and pass it to the sink. Returns `None` if it needs the slow path.
 #[inline]
@@ -32,11 +32,11 @@ pub(super) fn read_line<S: Sink>(
     if options.validate_keys {
         return None;
     }
-    let mut predicted = predictor.last_shape.checked_sub(1)?;
-    // Try the previous line's shape, then the shape that last followed it.
+    let mut predicted = predictor.last_layout.checked_sub(1)?;
+    // Try the previous line's row layout, then the layout that last followed it.
     for _ in 0..2 {
-        let shape = cache.shape(predicted);
-        if let Some(pattern) = &shape.pattern
+        let layout = cache.layout(predicted);
+        if let Some(pattern) = &layout.pattern
             && let Some(name_end) = pattern.name_end(body, at)
             && let Some((end, form)) = canonicalizer
                 .read_same_layout(body, at, name_end)
@@ -53,19 +53,19 @@ pub(super) fn read_line<S: Sink>(
                 series: UNCACHED_SERIES,
                 hash,
                 key,
-                shape,
+                layout,
                 timestamp: tail.timestamp,
                 values: &values[..tail.values_len],
                 text: &body[at..tail.end],
             };
-            if sink.point(&point) == Flow::Pause {
+            if sink.point(&point) == SinkAction::Pause {
                 return Some(FastResult::Paused);
             }
-            predictor.record_line_shape(predicted);
+            predictor.record_line_layout(predicted);
             cache.record_uncached(hash);
             return Some(FastResult::Accepted { next: tail.end + 1 });
         }
-        predicted = predictor.next_line_shape.get(predicted as usize)?.checked_sub(1)?;
+        predicted = predictor.next_line_layout.get(predicted as usize)?.checked_sub(1)?;
     }
     None
 }

@@ -386,7 +386,7 @@ impl ShardInfo {
 
     /// Returns the nodes that have a complete replica and serve queries.
     #[inline]
-    pub fn serving(&self) -> impl Iterator<Item = NodeId> {
+    pub fn serving_replicas(&self) -> impl Iterator<Item = NodeId> {
         self.owners.iter().filter(|owner| self.serves(owner)).map(|owner| owner.node)
     }
 

@@ -12,7 +12,7 @@ use tidemark_influxql::{ResolvedStatement, Statement, parse_query, parse_stateme
 
 use super::result::CollectingSink;
 use super::source::memory::MemorySource;
-use super::{Context, Control, DataSource, Limits, select};
+use super::{DataSource, Limits, QueryContext, StatementContext, select};
 use crate::encode::{Encoder, Epoch, Options};
 
 const NOW: i64 = 1_700_000_000_000_000_000;
@@ -101,7 +101,7 @@ pub(crate) fn run_statements(
         if statement.target.is_some() {
             return None;
         }
-        let context = Context { now: NOW, control: Control::new(Limits::default()) };
+        let context = StatementContext { now: NOW, query: QueryContext::new(Limits::default()) };
         let mut collected = CollectingSink::default();
         let outcome = futures_lite::future::block_on(select(source, statement, &context, &mut collected));
         encoder.begin_statement(id as u64);

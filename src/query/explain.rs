@@ -15,7 +15,7 @@ use super::plan::rewrite::{collect_calls, time_range};
 use super::plan::types::Type;
 use super::plan::{Plan, PlannedSource};
 use super::result::{Cell, ResultSink, Series};
-use super::select::{Context, prepare};
+use super::select::{StatementContext, prepare};
 use super::source::DataSource;
 use super::source::merge_schema::merge_schema_replies;
 
@@ -26,7 +26,7 @@ const BYTES_PER_SECOND: u64 = 400 << 20;
 pub async fn explain<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &ExplainStatement,
-    context: &Context,
+    context: &StatementContext,
     clock: &dyn Fn() -> i64,
     sink: &mut S,
 ) -> Result<()> {
@@ -55,8 +55,8 @@ pub async fn explain<D: DataSource, S: ResultSink>(
                     format!("    ├── series: {}", cost.series),
                     format!("    ├── blocks: {}", cost.blocks),
                     format!("    ├── block_bytes: {}", cost.block_bytes),
-                    format!("    ├── points_read: {}", context.control.points()),
-                    format!("    ├── peak_memory_bytes: {}", context.control.peak_bytes()),
+                    format!("    ├── points_read: {}", context.query.points()),
+                    format!("    ├── peak_memory_bytes: {}", context.query.peak_bytes()),
                     format!("    ├── series_pieces: {batches}"),
                     format!("    └── rows: {rows}"),
                 ],
@@ -68,9 +68,8 @@ pub async fn explain<D: DataSource, S: ResultSink>(
 }
 
 /// Executes the plan and discards its output. Returns the number of rows and of row batches produced.
-async fn run<D: DataSource>(source: &D, plan: &Plan, context: &Context) -> Result<(usize, usize)> {
-    let mut stream =
-        super::exec::SelectStream::new(plan, source, context.control.clone(), context.now as u64);
+async fn run<D: DataSource>(source: &D, plan: &Plan, context: &StatementContext) -> Result<(usize, usize)> {
+    let mut stream = super::exec::SelectStream::new(plan, source, context.query.clone(), context.now as u64);
     let (mut rows, mut batches) = (0, 0);
     while let Some(batch) = stream.next().await? {
         rows += batch.times.len();
@@ -171,7 +170,7 @@ fn estimate_lines(shards: u64, cost: &ScanCost) -> Vec<String> {
 async fn add_cost<D: DataSource>(
     source: &D,
     plan: &Plan,
-    context: &Context,
+    context: &StatementContext,
     cost: &mut ScanCost,
     shards: &mut u64,
 ) -> Result<()> {
@@ -189,7 +188,7 @@ async fn add_cost<D: DataSource>(
                         series: scan.series.clone(),
                         kind: SchemaQueryKind::Cost,
                         limit: 0,
-                        budget_bytes: context.control.limits().budget_bytes,
+                        budget_bytes: context.query.limits().budget_bytes,
                     };
                     let replies = source.query_schema(&scan.measurement.policy, &request).await?;
                     if let Some(SchemaQueryReply::Cost(scan_cost)) =
@@ -219,7 +218,7 @@ mod tests {
     use super::*;
     use crate::Limits;
     use crate::conformance_tests::{parse_and_resolve, write};
-    use crate::control::Control;
+    use crate::context::QueryContext;
     use crate::result::{Cells, CollectingSink};
     use crate::source::memory::MemorySource;
 
@@ -232,7 +231,7 @@ mod tests {
         write(&mut source, "db", "", 1, LINES);
         source.base_cost = ScanCost { files: 2, blocks: 30, block_bytes: 400 << 20, ..ScanCost::default() };
         let Statement::Explain(explained) = parse_and_resolve(statement) else { panic!("{statement}") };
-        let context = Context { now: 1_000, control: Control::new(Limits::default()) };
+        let context = StatementContext { now: 1_000, query: QueryContext::new(Limits::default()) };
         let (time, mut sink) = (Counter::new(0), CollectingSink::default());
         let clock = || time.replace(2 * time.get() + 1_000);
         block_on(explain(&source, &explained, &context, &clock, &mut sink)).expect("EXPLAIN failed");

@@ -10,7 +10,7 @@ use super::exec::SelectStream;
 use super::plan::rewrite::resolve_policy;
 use super::result::{Cell, ResultSink, Series};
 use super::rows;
-use super::select::{Context, prepare};
+use super::select::{StatementContext, prepare};
 use super::source::{DataSource, PolicyName};
 
 /// Rows of one series to write. Each row becomes a point whose fields are its non-null columns.
@@ -44,7 +44,7 @@ fn equal_tag_runs(tags: &[Column], rows: usize) -> Vec<Range<usize>> {
 pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,
-    context: &Context,
+    context: &StatementContext,
     writer: &mut W,
     sink: &mut S,
 ) -> Result<()> {
@@ -53,7 +53,7 @@ pub async fn select_into<D: DataSource, W: PointWriter, S: ResultSink>(
     };
     let destination = resolve_policy(source, &target.measurement)?;
     let (plan, _) = prepare(source, statement, context).await?;
-    let mut stream = SelectStream::new(&plan, source, context.control.clone(), context.now as u64);
+    let mut stream = SelectStream::new(&plan, source, context.query.clone(), context.now as u64);
     let fields: Vec<Vec<u8>> = plan.names.iter().map(|name| name.clone().into_bytes()).collect();
     let mut written = 0i64;
     while let Some(mut batch) = stream.next().await? {
@@ -107,7 +107,7 @@ mod tests {
     use crate::conformance_tests::{parse_and_resolve, write};
     use crate::result::CollectingSink;
     use crate::source::memory::MemorySource;
-    use crate::{Control, Limits};
+    use crate::{Limits, QueryContext};
 
     /// Records the written points as strings.
     #[derive(Default)]
@@ -156,7 +156,7 @@ mod tests {
             let Statement::Select(select) = parse_and_resolve(&format!("SELECT {query}")) else {
                 panic!("not a SELECT: {query}");
             };
-            let context = Context { control: Control::new(Limits::default()), now: 100 };
+            let context = StatementContext { query: QueryContext::new(Limits::default()), now: 100 };
             let (mut writer, mut sink) = (RecordingWriter::default(), CollectingSink::default());
             block_on(select_into(&source, &select, &context, &mut writer, &mut sink))
                 .expect("SELECT INTO failed");

@@ -8,13 +8,13 @@
 //! 3. [`result`] passes chunks of the result to a sink, and [`encode`] writes them as JSON, CSV or
 //!    MessagePack.
 //!
-//! [`select`] drives these steps, and [`control`] enforces limits and cancellation. [`show`] runs schema
+//! [`select`] drives these steps, and [`context`] enforces limits and cancellation. [`show`] runs schema
 //! queries, whose conditions become [`tag_filter`]s.
 //!
 //! This crate reads data only through [`DataSource`] and returns results only through [`ResultSink`]. It must
 //! not know about HTTP, sockets, the runtime, or how a scan reaches a core or a replica.
 
-pub mod control;
+pub mod context;
 pub mod encode;
 pub mod error;
 mod exec;
@@ -31,11 +31,11 @@ pub mod source;
 pub mod tag_filter;
 pub mod window;
 
-pub use control::{CancelReason, Control, Limits};
+pub use context::{CancelReason, Limits, QueryContext};
 pub use error::QueryError;
 pub use reject::Reject;
 pub use result::{Cell, Cells, ResultSink, Series};
-pub use select::{Context, select};
+pub use select::{StatementContext, select};
 pub use source::{ChunkStream, DataSource, PolicyName};
 
 #[cfg(test)]

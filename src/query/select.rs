@@ -5,7 +5,7 @@ use std::rc::Rc;
 use tidemark_engine::model::{Column, FieldType};
 use tidemark_influxql::ast::{Fill, SelectStatement};
 
-use super::control::{Control, Limits};
+use super::context::{Limits, QueryContext};
 use super::error::{QueryError, Result};
 use super::exec::SelectStream;
 use super::plan::compile::compile;
@@ -21,34 +21,34 @@ const ENCODED_CELL_NS: u64 = 15;
 
 /// The execution context of a statement.
 #[derive(Debug, Clone)]
-pub struct Context {
+pub struct StatementContext {
     /// The value of `now()` for the whole statement, in nanoseconds since the Unix epoch.
     pub now: i64,
-    pub control: Control,
+    pub query: QueryContext,
 }
 
 /// Validates, resolves and plans a statement. Returns the plan and the name of the time column.
 pub(crate) async fn prepare<D: DataSource>(
     source: &D,
     statement: &SelectStatement,
-    context: &Context,
+    context: &StatementContext,
 ) -> Result<(Plan, String)> {
-    context.control.yield_if_due().await?;
+    context.query.yield_if_due().await?;
     let compiled = compile(statement, context.now)?;
-    context.control.yield_if_due().await?;
+    context.query.yield_if_due().await?;
     let time_name = compiled.time_name.clone();
-    let limits = context.control.limits();
+    let limits = context.query.limits();
     let (start, end, is_raw, interval) = (compiled.start, compiled.end, compiled.is_raw, compiled.interval);
     let mut resolved = resolve(source, &limits, compiled).await?;
-    context.control.yield_if_due().await?;
-    let plan = match plan(&resolved, &context.control).await {
+    context.query.yield_if_due().await?;
+    let plan = match plan(&resolved, &context.query).await {
         Err(QueryError::UnsupportedType(_)) => {
-            prune_sources(source, &mut resolved, &context.control).await?;
-            plan(&resolved, &context.control).await?
+            prune_sources(source, &mut resolved, &context.query).await?;
+            plan(&resolved, &context.query).await?
         }
         planned => planned?,
     };
-    context.control.yield_if_due().await?;
+    context.query.yield_if_due().await?;
     if let Some(interval) = interval
         && !is_raw
         && start > super::window::MIN_TIME
@@ -79,12 +79,12 @@ fn check_buckets(plan: &Plan, start: i64, end: i64, every: i64, limits: &Limits)
 pub async fn select<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,
-    context: &Context,
+    context: &StatementContext,
     sink: &mut S,
 ) -> Result<()> {
     source.allow_cached_schema();
     if !try_select(source, statement, context, sink).await? {
-        context.control.reset_usage();
+        context.query.reset_usage();
         try_select(source, statement, context, sink).await?;
     }
     Ok(())
@@ -95,14 +95,14 @@ pub async fn select<D: DataSource, S: ResultSink>(
 async fn try_select<D: DataSource, S: ResultSink>(
     source: &D,
     statement: &SelectStatement,
-    context: &Context,
+    context: &StatementContext,
     sink: &mut S,
 ) -> Result<bool> {
     let (plan, time_name) = match prepare(source, statement, context).await {
         Err(_) if !source.validate_cached_schema().await => return Ok(false),
         prepared => prepared?,
     };
-    let mut stream = SelectStream::new(&plan, source, context.control.clone(), context.now as u64);
+    let mut stream = SelectStream::new(&plan, source, context.query.clone(), context.now as u64);
     let columns = header(&plan, &time_name);
     let mut next = stream.next().await;
     if !source.validate_cached_schema().await {
@@ -111,7 +111,7 @@ async fn try_select<D: DataSource, S: ResultSink>(
     while let Some(batch) = next? {
         let cells = batch.times.len() * columns.len();
         sink.series(to_series(&plan, &columns, batch)).await?;
-        context.control.consume_cpu_budget(ENCODED_CELL_NS * cells as u64).await?;
+        context.query.consume_cpu_budget(ENCODED_CELL_NS * cells as u64).await?;
         next = stream.next().await;
     }
     Ok(true)

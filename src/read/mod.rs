@@ -213,8 +213,8 @@ impl FanOut {
         for group in policy.groups_in(time) {
             for info in &group.shards {
                 let shard = ShardRef { shard: info.id, group: group.id };
-                let others = || info.serving().filter(|node| *node != local_node);
-                let is_local = info.serving().any(|node| node == local_node);
+                let others = || info.serving_replicas().filter(|node| *node != local_node);
+                let is_local = info.serving_replicas().any(|node| node == local_node);
                 match self.cores.core_of(info).filter(|_| is_local) {
                     Some(core) if staleness == 0 || !others().any(is_better) => {
                         shards.local.entry(core).or_default().push(shard);

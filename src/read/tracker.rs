@@ -7,9 +7,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_query::control::{CancelReason, Control};
+use tidemark_query::context::{CancelReason, QueryContext};
 use tidemark_query::error::{QueryError, Result};
-use tidemark_runtime::Gauges;
+use tidemark_runtime::SharedAtomics;
 
 use crate::cores::{KillOutcome, QueryInfo};
 
@@ -26,7 +26,7 @@ struct Inner {
     id_step: u64,
     core: usize,
     /// Queries running on each core of the node.
-    counts: Gauges,
+    counts: SharedAtomics,
     /// The node-wide concurrency limit, or 0 for unlimited.
     queries_max: u64,
 }
@@ -47,7 +47,7 @@ struct RunningQuery {
     text: String,
     database: String,
     started_ns: u64,
-    control: Control,
+    context: QueryContext,
 }
 
 /// A guard that unregisters a running query when dropped.
@@ -79,7 +79,7 @@ impl QueryGuard {
 
 impl Tracker {
     /// Creates the tracker for `core`. `counts` and `queries_max` are node-wide.
-    pub(crate) fn new(core: usize, counts: Gauges, queries_max: u64) -> Self {
+    pub(crate) fn new(core: usize, counts: SharedAtomics, queries_max: u64) -> Self {
         Self(Rc::new(Inner {
             running_queries: RefCell::default(),
             next_id: Cell::new(core as u64 + 1),
@@ -94,7 +94,7 @@ impl Tracker {
     pub(crate) fn begin(
         &self,
         database: &str,
-        control: Control,
+        context: QueryContext,
         now_ns: u64,
         class: AdmissionClass,
     ) -> Result<QueryGuard> {
@@ -112,7 +112,7 @@ impl Tracker {
         let id = inner.next_id.get();
         inner.next_id.set(id + inner.id_step);
         let (text, database) = (String::new(), database.to_owned());
-        let query = RunningQuery { text, database, started_ns: now_ns, control };
+        let query = RunningQuery { text, database, started_ns: now_ns, context };
         inner.running_queries.borrow_mut().insert(id, query);
         let is_counted = class != AdmissionClass::Exempt;
         if is_counted {
@@ -128,8 +128,8 @@ impl Tracker {
             text: query.text.clone(),
             database: query.database.clone(),
             duration_ns: now_ns.saturating_sub(query.started_ns),
-            is_killed: query.control.is_canceled(),
-            memory_bytes: query.control.peak_bytes(),
+            is_killed: query.context.is_canceled(),
+            memory_bytes: query.context.peak_bytes(),
         };
         running.iter().map(info).collect()
     }
@@ -138,9 +138,9 @@ impl Tracker {
     pub fn kill(&self, id: u64) -> KillOutcome {
         match self.0.running_queries.borrow().get(&id) {
             None => KillOutcome::Unknown,
-            Some(query) if query.control.is_canceled() => KillOutcome::AlreadyKilled,
+            Some(query) if query.context.is_canceled() => KillOutcome::AlreadyKilled,
             Some(query) => {
-                query.control.cancel(CancelReason::Killed);
+                query.context.cancel(CancelReason::Killed);
                 KillOutcome::Killed
             }
         }
@@ -149,30 +149,30 @@ impl Tracker {
     /// Cancels all queries for shutdown.
     pub(crate) fn cancel_all(&self) {
         for query in self.0.running_queries.borrow().values() {
-            query.control.cancel(CancelReason::Shutdown);
+            query.context.cancel(CancelReason::Shutdown);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tidemark_query::control::Limits;
+    use tidemark_query::context::Limits;
 
     use super::*;
 
     #[test]
     fn query_is_listed_killed_once_and_removed_on_drop() {
-        let tracker = Tracker::new(1, Gauges::new(3), 0);
-        let control = Control::new(Limits::default());
-        let first = tracker.begin("db", control.clone(), 10, AdmissionClass::Normal).unwrap();
+        let tracker = Tracker::new(1, SharedAtomics::new(3), 0);
+        let context = QueryContext::new(Limits::default());
+        let first = tracker.begin("db", context.clone(), 10, AdmissionClass::Normal).unwrap();
         first.set_text("SELECT 1".to_owned());
-        let other = Control::new(Limits::default());
+        let other = QueryContext::new(Limits::default());
         let second = tracker.begin("db", other, 20, AdmissionClass::Normal).unwrap();
         assert_eq!((first.id, second.id), (2, 5));
         let listed = &tracker.list(15)[0];
         assert_eq!((listed.text.as_str(), listed.duration_ns), ("SELECT 1", 5));
         assert_eq!(tracker.kill(2), KillOutcome::Killed);
-        assert!(control.is_canceled());
+        assert!(context.is_canceled());
         assert_eq!(tracker.kill(2), KillOutcome::AlreadyKilled);
         assert_eq!(tracker.kill(3), KillOutcome::Unknown);
         drop(first);
@@ -181,9 +181,10 @@ mod tests {
 
     #[test]
     fn admin_and_exempt_queries_may_exceed_the_limit() {
-        let counts = Gauges::new(2);
+        let counts = SharedAtomics::new(2);
         let trackers = [Tracker::new(0, counts.clone(), 2), Tracker::new(1, counts, 2)];
-        let begin = |core: usize, class| trackers[core].begin("", Control::new(Limits::default()), 0, class);
+        let begin =
+            |core: usize, class| trackers[core].begin("", QueryContext::new(Limits::default()), 0, class);
         let admitted = [begin(0, AdmissionClass::Normal).unwrap(), begin(1, AdmissionClass::Normal).unwrap()];
         let limit_error = "max-concurrent-queries limit exceeded(2, 2)";
         assert!(begin(1, AdmissionClass::Normal).is_err_and(|error| error.to_string() == limit_error));

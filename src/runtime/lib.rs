@@ -4,8 +4,8 @@
 //! with pinned threads on io_uring. `sim` is the simulated one, with a single thread, virtual time, and a
 //! task order determined by a seed.
 //!
-//! Cores communicate through flume channels, which work on any executor and wake a sleeping core. [`Gauges`]
-//! holds the only mutable state that cores share.
+//! Cores communicate through flume channels, which work on any executor and wake a sleeping core.
+//! [`SharedAtomics`] holds the only mutable state that cores share.
 //!
 //! [`host`] and [`allocator`] deal with the machine and the process, and [`retention_clock`] provides the
 //! time that retention uses.
@@ -98,8 +98,8 @@ pub trait RuntimeBackend {
     fn is_lightly_loaded(&self) -> bool {
         false
     }
-    /// See [`Runtime::stay_awake`].
-    fn stay_awake(&self) {}
+    /// See [`Runtime::spin_briefly`].
+    fn spin_briefly(&self) {}
     fn sleep(&self, time: Duration) -> LocalFuture<()>;
     /// See [`Runtime::housekeeping_tick`].
     fn housekeeping_tick(&self) -> LocalFuture<()> {
@@ -186,8 +186,8 @@ impl Runtime {
     }
 
     /// Keeps this core awake briefly because work is about to arrive.
-    pub fn stay_awake(&self) {
-        self.0.stay_awake();
+    pub fn spin_briefly(&self) {
+        self.0.spin_briefly();
     }
 
     /// Receives a message that another core is about to send, or returns `None` if the sender is gone.
@@ -321,9 +321,9 @@ fn mix(state: u64) -> u64 {
 /// One value per core, readable by all cores. An update is visible at the latest when the next message from
 /// the updating core arrives.
 #[derive(Clone)]
-pub struct Gauges(Arc<[AtomicU64]>);
+pub struct SharedAtomics(Arc<[AtomicU64]>);
 
-impl Gauges {
+impl SharedAtomics {
     pub fn new(cores: usize) -> Self {
         Self((0..cores).map(|_| AtomicU64::new(0)).collect())
     }

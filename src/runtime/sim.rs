@@ -2,7 +2,7 @@
 //!
 //! Time does not advance while any task is runnable. It then jumps to the next timer. All simulated cores
 //! share one [`Simulation`], so the same seed also orders the messages between them. The cores of one
-//! [`Machine`] can be stopped together, like a killed process.
+//! [`SimMachine`] can be stopped together, like a killed process.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ pub struct Simulation(Rc<Inner>);
 
 /// A group of simulated cores that are paused and killed together. Cheap to clone.
 #[derive(Clone)]
-pub struct Machine {
+pub struct SimMachine {
     simulation: Simulation,
     id: u64,
     /// Offset of this machine's wall clock from the simulation's.
@@ -84,9 +84,9 @@ impl Simulation {
         Runtime::new(Rc::new(self.clone()))
     }
 
-    pub fn add_machine(&self) -> Machine {
+    pub fn add_machine(&self) -> SimMachine {
         let (ahead_ns, frozen) = Default::default();
-        Machine { simulation: self.clone(), id: self.allocate_id() + 1, ahead_ns, frozen }
+        SimMachine { simulation: self.clone(), id: self.allocate_id() + 1, ahead_ns, frozen }
     }
 
     pub fn now_ns(&self) -> u64 {
@@ -194,7 +194,7 @@ impl RuntimeBackend for Simulation {
     }
 }
 
-impl Machine {
+impl SimMachine {
     /// Returns a handle for one of the machine's cores.
     pub fn runtime(&self) -> Runtime {
         Runtime::new(Rc::new(self.clone()))
@@ -236,7 +236,7 @@ impl Machine {
     }
 }
 
-impl RuntimeBackend for Machine {
+impl RuntimeBackend for SimMachine {
     fn spawn(&self, _: Priority, task: LocalFuture<()>) {
         self.simulation.spawn_on_machine(self.id, Box::pin(self.freezable(task)));
     }

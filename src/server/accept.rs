@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidemark_net::socket::draining::Draining;
+use tidemark_net::socket::draining::DrainingStream;
 use tidemark_net::socket::tls::Tls;
-use tidemark_net::socket::uring::{Accepted, SocketListener};
+use tidemark_net::socket::uring::{AcceptedConnection, SocketListener};
 use tidemark_net::socket::{BoxStream, Listener, Peer, Stream};
 use tidemark_runtime::{Priority, Runtime};
 
@@ -42,7 +42,7 @@ impl Stop {
 pub(crate) fn start_listening(
     services: &Services,
     http: &Rc<Http>,
-    handed_over: flume::Receiver<Accepted>,
+    handed_over: flume::Receiver<AcceptedConnection>,
     tcp: Option<OwnedFd>,
     unix: Option<OwnedFd>,
     certificates: &ActiveCertificates,
@@ -125,7 +125,7 @@ impl Acceptor {
     }
 
     /// Serves a connection. The core that accepted it has already added it to this core's connection count.
-    fn serve(&self, accepted: Accepted) {
+    fn serve(&self, accepted: AcceptedConnection) {
         let (cores, http, tls) = (self.cores.clone(), Rc::clone(&self.http), self.certificates.http());
         let runtime = cores.runtime().clone();
         let priority = Rc::new(Cell::new(Priority::Ingest));
@@ -157,11 +157,11 @@ fn choose_core(cores: usize, this: usize, load: impl Fn(usize) -> (u64, u64)) ->
 /// Opens the stream of an accepted connection, performing the TLS handshake if configured. Data that the peer
 /// sent stays readable after it closes its socket.
 pub(crate) async fn open(
-    accepted: Accepted,
+    accepted: AcceptedConnection,
     tls: Option<Arc<rustls::ServerConfig>>,
     runtime: &Runtime,
 ) -> std::io::Result<BoxStream> {
-    let stream: BoxStream = Box::new(Draining::new(accepted.open()?));
+    let stream: BoxStream = Box::new(DrainingStream::new(accepted.open()?));
     match (stream, tls) {
         // Unix sockets do not use TLS.
         (stream, Some(config)) if stream.peer() != Peer::Unix => {

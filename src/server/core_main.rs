@@ -14,7 +14,7 @@ use tidemark_net::socket::uring::{SocketConnector, SocketListener};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::bootstrap::join::NodeDescriptor;
-use super::bootstrap::open::{Disks, Started, start};
+use super::bootstrap::open::{Disks, StartedCore, start};
 use super::control::{ControlCommand, Event};
 use super::process::recent_logs::RecentWarnings;
 use super::registry::ServiceRegistry;
@@ -93,7 +93,7 @@ impl CoreMain {
         });
         let _ = registry.peers.set(peers.clone());
         let disks = Disks { data: UringDisk::new(&self.data_dir), meta: UringDisk::new(&self.meta_dir) };
-        let Started { core, meta } =
+        let StartedCore { core, meta } =
             start(&runtime, disks, self.setup, &self.descriptor, bootstrap_peers, Rc::clone(&registry) as _)
                 .await?;
 

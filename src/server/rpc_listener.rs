@@ -26,7 +26,7 @@ const RPC_BIND_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) fn load_auth(config: &Config) -> Result<RpcAuth, String> {
     let secret = config.nodes.shared_secret.as_bytes();
     let secret = (!secret.is_empty()).then(|| Secret::new(secret));
-    Ok(RpcAuth { secret, tls: tls::for_nodes(config)?, ..RpcAuth::default() })
+    Ok(RpcAuth { secret, tls: tls::internode_config(config)?, ..RpcAuth::default() })
 }
 
 /// Binds one RPC socket per core and returns the sockets and their address. If binding fails and `join` is
@@ -102,8 +102,9 @@ pub fn start<L: Listener + 'static>(
     (peers, server)
 }
 
-/// Builds core 0's `BootstrapPeers` and starts serving metadata RPCs. `join` is a comma-separated list of
-/// addresses. `on_removed` is called if the cluster has removed this node.
+/// Builds the RPC client and seed addresses that core 0 uses to join the cluster, and starts serving metadata
+/// RPCs. `join` is a comma-separated list of addresses. `on_removed` is called if the cluster has removed
+/// this node.
 pub fn bootstrap_peers(
     runtime: &Runtime,
     peers: &Peers,

@@ -98,7 +98,7 @@ pub(crate) struct RejectStore<D: Disk> {
 }
 
 fn journal_options() -> JournalOptions {
-    JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::growing() }
+    JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::without_preallocation() }
 }
 
 fn estimated_size(reject: &Reject) -> u64 {

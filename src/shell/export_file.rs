@@ -28,11 +28,11 @@ const PREFIX: &str = "tidemark-export-";
 /// An export in progress. Dropping it before [`commit`](Self::commit) removes the temporary file.
 pub enum ExportFile {
     InPlace(Box<dyn Write>),
-    Staged(Staged),
+    Staged(StagedFile),
 }
 
 /// A temporary file that will replace `target`.
-pub struct Staged {
+pub struct StagedFile {
     file: File,
     path: PathBuf,
     target: PathBuf,
@@ -70,7 +70,7 @@ impl ExportFile {
             // Best effort: only root can give a file to another user.
             let _ = fchown(&file, Some(previous.uid()), Some(previous.gid()));
         }
-        Ok(Self::Staged(Staged { file, path, target, id, keep_on_drop: false }))
+        Ok(Self::Staged(StagedFile { file, path, target, id, keep_on_drop: false }))
     }
 
     /// Moves the export to its destination. A regular file is durable when this returns.
@@ -123,7 +123,7 @@ impl Write for ExportFile {
     }
 }
 
-impl Staged {
+impl StagedFile {
     /// Sets the extended attribute that identifies the file as an export, so that the next export may replace
     /// it.
     fn mark(&mut self) -> io::Result<()> {
@@ -167,7 +167,7 @@ impl Staged {
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedFile {
     fn drop(&mut self) {
         if !self.keep_on_drop {
             let _ = fs::remove_file(&self.path);

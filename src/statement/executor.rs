@@ -15,7 +15,7 @@ use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{SelectStatement, Statement};
 use tidemark_meta::UserInfo;
 use tidemark_query::Limits;
-use tidemark_query::control::{CancelReason, Control};
+use tidemark_query::context::{CancelReason, QueryContext};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::ResultSink;
 use tidemark_runtime::Priority;
@@ -94,8 +94,8 @@ struct Inner {
 }
 
 /// Runs `run` until it completes or the query is canceled.
-async fn until_canceled(control: &Control, run: impl Future<Output = Result<()>>) -> Result<()> {
-    futures_lite::future::or(run, async { Err(control.canceled().await) }).await
+async fn until_canceled(query_context: &QueryContext, run: impl Future<Output = Result<()>>) -> Result<()> {
+    futures_lite::future::or(run, async { Err(query_context.canceled().await) }).await
 }
 
 /// Awaits `run`, and calls `callback` the first time that it is pending. Short queries complete on the first
@@ -275,14 +275,14 @@ impl Executor {
     ) -> Result<()> {
         let (inner, statement) = (&*self.0, resolved.original());
         let runtime = inner.cores.runtime();
-        let control = Control::new(inner.limits);
+        let query_context = QueryContext::new(inner.limits);
         let started_ns = runtime.monotonic_ns();
         let admission = match statement {
             Statement::ShowQueries | Statement::KillQuery { .. } => AdmissionClass::Exempt,
             _ if request.user.as_ref().is_some_and(|user| user.admin) => AdmissionClass::Administrator,
             _ => AdmissionClass::Normal,
         };
-        let tracked = inner.tracker.begin(&request.database, control.clone(), started_ns, admission)?;
+        let tracked = inner.tracker.begin(&request.database, query_context.clone(), started_ns, admission)?;
         if admission == AdmissionClass::Exempt {
             // Other statements format their text only once they have to wait. Set it now here, because SHOW
             // QUERIES lists itself.
@@ -301,15 +301,15 @@ impl Executor {
         let cores = inner.cores.for_statement();
         let source = inner.fan_out.for_statement(cores.clone());
         let execution =
-            self.run_with_meta_retry(resolved, request.user.as_ref(), control.clone(), &source, sink);
+            self.run_with_meta_retry(resolved, request.user.as_ref(), query_context.clone(), &source, sink);
         let deadline = async {
             if let Some(timeout) = inner.timeout {
                 runtime.sleep(time_left(timeout, request.received_ns, started_ns)).await;
-                control.cancel(CancelReason::Timeout);
+                query_context.cancel(CancelReason::Timeout);
             }
             std::future::pending().await
         };
-        let execution = futures_lite::future::or(until_canceled(&control, execution), deadline);
+        let execution = futures_lite::future::or(until_canceled(&query_context, execution), deadline);
         let mut result = on_first_pending(execution, || tracked.set_text(display_text(statement))).await;
         if result.is_ok() && source.may_be_incomplete() {
             result = sink.message("warning", MISSING_ROWS_WARNING).await;
@@ -318,10 +318,10 @@ impl Executor {
         cores.wait_for_cancelled().await;
         let elapsed_ns = runtime.monotonic_ns() - started_ns;
         counters::add(&counters.query_duration_ns, elapsed_ns);
-        counters::add(&counters.query_memory_bytes, control.peak_bytes());
+        counters::add(&counters.query_memory_bytes, query_context.peak_bytes());
         counters::add(&counters.queries_finished, 1);
         if admission != AdmissionClass::Exempt {
-            let (memory_bytes, is_failed) = (control.peak_bytes(), result.is_err());
+            let (memory_bytes, is_failed) = (query_context.peak_bytes(), result.is_err());
             let ended_ms = runtime.wall_ns() / 1_000_000;
             let text = truncated_text(statement, STATS_KEY_BYTES_MAX);
             let retention_policy = &request.retention_policy;
@@ -331,7 +331,7 @@ impl Executor {
             inner.statistics.record(&request.database, &text, &execution, example);
         }
         if inner.log_after.is_some_and(|after| elapsed_ns > after.as_nanos() as u64) {
-            let (took_ms, memory_bytes) = (elapsed_ns / 1_000_000, control.peak_bytes());
+            let (took_ms, memory_bytes) = (elapsed_ns / 1_000_000, query_context.peak_bytes());
             let query = display_text(statement);
             tracing::warn!(%query, database = %request.database, took_ms, memory_bytes, "slow query");
         }
@@ -355,16 +355,16 @@ impl Executor {
         &self,
         statement: &ResolvedStatement,
         user: Option<&UserInfo>,
-        control: Control,
+        query_context: QueryContext,
         source: &FanOut,
         sink: &mut S,
     ) -> Result<()> {
         let index_before = self.0.cores.view().current().index;
-        match self.run(statement, user, control.clone(), source, sink).await {
+        match self.run(statement, user, query_context.clone(), source, sink).await {
             Err(error) if error.is_not_found() => {
                 self.0.cores.catch_up().await;
                 match self.0.cores.view().current().index > index_before {
-                    true => self.run(statement, user, control, source, sink).await,
+                    true => self.run(statement, user, query_context, source, sink).await,
                     false => Err(error),
                 }
             }
@@ -376,17 +376,18 @@ impl Executor {
         &self,
         statement: &ResolvedStatement,
         user: Option<&UserInfo>,
-        control: Control,
+        query_context: QueryContext,
         source: &FanOut,
         sink: &mut S,
     ) -> Result<()> {
         let inner = &*self.0;
         match statement.statement() {
-            Statement::Select(select) => self.select(select, control, source, sink).await,
+            Statement::Select(select) => self.select(select, query_context, source, sink).await,
             Statement::Explain(explain) => {
                 normalize::check(&explain.select, &inner.environment.meta())?;
                 let clock = || inner.cores.runtime().monotonic_ns() as i64;
-                tidemark_query::explain::explain(source, explain, &self.context(control), &clock, sink).await
+                tidemark_query::explain::explain(source, explain, &self.context(query_context), &clock, sink)
+                    .await
             }
             _ => {
                 let context = super::Context {
@@ -403,12 +404,12 @@ impl Executor {
     async fn select<S: ResultSink>(
         &self,
         select: &SelectStatement,
-        control: Control,
+        query_context: QueryContext,
         source: &FanOut,
         sink: &mut S,
     ) -> Result<()> {
         let inner = &*self.0;
-        let context = self.context(control);
+        let context = self.context(query_context);
         normalize::check(select, &inner.environment.meta())?;
         if select.target.is_none() {
             return tidemark_query::select(source, select, &context, sink).await;
@@ -417,8 +418,8 @@ impl Executor {
         tidemark_query::into::select_into(source, select, &context, &mut writer, sink).await
     }
 
-    fn context(&self, control: Control) -> tidemark_query::Context {
-        tidemark_query::Context { now: self.0.cores.runtime().wall_ns(), control }
+    fn context(&self, query_context: QueryContext) -> tidemark_query::StatementContext {
+        tidemark_query::StatementContext { now: self.0.cores.runtime().wall_ns(), query: query_context }
     }
 }
 
@@ -484,10 +485,10 @@ mod tests {
     #[test]
     fn cancellation_fails_only_unfinished_queries() {
         let outcome = |is_done: bool, reason: Option<CancelReason>| {
-            let control = Control::new(Limits::default());
-            reason.into_iter().for_each(|reason| control.cancel(reason));
+            let query_context = QueryContext::new(Limits::default());
+            reason.into_iter().for_each(|reason| query_context.cancel(reason));
             let run = async move { if is_done { Ok(()) } else { std::future::pending().await } };
-            block_on(until_canceled(&control, run))
+            block_on(until_canceled(&query_context, run))
         };
         assert_eq!(outcome(true, None), Ok(()));
         assert_eq!(outcome(true, Some(CancelReason::Killed)), Ok(()), "the query had already finished");

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use tidemark_engine::binary_struct;
 use tidemark_engine::model::{Batch, ShardGroupId, TimeRange, Version};
-use tidemark_line_protocol::{Flow, Point, Rejection, Sink};
+use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_meta::ClusterMeta;
 
 use crate::cores::Cores;
@@ -213,7 +213,7 @@ impl LateTracker {
             retention_policy,
             now,
             generation: 0,
-            watches_by_shape: Vec::new(),
+            watches_by_layout: Vec::new(),
         }
     }
 
@@ -262,9 +262,9 @@ impl WriteObserver for ReplicaRecorder<'_> {
     fn add_batch(&mut self, batch: &Batch) {
         let (earliest, latest) = batch.times();
         for (watch, buckets) in &mut self.written {
-            let is_watched = |shape: u32| watch.matches_measurement(batch.shape(shape).measurement());
-            let mut shapes = 0..batch.shape_count() as u32;
-            if !shapes.any(is_watched) {
+            let is_watched = |layout: u32| watch.matches_measurement(batch.layout(layout).measurement());
+            let mut layouts = 0..batch.layout_count() as u32;
+            if !layouts.any(is_watched) {
                 continue;
             }
             // Most batches fall into one bucket, so their rows need not be read.
@@ -272,7 +272,7 @@ impl WriteObserver for ReplicaRecorder<'_> {
             if first.contains(latest) {
                 buckets.add(first);
             } else {
-                let rows = batch.rows().filter(|row| is_watched(row.shape));
+                let rows = batch.rows().filter(|row| is_watched(row.layout));
                 add_buckets(buckets, watch, rows.map(|row| row.timestamp));
             }
         }
@@ -305,11 +305,11 @@ pub(crate) struct LateRecorder<'a> {
     retention_policy: &'a str,
     /// The time when the request was received, in nanoseconds.
     now: i64,
-    /// The tracker's generation when `watches_by_shape` was filled.
+    /// The tracker's generation when `watches_by_layout` was filled.
     generation: u64,
-    /// For each shape (a measurement with its field names and types), by id: the index of each watch
+    /// For each row layout (a measurement with its field names and types), by id: the index of each watch
     /// that matches the measurement, with the bucket of the previous point.
-    watches_by_shape: Vec<Option<Vec<(usize, TimeRange)>>>,
+    watches_by_layout: Vec<Option<Vec<(usize, TimeRange)>>>,
 }
 
 impl LateRecorder<'_> {
@@ -317,21 +317,21 @@ impl LateRecorder<'_> {
         let mut watched = self.tracker.watches.borrow_mut();
         if self.generation != self.tracker.generation.get() {
             self.generation = self.tracker.generation.get();
-            self.watches_by_shape.clear();
+            self.watches_by_layout.clear();
         }
-        let shape = point.shape.id as usize;
-        if self.watches_by_shape.len() <= shape {
-            self.watches_by_shape.resize(shape + 1, None);
+        let layout = point.layout.id as usize;
+        if self.watches_by_layout.len() <= layout {
+            self.watches_by_layout.resize(layout + 1, None);
         }
-        let shape_watches = self.watches_by_shape[shape].get_or_insert_with(|| {
+        let layout_watches = self.watches_by_layout[layout].get_or_insert_with(|| {
             let matching = watched.iter().enumerate().filter(|(_, (watch, _))| {
                 watch.database == self.database
                     && watch.retention_policy == self.retention_policy
-                    && watch.matches_measurement(&point.shape.measurement[..])
+                    && watch.matches_measurement(&point.layout.measurement[..])
             });
             matching.map(|(at, _)| (at, TimeRange::new(0, 0))).collect()
         });
-        for (at, last_bucket) in shape_watches {
+        for (at, last_bucket) in layout_watches {
             let (watch, recorded) = &mut watched[*at];
             if last_bucket.contains(point.timestamp) {
                 continue;
@@ -345,9 +345,9 @@ impl LateRecorder<'_> {
 }
 
 impl Sink for LateRecorder<'_> {
-    fn point(&mut self, point: &Point<'_>) -> Flow {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         self.record(point);
-        Flow::Continue
+        SinkAction::Continue
     }
 
     fn reject(&mut self, _: u32, _: &Rejection<'_>) {}

@@ -51,7 +51,7 @@ pub(crate) use rejects::Senders;
 pub use replicas::WriteCoordinator;
 pub use router::RoutedBatch;
 pub(crate) use streaming::StreamingWrite;
-pub use subscription_tap::Taps;
+pub use subscription_tap::SubscriberQueues;
 
 /// The server's write backend.
 pub type WriteBackend = WriteCoordinator<LocalCores>;
@@ -158,7 +158,7 @@ pub struct Writer<B> {
     /// Detects points that arrive after a continuous query has computed their time window.
     pub late_tracker: LateTracker,
     /// The queues that copy written points to subscriptions.
-    pub taps: Taps,
+    pub taps: SubscriberQueues,
     /// Records rejected lines for SHOW REJECTS.
     pub rejects: RejectCollector,
 }

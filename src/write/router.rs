@@ -1,13 +1,13 @@
 //! Routes each point to a shard group by time, to a shard by hash, and into that shard's batch. The router
 //! does no I/O; it pauses when it needs the caller to create a shard group.
 //!
-//! The parser numbers the series that it sees, and also the shapes (a shape is a measurement with its field
-//! names and types). A batch stores each series key and shape once, and its rows refer to them by position.
-//! Series that the parser does not cache all have the number `UNCACHED_SERIES`.
+//! The parser numbers the series that it sees, and also the row layouts (a row layout is a measurement with
+//! its field names and types). A batch stores each series key and row layout once, and its rows refer to them
+//! by position. Series that the parser does not cache all have the number `UNCACHED_SERIES`.
 //!
-//! Points in one write request usually share series, shapes and time ranges. The router therefore caches the
-//! last location of each series and the last shape of each batch, so a typical point costs two comparisons
-//! and a copy of its values. A router handles one request at a time and reuses its memory.
+//! Points in one write request usually share series, row layouts and time ranges. The router therefore caches
+//! the last location of each series and the last row layout of each batch, so a typical point costs two
+//! comparisons and a copy of its values. A router handles one request at a time and reuses its memory.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use hashbrown::HashMap;
 use tidemark_engine::index::fields::FieldTypeConflict;
 use tidemark_engine::model::{Batch, BatchBuilder};
 use tidemark_engine::store::{DropReason, ShardWrite, WriteOutcome};
-use tidemark_line_protocol::{Flow, Point, Rejection, Sink, UNCACHED_SERIES};
+use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction, UNCACHED_SERIES};
 use tidemark_meta::data::shard_position;
 use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
@@ -87,11 +87,11 @@ struct PendingBatch {
     builder: BatchBuilder,
     /// The line number of each row.
     lines: Vec<u32>,
-    /// The parser's id of the last shape plus 1 (0 if there is none yet), and that shape's position in the
-    /// batch.
-    last_shape: (u32, u32),
-    /// Maps the parser's shape id to the shape's position in the batch.
-    shapes: HashMap<u32, u32>,
+    /// The parser's id of the last row layout plus 1 (0 if there is none yet), and that layout's position in
+    /// the batch.
+    last_layout: (u32, u32),
+    /// Maps the parser's row layout id to the layout's position in the batch.
+    layouts: HashMap<u32, u32>,
 }
 
 /// The most recent location of a series.
@@ -221,8 +221,8 @@ impl Router {
         for pending in &mut self.batches[..self.batch_count] {
             pending.builder.clear();
             pending.lines.clear();
-            pending.shapes.clear();
-            pending.last_shape = (0, 0);
+            pending.layouts.clear();
+            pending.last_layout = (0, 0);
         }
         self.batch_count = 0;
         self.routes.clear();
@@ -317,21 +317,21 @@ impl Router {
 
 impl Sink for Router {
     #[inline]
-    fn point(&mut self, point: &Point<'_>) -> Flow {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         let timestamp = point.timestamp;
         if timestamp < self.retention_cutoff {
             self.drops.record(point.line, 1, || BEYOND_RETENTION_ERROR.to_owned());
-            return Flow::Continue;
+            return SinkAction::Continue;
         }
         let is_current =
             self.routes.get(self.current_route).is_some_and(|r| r.start <= timestamp && timestamp < r.end);
         if !is_current {
             match self.find_or_add_route(timestamp) {
                 Some(at) => self.current_route = at,
-                None if self.skips_points_without_group => return Flow::Continue,
+                None if self.skips_points_without_group => return SinkAction::Continue,
                 None => {
                     self.missing_group_time = Some(timestamp);
-                    return Flow::Pause;
+                    return SinkAction::Pause;
                 }
             }
         }
@@ -350,13 +350,13 @@ impl Sink for Router {
             (location.batch, location.position)
         };
         let pending = &mut self.batches[batch as usize];
-        let shape = pending.find_or_add_shape(point, &mut self.pending_bytes);
-        pending.builder.add_row(position, shape, timestamp, point.values);
+        let layout = pending.find_or_add_layout(point, &mut self.pending_bytes);
+        pending.builder.add_row(position, layout, timestamp, point.values);
         pending.lines.push(point.line);
         self.pending_bytes += point.values.len() + 8;
         self.points += 1;
         self.earliest_timestamp = self.earliest_timestamp.min(timestamp);
-        Flow::Continue
+        SinkAction::Continue
     }
 
     fn reject(&mut self, line: u32, reason: &Rejection<'_>) {
@@ -365,20 +365,21 @@ impl Sink for Router {
 }
 
 impl PendingBatch {
-    /// Returns the position of the point's shape in the batch. The names of a new shape are added to `bytes`.
+    /// Returns the position of the point's row layout in the batch. The names of a new layout are added to
+    /// `bytes`.
     #[inline]
-    fn find_or_add_shape(&mut self, point: &Point<'_>, bytes: &mut usize) -> u32 {
-        let id = point.shape.id;
-        if self.last_shape.0 == id + 1 {
-            return self.last_shape.1;
+    fn find_or_add_layout(&mut self, point: &Point<'_>, bytes: &mut usize) -> u32 {
+        let id = point.layout.id;
+        if self.last_layout.0 == id + 1 {
+            return self.last_layout.1;
         }
         let builder = &mut self.builder;
-        let position = *self.shapes.entry(id).or_insert_with(|| {
-            let names_bytes: usize = point.shape.field_refs().map(|(_, name)| name.len() + 2).sum();
-            *bytes += point.shape.measurement.len() + names_bytes;
-            builder.add_shape(&point.shape.measurement, point.shape.field_refs())
+        let position = *self.layouts.entry(id).or_insert_with(|| {
+            let names_bytes: usize = point.layout.field_refs().map(|(_, name)| name.len() + 2).sum();
+            *bytes += point.layout.measurement.len() + names_bytes;
+            builder.add_layout(&point.layout.measurement, point.layout.field_refs())
         });
-        self.last_shape = (id + 1, position);
+        self.last_layout = (id + 1, position);
         position
     }
 }

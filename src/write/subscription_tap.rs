@@ -1,6 +1,6 @@
 //! Copies written points to subscriptions, as line protocol with nanosecond timestamps.
 //!
-//! A tap is the bounded queue through which one consumer receives these copies. Each core has its own taps.
+//! Each subscriber receives these copies through a bounded queue. Each core has its own queues.
 //! Writes never wait for a consumer. A slow consumer loses whole request bodies, and the lost points are
 //! counted.
 
@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tidemark_line_protocol::{Flow, Point, Rejection, Sink};
+use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 
 /// The points of one stored request body.
 #[derive(Debug, Clone)]
@@ -19,7 +19,7 @@ pub struct Lines {
 
 /// The sending end of one consumer's queue, which receives the writes to one database and retention policy.
 #[derive(Clone)]
-pub struct Tap {
+pub struct SubscriberQueue {
     pub database: String,
     pub retention_policy: String,
     pub sender: flume::Sender<Lines>,
@@ -30,12 +30,12 @@ pub struct Tap {
     pub points_dropped: Rc<Cell<u64>>,
 }
 
-/// The taps of a core.
+/// The subscriber queues of a core.
 #[derive(Default)]
-pub struct Taps(RefCell<Vec<Tap>>);
+pub struct SubscriberQueues(RefCell<Vec<SubscriberQueue>>);
 
-impl Taps {
-    pub(crate) fn replace(&self, taps: Vec<Tap>) {
+impl SubscriberQueues {
+    pub(crate) fn replace(&self, taps: Vec<SubscriberQueue>) {
         self.0.replace(taps);
     }
 
@@ -47,7 +47,7 @@ impl Taps {
         self.0.borrow().iter().any(|tap| tap.database == database && tap.retention_policy == retention_policy)
     }
 
-    /// Queues lines for every matching tap.
+    /// Queues lines for every matching subscriber.
     pub(crate) fn publish(&self, database: &str, retention_policy: &str, lines: &Lines) {
         for tap in self.0.borrow().iter() {
             if tap.database != database || tap.retention_policy != retention_policy {
@@ -89,9 +89,9 @@ impl LineCollector {
 }
 
 impl Sink for LineCollector {
-    fn point(&mut self, point: &Point<'_>) -> Flow {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         self.add_point(point);
-        Flow::Continue
+        SinkAction::Continue
     }
 
     fn reject(&mut self, _: u32, _: &Rejection<'_>) {}
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn slow_consumer_loses_whole_bodies() {
         let (sender, receiver) = flume::bounded(1);
-        let tap = Tap {
+        let tap = SubscriberQueue {
             database: "db".into(),
             retention_policy: "rp".into(),
             sender,
@@ -149,7 +149,7 @@ mod tests {
             bytes_max: 100,
             points_dropped: Rc::default(),
         };
-        let taps = Taps::default();
+        let taps = SubscriberQueues::default();
         taps.replace(vec![tap.clone()]);
         let lines = |bytes: usize| Lines { bytes: vec![0; bytes].into(), points: 3 };
         taps.publish("db", "rp", &lines(101));

@@ -124,8 +124,8 @@ impl Backend for FakeBackend {
                 Batch::from_bytes(write.batch.as_bytes().to_vec()).expect("failed to decode the batch");
             let mut outcome = WriteOutcome::default();
             for (at, row) in batch.rows().enumerate() {
-                let shape = batch.shape(row.shape);
-                let conflict = shape
+                let layout = batch.layout(row.layout);
+                let conflict = layout
                     .fields()
                     .find(|(_, name)| self.conflicting_fields.borrow().iter().any(|c| c == name));
                 if let Some((input_type, field)) = conflict {
@@ -133,7 +133,7 @@ impl Backend for FakeBackend {
                     outcome.first_dropped.get_or_insert((
                         at as u32,
                         DropReason::FieldTypeConflict(FieldTypeConflict {
-                            measurement: shape.measurement().to_vec(),
+                            measurement: layout.measurement().to_vec(),
                             field: field.to_vec(),
                             input_type,
                             existing: FieldType::Float,
@@ -376,7 +376,7 @@ fn write_uses_the_named_retention_policy() {
 
 fn subscribe(writer: &Writer<FakeBackend>) -> flume::Receiver<subscription_tap::Lines> {
     let (sender, receiver) = flume::unbounded();
-    writer.taps.replace(vec![subscription_tap::Tap {
+    writer.taps.replace(vec![subscription_tap::SubscriberQueue {
         database: "db".to_owned(),
         retention_policy: "autogen".to_owned(),
         sender,

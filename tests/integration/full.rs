@@ -33,7 +33,7 @@ fn write(client: &Client, number: u64) -> Reply {
 #[test]
 #[ignore = "needs root: scripts/test-long full"]
 fn full_disk_rejects_writes_until_space_is_freed() {
-    let volume = Volume::with_bytes(LossMode::Shutdown, 160 << 20);
+    let volume = Volume::with_bytes(LossMode::FilesystemShutdown, 160 << 20);
     let node = Node::start_in(&volume.path(), "[engine]\ncores = 2\nmemory = \"300m\"\n");
     let client = node.client();
     client.query("", "CREATE DATABASE db");

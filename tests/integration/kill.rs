@@ -12,7 +12,7 @@ use crate::support::{Load, Node};
 
 /// Returns a configuration with a small cache and short cold durations, so that kills interrupt snapshots and
 /// compactions. Callers vary `cores` so that recovery finds WALs of cores that no longer exist.
-pub fn configuration(cores: u64) -> String {
+pub fn config_with_cores(cores: u64) -> String {
     format!(
         "[engine]\ncores = {cores}\n[data]\ncache-snapshot-memory-size = \"256k\"\n\
          cache-snapshot-write-cold-duration = \"100ms\"\ncompact-full-write-cold-duration = \"200ms\"\n"
@@ -33,7 +33,7 @@ fn acknowledged_writes_survive_sigkill() {
     let cycles = env_number("TIDEMARK_KILL_CYCLES", 20);
     let seed = seed("TIDEMARK_KILL_SEED");
     let mut random = Random::new(seed);
-    let mut node = Node::start(&configuration(2));
+    let mut node = Node::start(&config_with_cores(2));
     let mut load = Load::new(seed);
     let mut acknowledged = 0;
     for cycle in 0..cycles {
@@ -49,7 +49,7 @@ fn acknowledged_writes_survive_sigkill() {
             std::thread::sleep(delay);
             node.kill();
         });
-        node.configuration = configuration(1 + random.below(2));
+        node.configuration = config_with_cores(1 + random.below(2));
         node.restart();
         load.check(&node.client(), &format!("kill {cycle} of the run with seed {seed}"));
     }

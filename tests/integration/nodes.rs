@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tidemark::cluster::RpcMethod;
 use tidemark_net::mux::ResetCode;
 use tidemark_net::mux::client::{ClientEvent, ClientState, OutgoingRequest};
-use tidemark_net::mux::handshake::{Handshake, Identity, Lane, RequestLimits, Secret};
+use tidemark_net::mux::handshake::{Handshake, HandshakeInfo, RequestLimits, Secret, TrafficClass};
 
 use super::support::receiver::LOCALHOST_PEM;
 use super::support::{Node, wait_until};
@@ -52,9 +52,9 @@ fn perform_handshake<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S,
     let wall_ns =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_nanos() as i64;
     let limits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 20 };
-    let identity = Identity { cluster: 0, node: 0, wall_ns, limits, nonce: [1; 16] };
+    let identity = HandshakeInfo { cluster: 0, node: 0, wall_ns, limits, nonce: [1; 16] };
     let secret = (!secret.is_empty()).then(|| Secret::new(secret.as_bytes()));
-    let mut handshake = Handshake::dial(identity, secret, Lane::LowLatency, 0);
+    let mut handshake = Handshake::dial(identity, secret, TrafficClass::LowLatency, 0);
     loop {
         let bytes_needed = handshake.bytes_needed();
         stream.write_all(&handshake.take_output()).map_err(|error| error.to_string())?;

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use crate::cluster::{all_nodes_up, wait_for_three_voters};
-use crate::kill::{configuration, seed};
+use crate::kill::{config_with_cores, seed};
 use crate::oracle::Random;
 use crate::oracle::random::env_number;
 use crate::support::network::Network;
@@ -19,7 +19,7 @@ const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of consecutive faults in each run.
 const FAULTS: u64 = 3;
 
-const SECRET_CONFIG: &str = "[nodes]\nshared-secret = \"of three nodes in networks of their own\"\n";
+const SECRET_CONFIG: &str = "[nodes]\nshared-secret = \"partition-test-shared-secret-for-3-nodes\"\n";
 
 /// Injects a random fault and returns its description.
 fn inject_fault(network: &Network, random: &mut Random) -> String {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::kill::{configuration, seed};
+use crate::kill::{config_with_cores, seed};
 use crate::oracle::Random;
 use crate::oracle::random::env_number;
 use crate::support::volume::LossMode;
@@ -34,7 +34,7 @@ fn cut_power_in_first_second(loss: LossMode) {
     let mut random = Random::new(seed);
     for cycle in 0..cycles {
         let mut volume = Volume::new(loss);
-        let mut node = Node::start_in(&volume.path(), &configuration(1 + cycle % 2));
+        let mut node = Node::start_in(&volume.path(), &config_with_cores(1 + cycle % 2));
         let mut load = Load::new(random.next());
         let response = node.client().query("", "CREATE DATABASE db");
         assert!(!response.contains("error"), "{response}");
@@ -56,11 +56,11 @@ fn cut_power_repeatedly(loss: LossMode) {
     let (cycles, seed) = (env_number("TIDEMARK_POWER_CYCLES", 10), seed("TIDEMARK_POWER_SEED"));
     let mut random = Random::new(seed);
     let mut volume = Volume::new(loss);
-    let mut node = Node::start_in(&volume.path(), &configuration(2));
+    let mut node = Node::start_in(&volume.path(), &config_with_cores(2));
     node.client().query("", "CREATE DATABASE db");
     let mut load = Load::new(random.next());
     for cycle in 0..cycles {
-        node.configuration = configuration(1 + random.below(2));
+        node.configuration = config_with_cores(1 + random.below(2));
         let delay = Duration::from_millis(random.below(3000));
         power_cycle(
             &mut node,
@@ -77,23 +77,23 @@ fn cut_power_repeatedly(loss: LossMode) {
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
 fn acknowledged_writes_survive_early_fs_shutdown() {
-    cut_power_in_first_second(LossMode::Shutdown);
+    cut_power_in_first_second(LossMode::FilesystemShutdown);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
 fn acknowledged_writes_survive_repeated_fs_shutdowns() {
-    cut_power_repeatedly(LossMode::Shutdown);
+    cut_power_repeatedly(LossMode::FilesystemShutdown);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
 fn acknowledged_writes_survive_early_disk_cache_loss() {
-    cut_power_in_first_second(LossMode::Cache);
+    cut_power_in_first_second(LossMode::DiskCacheLoss);
 }
 
 #[test]
 #[ignore = "needs root: scripts/test-long power"]
 fn acknowledged_writes_survive_repeated_disk_cache_loss() {
-    cut_power_repeatedly(LossMode::Cache);
+    cut_power_repeatedly(LossMode::DiskCacheLoss);
 }

@@ -20,9 +20,9 @@ const INCARNATIONS_MAX: u64 = 5;
 const CLIENTS: u64 = 3;
 /// Maximum number of writes and deletes per client in one workload run.
 const OPERATIONS_MAX: u64 = 30;
-/// Maximum number of disk changes (operations that modify the disk) before a power loss. A complete
+/// Maximum number of mutating disk operations before a power loss. A complete
 /// incarnation makes about this many.
-const DISK_CHANGES_MAX: u64 = 400;
+const DISK_OPERATIONS_MAX: u64 = 400;
 /// Free space given to a full disk to let it recover.
 const FREED_BYTES: u64 = 256 << 20;
 /// Time allowed for the node to detect that its disk is full, or that it has space again.
@@ -45,7 +45,7 @@ const WORKLOAD: Workload = Workload {
 
 /// How an incarnation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ending {
+enum StopKind {
     /// SIGTERM.
     Clean,
     /// The process is killed. Its unsynced writes survive in the page cache.
@@ -83,18 +83,17 @@ impl RunStats {
 /// Runs all incarnations for one seed and returns the final disk.
 pub fn run(seed: u64, stats: &mut RunStats) -> Result<SimDisk, String> {
     let mut random = Random::new(seed);
-    let polls_max = if random.below(3) == 0 { 6 } else { 0 };
-    let mut disk =
-        SimDisk::with_options(SimOptions { seed, delay_polls_max: polls_max, capacity_bytes: None });
+    let delay_polls_max = if random.below(3) == 0 { 6 } else { 0 };
+    let mut disk = SimDisk::with_options(SimOptions { seed, delay_polls_max, capacity_bytes: None });
     let oracle = Rc::new(RefCell::new(Oracle::new(WORKLOAD)));
     for index in 0..2 + random.below(INCARNATIONS_MAX - 1) {
         let end = match random.below(8) {
-            0 => Ending::Clean,
-            1 => Ending::Kill,
-            2..=4 => Ending::PowerLoss(random.below(DISK_CHANGES_MAX)),
-            5 => Ending::WriteFails(random.below(DISK_CHANGES_MAX / 4)),
-            6 => Ending::SyncFails(random.below(DISK_CHANGES_MAX / 8)),
-            _ => Ending::DiskFull,
+            0 => StopKind::Clean,
+            1 => StopKind::Kill,
+            2..=4 => StopKind::PowerLoss(random.below(DISK_OPERATIONS_MAX)),
+            5 => StopKind::WriteFails(random.below(DISK_OPERATIONS_MAX / 4)),
+            6 => StopKind::SyncFails(random.below(DISK_OPERATIONS_MAX / 8)),
+            _ => StopKind::DiskFull,
         };
         let cores = 1 + random.below(3) as usize;
         let simulation = Simulation::new(random.next());
@@ -115,8 +114,8 @@ pub fn run(seed: u64, stats: &mut RunStats) -> Result<SimDisk, String> {
         stats.read_only += u64::from(outcome == Outcome::ReadOnly);
         stats.full_disks += u64::from(outcome == Outcome::RecoveredFromFullDisk);
         disk = match end {
-            Ending::Clean => disk,
-            Ending::Kill => {
+            StopKind::Clean => disk,
+            StopKind::Kill => {
                 stats.kills += 1;
                 disk.kill()
             }
@@ -130,7 +129,7 @@ pub fn run(seed: u64, stats: &mut RunStats) -> Result<SimDisk, String> {
     }
     // A final, fault-free incarnation checks that all data survived.
     let simulation = Simulation::new(random.next());
-    let (cores, end) = (2, Ending::Clean);
+    let (cores, end) = (2, StopKind::Clean);
     let incarnation = Incarnation {
         simulation: simulation.clone(),
         disk: disk.clone(),
@@ -187,15 +186,15 @@ struct Incarnation {
     simulation: Simulation,
     disk: SimDisk,
     cores: usize,
-    end: Ending,
+    end: StopKind,
     oracle: Rc<RefCell<Oracle>>,
 }
 
 impl Incarnation {
     async fn run(self, seed: u64) -> Result<Outcome, String> {
         match self.end {
-            Ending::PowerLoss(change) => {
-                self.disk.stop_at_change(self.disk.changes() + change, StopMode::Hangs);
+            StopKind::PowerLoss(operations) => {
+                self.disk.stop_at_change(self.disk.changes() + operations, StopMode::Hangs);
                 let disk = self.disk.clone();
                 let power_loss = async move {
                     disk.stopped().await;
@@ -214,24 +213,24 @@ impl Incarnation {
         // The database may be missing if its creation was never acknowledged.
         node.query(0, "CREATE DATABASE db").await?;
         match self.end {
-            Ending::WriteFails(after) => self.disk.fail_write(after),
-            Ending::SyncFails(after) => self.disk.fail_sync(after),
+            StopKind::WriteFails(after) => self.disk.fail_write(after),
+            StopKind::SyncFails(after) => self.disk.fail_sync(after),
             _ => {}
         }
-        let expects_disk_error = matches!(self.end, Ending::WriteFails(_) | Ending::SyncFails(_));
+        let expects_disk_error = matches!(self.end, StopKind::WriteFails(_) | StopKind::SyncFails(_));
         let failures = self.run_workload(&node, &mut random).await;
         if !expects_disk_error && let Some(failure) = failures.first() {
             return Err(format!("request failed on a healthy disk: {failure}"));
         }
         self.simulation.runtime().sleep(Duration::from_millis(random.below(5000))).await;
         self.check_data(&node, "after the workload").await?;
-        node.check_pools().await?;
+        node.check_memory_pool_peaks().await?;
         let outcome = match self.end {
-            Ending::DiskFull => self.check_full_disk_recovery(&node, &mut random).await?,
+            StopKind::DiskFull => self.check_full_disk_recovery(&node, &mut random).await?,
             _ if expects_disk_error && self.disk.has_failed() => self.check_read_only(&node).await?,
             _ => Outcome::Normal,
         };
-        if self.end == Ending::Kill {
+        if self.end == StopKind::Kill {
             return Ok(outcome);
         }
         let node = Rc::try_unwrap(node).map_err(|_| "a client still holds the node".to_owned())?;

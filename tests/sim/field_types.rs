@@ -42,9 +42,9 @@ async fn cells(node: &Node, statement: &str) -> String {
 async fn write_skipping_type_check(node: &Node, time: i64, value: Value) {
     let (key, mut builder, mut values) = (SeriesKey::build(b"m", &[]), BatchBuilder::new(), Vec::new());
     let series = builder.add_series(key.hash(), &key.0);
-    let shape = builder.add_shape(b"m", [(value.field_type(), &b"v"[..])].into_iter());
+    let layout = builder.add_layout(b"m", [(value.field_type(), &b"v"[..])].into_iter());
     put_value(&mut values, &value);
-    builder.add_row(series, shape, time, &values);
+    builder.add_row(series, layout, time, &values);
     let (cores, (timestamp, node_id)) = (node.cores(), node.cores().next_version());
     let mut batch = builder.finish(timestamp, node_id);
     batch.mark_types_checked();

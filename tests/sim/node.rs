@@ -17,7 +17,7 @@ use tidemark::cores::{
 };
 use tidemark::server::bootstrap::identity::Identity;
 use tidemark::server::bootstrap::join::NodeDescriptor;
-use tidemark::server::bootstrap::open::{BARRIER_COUNT, Disks, Started, start};
+use tidemark::server::bootstrap::open::{BARRIER_COUNT, Disks, StartedCore, start};
 use tidemark::server::rpc_dispatch::RpcDispatcher;
 use tidemark::server::services::attach_to_cluster;
 use tidemark::server::{rpc_listener, wals_replayed};
@@ -297,7 +297,7 @@ impl Node {
         for _ in 0..core_count {
             let (core_index, result, services, peers, dispatcher) =
                 start_results.recv_async().await.map_err(|error| error.to_string())?;
-            let Started { core, meta } = result?;
+            let StartedCore { core, meta } = result?;
             let writer = Rc::new(Writer::new(WriteBackend::new(core.cores.clone(), 0)));
             let executor = Executor::new(core.cores.clone(), &config, Rc::clone(&writer), core.query_bytes());
             let _ = services.writer.set(Rc::clone(&writer));
@@ -419,7 +419,7 @@ impl Node {
     }
 
     /// Checks that the peak memory of compactions and snapshots stayed within twice the limit of their pool.
-    pub async fn check_pools(&self) -> Result<(), String> {
+    pub async fn check_memory_pool_peaks(&self) -> Result<(), String> {
         let cores = &self.cores[0].core.cores;
         for core in 0..self.core_count() {
             let Ok(CoreReply::Stats(stats)) = cores.call(core, CoreRequest::Stats).await else {

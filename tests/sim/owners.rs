@@ -21,9 +21,9 @@ use crate::node::Node;
 pub fn row(series: &SeriesKey, field: &str, value: i64) -> Batch {
     let (mut builder, mut values) = (BatchBuilder::new(), Vec::new());
     let series = builder.add_series(series.hash(), &series.0);
-    let shape = builder.add_shape(b"m", [(FieldType::Integer, field.as_bytes())].into_iter());
+    let layout = builder.add_layout(b"m", [(FieldType::Integer, field.as_bytes())].into_iter());
     put_value(&mut values, &Value::Integer(value));
-    builder.add_row(series, shape, 2, &values);
+    builder.add_row(series, layout, 2, &values);
     let mut batch = builder.finish(7, 2);
     batch.mark_types_checked();
     batch

@@ -131,7 +131,7 @@ fn anti_entropy_repairs_divergent_replicas() {
         let group = policy.group_at(2).expect("no shard group for the timestamp");
         let shard = group.shard_for(key.hash());
         // Give each replica a row that the other one does not have.
-        for (owner, field) in shard.serving().zip(["v", "w"]) {
+        for (owner, field) in shard.serving_replicas().zip(["v", "w"]) {
             let nodes =
                 (0..NODES).map(|node_index| world.running(node_index).expect("node is not running").node);
             let node =
@@ -191,9 +191,9 @@ fn mutual_gaps_are_repaired_while_queries_keep_working() {
         let runtime = world.simulation.runtime();
         let deadline_ns = runtime.monotonic_ns() + 10_000_000_000;
         let are_both_behind = || {
-            nodes
-                .iter()
-                .all(|node| shard.serving().all(|id| node.cores().cluster_progress().behind.contains(&id)))
+            nodes.iter().all(|node| {
+                shard.serving_replicas().all(|id| node.cores().cluster_progress().behind.contains(&id))
+            })
         };
         while !are_both_behind() {
             assert!(runtime.monotonic_ns() < deadline_ns, "the replicas were never behind at the same time");

@@ -1,6 +1,6 @@
 //! Reads and writes the headers of cached rows and chunks. The [parent module](super) draws their layout.
 
-use crate::index::active::ShapePosition;
+use crate::index::active::RowLayoutPosition;
 use crate::model::varint::{take_varint, varints_length, write_varints, zigzag};
 
 #[inline]
@@ -42,7 +42,7 @@ pub(super) fn extend_tail_span(chunk: &mut [u8], from: i64, to: i64) {
 /// A row header before encoding. It is encoded directly into the page, because copying from a temporary
 /// buffer would stall on store forwarding.
 pub(super) struct RowHeader {
-    shape: u64,
+    layout: u64,
     delta_of_delta: u64,
     values_len: u64,
 }
@@ -51,36 +51,36 @@ impl RowHeader {
     /// Returns the row's timestamp delta and header, given the previous row's timestamp and delta.
     #[inline(always)]
     pub(super) fn new(
-        shape: ShapePosition,
+        layout: RowLayoutPosition,
         timestamp: i64,
         (time, last_delta): (i64, i64),
         values_length: usize,
     ) -> (i64, Self) {
         let delta = timestamp.wrapping_sub(time);
-        let (shape, delta_of_delta) = (u64::from(shape) + 1, zigzag(delta.wrapping_sub(last_delta)));
-        (delta, Self { shape, delta_of_delta, values_len: values_length as u64 })
+        let (layout, delta_of_delta) = (u64::from(layout) + 1, zigzag(delta.wrapping_sub(last_delta)));
+        (delta, Self { layout, delta_of_delta, values_len: values_length as u64 })
     }
 
     /// Returns the timestamp delta and header for the first row of a long chunk.
     #[cold]
     pub(super) fn first(
-        shape: ShapePosition,
+        layout: RowLayoutPosition,
         timestamp: i64,
         base_time: i64,
         values_length: usize,
     ) -> (i64, Self) {
-        Self::new(shape, timestamp, (base_time, 0), values_length)
+        Self::new(layout, timestamp, (base_time, 0), values_length)
     }
 
     /// Returns the encoded length in bytes.
     #[inline(always)]
     pub(super) fn length(&self) -> usize {
-        varints_length([self.shape, self.delta_of_delta, self.values_len])
+        varints_length([self.layout, self.delta_of_delta, self.values_len])
     }
 
     /// Encodes the header at the start of `out`, which must be large enough.
     #[inline(always)]
     pub(super) fn write(&self, out: &mut [u8]) {
-        write_varints(out, &mut 0, [self.shape, self.delta_of_delta, self.values_len]);
+        write_varints(out, &mut 0, [self.layout, self.delta_of_delta, self.values_len]);
     }
 }

@@ -3,13 +3,13 @@
 //! When two cores parse two requests concurrently, a few rows of a series can arrive after newer rows from
 //! the other request.
 
-use crate::index::active::ShapePosition;
+use crate::index::active::RowLayoutPosition;
 
 /// Number of rows buffered in case an earlier row follows.
 const WINDOW_ROWS: usize = 32;
 
-/// A cached row: timestamp, shape (the ID of its measurement and field list) and encoded values.
-pub(super) type Row<'a> = (i64, ShapePosition, &'a [u8]);
+/// A cached row: timestamp, row layout (the ID of its measurement and field list) and encoded values.
+pub(super) type Row<'a> = (i64, RowLayoutPosition, &'a [u8]);
 
 /// The most recently read rows, sorted by timestamp and then by arrival.
 pub(super) struct ReorderBuffer<'a> {
@@ -65,12 +65,13 @@ mod tests {
 
     use super::*;
 
-    /// Reorders rows with these timestamps, using the shape to carry each row's arrival index. Returns `None`
-    /// if a row is too late.
-    fn reorder(times: &[i64]) -> Option<Vec<(i64, ShapePosition)>> {
+    /// Reorders rows with these timestamps, using the row layout to carry each row's arrival index. Returns
+    /// `None` if a row is too late.
+    fn reorder(times: &[i64]) -> Option<Vec<(i64, RowLayoutPosition)>> {
         let (mut buffer, mut ordered, mut is_sorted) = (ReorderBuffer::new(), Vec::new(), true);
         for (at, time) in times.iter().enumerate() {
-            is_sorted &= buffer.push((*time, at as ShapePosition, &[]), |row| ordered.push((row.0, row.1)));
+            is_sorted &=
+                buffer.push((*time, at as RowLayoutPosition, &[]), |row| ordered.push((row.0, row.1)));
         }
         buffer.finish(|row| ordered.push((row.0, row.1)));
         is_sorted.then_some(ordered)
@@ -97,7 +98,7 @@ mod tests {
         assert_eq!(reorder_with_late_row(WINDOW_ROWS as i64).map(|rows| rows[0]), None);
         assert_eq!(
             reorder_with_late_row(WINDOW_ROWS as i64 - 1).map(|rows| rows[0]),
-            Some((0, WINDOW_ROWS as ShapePosition - 1))
+            Some((0, WINDOW_ROWS as RowLayoutPosition - 1))
         );
     }
 }

@@ -7,7 +7,7 @@
 use std::ops::{Index, IndexMut};
 
 use super::RowList;
-use crate::index::active::SeriesPosition;
+use crate::index::active::SeriesIndex;
 use crate::prefetch::prefetch;
 
 /// Lists per page (40 KiB). Must be a power of two.
@@ -60,13 +60,13 @@ impl RowLists {
     }
 
     pub(crate) fn push(&mut self, list: RowList) {
-        let position = self.len as SeriesPosition;
+        let position = self.len as SeriesIndex;
         self.grow_to(self.len + 1);
         self[position] = list;
     }
 
     #[inline]
-    pub(crate) fn get(&self, position: SeriesPosition) -> Option<&RowList> {
+    pub(crate) fn get(&self, position: SeriesIndex) -> Option<&RowList> {
         self.pages.get(position as usize / PAGE_LISTS)?.get(position as usize % PAGE_LISTS)
     }
 
@@ -77,7 +77,7 @@ impl RowLists {
 
     /// Prefetches a list, which may span two CPU cache lines.
     #[inline]
-    pub(crate) fn prefetch(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch(&self, position: SeriesIndex) {
         if let Some(page) = self.pages.get(position as usize / PAGE_LISTS) {
             let at = position as usize % PAGE_LISTS;
             prefetch(page, at);
@@ -86,18 +86,18 @@ impl RowLists {
     }
 }
 
-impl Index<SeriesPosition> for RowLists {
+impl Index<SeriesIndex> for RowLists {
     type Output = RowList;
 
     #[inline]
-    fn index(&self, position: SeriesPosition) -> &RowList {
+    fn index(&self, position: SeriesIndex) -> &RowList {
         &self.pages[position as usize / PAGE_LISTS][position as usize % PAGE_LISTS]
     }
 }
 
-impl IndexMut<SeriesPosition> for RowLists {
+impl IndexMut<SeriesIndex> for RowLists {
     #[inline]
-    fn index_mut(&mut self, position: SeriesPosition) -> &mut RowList {
+    fn index_mut(&mut self, position: SeriesIndex) -> &mut RowList {
         &mut self.pages[position as usize / PAGE_LISTS][position as usize % PAGE_LISTS]
     }
 }

@@ -1,8 +1,8 @@
-//! The write cache: one generation of a shard's rows that are not yet in TSM files. A *shape* is a
+//! The write cache: one generation of a shard's rows that are not yet in TSM files. A *row layout* is a
 //! measurement plus the ordered list of fields that a row has.
 //!
 //! Writes go to the shard's *hot* generation. A snapshot *seals* that generation and starts a new one. Both
-//! generations share the [`ActiveIndex`], which assigns each series and shape a small integer, its
+//! generations share the [`ActiveIndex`], which assigns each series and row layout a small integer, its
 //! *position*. A sealed generation may accept late rows for a short time and is immutable afterwards. It is
 //! freed once its TSM file is in the manifest and no reader holds it.
 //!
@@ -22,7 +22,7 @@
 //!                u32     address of the previous chunk, then 4 bytes of padding
 //!                i64     maximum timestamp of all previous chunks
 //!                i64 × 2 minimum and maximum timestamp of this chunk
-//! row            varint  shape + 1
+//! row            varint  layout + 1
 //!                varint  zigzag-encoded delta-of-delta of the timestamp
 //!                varint  length of the rest of the row
 //!                values, encoded as in the batch (docs/internals/formats/batch.md)
@@ -47,7 +47,7 @@ mod transposed;
 
 use std::ops::AddAssign;
 
-use crate::index::active::{ActiveIndex, NO_POSITION, SeriesPosition, Shape, ShapePosition};
+use crate::index::active::{ActiveIndex, NO_POSITION, RowLayout, RowLayoutPosition, SeriesIndex};
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
 use crate::model::batch::{copy_values, value_length};
 use crate::model::varint::{take_varint, varints_length, write_varints};
@@ -90,9 +90,9 @@ pub struct Cache {
     row_count: u64,
     /// Number of series that have at least one row.
     series_count: u64,
-    /// Row counts by shape position. Shorter than the index's shape list if the newest shapes have no rows in
-    /// this generation.
-    shape_rows: Vec<u64>,
+    /// Row counts by row layout position. Shorter than the index's layout list if the newest layouts have no
+    /// rows in this generation.
+    layout_rows: Vec<u64>,
     time_min: i64,
     time_max: i64,
     /// Minimum and maximum version of the inserted batches.
@@ -101,15 +101,15 @@ pub struct Cache {
     tracks_versions: bool,
     /// The versions of the inserted batches. A row's *batch number* is an index into this vector.
     batch_versions: Vec<Version>,
-    /// Series and shapes that got their first row since the last call to `take_first_seen`.
+    /// Series and row layouts that got their first row since the last call to `take_first_seen`.
     first_seen: FirstSeen,
 }
 
-/// Series and shapes that got their first row in a generation.
+/// Series and row layouts that got their first row in a generation.
 #[derive(Debug, Default)]
 pub(crate) struct FirstSeen {
-    pub series: Vec<SeriesPosition>,
-    pub shapes: Vec<ShapePosition>,
+    pub series: Vec<SeriesIndex>,
+    pub layouts: Vec<RowLayoutPosition>,
 }
 
 /// The chunk list that holds the rows of one series.
@@ -151,48 +151,49 @@ const OUT_OF_ORDER: u32 = 1 << 31;
 /// Flag in a chunk's "bytes used" field that marks a long chunk.
 const LONG_CHUNK_FLAG: u32 = 1 << 31;
 
-/// A row waiting to be appended, with its series and shape resolved to index positions.
+/// A row waiting to be appended, with its series and row layout resolved to index positions.
 #[derive(Debug, Clone, Copy, Default)]
 struct PendingRow<'a> {
-    position: SeriesPosition,
-    shape: ShapePosition,
+    position: SeriesIndex,
+    layout: RowLayoutPosition,
     timestamp: i64,
     values: &'a [u8],
     value_count: u32,
 }
 
-/// The index positions of a batch's series and shapes, valid in every generation of a shard. They are
+/// The index positions of a batch's series and row layouts, valid in every generation of a shard. They are
 /// resolved once per batch, so that inserting a row needs no hash lookup.
 pub(crate) struct BatchPositions {
-    series: Vec<SeriesPosition>,
-    /// Each shape's position and field count.
-    shapes: Vec<(ShapePosition, u32)>,
+    series: Vec<SeriesIndex>,
+    /// Each row layout's position and field count.
+    layouts: Vec<(RowLayoutPosition, u32)>,
     /// Number of series in the index.
     index_len: usize,
 }
 
 impl BatchPositions {
-    /// Looks up the batch's series and shapes, adding new ones to the index.
+    /// Looks up the batch's series and row layouts, adding new ones to the index.
     pub(crate) fn resolve(index: &mut ActiveIndex, batch: &Batch) -> Self {
         let series = index.resolve_positions(batch);
-        let shapes = (0..batch.shape_count() as u32).map(|at| batch.shape(at));
-        let shapes =
-            shapes.map(|shape| (index.find_or_insert_shape(shape), shape.field_count() as u32)).collect();
-        Self { series, shapes, index_len: index.len() }
+        let layouts = (0..batch.layout_count() as u32).map(|at| batch.layout(at));
+        let layouts = layouts
+            .map(|layout| (index.find_or_insert_layout(layout), layout.field_count() as u32))
+            .collect();
+        Self { series, layouts, index_len: index.len() }
     }
 
     /// Returns the index position of entry `series` of the batch's series table.
-    pub(crate) fn series_position(&self, series: u32) -> SeriesPosition {
+    pub(crate) fn series_position(&self, series: u32) -> SeriesIndex {
         self.series[series as usize]
     }
 
     /// Returns the counts that inserting the whole batch would produce.
     pub(crate) fn insert_counts(&self, batch: &Batch) -> InsertCounts {
-        let field_count = |shape: u32| u64::from(self.shapes[shape as usize].1);
+        let field_count = |layout: u32| u64::from(self.layouts[layout as usize].1);
         let rows = batch.row_count() as u64;
-        let values = match self.shapes.len() {
+        let values = match self.layouts.len() {
             1 => rows * field_count(0),
-            _ => batch.rows().map(|row| field_count(row.shape)).sum(),
+            _ => batch.rows().map(|row| field_count(row.layout)).sum(),
         };
         InsertCounts { rows, values, ..InsertCounts::default() }
     }
@@ -231,7 +232,7 @@ impl Cache {
             base_time: 0,
             row_count: 0,
             series_count: 0,
-            shape_rows: Vec::new(),
+            layout_rows: Vec::new(),
             time_min: i64::MAX,
             time_max: i64::MIN,
             version_range: None,
@@ -241,7 +242,7 @@ impl Cache {
         }
     }
 
-    /// Returns the series and shapes that the last insert added. Call this after every insert.
+    /// Returns the series and row layouts that the last insert added. Call this after every insert.
     pub(crate) fn take_first_seen(&mut self) -> FirstSeen {
         std::mem::take(&mut self.first_seen)
     }
@@ -275,8 +276,8 @@ impl Cache {
 
     /// Returns the version of a row, which is looked up by the batch number stored after its values. Returns
     /// `None` if the row was inserted before version tracking began.
-    fn version_of(&self, shape: &Shape, mut values: &[u8]) -> Option<Version> {
-        for field in &shape.fields {
+    fn version_of(&self, layout: &RowLayout, mut values: &[u8]) -> Option<Version> {
+        for field in &layout.fields {
             values = &values[value_length(values, field.field_type)?..];
         }
         self.batch_versions.get(take_varint(&mut values)? as usize).copied()
@@ -309,11 +310,11 @@ impl Cache {
         TimeRange::new(self.time_min, self.time_max.saturating_add(1))
     }
 
-    /// Returns whether every series and shape of the batch already has rows in this generation.
-    pub(crate) fn has_all_series_and_shapes(&self, positions: &BatchPositions) -> bool {
+    /// Returns whether every series and row layout of the batch already has rows in this generation.
+    pub(crate) fn has_all_series_and_layouts(&self, positions: &BatchPositions) -> bool {
         let has_rows = |position| position != NO_POSITION && self.row_count(position) > 0;
-        let shape_has_rows = |&(shape, _): &(ShapePosition, u32)| self.shape_row_count(shape) > 0;
-        positions.shapes.iter().all(shape_has_rows)
+        let layout_has_rows = |&(layout, _): &(RowLayoutPosition, u32)| self.layout_row_count(layout) > 0;
+        positions.layouts.iter().all(layout_has_rows)
             && positions.series.iter().all(|&position| has_rows(position))
     }
 
@@ -358,7 +359,7 @@ impl Cache {
         batch_number: u64,
     ) -> InsertCounts {
         let mut inserted = InsertCounts::default();
-        let BatchPositions { series, shapes, index_len } = positions;
+        let BatchPositions { series, layouts, index_len } = positions;
         if self.lists.len() < *index_len {
             self.lists.grow_to(*index_len);
         }
@@ -371,7 +372,7 @@ impl Cache {
                 if !filter(row.timestamp) {
                     continue;
                 }
-                let (shape, values) = shapes[row.shape as usize];
+                let (layout, values) = layouts[row.layout as usize];
                 let position = series[row.series as usize];
                 if position == NO_POSITION {
                     inserted.dropped += 1;
@@ -379,7 +380,7 @@ impl Cache {
                 }
                 self.lists.prefetch(position);
                 let (timestamp, bytes) = (row.timestamp, row.values);
-                group[count] = PendingRow { position, shape, timestamp, values: bytes, value_count: values };
+                group[count] = PendingRow { position, layout, timestamp, values: bytes, value_count: values };
                 count += 1;
             }
             let group = &group[..count];
@@ -398,8 +399,8 @@ impl Cache {
                 }
             }
             for pending in group {
-                let PendingRow { position, shape, timestamp, values: bytes, .. } = *pending;
-                if self.append::<NUMBERED>(position, shape, timestamp, bytes, batch_number) {
+                let PendingRow { position, layout, timestamp, values: bytes, .. } = *pending;
+                if self.append::<NUMBERED>(position, layout, timestamp, bytes, batch_number) {
                     inserted.rows += 1;
                     inserted.values += u64::from(pending.value_count);
                 } else {
@@ -413,8 +414,8 @@ impl Cache {
     #[inline]
     fn append<const NUMBERED: bool>(
         &mut self,
-        position: SeriesPosition,
-        shape: ShapePosition,
+        position: SeriesIndex,
+        layout: RowLayoutPosition,
         timestamp: i64,
         values: &[u8],
         batch_number: u64,
@@ -428,7 +429,7 @@ impl Cache {
         let is_first = list.rows() == 0;
         let mut restarts_deltas = is_first;
         let previous = if is_first { (self.base_time, 0) } else { (list.last_time, list.last_delta) };
-        let (mut delta, mut header) = RowHeader::new(shape, timestamp, previous, values_length);
+        let (mut delta, mut header) = RowHeader::new(layout, timestamp, previous, values_length);
         if list.tail_used as usize + header.length() + values_length > list.tail_bytes as usize {
             let mut extended = *list;
             if !self.add_chunk(&mut extended, ROW_HEADER_MAX + values_length) {
@@ -438,7 +439,7 @@ impl Cache {
             *list = extended;
             if list.has_long_tail() {
                 restarts_deltas = true;
-                (delta, header) = RowHeader::first(shape, timestamp, self.base_time, values_length);
+                (delta, header) = RowHeader::first(layout, timestamp, self.base_time, values_length);
             }
         }
         let length = header.length() + values_length;
@@ -472,12 +473,12 @@ impl Cache {
         list.last_time = timestamp;
         list.rows += 1;
         self.row_count += 1;
-        if self.shape_rows.len() <= shape as usize {
-            self.shape_rows.resize(shape as usize + 1, 0);
+        if self.layout_rows.len() <= layout as usize {
+            self.layout_rows.resize(layout as usize + 1, 0);
         }
-        self.shape_rows[shape as usize] += 1;
-        if self.shape_rows[shape as usize] == 1 {
-            self.first_seen.shapes.push(shape);
+        self.layout_rows[layout as usize] += 1;
+        if self.layout_rows[layout as usize] == 1 {
+            self.first_seen.layouts.push(layout);
         }
         self.time_min = self.time_min.min(timestamp);
         self.time_max = self.time_max.max(timestamp);
@@ -563,14 +564,14 @@ impl Cache {
         &self.pages[(address >> PAGE_BITS) as usize][address as usize & (PAGE_BYTES - 1)..]
     }
 
-    /// Returns the number of rows with this shape, including duplicate timestamps.
-    pub(crate) fn shape_row_count(&self, shape: ShapePosition) -> u64 {
-        self.shape_rows.get(shape as usize).copied().unwrap_or(0)
+    /// Returns the number of rows with this row layout, including duplicate timestamps.
+    pub(crate) fn layout_row_count(&self, layout: RowLayoutPosition) -> u64 {
+        self.layout_rows.get(layout as usize).copied().unwrap_or(0)
     }
 
     /// Returns the number of rows of a series, including duplicate timestamps.
     #[inline]
-    pub(crate) fn row_count(&self, position: SeriesPosition) -> usize {
+    pub(crate) fn row_count(&self, position: SeriesIndex) -> usize {
         self.lists.get(position).map_or(0, RowList::rows)
     }
 
@@ -579,7 +580,7 @@ impl Cache {
     pub(crate) fn delete(
         &mut self,
         index: &ActiveIndex,
-        position: SeriesPosition,
+        position: SeriesIndex,
         time: TimeRange,
         before: Option<Version>,
     ) -> u64 {
@@ -588,16 +589,16 @@ impl Cache {
             return 0;
         }
         let list = self.lists[position];
-        let mut retained: Vec<(ShapePosition, i64, Vec<u8>)> = Vec::new();
-        let mut shapes: Vec<ShapePosition> = Vec::with_capacity(count);
-        self.for_each_row(list, None, |shape, timestamp, values| {
-            shapes.push(shape);
+        let mut retained: Vec<(RowLayoutPosition, i64, Vec<u8>)> = Vec::new();
+        let mut layouts: Vec<RowLayoutPosition> = Vec::with_capacity(count);
+        self.for_each_row(list, None, |layout, timestamp, values| {
+            layouts.push(layout);
             let is_older = || {
-                let version = || self.version_of(&index.shapes()[shape as usize], values);
+                let version = || self.version_of(&index.layouts()[layout as usize], values);
                 before.is_none_or(|before| version().is_none_or(|version| version < before))
             };
             if !time.contains(timestamp) || !is_older() {
-                retained.push((shape, timestamp, values.to_vec()));
+                retained.push((layout, timestamp, values.to_vec()));
             }
         });
         if retained.len() == count {
@@ -607,13 +608,13 @@ impl Cache {
         self.lists[position] = RowList::default();
         self.row_count -= count as u64;
         self.series_count -= 1;
-        for shape in shapes {
-            self.shape_rows[shape as usize] -= 1;
+        for layout in layouts {
+            self.layout_rows[layout as usize] -= 1;
         }
         let removed = count - retained.len();
-        for (shape, timestamp, values) in retained {
+        for (layout, timestamp, values) in retained {
             // `values` still ends with the batch number, if the row had one.
-            self.append::<false>(position, shape, timestamp, &values, 0);
+            self.append::<false>(position, layout, timestamp, &values, 0);
         }
         // `append` recorded the series as newly seen, although it is not new. Discard that entry, because its
         // position may be reassigned before the next `take_first_seen`.
@@ -622,18 +623,18 @@ impl Cache {
     }
 
     /// Switches this generation from index `from` to index `to`, adding to `to` every series that has rows.
-    /// `to` must have the same shapes as `from` and no series.
+    /// `to` must have the same row layouts as `from` and no series.
     pub(crate) fn move_to(&mut self, from: &ActiveIndex, to: &mut ActiveIndex) {
         let mut lists = RowLists::default();
         for (position, list) in self.lists.iter().enumerate() {
             if list.rows() == 0 {
                 continue;
             }
-            let position = position as SeriesPosition;
+            let position = position as SeriesIndex;
             let new_position = to.find_or_insert(from.hash(position), from.key(position));
             debug_assert_eq!(
                 new_position,
-                Some(lists.len() as SeriesPosition),
+                Some(lists.len() as SeriesIndex),
                 "BUG: the target index was not empty"
             );
             lists.push(*list);

@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use super::read::RowCursor;
 use super::transposed::Transposer;
 use super::{Cache, RowList};
-use crate::index::active::{ActiveIndex, SeriesPosition, ShapePosition};
+use crate::index::active::{ActiveIndex, RowLayoutPosition, SeriesIndex};
 use crate::model::{Rows, TimeRange};
 
 /// Number of rows that the search returns.
@@ -67,7 +67,7 @@ struct GenerationSearch<'a> {
 pub(crate) fn newest(
     caches: &[&Cache],
     index: &ActiveIndex,
-    position: SeriesPosition,
+    position: SeriesIndex,
     time: TimeRange,
     requested_fields: &[Vec<u8>],
     rows_needed: usize,
@@ -102,13 +102,13 @@ pub(crate) fn newest(
     }
     let oldest_candidate_time = candidates.oldest_candidate_time()?;
     let older = summarize_older(&searches, &candidates, time, oldest_candidate_time, count - NEWEST_ROWS)?;
-    let mut rows_needed = Transposer::new(index.shapes(), Some(requested_fields), NEWEST_ROWS);
+    let mut rows_needed = Transposer::new(index.layouts(), Some(requested_fields), NEWEST_ROWS);
     if candidates.older_span.is_some_and(|(_, max)| max == oldest_candidate_time) {
         let within = TimeRange::new(oldest_candidate_time, time.end);
         searches.iter().for_each(|search| search.read(within, &mut rows_needed));
     } else {
         candidates.newest.sort_unstable_by_key(|row| row.arrival);
-        candidates.newest.iter().for_each(|row| rows_needed.push(row.shape, row.time, row.values));
+        candidates.newest.iter().for_each(|row| rows_needed.push(row.layout, row.time, row.values));
     }
     let has_merged = rows_needed.has_merged();
     let mut rows_needed = rows_needed.finish();
@@ -125,7 +125,7 @@ pub(crate) fn newest(
 fn single_newest(
     caches: &[&Cache],
     index: &ActiveIndex,
-    position: SeriesPosition,
+    position: SeriesIndex,
     time: TimeRange,
     requested_fields: &[Vec<u8>],
 ) -> Option<NewestRows> {
@@ -150,8 +150,8 @@ fn single_newest(
     if older.time_min > older.time_max {
         return None;
     }
-    let mut rows = Transposer::new(index.shapes(), Some(requested_fields), 1);
-    rows.push(newest.shape, newest.time, newest.values);
+    let mut rows = Transposer::new(index.layouts(), Some(requested_fields), 1);
+    rows.push(newest.layout, newest.time, newest.values);
     Some(NewestRows { rows: rows.finish(), older, rows_scanned })
 }
 
@@ -161,8 +161,8 @@ fn single_newest(
 fn newest_in_list<'a>(cache: &'a Cache, list: &RowList, rows_scanned: &mut usize) -> Option<Row<'a>> {
     if !list.is_out_of_order() {
         *rows_scanned += 1;
-        let (shape, values) = cache.last_row(list);
-        return Some(Row { time: list.last_time, shape, values, ..Row::default() });
+        let (layout, values) = cache.last_row(list);
+        return Some(Row { time: list.last_time, layout, values, ..Row::default() });
     }
     let (mut newest, mut is_unique) = (None::<Row<'_>>, true);
     let mut address = list.tail;
@@ -176,12 +176,12 @@ fn newest_in_list<'a>(cache: &'a Cache, list: &RowList, rows_scanned: &mut usize
             ),
         };
         if span.is_none_or(|(_, max)| newest.is_none_or(|candidate| candidate.time <= max)) {
-            cache.read_through(cursor, address, TimeRange::ALL, |shape, time, values| {
+            cache.read_through(cursor, address, TimeRange::ALL, |layout, time, values| {
                 *rows_scanned += 1;
                 match &newest {
                     Some(candidate) if candidate.time > time => {}
                     Some(candidate) if candidate.time == time => is_unique = false,
-                    _ => (newest, is_unique) = (Some(Row { time, shape, values, ..Row::default() }), true),
+                    _ => (newest, is_unique) = (Some(Row { time, layout, values, ..Row::default() }), true),
                 }
             });
         }
@@ -200,7 +200,7 @@ struct Row<'a> {
     /// Sort key that gives the arrival order: generation, chunk, then row within the chunk. The chunk number
     /// is reversed because chunks are visited last to first.
     arrival: (usize, Reverse<usize>, usize),
-    shape: ShapePosition,
+    layout: RowLayoutPosition,
     values: &'a [u8],
 }
 
@@ -268,7 +268,7 @@ fn summarize_older(
 }
 
 impl<'a> GenerationSearch<'a> {
-    fn new(cache: &'a Cache, generation: usize, position: SeriesPosition) -> Self {
+    fn new(cache: &'a Cache, generation: usize, position: SeriesIndex) -> Self {
         let list = cache.lists.get(position).copied().unwrap_or_default();
         let next_chunk = (list.rows() > 0).then_some((list.tail, cache.time_max));
         Self { cache, generation, list, cursors: Vec::new(), next_chunk }
@@ -306,12 +306,12 @@ impl<'a> GenerationSearch<'a> {
         };
         self.cursors.push((cursor, address));
         let (generation, chunk_order, mut at) = (self.generation, Reverse(self.cursors.len()), 0);
-        cache.read_through(cursor, address, time, |shape, timestamp, values| {
+        cache.read_through(cursor, address, time, |layout, timestamp, values| {
             if time.contains(timestamp) {
                 candidates.add(Row {
                     time: timestamp,
                     arrival: (generation, chunk_order, at),
-                    shape,
+                    layout,
                     values,
                 });
                 at += 1;
@@ -322,9 +322,9 @@ impl<'a> GenerationSearch<'a> {
     /// Pushes the rows of all decoded chunks to `rows`, in arrival order.
     fn read(&self, within: TimeRange, rows: &mut Transposer<'_>) {
         for (cursor, address) in self.cursors.iter().rev() {
-            self.cache.read_through(*cursor, *address, within, |shape, timestamp, values| {
+            self.cache.read_through(*cursor, *address, within, |layout, timestamp, values| {
                 if within.contains(timestamp) {
-                    rows.push(shape, timestamp, values);
+                    rows.push(layout, timestamp, values);
                 }
             });
         }
@@ -341,11 +341,11 @@ mod tests {
         let (mut cache, mut index, mut builder) = (Cache::new(), ActiveIndex::new(), BatchBuilder::new());
         let key = SeriesKey::build(b"m", &[]);
         let series = builder.add_series(key.hash(), &key.0);
-        let shape = builder.add_shape(b"m", [(FieldType::Integer, &b"f"[..])].into_iter());
+        let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"f"[..])].into_iter());
         for time in times {
             let mut values = Vec::new();
             put_value(&mut values, &Value::Integer(time));
-            builder.add_row(series, shape, time, &values);
+            builder.add_row(series, layout, time, &values);
         }
         cache.insert(&mut index, &builder.finish(1, 1));
         (cache, index)
@@ -374,13 +374,13 @@ mod tests {
         let (mut cache, mut index, mut builder) = (Cache::new(), ActiveIndex::new(), BatchBuilder::new());
         let key = SeriesKey::build(b"m", &[]);
         let series = builder.add_series(key.hash(), &key.0);
-        let shapes =
-            [b"f", b"g"].map(|name| builder.add_shape(b"m", [(FieldType::Integer, &name[..])].into_iter()));
+        let layouts =
+            [b"f", b"g"].map(|name| builder.add_layout(b"m", [(FieldType::Integer, &name[..])].into_iter()));
         for number in 0..48 {
             let mut values = Vec::new();
             put_value(&mut values, &Value::Integer(number));
             let time = if number < 40 { number } else { 99 };
-            builder.add_row(series, shapes[number as usize % 2], time, &values);
+            builder.add_row(series, layouts[number as usize % 2], time, &values);
         }
         cache.insert(&mut index, &builder.finish(1, 1));
         let fields = [b"f".to_vec(), b"g".to_vec()];
@@ -444,11 +444,11 @@ mod tests {
             let caches = times.map(|times| {
                 let (mut cache, mut builder) = (Cache::new(), BatchBuilder::new());
                 let series = builder.add_series(key.hash(), &key.0);
-                let shape = builder.add_shape(b"m", [(FieldType::Integer, &b"f"[..])].into_iter());
+                let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"f"[..])].into_iter());
                 for time in times {
                     let mut values = Vec::new();
                     put_value(&mut values, &Value::Integer(*time));
-                    builder.add_row(series, shape, *time, &values);
+                    builder.add_row(series, layout, *time, &values);
                 }
                 cache.insert(&mut index, &builder.finish(1, 1));
                 cache

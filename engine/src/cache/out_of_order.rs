@@ -3,13 +3,13 @@
 
 use std::ops::Range;
 
-use crate::index::active::ShapePosition;
+use crate::index::active::RowLayoutPosition;
 use crate::model::IncrementalSort;
 
-/// The shape of a cached row (the ID of its measurement and field list) and the location of its values.
+/// The row layout of a cached row (the ID of its measurement and field list) and the location of its values.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RowLocation {
-    pub shape: ShapePosition,
+    pub layout: RowLayoutPosition,
     /// Address of the chunk that holds the row.
     pub chunk: u32,
     /// Offset from the start of the chunk.
@@ -100,10 +100,10 @@ mod tests {
                 for repeat in 0..=i64::from(time % 100 == 7) {
                     let fields = [(FieldType::Integer, &b"a"[..]), (FieldType::Integer, b"b")];
                     let fields = &fields[..1 + usize::from(time % 2 == 0)];
-                    let shape = builder.add_shape(b"m", fields.iter().copied());
+                    let layout = builder.add_layout(b"m", fields.iter().copied());
                     let mut values = Vec::new();
                     fields.iter().for_each(|_| put_value(&mut values, &Value::Integer(2 * time + repeat)));
-                    builder.add_row(series, shape, time, &values);
+                    builder.add_row(series, layout, time, &values);
                 }
             }
             cache.insert(&mut index, &builder.finish(1, 1));

@@ -4,16 +4,16 @@
 //! The cache stores a series' rows in a linked list of *chunks*. The first chunks are *short*. Later, *long*
 //! chunks have a header with their *span* (minimum and maximum timestamp), so reads can skip them.
 //!
-//! A row's *shape* is its measurement plus the ordered list of its fields. Its *version* is the (HLC
-//! timestamp, node ID) of the write. If the cache tracks versions, the highest version wins a duplicate
-//! timestamp.
+//! A row's *row layout* is its measurement plus the ordered list of its fields. Its *version* is the (HLC
+//! timestamp, node ID) of the write. If the cache tracks versions, then of two rows with the same timestamp,
+//! the one with the higher version wins.
 
 use super::encoding::{le_i64, le_u32, read_span};
 use super::late::ReorderBuffer;
 use super::out_of_order::{OutOfOrderRows, RowLocation};
 use super::transposed::{InputOrder, RowBuffer, Transposer};
 use super::{CHUNK_HEADER_BYTES, Cache, LONG_CHUNK_FLAG, LONG_HEADER_BYTES, PAGE_BITS, PAGE_BYTES, RowList};
-use crate::index::active::{ActiveIndex, SeriesPosition, ShapePosition};
+use crate::index::active::{ActiveIndex, RowLayoutPosition, SeriesIndex};
 use crate::model::varint::{take_varints, unzigzag};
 use crate::model::{Rows, TimeRange, Version};
 use crate::prefetch::prefetch;
@@ -21,9 +21,9 @@ use crate::prefetch::prefetch;
 /// Initial row capacity when a read covers only part of the cache's time range.
 const PARTIAL_READ_CAPACITY: usize = 256;
 
-/// Minimum number of rows covered by `first_rows_cutoff`, because queries often need more than one.
+/// Minimum row count used to compute `limit_end_time`, because queries often need more than one.
 const FIRST_ROWS_MIN: usize = 16;
-/// `first_rows_cutoff` returns a cutoff only if the series has this many times more rows than are requested.
+/// `limit_end_time` returns a cutoff only if the series has this many times more rows than are requested.
 const CUTOFF_THRESHOLD_FACTOR: usize = 4;
 
 /// Rows decoded between chances to yield. Takes about 50 µs with ten fields.
@@ -34,13 +34,13 @@ const READ_ROWS_PER_STEP: usize = 1_000;
 const LOCATE_ROWS_PER_STEP: usize = 5_000;
 
 /// Estimated nanoseconds to decode one value into its column.
-const READ_NS: u64 = 6;
+const DECODE_NS_PER_VALUE: u64 = 6;
 
 /// Estimated nanoseconds to locate one out-of-order row.
-const LOCATE_NS: u64 = 15;
+const LOCATE_NS_PER_ROW: u64 = 15;
 
 /// Estimated nanoseconds per value to move a decoded row into order and deduplicate it.
-const MOVE_NS: u64 = 10;
+const REORDER_NS_PER_VALUE: u64 = 10;
 
 /// Maximum number of out-of-order rows to read in one pass through a `ReorderBuffer`.
 const REORDER_ROWS_MAX: usize = READ_ROWS_PER_STEP;
@@ -73,15 +73,15 @@ impl<'a> ReadSelection<'a> {
 /// The state of an incremental read of a row list. Rows deleted after the read began are still returned.
 #[derive(Debug, Clone, Copy)]
 pub struct RowCursor {
-    /// A copy of the series' list entry from when the read began.
+    /// A copy of the header of the series' row list from when the read began.
     list: RowList,
     /// The next chunk, if there is one.
     next_chunk: Option<u32>,
     delta_state: DeltaState,
     /// Whether all rows are located and sorted before their values are decoded.
     sorts_first: bool,
-    /// Whether timestamps may repeat. Versions are slow to read and are only needed in that case.
-    has_overwrites: bool,
+    /// Set once a duplicate timestamp is found. Versions are slow to read and are only needed in that case.
+    needs_versions: bool,
     /// When `sorts_first` is set, the number of rows located and how many of those are not yet decoded.
     located_rows: u32,
     unread_rows: u32,
@@ -107,7 +107,7 @@ impl RowCursor {
 
     /// Returns the estimated extra nanoseconds spent locating, sorting and deduplicating out-of-order rows.
     pub(crate) fn reorder_ns(&self) -> u64 {
-        LOCATE_NS * u64::from(self.located_rows) + self.sorting_ns
+        LOCATE_NS_PER_ROW * u64::from(self.located_rows) + self.sorting_ns
     }
 }
 
@@ -151,7 +151,7 @@ impl Cache {
     pub fn read(
         &self,
         index: &ActiveIndex,
-        position: SeriesPosition,
+        position: SeriesIndex,
         selection: ReadSelection<'_>,
     ) -> Option<Rows> {
         let count = self.row_count(position);
@@ -159,12 +159,12 @@ impl Cache {
             return None;
         }
         let (list, time) = (self.lists[position], selection.time.unwrap_or(TimeRange::ALL));
-        let rows = Transposer::new(index.shapes(), selection.fields, self.read_capacity(count, time));
+        let rows = Transposer::new(index.layouts(), selection.fields, self.read_capacity(count, time));
         let (mut rows, mut matching_rows) = (rows.with_versions(self.versions_for_read(selection, false)), 0);
         // Filter by time first, because decoding the values is most of the cost.
-        self.for_each_row(list, Some(time), |shape, timestamp, values| {
+        self.for_each_row(list, Some(time), |layout, timestamp, values| {
             if time.contains(timestamp) {
-                rows.push(shape, timestamp, values);
+                rows.push(layout, timestamp, values);
                 matching_rows += 1;
             }
         });
@@ -178,18 +178,18 @@ impl Cache {
         (!rows.is_empty()).then_some(rows)
     }
 
-    /// Returns the table that maps each row's batch number to its version, or `None` if this read does not
-    /// need versions.
-    fn versions_for_read(&self, selection: ReadSelection<'_>, has_overwrites: bool) -> Option<&[Version]> {
-        let is_needed = self.tracks_versions && (selection.with_versions || has_overwrites);
+    /// Returns the table that maps the number of the write batch that added a row to the row's version, or
+    /// `None` if this read does not need versions.
+    fn versions_for_read(&self, selection: ReadSelection<'_>, needs_versions: bool) -> Option<&[Version]> {
+        let is_needed = self.tracks_versions && (selection.with_versions || needs_versions);
         is_needed.then_some(self.batch_versions.as_slice())
     }
 
-    /// Returns a cursor at the first row, with `has_overwrites` set so that the repeated read includes
+    /// Returns a cursor at the first row, with `needs_versions` set so that the repeated read includes
     /// versions. Preserves the cost counters.
     fn restart_cursor(&self, cursor: &RowCursor) -> RowCursor {
         let RowCursor { sorting_ns, reading_ns, reported_ns, .. } = *cursor;
-        RowCursor { has_overwrites: true, sorting_ns, reading_ns, reported_ns, ..self.cursor(cursor.list) }
+        RowCursor { needs_versions: true, sorting_ns, reading_ns, reported_ns, ..self.cursor(cursor.list) }
     }
 
     /// Returns the row capacity to reserve when reading `time` from a list of `count` rows.
@@ -202,12 +202,7 @@ impl Cache {
     /// Returns a timestamp such that at least `rows` rows within `time` are at or before it. A query with a
     /// `LIMIT` can stop reading there. Returns `None` if too few rows match, or if the series is short enough
     /// to read in full.
-    pub(crate) fn first_rows_cutoff(
-        &self,
-        position: SeriesPosition,
-        time: TimeRange,
-        rows: usize,
-    ) -> Option<i64> {
+    pub(crate) fn limit_end_time(&self, position: SeriesIndex, time: TimeRange, rows: usize) -> Option<i64> {
         let rows = rows.max(FIRST_ROWS_MIN);
         if self.row_count(position) / CUTOFF_THRESHOLD_FACTOR <= rows {
             return None;
@@ -225,20 +220,20 @@ impl Cache {
     }
 
     /// Returns whether a series is out of order and too long to sort in a single [`read`](Self::read).
-    pub(crate) fn needs_incremental_sort(&self, position: SeriesPosition) -> bool {
+    pub(crate) fn needs_incremental_sort(&self, position: SeriesIndex) -> bool {
         let list = self.lists.get(position);
         list.is_some_and(|list| list.is_out_of_order() && list.rows() > BLOCKING_SORT_ROWS_MAX)
     }
 
-    /// Prefetches the list entry of a series.
+    /// Prefetches the header of a series' row list.
     #[inline]
-    pub(crate) fn prefetch_list(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch_list(&self, position: SeriesIndex) {
         self.lists.prefetch(position);
     }
 
     /// Prefetches the first and last chunks of a series. Call [`prefetch_list`](Self::prefetch_list) first.
     #[inline]
-    pub(crate) fn prefetch_rows(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch_rows(&self, position: SeriesIndex) {
         let Some(list) = self.lists.get(position) else { return };
         for address in [list.head, list.tail, list.tail + 64] {
             if let Some(page) = self.pages.get((address >> PAGE_BITS) as usize) {
@@ -252,7 +247,7 @@ impl Cache {
     pub fn begin_reading(
         &self,
         index: &ActiveIndex,
-        position: SeriesPosition,
+        position: SeriesIndex,
         selection: ReadSelection<'_>,
         buffer: &mut RowBuffer,
     ) -> Option<RowCursor> {
@@ -267,7 +262,7 @@ impl Cache {
             if self.try_read_nearly_sorted(index, &mut cursor, selection, buffer) {
                 return Some(cursor);
             }
-            cursor = RowCursor { has_overwrites: cursor.has_overwrites, ..self.cursor(cursor.list) };
+            cursor = RowCursor { needs_versions: cursor.needs_versions, ..self.cursor(cursor.list) };
             buffer.begin(capacity);
         }
         self.read_step(index, &mut cursor, selection, buffer);
@@ -290,26 +285,26 @@ impl Cache {
         }
         let is_ordered = !cursor.list.is_out_of_order();
         let order = if is_ordered { InputOrder::ByTime } else { InputOrder::Unsorted };
-        let batch_versions = self.versions_for_read(selection, cursor.has_overwrites);
-        let mut rows = buffer.resume(index.shapes(), selection.fields, order).with_versions(batch_versions);
+        let batch_versions = self.versions_for_read(selection, cursor.needs_versions);
+        let mut rows = buffer.resume(index.layouts(), selection.fields, order).with_versions(batch_versions);
         // Count input rows, because duplicates take time even though they add no output rows.
         let (rows_before, mut count) = (rows.len(), 0);
         while count < READ_ROWS_PER_STEP
-            && self.read_chunk(cursor, selection.time, |shape, time, values| {
+            && self.read_chunk(cursor, selection.time, |layout, time, values| {
                 if selection.contains(time) {
-                    rows.push(shape, time, values);
+                    rows.push(layout, time, values);
                     count += 1;
                 }
             })
         {}
-        let values = (count * (rows.shape_field_count() + 1)) as u64;
-        cursor.reading_ns += READ_NS * values;
-        let all_accepted = buffer.take_back(rows);
+        let values = (count * (rows.layout_field_count() + 1)) as u64;
+        cursor.reading_ns += DECODE_NS_PER_VALUE * values;
+        let no_rows_dropped = buffer.finish_step(rows);
         if is_ordered {
             return;
         }
-        cursor.sorting_ns += MOVE_NS * values;
-        let first_moved_row = if all_accepted { buffer.rows.sort_appended(rows_before) } else { None };
+        cursor.sorting_ns += REORDER_NS_PER_VALUE * values;
+        let first_moved_row = if no_rows_dropped { buffer.rows.sort_appended(rows_before) } else { None };
         let Some(first) = first_moved_row else {
             *cursor = RowCursor { sorts_first: true, ..self.restart_cursor(cursor) };
             return buffer.restart_out_of_order(cursor.list.rows());
@@ -330,24 +325,26 @@ impl Cache {
         selection: ReadSelection<'_>,
         buffer: &mut RowBuffer,
     ) -> bool {
-        let batch_versions = self.versions_for_read(selection, cursor.has_overwrites);
-        let mut rows =
-            buffer.resume(index.shapes(), selection.fields, InputOrder::ByTime).with_versions(batch_versions);
+        let batch_versions = self.versions_for_read(selection, cursor.needs_versions);
+        let mut rows = buffer
+            .resume(index.layouts(), selection.fields, InputOrder::ByTime)
+            .with_versions(batch_versions);
         let (mut reorder, mut is_sorted) = (ReorderBuffer::new(), true);
         while is_sorted
-            && self.read_chunk(cursor, selection.time, |shape, time, values| {
+            && self.read_chunk(cursor, selection.time, |layout, time, values| {
                 if selection.contains(time) {
-                    is_sorted &= reorder.push((time, shape, values), |(time, shape, values)| {
-                        rows.push(shape, time, values);
+                    is_sorted &= reorder.push((time, layout, values), |(time, layout, values)| {
+                        rows.push(layout, time, values);
                     });
                 }
             })
         {}
-        reorder.finish(|(time, shape, values)| rows.push(shape, time, values));
-        cursor.reading_ns += READ_NS * (cursor.list.rows() * (rows.shape_field_count() + 1)) as u64;
-        cursor.has_overwrites = self.tracks_versions && rows.has_merged();
-        buffer.take_back(rows);
-        is_sorted && !cursor.has_overwrites
+        reorder.finish(|(time, layout, values)| rows.push(layout, time, values));
+        cursor.reading_ns +=
+            DECODE_NS_PER_VALUE * (cursor.list.rows() * (rows.layout_field_count() + 1)) as u64;
+        cursor.needs_versions = self.tracks_versions && rows.has_merged();
+        buffer.finish_step(rows);
+        is_sorted && !cursor.needs_versions
     }
 
     /// Implements [`read_step`](Self::read_step) for rows in arbitrary order. Locates and sorts all rows
@@ -375,18 +372,19 @@ impl Cache {
                 return;
             }
         }
-        let batch_versions = self.versions_for_read(selection, cursor.has_overwrites);
-        let mut rows =
-            buffer.resume(index.shapes(), selection.fields, InputOrder::ByTime).with_versions(batch_versions);
+        let batch_versions = self.versions_for_read(selection, cursor.needs_versions);
+        let mut rows = buffer
+            .resume(index.layouts(), selection.fields, InputOrder::ByTime)
+            .with_versions(batch_versions);
         let from = (cursor.located_rows - cursor.unread_rows) as usize;
         let step = (cursor.unread_rows as usize).min(READ_ROWS_PER_STEP);
         for (time, location) in buffer.out_of_order.sorted_range(from..from + step) {
             let values = &self.chunk(location.chunk)[location.start as usize..][..location.length as usize];
-            rows.push(location.shape, time, values);
+            rows.push(location.layout, time, values);
         }
         cursor.unread_rows -= step as u32;
-        cursor.reading_ns += READ_NS * (step * (rows.shape_field_count() + 1)) as u64;
-        buffer.take_back(rows);
+        cursor.reading_ns += DECODE_NS_PER_VALUE * (step * (rows.layout_field_count() + 1)) as u64;
+        buffer.finish_step(rows);
     }
 
     /// Records the locations of the rows in the cursor's next chunk.
@@ -407,13 +405,13 @@ impl Cache {
         let mut rows =
             if selection.time.is_none_or(|time| chunk.may_overlap(time)) { chunk.rows } else { &[] };
         while !rows.is_empty() {
-            let (shape, time, values) = next_row(&mut rows, &mut cursor.delta_state);
+            let (layout, time, values) = next_row(&mut rows, &mut cursor.delta_state);
             if !selection.contains(time) {
                 continue;
             }
             let start = (end - rows.len() - values.len()) as u32;
             out_of_order
-                .push(time, RowLocation { shape, chunk: address, start, length: values.len() as u32 });
+                .push(time, RowLocation { layout, chunk: address, start, length: values.len() as u32 });
             cursor.located_rows += 1;
         }
     }
@@ -424,7 +422,7 @@ impl Cache {
         &'a self,
         list: RowList,
         time: Option<TimeRange>,
-        mut row: impl FnMut(ShapePosition, i64, &'a [u8]),
+        mut row: impl FnMut(RowLayoutPosition, i64, &'a [u8]),
     ) {
         let mut cursor = self.cursor(list);
         while self.read_chunk(&mut cursor, time, &mut row) {}
@@ -436,7 +434,7 @@ impl Cache {
         mut cursor: RowCursor,
         last: u32,
         time: TimeRange,
-        mut row: impl FnMut(ShapePosition, i64, &'a [u8]),
+        mut row: impl FnMut(RowLayoutPosition, i64, &'a [u8]),
     ) {
         loop {
             let at = cursor.next_chunk;
@@ -460,11 +458,11 @@ impl Cache {
         ))
     }
 
-    /// Returns the shape and values of the most recently appended row.
-    pub(super) fn last_row(&self, list: &RowList) -> (ShapePosition, &[u8]) {
+    /// Returns the row layout and values of the most recently appended row.
+    pub(super) fn last_row(&self, list: &RowList) -> (RowLayoutPosition, &[u8]) {
         let mut row = &self.chunk(list.tail)[list.last_row as usize..list.tail_used as usize];
-        let (shape, _, values) = next_row(&mut row, &mut self.initial_delta_state());
-        (shape, values)
+        let (layout, _, values) = next_row(&mut row, &mut self.initial_delta_state());
+        (layout, values)
     }
 
     /// Returns the maximum timestamp of a list, or `i64::MIN` if it is empty. `tail` is the list's
@@ -490,7 +488,7 @@ impl Cache {
             next_chunk: address,
             delta_state: self.initial_delta_state(),
             sorts_first: false,
-            has_overwrites: false,
+            needs_versions: false,
             located_rows: 0,
             unread_rows: 0,
             sorting_ns: 0,
@@ -510,7 +508,7 @@ impl Cache {
         &'a self,
         cursor: &mut RowCursor,
         time: Option<TimeRange>,
-        row: impl FnMut(ShapePosition, i64, &'a [u8]),
+        row: impl FnMut(RowLayoutPosition, i64, &'a [u8]),
     ) -> bool {
         let Some(address) = cursor.next_chunk else { return false };
         let chunk = self.chunk_view(&cursor.list, address);
@@ -563,17 +561,17 @@ impl Cache {
 fn decode_rows<'a>(
     mut rows: &'a [u8],
     state: &mut DeltaState,
-    mut row: impl FnMut(ShapePosition, i64, &'a [u8]),
+    mut row: impl FnMut(RowLayoutPosition, i64, &'a [u8]),
 ) {
     while !rows.is_empty() {
-        let (shape, time, values) = next_row(&mut rows, state);
-        row(shape, time, values);
+        let (layout, time, values) = next_row(&mut rows, state);
+        row(layout, time, values);
     }
 }
 
 #[inline]
-fn next_row<'a>(rows: &mut &'a [u8], state: &mut DeltaState) -> (ShapePosition, i64, &'a [u8]) {
-    let [shape, delta_of_delta, length] = take_varints(rows).expect("BUG: truncated row in the cache");
+fn next_row<'a>(rows: &mut &'a [u8], state: &mut DeltaState) -> (RowLayoutPosition, i64, &'a [u8]) {
+    let [layout, delta_of_delta, length] = take_varints(rows).expect("BUG: truncated row in the cache");
     state.delta = state.delta.wrapping_add(unzigzag(delta_of_delta));
     state.time = state.time.wrapping_add(state.delta);
     if state.is_first_row {
@@ -582,5 +580,5 @@ fn next_row<'a>(rows: &mut &'a [u8], state: &mut DeltaState) -> (ShapePosition, 
     }
     let (values, rest) = rows.split_at(length as usize);
     *rows = rest;
-    ((shape - 1) as ShapePosition, state.time, values)
+    ((layout - 1) as RowLayoutPosition, state.time, values)
 }

@@ -1,4 +1,4 @@
-//! Collects the timestamps and shapes of a series' rows without decoding their values. A *shape* is a
+//! Collects the timestamps and row layouts of a series' rows without decoding their values. A *layout* is a
 //! measurement plus the ordered list of fields that a row has.
 //!
 //! Callers use these statistics to split a read into smaller time ranges (*parts*), each of which fits in
@@ -6,28 +6,28 @@
 
 use super::Cache;
 use super::read::RowCursor;
-use crate::index::active::{SeriesPosition, ShapePosition};
+use crate::index::active::{RowLayoutPosition, SeriesIndex};
 use crate::limits::{CELLS_MAX, rows_max};
 use crate::model::TimeRange;
 
-/// The timestamps and distinct shapes of a series' rows.
+/// The timestamps and distinct row layouts of a series' rows.
 #[derive(Debug, Default)]
 pub(crate) struct RowStats {
     /// One timestamp per row, in arrival order.
     pub times: Vec<i64>,
-    /// The distinct shapes of the rows.
-    pub shapes: Vec<ShapePosition>,
-    /// Whether each shape position is in `shapes`.
+    /// The distinct row layouts of the rows.
+    pub layouts: Vec<RowLayoutPosition>,
+    /// Whether each row layout position is in `layouts`.
     is_listed: Vec<bool>,
 }
 
 impl RowStats {
-    fn record(&mut self, shape: ShapePosition, time: i64) {
+    fn record(&mut self, layout: RowLayoutPosition, time: i64) {
         self.times.push(time);
-        if self.is_listed.get(shape as usize) != Some(&true) {
-            self.is_listed.resize(self.is_listed.len().max(shape as usize + 1), false);
-            self.is_listed[shape as usize] = true;
-            self.shapes.push(shape);
+        if self.is_listed.get(layout as usize) != Some(&true) {
+            self.is_listed.resize(self.is_listed.len().max(layout as usize + 1), false);
+            self.is_listed[layout as usize] = true;
+            self.layouts.push(layout);
         }
     }
 }
@@ -42,7 +42,7 @@ pub(crate) fn max_rows_per_part(distinct_fields: usize, max_fields_per_row: usiz
 
 impl Cache {
     /// Returns a cursor for [`row_stats_step`](Self::row_stats_step), or `None` if the series has no rows.
-    pub(crate) fn begin_row_stats(&self, position: SeriesPosition) -> Option<RowCursor> {
+    pub(crate) fn begin_row_stats(&self, position: SeriesIndex) -> Option<RowCursor> {
         let list = self.lists.get(position).filter(|list| list.rows() > 0)?;
         Some(self.cursor(*list))
     }
@@ -54,9 +54,9 @@ impl Cache {
         time: TimeRange,
         stats: &mut RowStats,
     ) -> bool {
-        self.read_chunk(cursor, Some(time), |shape, timestamp, _| {
+        self.read_chunk(cursor, Some(time), |layout, timestamp, _| {
             if time.contains(timestamp) {
-                stats.record(shape, timestamp);
+                stats.record(layout, timestamp);
             }
         })
     }

@@ -33,7 +33,7 @@ fn batch(points: &[Point]) -> Batch {
         let key = key(*series);
         let series = builder.add_series(key.hash(), &key.0);
         let names: Vec<[u8; 1]> = fields.iter().map(|(kind, _)| [b'a' + kind]).collect();
-        let shape = builder.add_shape(
+        let layout = builder.add_layout(
             b"m",
             fields
                 .iter()
@@ -44,7 +44,7 @@ fn batch(points: &[Point]) -> Batch {
         for (kind, seed) in fields {
             put_value(&mut values, &value(*kind, *seed));
         }
-        builder.add_row(series, shape, *time, &values);
+        builder.add_row(series, layout, *time, &values);
     }
     builder.finish(1, 1)
 }
@@ -59,7 +59,7 @@ fn point() -> impl Strategy<Value = Point> {
 fn check_partial_reads(
     cache: &Cache,
     index: &ActiveIndex,
-    position: SeriesPosition,
+    position: SeriesIndex,
     expected_rows: &BTreeMap<i64, BTreeMap<u8, Value>>,
 ) -> Result<(), TestCaseError> {
     let mut buffer = RowBuffer::default();
@@ -229,8 +229,8 @@ fn single_row_series_uses_under_100_bytes() {
         let key = format!("m,t={n}");
         let mut builder = BatchBuilder::new();
         let series = builder.add_series(crate::model::series_key::hash(key.as_bytes()), key.as_bytes());
-        let shape = builder.add_shape(b"m", [(FieldType::Float, b"v".as_slice())].into_iter());
-        builder.add_row(series, shape, 1_700_000_000_000_000_000 + i64::from(n), &1.5f64.to_le_bytes());
+        let layout = builder.add_layout(b"m", [(FieldType::Float, b"v".as_slice())].into_iter());
+        builder.add_row(series, layout, 1_700_000_000_000_000_000 + i64::from(n), &1.5f64.to_le_bytes());
         cache.insert(&mut index, &builder.finish(1, 1));
     }
     let per_series = cache.bytes() as f64 / 1e5;

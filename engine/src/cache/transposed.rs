@@ -1,6 +1,6 @@
 //! Transposes cached rows into columns.
 //!
-//! A *shape* is a measurement plus the ordered list of fields that a row has. A *cell* is one row of one
+//! A *row layout* is a measurement plus the ordered list of fields that a row has. A *cell* is one row of one
 //! column. A *version* is the (HLC timestamp, node ID) of a write; if versions are read, the highest one wins
 //! a duplicate timestamp.
 
@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::encoding::expect_varint;
 use super::out_of_order::OutOfOrderRows;
-use crate::index::active::{Shape, ShapePosition};
+use crate::index::active::{RowLayout, RowLayoutPosition};
 use crate::limits::{CELLS_MAX, CHUNK_BYTES_MAX, rows_max};
 use crate::model::batch::value_length;
 use crate::model::varint::{take_varint, unzigzag};
@@ -24,7 +24,7 @@ const UNSORTED_CELLS_MAX: usize = 2 * CELLS_MAX;
 const UNSORTED_BYTES_MAX: usize = 2 * CHUNK_BYTES_MAX;
 
 /// The output buffer of incremental reads. Its columns are reused from one series to the next as long as the
-/// shape stays the same.
+/// row layout stays the same.
 ///
 /// Every column has a cell for every row, even if the value is missing. To bound memory use, a long series is
 /// therefore split into *parts* of consecutive rows. The caller can take completed parts while the read
@@ -36,7 +36,7 @@ pub struct RowBuffer {
     pub(super) rows: Rows,
     /// Used only when the series' rows are out of order.
     pub(super) out_of_order: OutOfOrderRows,
-    layout: Layout,
+    mapping: ColumnMapping,
     /// Expected number of rows, used to preallocate the columns.
     capacity: usize,
 }
@@ -56,12 +56,12 @@ impl RowBuffer {
         self.parts.clear();
         self.rows.times.clear();
         self.out_of_order.clear();
-        if self.layout.must_discard_columns {
+        if self.mapping.must_discard_columns {
             self.rows = Rows::default();
-            self.layout = Layout::default();
+            self.mapping = ColumnMapping::default();
         }
         self.rows.columns.iter_mut().for_each(Column::clear);
-        self.layout.bytes = 0;
+        self.mapping.bytes = 0;
         self.capacity = capacity;
     }
 
@@ -76,27 +76,27 @@ impl RowBuffer {
     }
 
     /// Moves the buffer's contents into a transposer that appends more rows. Pass the transposer to
-    /// [`take_back`](Self::take_back) afterwards.
+    /// [`finish_step`](Self::finish_step) afterwards.
     pub(super) fn resume<'a>(
         &mut self,
-        shapes: &'a [Rc<Shape>],
+        layouts: &'a [Rc<RowLayout>],
         requested_fields: Option<&'a [Vec<u8>]>,
         order: InputOrder,
     ) -> Transposer<'a> {
-        let (rows, layout) = (std::mem::take(&mut self.rows), std::mem::take(&mut self.layout));
+        let (rows, mapping) = (std::mem::take(&mut self.rows), std::mem::take(&mut self.mapping));
         let (parts, requested_fields) =
             (std::mem::take(&mut self.parts), requested_fields.map(FieldFilter::new));
         let (capacity, first_unmerged_row) = (self.capacity, rows.len().saturating_sub(1));
         let (batch_versions, overflowed, has_merged) = (None, false, false);
         Transposer {
-            shapes,
+            layouts,
             requested_fields,
             batch_versions,
             parts,
             rows,
             first_unmerged_row,
             capacity,
-            layout,
+            mapping,
             order,
             overflowed,
             has_merged,
@@ -117,10 +117,10 @@ impl RowBuffer {
     }
 
     /// Moves the transposer's rows back into this buffer. Returns false if it dropped any rows.
-    pub(super) fn take_back(&mut self, mut rows: Transposer<'_>) -> bool {
+    pub(super) fn finish_step(&mut self, mut rows: Transposer<'_>) -> bool {
         rows.pad_columns();
         rows.merge_by_version();
-        (self.parts, self.rows, self.layout) = (rows.parts, rows.rows, rows.layout);
+        (self.parts, self.rows, self.mapping) = (rows.parts, rows.rows, rows.mapping);
         !rows.overflowed
     }
 
@@ -156,14 +156,14 @@ pub(super) enum InputOrder {
     Unlimited,
 }
 
-/// Maps the fields of the most recent shape to columns.
+/// Maps the fields of the most recent row layout to columns.
 #[derive(Debug, Default)]
-struct Layout {
-    shape: Option<ShapePosition>,
+struct ColumnMapping {
+    layout: Option<RowLayoutPosition>,
     /// The column of each field, or `None` if the field is not selected.
     columns: Vec<Option<usize>>,
-    /// Columns that have the name of one of the shape's fields but a different type. Computed at the first
-    /// overwrite.
+    /// Columns that have the name of one of the row layout's fields but a different type. Computed at the
+    /// first overwrite.
     other_types: Option<Vec<usize>>,
     lookup: ColumnLookup,
     /// Limits on the rows and encoded value bytes in the current part, given its number of columns.
@@ -171,11 +171,11 @@ struct Layout {
     bytes_max: usize,
     /// Encoded value bytes added to the current part so far.
     bytes: usize,
-    /// Whether the fast path applies: all fields are integers and the shape fills every column except the
-    /// version column.
+    /// Whether the fast path applies: all fields are integers and the row layout fills every column except
+    /// the version column.
     is_all_integers: bool,
     /// Whether the columns must be discarded before the next series, because they come from more than one
-    /// shape, include a version column, or follow a completed part.
+    /// row layout, include a version column, or follow a completed part.
     must_discard_columns: bool,
     /// Whether a duplicate row has overwritten or filled in a value since the last `pad_columns`. If so, a
     /// column's presence bitmap may have become unnecessary.
@@ -244,19 +244,19 @@ impl<'a> FieldFilter<'a> {
 
 /// Decodes rows into columns, merging adjacent rows that have the same timestamp.
 pub(super) struct Transposer<'a> {
-    shapes: &'a [Rc<Shape>],
+    layouts: &'a [Rc<RowLayout>],
     /// `None` selects all fields.
     requested_fields: Option<FieldFilter<'a>>,
     /// Batch versions by batch number. If set, rows get a version column, which resolves duplicate
     /// timestamps.
     batch_versions: Option<&'a [Version]>,
     parts: VecDeque<Rows>,
-    /// Columns that the current shape does not use may be shorter than the others.
+    /// Columns that the current row layout does not use may be shorter than the others.
     rows: Rows,
     /// When reading versions, the index of the first row that has not been checked for duplicate timestamps.
     first_unmerged_row: usize,
     capacity: usize,
-    layout: Layout,
+    mapping: ColumnMapping,
     order: InputOrder,
     /// Whether rows were dropped at the memory limit.
     overflowed: bool,
@@ -267,12 +267,12 @@ pub(super) struct Transposer<'a> {
 impl<'a> Transposer<'a> {
     /// Creates a transposer for a small number of rows in any order.
     pub(crate) fn new(
-        shapes: &'a [Rc<Shape>],
+        layouts: &'a [Rc<RowLayout>],
         requested_fields: Option<&'a [Vec<u8>]>,
         capacity: usize,
     ) -> Self {
         let mut buffer = RowBuffer { capacity, ..RowBuffer::default() };
-        buffer.resume(shapes, requested_fields, InputOrder::Unlimited)
+        buffer.resume(layouts, requested_fields, InputOrder::Unlimited)
     }
 
     /// Adds a version column to the output if `batch_versions` is set.
@@ -282,21 +282,21 @@ impl<'a> Transposer<'a> {
     }
 
     #[inline]
-    pub(crate) fn push(&mut self, shape: ShapePosition, timestamp: i64, mut values: &[u8]) {
+    pub(crate) fn push(&mut self, layout: RowLayoutPosition, timestamp: i64, mut values: &[u8]) {
         let rows = self.rows.times.len();
-        let is_ready = self.layout.shape == Some(shape)
-            && rows < self.layout.rows_max
-            && self.layout.bytes < self.layout.bytes_max;
-        if !is_ready && !self.prepare_for_row(shape, timestamp) {
+        let is_ready = self.mapping.layout == Some(layout)
+            && rows < self.mapping.rows_max
+            && self.mapping.bytes < self.mapping.bytes_max;
+        if !is_ready && !self.prepare_for_row(layout, timestamp) {
             return;
         }
-        self.layout.bytes += values.len();
+        self.mapping.bytes += values.len();
         if self.rows.times.last() == Some(&timestamp) && self.batch_versions.is_none() {
-            self.merge(shape, values);
+            self.merge(layout, values);
             return;
         }
         self.rows.times.push(timestamp);
-        if self.layout.is_all_integers {
+        if self.mapping.is_all_integers {
             for column in &mut self.rows.columns {
                 // Skips the version column, which holds strings.
                 if let ColumnData::Integer(out) = &mut column.data {
@@ -304,7 +304,7 @@ impl<'a> Transposer<'a> {
                 }
             }
         } else {
-            for (field, column) in self.shapes[shape as usize].fields.iter().zip(&self.layout.columns) {
+            for (field, column) in self.layouts[layout as usize].fields.iter().zip(&self.mapping.columns) {
                 match *column {
                     Some(at) => push_value(&mut self.rows.columns[at], &mut values),
                     None => skip_value(field.field_type, &mut values),
@@ -321,14 +321,14 @@ impl<'a> Transposer<'a> {
 
     /// Sets the version of the last row.
     fn push_version(&mut self, version: Option<Version>) {
-        let at = self.layout.version_column.unwrap_or_else(|| {
+        let at = self.mapping.version_column.unwrap_or_else(|| {
             let field = versions::row_version_field();
             self.rows.columns.push(Column::empty(field.field_type));
             self.rows.fields.push(field);
             self.rows.columns.len() - 1
         });
         // The next series may have no versions, so these columns must not be reused.
-        (self.layout.version_column, self.layout.must_discard_columns) = (Some(at), true);
+        (self.mapping.version_column, self.mapping.must_discard_columns) = (Some(at), true);
         let column = &mut self.rows.columns[at];
         column.append_absent(self.rows.times.len() - 1 - column.len());
         column.push_string(version.map(versions::to_bytes).as_ref().map(|bytes| &bytes[..]));
@@ -336,22 +336,22 @@ impl<'a> Transposer<'a> {
 
     /// Overwrites the last row with the values of a row that has the same timestamp.
     #[cold]
-    fn merge(&mut self, shape: ShapePosition, mut values: &[u8]) {
-        (self.layout.has_merged_rows, self.has_merged) = (true, true);
+    fn merge(&mut self, layout: RowLayoutPosition, mut values: &[u8]) {
+        (self.mapping.has_merged_rows, self.has_merged) = (true, true);
         let last = self.rows.times.len() - 1;
-        let fields = &self.shapes[shape as usize].fields;
-        let other_types = self.layout.other_types.get_or_insert_with(|| {
+        let fields = &self.layouts[layout as usize].fields;
+        let other_types = self.mapping.other_types.get_or_insert_with(|| {
             let mut columns = Vec::new();
             fields
                 .iter()
-                .for_each(|field| self.layout.lookup.other_types(&self.rows.fields, field, &mut columns));
+                .for_each(|field| self.mapping.lookup.other_types(&self.rows.fields, field, &mut columns));
             columns
         });
         for &at in other_types.iter() {
             let replaced = &mut self.rows.columns[at];
             replaced.truncate(last.min(replaced.len()));
         }
-        for (field, column) in fields.iter().zip(&self.layout.columns) {
+        for (field, column) in fields.iter().zip(&self.mapping.columns) {
             let Some(column) = column.map(|at| &mut self.rows.columns[at]) else {
                 skip_value(field.field_type, &mut values);
                 continue;
@@ -361,38 +361,38 @@ impl<'a> Transposer<'a> {
         }
     }
 
-    /// Prepares columns and capacity for a row of this shape. Returns false if the row must be dropped.
+    /// Prepares columns and capacity for a row of this layout. Returns false if the row must be dropped.
     #[cold]
     #[inline(never)]
-    fn prepare_for_row(&mut self, shape: ShapePosition, timestamp: i64) -> bool {
+    fn prepare_for_row(&mut self, layout: RowLayoutPosition, timestamp: i64) -> bool {
         if self.overflowed {
             return false;
         }
-        if self.rows.times.is_empty() && self.layout.shape != Some(shape) {
-            // Discard columns left by an earlier series with a different shape.
+        if self.rows.times.is_empty() && self.mapping.layout != Some(layout) {
+            // Discard columns left by an earlier series with a different row layout.
             self.rows.fields.clear();
             self.rows.columns.clear();
-            self.layout = Layout { bytes: self.layout.bytes, ..Layout::default() };
+            self.mapping = ColumnMapping { bytes: self.mapping.bytes, ..ColumnMapping::default() };
         }
         let is_duplicate = self.rows.times.last() == Some(&timestamp);
-        let (columns, new_fields) = self.map_columns(shape);
+        let (columns, new_fields) = self.map_columns(layout);
         let width = self.rows.columns.len() + new_fields.len();
         let rows = self.rows.times.len();
         let (rows_max, bytes_max) = self.limits(width);
         // With versions, rows that share a timestamp are merged later and must stay in the same part.
         let may_finish_part = !is_duplicate || self.batch_versions.is_none();
         let is_full = may_finish_part
-            && (rows + usize::from(!is_duplicate) > rows_max || self.layout.bytes >= bytes_max);
+            && (rows + usize::from(!is_duplicate) > rows_max || self.mapping.bytes >= bytes_max);
         if is_full && rows > usize::from(is_duplicate) {
             if self.order == InputOrder::Unsorted {
                 self.overflowed = true;
                 return false;
             }
             self.finish_part(is_duplicate);
-            return self.prepare_for_row(shape, timestamp);
+            return self.prepare_for_row(layout, timestamp);
         }
-        self.layout.must_discard_columns |= rows > 0 && self.layout.shape != Some(shape);
-        (self.layout.rows_max, self.layout.bytes_max) = (rows_max, bytes_max);
+        self.mapping.must_discard_columns |= rows > 0 && self.mapping.layout != Some(layout);
+        (self.mapping.rows_max, self.mapping.bytes_max) = (rows_max, bytes_max);
         // The first row's fields are likely to appear in every row.
         let capacity = if rows == 0 { self.capacity.min(rows_max) } else { 0 };
         for field in new_fields {
@@ -405,31 +405,34 @@ impl<'a> Transposer<'a> {
             let column = &mut self.rows.columns[at];
             column.append_absent(rows - column.len());
         }
-        self.layout.is_all_integers = columns.iter().enumerate().all(|(at, column)| *column == Some(at))
+        self.mapping.is_all_integers = columns.iter().enumerate().all(|(at, column)| *column == Some(at))
             && columns.len() == self.rows.columns.len()
-            && self.shapes[shape as usize].fields.iter().all(|field| field.field_type == FieldType::Integer)
+            && self.layouts[layout as usize]
+                .fields
+                .iter()
+                .all(|field| field.field_type == FieldType::Integer)
             && self
                 .rows
                 .columns
                 .iter()
                 .all(|column| column.present.is_none() && column.field_type() == FieldType::Integer);
-        self.layout.columns = columns;
-        self.layout.other_types = None;
-        self.layout.shape = Some(shape);
+        self.mapping.columns = columns;
+        self.mapping.other_types = None;
+        self.mapping.layout = Some(layout);
         true
     }
 
-    /// Returns the column position of each field of a shape, and the fields that need a new column.
-    fn map_columns(&mut self, shape: ShapePosition) -> (Vec<Option<usize>>, Vec<&'a Field>) {
-        let mut columns = std::mem::take(&mut self.layout.columns);
+    /// Returns the column position of each field of a row layout, and the fields that need a new column.
+    fn map_columns(&mut self, layout: RowLayoutPosition) -> (Vec<Option<usize>>, Vec<&'a Field>) {
+        let mut columns = std::mem::take(&mut self.mapping.columns);
         columns.clear();
         let (mut new_fields, existing_fields) = (Vec::new(), &self.rows.fields);
-        for field in &self.shapes[shape as usize].fields {
+        for field in &self.layouts[layout as usize].fields {
             let is_requested =
                 self.requested_fields.as_ref().is_none_or(|wanted| wanted.contains(&field.name));
-            // Fields are unique within a shape, so there is no need to search `new_fields`.
+            // Fields are unique within a row layout, so there is no need to search `new_fields`.
             columns.push(is_requested.then(|| {
-                self.layout.lookup.position(existing_fields, field).unwrap_or_else(|| {
+                self.mapping.lookup.position(existing_fields, field).unwrap_or_else(|| {
                     new_fields.push(field);
                     existing_fields.len() + new_fields.len() - 1
                 })
@@ -460,7 +463,7 @@ impl<'a> Transposer<'a> {
             part.truncate(part.len() - 1);
         }
         self.parts.push_back(part);
-        self.layout = Layout { must_discard_columns: true, ..Layout::default() };
+        self.mapping = ColumnMapping { must_discard_columns: true, ..ColumnMapping::default() };
     }
 
     /// Resolves duplicate timestamps by version, if the input is sorted and has versions.
@@ -480,20 +483,20 @@ impl<'a> Transposer<'a> {
         let rows = self.rows.times.len();
         for column in &mut self.rows.columns {
             column.append_absent(rows - column.len());
-            if self.layout.has_merged_rows {
+            if self.mapping.has_merged_rows {
                 column.drop_full_bitmap();
             }
         }
-        self.layout.has_merged_rows = false;
+        self.mapping.has_merged_rows = false;
     }
 
     pub(crate) fn len(&self) -> usize {
         self.rows.times.len()
     }
 
-    /// Returns the number of fields in the last row's shape.
-    pub(crate) fn shape_field_count(&self) -> usize {
-        self.layout.columns.len()
+    /// Returns the number of fields in the last row's layout.
+    pub(crate) fn layout_field_count(&self) -> usize {
+        self.mapping.columns.len()
     }
 
     pub(crate) fn finish(mut self) -> Rows {

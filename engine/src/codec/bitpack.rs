@@ -132,7 +132,7 @@ fn unpack_groups<const W: usize>(
 }
 
 /// The strategy for loading four adjacent values into a register.
-enum Load {
+enum LoadStrategy {
     /// All four fit in one eight-byte word, which is broadcast to every lane.
     Word,
     /// Each fits in eight bytes that start at a multiple of four.
@@ -142,27 +142,27 @@ enum Load {
 }
 
 /// Chooses the load strategy for the four values of a group that start at index `first`.
-const fn load_strategy(width: usize, first: usize) -> Load {
+const fn load_strategy(width: usize, first: usize) -> LoadStrategy {
     let bit = first * width % 8;
     if bit + 4 * width <= 64 {
-        return Load::Word;
+        return LoadStrategy::Word;
     }
     let mut at = 0;
     while at < 4 {
         if (bit + at * width) % 32 + width > 64 {
-            return Load::Bytes;
+            return LoadStrategy::Bytes;
         }
         at += 1;
     }
-    Load::HalfWords
+    LoadStrategy::HalfWords
 }
 
 /// Returns how many bytes are loaded, from the start of a group, to unpack its eight values.
 const fn load_span(width: usize) -> usize {
     match load_strategy(width, 4) {
-        Load::Word => width / 2 + 8,
-        Load::HalfWords => width / 2 + 32,
-        Load::Bytes => width * 6 / 8 + 16,
+        LoadStrategy::Word => width / 2 + 8,
+        LoadStrategy::HalfWords => width / 2 + 32,
+        LoadStrategy::Bytes => width * 6 / 8 + 16,
     }
 }
 
@@ -172,15 +172,17 @@ fn unpack_four<const W: usize, const FIRST: usize>(group: &[u8]) -> Lanes {
     let start = FIRST * W / 8;
     let bits = [0, 1, 2, 3].map(|at| FIRST * W % 8 + at * W);
     let (words, shifts) = match const { load_strategy(W, FIRST) } {
-        Load::Word => {
+        LoadStrategy::Word => {
             let word = group[start..start + 8].try_into().expect("BUG: slice is not 8 bytes long");
             (Lanes::all(i64::from_le_bytes(word)), bits)
         }
-        Load::HalfWords => {
+        LoadStrategy::HalfWords => {
             let halves = group[start..start + 32].try_into().expect("BUG: slice is not 32 bytes long");
             (Lanes::from_halves(halves, bits.map(|bit| bit / 32)), bits.map(|bit| bit % 32))
         }
-        Load::Bytes => (Lanes::words(&group[start..], bits.map(|bit| bit / 8)), bits.map(|bit| bit % 8)),
+        LoadStrategy::Bytes => {
+            (Lanes::words(&group[start..], bits.map(|bit| bit / 8)), bits.map(|bit| bit % 8))
+        }
     };
     words.shift_right(Lanes::new(shifts.map(|shift| shift as i64))).and(Lanes::all((1 << W) - 1))
 }

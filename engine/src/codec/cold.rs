@@ -76,7 +76,7 @@ fn decode_values<T: Number>(bytes: &[u8], count: usize) -> Result<Vec<T>, Decode
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::{FloatHint, Temperature, decode_column, encode_column};
+    use crate::codec::{CompressionTier, FloatHint, decode_column, encode_column};
 
     #[test]
     fn cold_encoding_is_smaller_and_round_trips() {
@@ -91,8 +91,8 @@ mod tests {
             .collect();
         let mut hint = FloatHint::default();
         let (mut hot, mut cold) = (Vec::new(), Vec::new());
-        encode_column(Values::Integer(&walk), Temperature::Hot, &mut hint, &mut hot);
-        encode_column(Values::Integer(&walk), Temperature::Cold, &mut hint, &mut cold);
+        encode_column(Values::Integer(&walk), CompressionTier::Hot, &mut hint, &mut hot);
+        encode_column(Values::Integer(&walk), CompressionTier::Cold, &mut hint, &mut cold);
         assert!(cold.len() < hot.len(), "cold encoding has {} bytes, hot only {}", cold.len(), hot.len());
         assert_eq!(cold[0], PCO);
         assert_eq!(decode_column(FieldType::Integer, &cold, 1024), Ok(ColumnData::Integer(walk)));

@@ -5,7 +5,7 @@ use crate::model::{ColumnData, FieldType, StringColumn};
 
 /// The trade-off between decoding speed and size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Temperature {
+pub enum CompressionTier {
     /// Encodings that decode at memory speed.
     #[default]
     Hot,
@@ -14,7 +14,12 @@ pub enum Temperature {
 }
 
 /// Appends an encoded column to `out`.
-pub fn encode_column(values: Values<'_>, temperature: Temperature, hint: &mut FloatHint, out: &mut Vec<u8>) {
+pub fn encode_column(
+    values: Values<'_>,
+    temperature: CompressionTier,
+    hint: &mut FloatHint,
+    out: &mut Vec<u8>,
+) {
     let start = out.len();
     match values {
         Values::Float(values) => float::encode(values, hint, out),
@@ -26,7 +31,7 @@ pub fn encode_column(values: Values<'_>, temperature: Temperature, hint: &mut Fl
         Values::Boolean(values) => boolean::encode(values, out),
         Values::String(values) => string::encode(values, out),
     }
-    if temperature == Temperature::Cold {
+    if temperature == CompressionTier::Cold {
         cold::replace_if_smaller(values, start, out);
     }
 }

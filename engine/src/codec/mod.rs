@@ -39,7 +39,7 @@ pub(crate) mod varint;
 use small_buf::SmallBuf;
 
 pub(crate) use column::append_column;
-pub use column::{Temperature, decode_column, encode_column};
+pub use column::{CompressionTier, decode_column, encode_column};
 pub use error::DecodeError;
 pub use float::FloatHint;
 pub use values::Values;

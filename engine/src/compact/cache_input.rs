@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use crate::cache::{Cache, ReadSelection, RowBuffer, RowCursor};
 use crate::compact::snapshot::{prefetch_series, read_chunk};
-use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
+use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
 use crate::model::{Rows, Version};
 use crate::task::YieldBudget;
 
@@ -17,7 +17,7 @@ const ALL_WITH_VERSIONS: ReadSelection<'static> = ReadSelection { with_versions:
 pub(super) struct CacheInput {
     index: Rc<RefCell<ActiveIndex>>,
     sealed: Rc<RefCell<Cache>>,
-    sorted_series: Rc<Vec<SeriesPosition>>,
+    sorted_series: Rc<Vec<SeriesIndex>>,
     /// Index in `sorted_series` of the series after the current one.
     at: usize,
     /// The current series' key and read position. `cursor` is `None` if there is no current series.
@@ -67,7 +67,7 @@ impl CacheInput {
     }
 
     /// Starts reading a series. Returns `None` if it has no rows.
-    fn begin_series(&mut self, position: SeriesPosition) -> Option<RowCursor> {
+    fn begin_series(&mut self, position: SeriesIndex) -> Option<RowCursor> {
         let index = self.index.borrow();
         let cursor =
             self.sealed.borrow().begin_reading(&index, position, ALL_WITH_VERSIONS, &mut self.rows)?;

@@ -9,8 +9,8 @@ use crate::error::Result;
 use crate::model::TimeRange;
 use crate::tsm::{BlockCache, TsmReader};
 
-/// A TSM file of a shard, shared by the shard and its views. After a compaction replaces the file, it stays
-/// on disk until the last view is dropped.
+/// A TSM file of a shard, shared by the shard and the scans that are reading it. After a compaction replaces
+/// the file, it stays on disk until the last of those scans ends.
 pub struct ShardFile<D: Disk> {
     pub entry: FileEntry,
     lazy_reader: Rc<LazyReader<D>>,
@@ -26,7 +26,7 @@ struct LazyReader<D: Disk> {
 
 impl<D: Disk> Drop for LazyReader<D> {
     fn drop(&mut self) {
-        self.cache.evict_written(&self.path);
+        self.cache.evict_unopened_file(&self.path);
     }
 }
 

@@ -168,7 +168,7 @@ impl<D: Disk> CompactionInput<D> {
 
     /// Returns whether any row of the block has a version.
     pub(crate) fn has_versions(&self, block: &BlockEntry) -> bool {
-        let mut columns = block.shape().groups.iter().flatten();
+        let mut columns = block.layout().groups.iter().flatten();
         self.reader.meta().has_versions
             && columns.any(|column| {
                 self.schema.field(column.field).is_some_and(|entry| is_version_column(&entry.name))

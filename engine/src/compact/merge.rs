@@ -25,7 +25,7 @@ use std::rc::Rc;
 use smallvec::SmallVec;
 
 use crate::cache::Cache;
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::compact::cache_input::CacheInput;
 use crate::compact::file::ShardFile;
 use crate::compact::input::{CompactionInput, Series};
@@ -39,7 +39,7 @@ use crate::error::Result;
 use crate::index::active::ActiveIndex;
 use crate::model::versions::predecessor;
 use crate::model::{Rows, TimeRange, Version, split_for_merge};
-use crate::pool::{Charge, Pool};
+use crate::pool::{MemoryCharge, Pool};
 use crate::task::YieldBudget;
 use crate::tsm::{BLOCK_ROWS_MAX, BlockCache, FileMeta, TsmWriter};
 
@@ -110,7 +110,7 @@ pub(crate) struct Merge<D: Disk> {
     read_ahead_bytes: u64,
     buffered_bytes_max: u64,
     /// This compaction's share of the memory pool.
-    charge: Charge,
+    charge: MemoryCharge,
     /// The key of the current series, and the indexes of the inputs that contain it.
     key: Vec<u8>,
     current_inputs: SmallVec<[usize; 16]>,
@@ -131,7 +131,7 @@ impl<D: Disk> Merge<D> {
         files: &[Rc<ShardFile<D>>],
         tombstones: Rc<Vec<Rc<Tombstone>>>,
         version_filter: impl Into<VersionFilter>,
-        temperature: Temperature,
+        temperature: CompressionTier,
     ) -> Result<Self> {
         let version_filter = version_filter.into();
         let keeps_all_values = matches!(version_filter, VersionFilter::All(_));
@@ -147,7 +147,7 @@ impl<D: Disk> Merge<D> {
         if let Some(at) = tag_source {
             writer = writer.reuse_tags_from(&inputs[at].reader).await?;
         }
-        let is_cold = temperature == Temperature::Cold;
+        let is_cold = temperature == CompressionTier::Cold;
         let has_versions = !keeps_all_values || inputs.iter().any(|input| input.reader.meta().has_versions);
         Ok(Self {
             inputs,
@@ -160,7 +160,7 @@ impl<D: Disk> Merge<D> {
             is_cold,
             read_ahead_bytes: read_ahead_bytes.clamp(READ_AHEAD_BYTES_MIN, READ_AHEAD_BYTES),
             buffered_bytes_max: pool.max() / BUFFERED_POOL_DIVISOR,
-            charge: Charge::new(pool),
+            charge: MemoryCharge::new(pool),
             key: Vec::new(),
             current_inputs: SmallVec::new(),
             small_rows: SmallRows::default(),

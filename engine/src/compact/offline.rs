@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::compact::manifest::Manifest;
 use crate::compact::merge::Merge;
 use crate::disk::Disk;
@@ -44,7 +44,7 @@ pub async fn compact_to_single_file<D: Disk>(disk: &D, dir: &str, path: &str) ->
         &file_set.files,
         tombstones,
         obsolete_versions,
-        Temperature::Hot,
+        CompressionTier::Hot,
     )
     .await?;
     loop {

@@ -8,12 +8,12 @@ use std::rc::Rc;
 use smallvec::SmallVec;
 
 use crate::cache::{Cache, ReadSelection, RowBuffer, RowCursor};
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
+use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
 use crate::model::{Column, Rows, Version};
-use crate::pool::{Charge, Pool};
+use crate::pool::{MemoryCharge, Pool};
 use crate::task::YieldBudget;
 use crate::tsm::{BlockCache, FieldId, FileMeta, TsmWriter};
 
@@ -36,7 +36,7 @@ pub(crate) async fn write_snapshot<D: Disk>(
     yield_budget: &YieldBudget,
 ) -> Result<Option<FileMeta>> {
     let sorted = sorted_positions(index, yield_budget).await;
-    let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await?.with_cache(block_cache);
+    let mut writer = TsmWriter::create(disk, path, CompressionTier::Hot).await?.with_cache(block_cache);
     let versions = sealed.borrow().tracked_version_range();
     let is_obsolete =
         |(min, max): (Version, Version)| obsolete_versions.contains(&min) && obsolete_versions.contains(&max);
@@ -45,7 +45,7 @@ pub(crate) async fn write_snapshot<D: Disk>(
         ..ReadSelection::ALL
     };
     let obsolete_versions = versions.map(|_| obsolete_versions);
-    let (mut rows, mut charge) = (RowBuffer::default(), Charge::new(pool));
+    let (mut rows, mut charge) = (RowBuffer::default(), MemoryCharge::new(pool));
     for (at, &position) in sorted.iter().enumerate() {
         if at % CHARGE_INTERVAL_SERIES == 0 {
             charge.set(writer.memory_bytes() as u64);
@@ -104,7 +104,7 @@ const PREFETCH_DISTANCE: usize = 8;
 
 /// Prefetches upcoming series into the CPU cache, because key order is unrelated to memory order. `sorted`
 /// starts with the series that is read next.
-pub(super) fn prefetch_series(index: &ActiveIndex, sealed: &Cache, sorted: &[SeriesPosition]) {
+pub(super) fn prefetch_series(index: &ActiveIndex, sealed: &Cache, sorted: &[SeriesIndex]) {
     if let Some(&position) = sorted.get(2 * PREFETCH_DISTANCE) {
         index.prefetch_entry(position);
         sealed.prefetch_list(position);

@@ -162,7 +162,7 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
-    use crate::codec::Temperature;
+    use crate::codec::CompressionTier;
     use crate::model::{Column, ColumnData, FieldType};
     use crate::tsm::{BlockCache, ColumnSelection, TsmReader, TsmWriter};
 
@@ -172,7 +172,7 @@ mod tests {
         let disk = BlockingDisk::new(dir.path());
         block_on(async {
             disk.create_dir_all("a/b").await.expect("failed to create directory");
-            let mut writer = TsmWriter::create(&disk, "a/b/1.tsm", Temperature::Hot)
+            let mut writer = TsmWriter::create(&disk, "a/b/1.tsm", CompressionTier::Hot)
                 .await
                 .expect("failed to create writer");
             writer.begin_series(b"m").expect("series is out of order");

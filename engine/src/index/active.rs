@@ -1,8 +1,8 @@
 //! In-memory index of one shard's active series: those that have, or recently had, rows in the cache. It maps
 //! each series key to a small integer, its *position*. It also stores the sorted order of the keys and the
-//! shapes of their rows.
+//! row layouts of their rows.
 //!
-//! A *shape* is a measurement and the ordered list of fields that a row has.
+//! A *row layout* is a measurement and the ordered list of fields that a row has.
 //!
 //! Positions are assigned in order of arrival and stay valid for the life of the index; keys are never
 //! removed. When most series have become idle, the shard builds a new index from the remaining ones. Existing
@@ -17,17 +17,17 @@ use hashbrown::HashMap;
 
 use super::slots::Slots;
 use crate::limits::{KEY_BYTES_MAX, SORT_RUN_MAX};
-use crate::model::{Batch, Field, FieldType, SeriesTable, ShapeRef};
+use crate::model::{Batch, Field, FieldType, RowLayoutRef, SeriesTable};
 use crate::prefetch::prefetch;
 use crate::task::YieldBudget;
 
 /// Identifies a series within one [`ActiveIndex`].
-pub type SeriesPosition = u32;
-/// Identifies a shape within one [`ActiveIndex`].
-pub(crate) type ShapePosition = u32;
+pub type SeriesIndex = u32;
+/// Identifies a row layout within one [`ActiveIndex`].
+pub(crate) type RowLayoutPosition = u32;
 
 /// A sentinel that is never assigned to a series.
-pub(crate) const NO_POSITION: SeriesPosition = u32::MAX;
+pub(crate) const NO_POSITION: SeriesIndex = u32::MAX;
 /// Number of lookups that are prefetched together. Slightly more than the number of cache misses that a CPU
 /// core can have outstanding.
 const LOOKUP_GROUP_SIZE: usize = 24;
@@ -39,7 +39,7 @@ struct PendingLookup {
     hash: u64,
     start: usize,
     end: usize,
-    candidate: Option<SeriesPosition>,
+    candidate: Option<SeriesIndex>,
 }
 
 /// Size of a key page. A longer key gets a page of its own.
@@ -47,7 +47,7 @@ const KEY_PAGE_BYTES: usize = 32 << 10;
 
 /// A measurement and the fields of a row, in the order in which the row stores their values.
 #[derive(Debug)]
-pub(crate) struct Shape {
+pub(crate) struct RowLayout {
     pub measurement: Vec<u8>,
     pub fields: Vec<Field>,
 }
@@ -64,16 +64,17 @@ pub struct ActiveIndex {
     /// Total capacity of `pages`.
     key_bytes: u64,
     /// All positions below `sorted.len()`, ordered by key.
-    sorted: Rc<Vec<SeriesPosition>>,
-    shapes: Vec<Rc<Shape>>,
-    /// Maps the result of `shape_key` to the shape's index in `shapes`.
-    shape_positions: HashMap<Vec<u8>, ShapePosition>,
-    shapes_by_measurement: HashMap<Vec<u8>, Vec<ShapePosition>>,
-    /// Estimated memory used by the shapes and their maps.
-    shape_bytes: u64,
-    /// Bitmaps, indexed by position, of the series and shapes that have received rows since the last delete.
+    sorted: Rc<Vec<SeriesIndex>>,
+    layouts: Vec<Rc<RowLayout>>,
+    /// Maps the result of `layout_key` to the layout's index in `layouts`.
+    layout_positions: HashMap<Vec<u8>, RowLayoutPosition>,
+    layouts_by_measurement: HashMap<Vec<u8>, Vec<RowLayoutPosition>>,
+    /// Estimated memory used by the row layouts and their maps.
+    layout_bytes: u64,
+    /// Bitmaps, indexed by position, of the series and row layouts that have received rows since the last
+    /// delete.
     series_seen: Vec<u64>,
-    shapes_seen: Vec<u64>,
+    layouts_seen: Vec<u64>,
 }
 
 /// Sets a bit. Returns true if it was previously clear.
@@ -135,14 +136,14 @@ impl ActiveIndex {
         Self { slots: Slots::with_expected_len(series), ..Self::default() }
     }
 
-    /// Creates an index with no series that preserves the shapes and their positions. Used when most of a
-    /// shard's series have become idle.
-    pub(crate) fn with_same_shapes(&self) -> Self {
+    /// Creates an index with no series that preserves the row layouts and their positions. Used when most of
+    /// a shard's series have become idle.
+    pub(crate) fn with_same_layouts(&self) -> Self {
         Self {
-            shapes: self.shapes.clone(),
-            shape_positions: self.shape_positions.clone(),
-            shapes_by_measurement: self.shapes_by_measurement.clone(),
-            shape_bytes: self.shape_bytes,
+            layouts: self.layouts.clone(),
+            layout_positions: self.layout_positions.clone(),
+            layouts_by_measurement: self.layouts_by_measurement.clone(),
+            layout_bytes: self.layout_bytes,
             ..Self::default()
         }
     }
@@ -161,12 +162,12 @@ impl ActiveIndex {
         (self.entries.capacity() * size_of::<Entry>() + self.sorted.capacity() * 4) as u64
             + self.slots.bytes()
             + self.key_bytes
-            + self.shape_bytes
-            + ((self.series_seen.capacity() + self.shapes_seen.capacity()) * 8) as u64
+            + self.layout_bytes
+            + ((self.series_seen.capacity() + self.layouts_seen.capacity()) * 8) as u64
     }
 
     #[inline]
-    pub(crate) fn key(&self, position: SeriesPosition) -> &[u8] {
+    pub(crate) fn key(&self, position: SeriesIndex) -> &[u8] {
         let entry = self.entries[position as usize];
         let start = (entry.location >> LENGTH_BITS) as usize;
         let length = (entry.location & KEY_BYTES_MAX as u32) as usize;
@@ -175,13 +176,13 @@ impl ActiveIndex {
 
     /// Prefetches the entry that [`key`](Self::key) reads first.
     #[inline]
-    pub(crate) fn prefetch_entry(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch_entry(&self, position: SeriesIndex) {
         prefetch(&self.entries, position as usize);
     }
 
     /// Prefetches the bytes of a key. Call [`prefetch_entry`](Self::prefetch_entry) first.
     #[inline]
-    pub(crate) fn prefetch_key(&self, position: SeriesPosition) {
+    pub(crate) fn prefetch_key(&self, position: SeriesIndex) {
         if let Some(entry) = self.entries.get(position as usize) {
             self.prefetch_entry_key(entry);
         }
@@ -195,17 +196,17 @@ impl ActiveIndex {
     }
 
     #[inline]
-    pub(crate) fn hash(&self, position: SeriesPosition) -> u64 {
+    pub(crate) fn hash(&self, position: SeriesIndex) -> u64 {
         self.entries[position as usize].hash
     }
 
     #[inline]
-    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
+    pub(crate) fn find(&self, hash: u64, key: &[u8]) -> Option<SeriesIndex> {
         self.slots.find(hash, |at| self.entry_matches(at, hash, key))
     }
 
     #[inline]
-    fn entry_matches(&self, position: SeriesPosition, hash: u64, key: &[u8]) -> bool {
+    fn entry_matches(&self, position: SeriesIndex, hash: u64, key: &[u8]) -> bool {
         self.entries[position as usize].hash == hash && self.key(position) == key
     }
 
@@ -215,7 +216,7 @@ impl ActiveIndex {
     /// Clients tend to send series in the same order every time, so the fast path compares each key with the
     /// one at the next position, without a hash lookup. Other series are looked up in groups, so that their
     /// cache misses overlap.
-    pub(crate) fn resolve_positions(&mut self, batch: &Batch) -> Vec<SeriesPosition> {
+    pub(crate) fn resolve_positions(&mut self, batch: &Batch) -> Vec<SeriesIndex> {
         let mut positions = Vec::with_capacity(batch.series_count());
         let mut table = batch.series();
         // Holds the previous key, followed by the keys of the current group.
@@ -239,8 +240,8 @@ impl ActiveIndex {
     fn resolve_consecutive(
         &self,
         table: &mut SeriesTable<'_>,
-        positions: &mut Vec<SeriesPosition>,
-    ) -> Option<SeriesPosition> {
+        positions: &mut Vec<SeriesIndex>,
+    ) -> Option<SeriesIndex> {
         let mut previous = positions.last().copied().filter(|position| *position != NO_POSITION)?;
         let mut previous_key = self.key(previous);
         let mut last = None;
@@ -267,7 +268,7 @@ impl ActiveIndex {
         &mut self,
         table: &mut SeriesTable<'_>,
         keys: &mut Vec<u8>,
-        positions: &mut Vec<SeriesPosition>,
+        positions: &mut Vec<SeriesIndex>,
     ) -> bool {
         let mut group = [PendingLookup::default(); LOOKUP_GROUP_SIZE];
         let (mut count, mut previous_start) = (0, 0);
@@ -304,14 +305,14 @@ impl ActiveIndex {
     /// Returns the position of a series, inserting the series if it is new. Returns `None` for a key longer
     /// than [`KEY_BYTES_MAX`].
     #[inline]
-    pub fn find_or_insert(&mut self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
+    pub fn find_or_insert(&mut self, hash: u64, key: &[u8]) -> Option<SeriesIndex> {
         if let Some(position) = self.find(hash, key) {
             return Some(position);
         }
         self.insert(hash, key)
     }
 
-    fn insert(&mut self, hash: u64, key: &[u8]) -> Option<SeriesPosition> {
+    fn insert(&mut self, hash: u64, key: &[u8]) -> Option<SeriesIndex> {
         if key.len() > KEY_BYTES_MAX {
             return None;
         }
@@ -342,56 +343,57 @@ impl ActiveIndex {
 
     /// Records that a series has rows. Returns true if this is its first row since the index was created or
     /// `clear_seen` was called.
-    pub(crate) fn mark_series_seen(&mut self, position: SeriesPosition) -> bool {
+    pub(crate) fn mark_series_seen(&mut self, position: SeriesIndex) -> bool {
         set_bit(&mut self.series_seen, position)
     }
 
-    /// Records that a shape has rows. Returns true if this is its first row since the index was created or
-    /// `clear_seen` was called.
-    pub(crate) fn mark_shape_seen(&mut self, position: ShapePosition) -> bool {
-        set_bit(&mut self.shapes_seen, position)
+    /// Records that a row layout has rows. Returns true if this is its first row since the index was created
+    /// or `clear_seen` was called.
+    pub(crate) fn mark_layout_seen(&mut self, position: RowLayoutPosition) -> bool {
+        set_bit(&mut self.layouts_seen, position)
     }
 
-    /// Forgets which series and shapes have rows, because a delete may have left any of them empty.
+    /// Forgets which series and row layouts have rows, because a delete may have left any of them empty.
     pub(crate) fn clear_seen(&mut self) {
         self.series_seen.fill(0);
-        self.shapes_seen.fill(0);
+        self.layouts_seen.fill(0);
     }
 
-    pub(crate) fn shapes(&self) -> &[Rc<Shape>] {
-        &self.shapes
+    pub(crate) fn layouts(&self) -> &[Rc<RowLayout>] {
+        &self.layouts
     }
 
-    /// Returns the position of a shape, inserting the shape if it is new.
-    pub(crate) fn find_or_insert_shape(&mut self, shape: ShapeRef<'_>) -> ShapePosition {
-        let key = shape_key(shape);
-        if let Some(&position) = self.shape_positions.get(&key) {
+    /// Returns the position of a row layout, inserting the layout if it is new.
+    pub(crate) fn find_or_insert_layout(&mut self, layout: RowLayoutRef<'_>) -> RowLayoutPosition {
+        let key = layout_key(layout);
+        if let Some(&position) = self.layout_positions.get(&key) {
             return position;
         }
-        let position = self.shapes.len() as ShapePosition;
-        self.shapes.push(Rc::new(Shape {
-            measurement: shape.measurement().to_vec(),
-            fields: shape
+        let position = self.layouts.len() as RowLayoutPosition;
+        self.layouts.push(Rc::new(RowLayout {
+            measurement: layout.measurement().to_vec(),
+            fields: layout
                 .fields()
                 .map(|(field_type, name)| Field { name: name.to_vec(), field_type })
                 .collect(),
         }));
-        self.shapes_by_measurement.entry_ref(shape.measurement()).or_default().push(position);
-        self.shape_bytes += 2 * key.len() as u64 + 48 * shape.field_count() as u64 + 128;
-        self.shape_positions.insert(key, position);
+        self.layouts_by_measurement.entry_ref(layout.measurement()).or_default().push(position);
+        self.layout_bytes += 2 * key.len() as u64 + 48 * layout.field_count() as u64 + 128;
+        self.layout_positions.insert(key, position);
         position
     }
 
-    /// Returns the sorted, distinct field names and types of the measurement's shapes that `include` accepts.
+    /// Returns the sorted, distinct field names and types of the measurement's row layouts that `include`
+    /// accepts.
     pub(crate) fn fields_of(
         &self,
         measurement: &[u8],
-        include: impl Fn(ShapePosition) -> bool,
+        include: impl Fn(RowLayoutPosition) -> bool,
     ) -> Vec<(Vec<u8>, FieldType)> {
-        let shapes = self.shapes_by_measurement.get(measurement).into_iter().flatten();
-        let mut fields: Vec<_> = shapes
-            .filter(|shape| include(**shape))
-            .flat_map(|shape| &self.shapes[*shape as usize].fields)
+        let layouts = self.layouts_by_measurement.get(measurement).into_iter().flatten();
+        let mut fields: Vec<_> = layouts
+            .filter(|layout| include(**layout))
+            .flat_map(|layout| &self.layouts[*layout as usize].fields)
             .map(|field| (field.name.clone(), field.field_type))
             .collect();
         fields.sort();
@@ -403,7 +405,7 @@ impl ActiveIndex {
     ///
     /// The next eight bytes of each key are compared as one integer. Only keys for which these bytes are
     /// equal are examined further.
-    fn sort_by_key(&self, positions: &mut [SeriesPosition], depth: usize) {
+    fn sort_by_key(&self, positions: &mut [SeriesIndex], depth: usize) {
         let Some(&first) = positions.first() else { return };
         if positions.len() == 1 {
             return;
@@ -416,7 +418,7 @@ impl ActiveIndex {
             common = common_prefix(&first_key[..common], key);
         }
         depth = depth.max(common);
-        let mut prefixes: Vec<(u64, SeriesPosition)> =
+        let mut prefixes: Vec<(u64, SeriesIndex)> =
             positions.iter().map(|&at| (sort_prefix(self.key(at), depth), at)).collect();
         prefixes.sort_unstable();
         for (slot, &(_, at)) in positions.iter_mut().zip(&prefixes) {
@@ -448,7 +450,7 @@ impl ActiveIndex {
 pub async fn sorted_positions(
     index: &RefCell<ActiveIndex>,
     yield_budget: &YieldBudget,
-) -> Rc<Vec<SeriesPosition>> {
+) -> Rc<Vec<SeriesIndex>> {
     let (sorted, count) = {
         let index = index.borrow();
         (index.sorted.clone(), index.len())
@@ -456,8 +458,8 @@ pub async fn sorted_positions(
     if sorted.len() == count {
         return sorted;
     }
-    let added: Vec<SeriesPosition> = (sorted.len() as u32..count as u32).collect();
-    let mut runs: Vec<Vec<SeriesPosition>> = Vec::new();
+    let added: Vec<SeriesIndex> = (sorted.len() as u32..count as u32).collect();
+    let mut runs: Vec<Vec<SeriesIndex>> = Vec::new();
     for run in added.chunks(SORT_RUN_MAX) {
         let mut run = run.to_vec();
         index.borrow().sort_by_key(&mut run, 0);
@@ -489,10 +491,10 @@ pub async fn sorted_positions(
 
 async fn merge_positions(
     index: &RefCell<ActiveIndex>,
-    left: &[SeriesPosition],
-    right: &[SeriesPosition],
+    left: &[SeriesIndex],
+    right: &[SeriesIndex],
     yield_budget: &YieldBudget,
-) -> Vec<SeriesPosition> {
+) -> Vec<SeriesIndex> {
     let mut out = Vec::with_capacity(left.len() + right.len());
     let (mut l, mut r) = (0, 0);
     while l < left.len() && r < right.len() {
@@ -531,13 +533,13 @@ fn sort_prefix(key: &[u8], at: usize) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
-/// Encodes a shape as a map key. Names are length-prefixed, so different shapes get different keys.
-fn shape_key(shape: ShapeRef<'_>) -> Vec<u8> {
-    let mut key = Vec::with_capacity(16 + 16 * shape.field_count());
-    let measurement = shape.measurement();
+/// Encodes a row layout as a map key. Names are length-prefixed, so different layouts get different keys.
+fn layout_key(layout: RowLayoutRef<'_>) -> Vec<u8> {
+    let mut key = Vec::with_capacity(16 + 16 * layout.field_count());
+    let measurement = layout.measurement();
     key.extend_from_slice(&(measurement.len() as u16).to_le_bytes());
     key.extend_from_slice(measurement);
-    for (field_type, name) in shape.fields() {
+    for (field_type, name) in layout.fields() {
         key.push(field_type as u8);
         key.extend_from_slice(&(name.len() as u16).to_le_bytes());
         key.extend_from_slice(name);

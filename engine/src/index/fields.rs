@@ -8,7 +8,7 @@
 //! These types only determine which writes are accepted. Stored values retain their own types (see
 //! `model/mixed_types.rs`).
 //!
-//! A *shape* is a measurement and the ordered list of fields that a row has.
+//! A *row layout* is a measurement and the ordered list of fields that a row has.
 
 use std::cell::RefCell;
 
@@ -84,8 +84,9 @@ pub struct FieldTypes {
 /// The result of checking a batch for field type conflicts.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct TypeCheck {
-    /// Whether each shape's rows are rejected, indexed by shape position. Empty if there is no conflict.
-    pub rejected_shapes: Vec<bool>,
+    /// Whether each row layout's rows are rejected, indexed by layout position. Empty if there is no
+    /// conflict.
+    pub rejected_layouts: Vec<bool>,
     /// The conflict in the first rejected row.
     pub conflict: Option<FieldTypeConflict>,
     /// The index of the first rejected row, and the number of rejected rows.
@@ -123,15 +124,15 @@ impl FieldTypes {
         let group = self.groups.get(&group);
         let mut unknown = Vec::new();
         let mut seen: HashSet<(&[u8], &[u8])> = HashSet::new();
-        for at in 0..batch.shape_count() as u32 {
-            let shape = batch.shape(at);
-            let cached_fields = group.and_then(|group| group.get(shape.measurement()));
-            for (field_type, name) in shape.fields() {
+        for at in 0..batch.layout_count() as u32 {
+            let layout = batch.layout(at);
+            let cached_fields = group.and_then(|group| group.get(layout.measurement()));
+            for (field_type, name) in layout.fields() {
                 if cached_fields.is_some_and(|cached_fields| cached_fields.contains_key(name)) {
                     continue;
                 }
-                if seen.insert((shape.measurement(), name)) {
-                    unknown.push((shape.measurement(), name, field_type));
+                if seen.insert((layout.measurement(), name)) {
+                    unknown.push((layout.measurement(), name, field_type));
                 }
             }
         }
@@ -196,18 +197,18 @@ impl FieldTypes {
         }
         let group = self.groups.get(&group);
         let mut conflicts: Vec<Option<FieldTypeConflict>> = Vec::new();
-        for at in 0..batch.shape_count() as u32 {
-            let shape = batch.shape(at);
-            let cached_fields = group.and_then(|group| group.get(shape.measurement()));
+        for at in 0..batch.layout_count() as u32 {
+            let layout = batch.layout(at);
+            let cached_fields = group.and_then(|group| group.get(layout.measurement()));
             let Some(cached_fields) = cached_fields else { continue };
-            for (input_type, name) in shape.fields() {
+            for (input_type, name) in layout.fields() {
                 let Some(&existing) = cached_fields.get(name) else { continue };
                 if existing == input_type {
                     continue;
                 }
-                conflicts.resize(batch.shape_count(), None);
+                conflicts.resize(batch.layout_count(), None);
                 conflicts[at as usize] = Some(FieldTypeConflict {
-                    measurement: shape.measurement().to_vec(),
+                    measurement: layout.measurement().to_vec(),
                     field: name.to_vec(),
                     input_type,
                     existing,
@@ -218,9 +219,9 @@ impl FieldTypes {
         if conflicts.is_empty() {
             return check;
         }
-        check.rejected_shapes = conflicts.iter().map(Option::is_some).collect();
+        check.rejected_layouts = conflicts.iter().map(Option::is_some).collect();
         for (row_at, row) in batch.rows().enumerate() {
-            if let Some(conflict) = &conflicts[row.shape as usize] {
+            if let Some(conflict) = &conflicts[row.layout as usize] {
                 if check.rejected_rows == 0 {
                     check.first_rejected_row = row_at as u32;
                     check.conflict = Some(conflict.clone());
@@ -235,7 +236,7 @@ impl FieldTypes {
     pub fn remove_conflicts(&self, group: ShardGroupId, batch: &mut Batch) -> TypeCheck {
         let check = self.check(group, batch);
         if check.rejected_rows > 0 {
-            *batch = batch.without_shapes(&check.rejected_shapes);
+            *batch = batch.without_layouts(&check.rejected_layouts);
         }
         batch.mark_types_checked();
         check
@@ -285,10 +286,10 @@ mod tests {
         let key = SeriesKey::build(b"m", &[]);
         let series = builder.add_series(key.hash(), &key.0);
         for (time, (field, value)) in rows.iter().enumerate() {
-            let shape = builder.add_shape(b"m", [(value.field_type(), field.as_bytes())].into_iter());
+            let layout = builder.add_layout(b"m", [(value.field_type(), field.as_bytes())].into_iter());
             let mut values = Vec::new();
             put_value(&mut values, value);
-            builder.add_row(series, shape, time as i64, &values);
+            builder.add_row(series, layout, time as i64, &values);
         }
         builder.finish(1, 1)
     }
@@ -306,7 +307,7 @@ mod tests {
         cache.insert(GROUP, &resolved);
         assert!(cache.unknown_fields(GROUP, &batch).is_empty());
         let check = cache.check(GROUP, &batch);
-        assert_eq!(check.rejected_shapes, [false, false, true]);
+        assert_eq!(check.rejected_layouts, [false, false, true]);
         assert_eq!((check.first_rejected_row, check.rejected_rows), (2, 1));
         assert_eq!(
             check.conflict,
@@ -335,14 +336,14 @@ mod tests {
         types.insert(GROUP, &types.unknown_fields(GROUP, &mixed).next().unwrap());
         let check = types.check(GROUP, &mixed);
         assert_eq!((check.first_rejected_row, check.rejected_rows), (1, 1));
-        let filtered = mixed.without_shapes(&check.rejected_shapes);
+        let filtered = mixed.without_layouts(&check.rejected_layouts);
         assert_eq!(
-            (filtered.row_count(), filtered.shape_count(), filtered.version()),
+            (filtered.row_count(), filtered.layout_count(), filtered.version()),
             (2, 2, mixed.version())
         );
         assert_eq!(filtered.rows().map(|row| row.timestamp).collect::<Vec<_>>(), [0, 2]);
         assert_eq!(types.check(GROUP, &filtered), TypeCheck::default());
-        let empty_batch = mixed.without_shapes(&[true, true, true]);
+        let empty_batch = mixed.without_layouts(&[true, true, true]);
         assert_eq!((empty_batch.row_count(), empty_batch.series_count()), (0, 0));
 
         let mut checked = mixed;

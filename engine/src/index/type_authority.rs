@@ -133,7 +133,8 @@ impl<D: Disk> FieldTypeAuthority<D> {
         }
         let dir = journal_dir(group);
         self.disk.create_dir_all(&dir).await?;
-        let mut replay = Replay::open(self.disk.clone(), &dir, JournalOptions::growing()).await?;
+        let mut replay =
+            Replay::open(self.disk.clone(), &dir, JournalOptions::without_preallocation()).await?;
         while let Some(record) = replay.next().await? {
             apply(&mut self.types.borrow_mut(), group, record.body)
                 .ok_or_else(|| malformed(&dir, record.sequence))?;
@@ -164,7 +165,7 @@ pub(crate) async fn read_types<D: Disk>(
     group: ShardGroupId,
 ) -> Result<()> {
     let dir = journal_dir(group);
-    let mut replay = Replay::open(disk.clone(), &dir, JournalOptions::growing()).await?;
+    let mut replay = Replay::open(disk.clone(), &dir, JournalOptions::without_preallocation()).await?;
     types.borrow_mut().insert(group, &[]);
     while let Some(record) = replay.next().await? {
         apply(&mut types.borrow_mut(), group, record.body).ok_or_else(|| malformed(&dir, record.sequence))?;

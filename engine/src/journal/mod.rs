@@ -77,7 +77,7 @@ impl JournalOptions {
     }
 
     /// Returns options for infrequent, small records. No space is preallocated.
-    pub const fn growing() -> Self {
+    pub const fn without_preallocation() -> Self {
         Self {
             segment_bytes: 4 * 1024 * 1024,
             is_preallocated: false,

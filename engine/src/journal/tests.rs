@@ -24,7 +24,7 @@ fn preallocated() -> JournalOptions {
 }
 
 fn growing() -> JournalOptions {
-    JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::growing() }
+    JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::without_preallocation() }
 }
 
 /// Returns a body that starts with `number`. Some bodies exceed a block or a segment, and some are
@@ -144,7 +144,7 @@ fn idle_journal_drops_spares_and_preserves_its_sequence() {
 async fn run_session(
     disk: &SimDisk,
     options: JournalOptions,
-    acknowledged: &std::cell::RefCell<Acknowledged>,
+    acknowledged: &std::cell::RefCell<AcknowledgedRecords>,
 ) -> Result<()> {
     let (journal, _, report) = open(disk, options).await?;
     assert_eq!(report.corruptions, []);
@@ -165,7 +165,7 @@ async fn run_session(
 }
 
 #[derive(Default)]
-struct Acknowledged {
+struct AcknowledgedRecords {
     records: Vec<u64>,
     released_below: u64,
 }
@@ -187,14 +187,14 @@ fn crash_at_every_change(options: JournalOptions, stop_mode: StopMode) {
         let sim = SimOptions { seed: change, delay_polls_max: 2, capacity_bytes: None };
         let disk = SimDisk::with_options(sim);
         disk.stop_at_change(change, stop_mode);
-        let acknowledged = std::cell::RefCell::new(Acknowledged::default());
+        let acknowledged = std::cell::RefCell::new(AcknowledgedRecords::default());
         let sessions = async {
             if run_session(&disk, options, &acknowledged).await.is_ok() {
                 let _ = run_session(&disk, options, &acknowledged).await;
             }
         };
         block_on(futures_lite::future::or(sessions, disk.stopped()));
-        let Acknowledged { records: acknowledged, released_below } = acknowledged.into_inner();
+        let AcknowledgedRecords { records: acknowledged, released_below } = acknowledged.into_inner();
         let last = acknowledged.last().copied().unwrap_or(0);
         for seed in 0..4 {
             let after = disk.crash_with_seed(seed);

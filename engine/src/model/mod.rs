@@ -1,9 +1,9 @@
 //! The data model: points, series, fields and batches.
 //!
 //! A *point* is one line of line protocol: a series key, a timestamp and fields. Inside the engine, a *row*
-//! holds the fields of one series at one timestamp, and a *shape* is a measurement plus the ordered list of
-//! fields that a row has. Measurement, tag and field names are byte strings, because line protocol does not
-//! require UTF-8.
+//! holds the fields of one series at one timestamp, and a *row layout* is a measurement plus the ordered list
+//! of fields that a row has. Measurement, tag and field names are byte strings, because line protocol does
+//! not require UTF-8.
 
 pub mod batch;
 pub mod binary;
@@ -25,7 +25,7 @@ mod union;
 pub mod varint;
 pub mod versions;
 
-pub use batch::{Batch, BatchBuilder, RowRef, SeriesTable, ShapeRef};
+pub use batch::{Batch, BatchBuilder, RowLayoutRef, RowRef, SeriesTable};
 pub use column::{Bitmap, Column, ColumnData, StringColumn};
 pub use field::{FieldType, Value};
 pub use id::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, ShardRef};

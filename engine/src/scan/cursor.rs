@@ -18,7 +18,7 @@
 
 use std::collections::VecDeque;
 
-use super::source::{Block, LimitHint, Occurrence, SeriesLocation, Sources};
+use super::source::{Block, LimitHint, SeriesInSource, SeriesLocation, Sources};
 use crate::compact::ordering::merge_rows;
 use crate::compact::tombstone::Mask;
 use crate::disk::Disk;
@@ -36,7 +36,7 @@ pub(crate) enum CursorItem {
 /// A block that has not been read yet. See [`CursorItem::Unread`].
 pub(crate) struct UnreadBlock {
     /// Identifies the input that the block came from, for [`Cursor::put_back`].
-    pub occurrence: Occurrence,
+    pub occurrence: SeriesInSource,
     pub block: Block,
     /// True if all of the block's rows are within the cursor's time range.
     pub is_fully_in_range: bool,

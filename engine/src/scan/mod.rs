@@ -1,8 +1,8 @@
 //! The read path within one core.
 //!
-//! [`Scan::start`] takes a [`ScanRequest`] and the [`ShardView`]s to read, which stay consistent for the life
-//! of the scan. [`Scan::next`] returns one chunk (a batch of rows or aggregates) at a time. Dropping the scan
-//! cancels it and releases its memory.
+//! [`Scan::start`] takes a [`ScanRequest`] and the [`ShardReadView`]s to read, which stay consistent for the
+//! life of the scan. [`Scan::next`] returns one chunk (a batch of rows or aggregates) at a time. Dropping the
+//! scan cancels it and releases its memory.
 //!
 //! 1. [`source`] numbers the shards' files and caches, and finds the series that match the tag filter, in key
 //!    order.
@@ -42,7 +42,7 @@ use std::collections::VecDeque;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::pool::Reservation;
-use crate::shard::ShardView;
+use crate::shard::ShardReadView;
 use aggregate::PartialAggregator;
 use budget::Budget;
 use ordered::OrderedReader;
@@ -83,7 +83,7 @@ impl<D: Disk> Scan<D> {
     ///
     /// Returns `Error::Invalid` if the row filter does not compile.
     pub async fn start(
-        views: Vec<ShardView<D>>,
+        views: Vec<ShardReadView<D>>,
         request: ScanRequest,
         reservation: Option<Reservation>,
     ) -> Result<Self> {

@@ -49,7 +49,7 @@ struct RowEntry {
     time: i64,
     /// The index of the series within the pass.
     series: u32,
-    /// The row's location: an index into [`Pass::chunks`], and the row index within that chunk.
+    /// The row's location: an index into [`PassRows::chunks`], and the row index within that chunk.
     chunk: u32,
     row: u32,
 }
@@ -60,14 +60,14 @@ pub(crate) struct MultiPassReader {
     after: Option<Position>,
     /// True if rows remain for a later pass.
     has_more: bool,
-    pass: Pass,
+    pass: PassRows,
     /// The rows of the current pass that have not been returned, in reverse output order.
     sorted_rows: Vec<RowEntry>,
 }
 
 /// The rows collected so far by one pass.
 #[derive(Default)]
-struct Pass {
+struct PassRows {
     /// A max-heap of the retained rows, so that the last row in output order is dropped first.
     entries: BinaryHeap<RowEntry>,
     /// The batches of column data that `entries` refer to.
@@ -85,7 +85,7 @@ struct Pass {
 impl MultiPassReader {
     /// Creates a reader for all rows after `after`.
     pub(crate) fn new(after: Option<Position>) -> Self {
-        Self { after, has_more: true, pass: Pass::default(), sorted_rows: Vec::new() }
+        Self { after, has_more: true, pass: PassRows::default(), sorted_rows: Vec::new() }
     }
 
     /// Returns the next chunk of at most `rows_max` rows, or `None` at the end. `series_max` is the request's
@@ -209,7 +209,7 @@ impl MultiPassReader {
     }
 }
 
-impl Pass {
+impl PassRows {
     /// Returns whether a row must be left for a later pass. This is the case if the pass has already dropped
     /// rows for lack of memory, and this row sorts after the last retained row. `time` is a directed time.
     fn is_past_cutoff(&self, time: i64, series: u32) -> bool {

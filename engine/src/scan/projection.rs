@@ -3,7 +3,7 @@
 
 use hashbrown::HashMap;
 
-use super::filter::{Division, Program, SeriesMatch, SeriesProgram, filter_column};
+use super::filter::{IntegerDivision, Program, SeriesMatch, SeriesProgram, filter_column};
 use super::request::{ScanColumn, ScanRequest};
 use crate::error::Result;
 use crate::model::{Bitmap, Column, ColumnData, FieldType, Rows, StringColumn, TagNames, Value, series_key};
@@ -72,7 +72,7 @@ impl Projection {
         });
         let tags = TagNames::with_positions(tags);
         let filter =
-            request.rows.as_ref().map(|expr| Program::compile(expr, Division::Integer)).transpose()?;
+            request.rows.as_ref().map(|expr| Program::compile(expr, IntegerDivision::Integer)).transpose()?;
         let filter_fields = filter.iter().flat_map(Program::fields).map(position).collect();
         let mut is_used = vec![false; fields.len()];
         let mut is_last_use: Vec<bool> = outputs

@@ -19,7 +19,7 @@ use crate::error::Result;
 use crate::index::tag_filter::{MEASUREMENT, TagMatcher};
 use crate::model::{FieldType, TagFilter, TimeRange, series_key};
 use crate::pool::Reservation;
-use crate::shard::ShardView;
+use crate::shard::ShardReadView;
 use crate::task::{YieldBudget, drop_gradually, sorted};
 
 /// Memory overhead of one result item, in addition to its strings.
@@ -31,7 +31,7 @@ const OPEN_NS: u64 = 2_000;
 
 /// Executes a schema query over these shards. `reservation` is the query's share of the core's query pool.
 pub async fn query_schema<D: Disk>(
-    views: Vec<ShardView<D>>,
+    views: Vec<ShardReadView<D>>,
     request: &SchemaQuery,
     reservation: Option<Reservation>,
 ) -> Result<SchemaQueryReply> {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::budget::Budget;
-use super::filter::{Division, Program, SeriesMatch};
+use super::filter::{IntegerDivision, Program, SeriesMatch};
 use super::request::{Expr, SeriesOrder};
 use crate::error::Result;
 use crate::model::{TagNames, series_key};
@@ -40,7 +40,7 @@ impl<'a> TopSeries<'a> {
             SeriesOrder::Tags => TagNames::new(std::iter::empty()),
             SeriesOrder::TagSets(names) => TagNames::new(names.iter().map(Vec::as_slice)),
         };
-        let rows = rows.map(|rows| Program::compile(rows, Division::Integer)).transpose()?;
+        let rows = rows.map(|rows| Program::compile(rows, IntegerDivision::Integer)).transpose()?;
         Ok(Self {
             order,
             group_by_tags: names,

@@ -1,7 +1,7 @@
 //! Reads a shard's cached rows series by series, across the sealed and hot generations.
 //!
 //! New rows go to the *hot* generation of the cache. A *sealed* generation accepts no new rows and is waiting
-//! to be written to a file. A *shape* is a measurement and the ordered list of fields that a row has.
+//! to be written to a file. A *row layout* is a measurement and the ordered list of fields that a row has.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -11,7 +11,7 @@ use super::CacheSize;
 use crate::cache::{Cache, NewestRows, ReadSelection, RowBuffer, RowStats, max_rows_per_part, newest};
 use crate::compact::ordering::sort_rows;
 use crate::compact::snapshot::read_chunk;
-use crate::index::active::{ActiveIndex, SeriesPosition, sorted_positions};
+use crate::index::active::{ActiveIndex, SeriesIndex, sorted_positions};
 use crate::limits::rows_max;
 use crate::model::{FieldType, Rows, TimeRange, Version, series_key};
 use crate::task::{YieldBudget, sorted};
@@ -19,7 +19,7 @@ use crate::task::{YieldBudget, sorted};
 /// The field count that is assumed when a read selects all fields. It is deliberately high.
 const ASSUMED_FIELD_COUNT: usize = 1024;
 
-/// Approximate cost in nanoseconds of inspecting one cached row, and one field of a shape.
+/// Approximate cost in nanoseconds of inspecting one cached row, and one field of a row layout.
 const ROW_COST_NS: u64 = 8;
 const FIELD_COST_NS: u64 = 100;
 
@@ -68,17 +68,13 @@ impl CacheView {
 
     /// Returns the currently active series in key order. Some may have no rows. The positions stay valid for
     /// the lifetime of the view.
-    pub async fn sorted_series(&self, yield_budget: &YieldBudget) -> Rc<Vec<SeriesPosition>> {
+    pub async fn sorted_series(&self, yield_budget: &YieldBudget) -> Rc<Vec<SeriesIndex>> {
         sorted_positions(&self.index, yield_budget).await
     }
 
     /// Returns the series of one measurement in key order, given the result of
     /// [`sorted_series`](Self::sorted_series).
-    pub(crate) fn measurement_series(
-        &self,
-        sorted: &[SeriesPosition],
-        measurement: &[u8],
-    ) -> Vec<SeriesPosition> {
+    pub(crate) fn measurement_series(&self, sorted: &[SeriesIndex], measurement: &[u8]) -> Vec<SeriesIndex> {
         let mut escaped = Vec::new();
         series_key::escape_measurement_into(&mut escaped, measurement);
         let index = self.index.borrow();
@@ -97,12 +93,12 @@ impl CacheView {
     }
 
     /// Calls `read` with the canonical key of a series.
-    pub fn with_key<T>(&self, position: SeriesPosition, read: impl FnOnce(&[u8]) -> T) -> T {
+    pub fn with_key<T>(&self, position: SeriesIndex, read: impl FnOnce(&[u8]) -> T) -> T {
         read(self.index.borrow().key(position))
     }
 
     /// Returns the number of cached rows of a series, including duplicates.
-    pub(crate) fn row_count(&self, position: SeriesPosition) -> usize {
+    pub(crate) fn row_count(&self, position: SeriesIndex) -> usize {
         let sealed = self.sealed.as_ref().map_or(0, |cache| cache.borrow().row_count(position));
         sealed + self.hot.borrow().row_count(position)
     }
@@ -111,7 +107,7 @@ impl CacheView {
     /// periodically if many rows are out of order.
     pub async fn read(
         &self,
-        position: SeriesPosition,
+        position: SeriesIndex,
         selection: ReadSelection<'_>,
         yield_budget: &YieldBudget,
     ) -> Option<Rows> {
@@ -166,7 +162,7 @@ impl CacheView {
     /// the first timestamp, last timestamp and timestamp count of each span.
     pub(crate) async fn spans(
         &self,
-        position: SeriesPosition,
+        position: SeriesIndex,
         time: TimeRange,
         requested_fields: &[Vec<u8>],
         yield_budget: &YieldBudget,
@@ -182,17 +178,17 @@ impl CacheView {
         }
         let (requested_fields, mut fields, mut max_fields_per_row) =
             (requested_fields.iter().collect::<HashSet<_>>(), HashSet::new(), 0);
-        for &shape in &stats.shapes {
-            let shape = self.index.borrow().shapes()[shape as usize].clone();
-            let mut fields_in_shape = 0;
-            for field in shape.fields.iter().filter(|field| requested_fields.contains(&field.name)) {
+        for &layout in &stats.layouts {
+            let layout = self.index.borrow().layouts()[layout as usize].clone();
+            let mut fields_in_layout = 0;
+            for field in layout.fields.iter().filter(|field| requested_fields.contains(&field.name)) {
                 if !fields.contains(field) {
                     fields.insert(field.clone());
                 }
-                fields_in_shape += 1;
+                fields_in_layout += 1;
             }
-            max_fields_per_row = max_fields_per_row.max(fields_in_shape);
-            yield_budget.consume(FIELD_COST_NS * shape.fields.len() as u64).await;
+            max_fields_per_row = max_fields_per_row.max(fields_in_layout);
+            yield_budget.consume(FIELD_COST_NS * layout.fields.len() as u64).await;
         }
         let times = sorted(stats.times, yield_budget).await;
         let chunks = times.chunks(max_rows_per_part(fields.len(), max_fields_per_row));
@@ -208,7 +204,7 @@ impl CacheView {
     }
 
     /// Returns the selected rows of a series, sorted and deduplicated, without yielding.
-    pub(super) fn read_sync(&self, position: SeriesPosition, selection: ReadSelection<'_>) -> Option<Rows> {
+    pub(super) fn read_sync(&self, position: SeriesIndex, selection: ReadSelection<'_>) -> Option<Rows> {
         let index = self.index.borrow();
         let hot = self.hot.borrow().read(&index, position, selection);
         let Some(sealed) = &self.sealed else { return hot };
@@ -222,21 +218,16 @@ impl CacheView {
         }
     }
 
-    /// Applies [`Cache::first_rows_cutoff`] to both generations and returns the earlier result.
-    pub(crate) fn first_rows_cutoff(
-        &self,
-        position: SeriesPosition,
-        time: TimeRange,
-        rows: usize,
-    ) -> Option<i64> {
-        let time_in = |cache: &Rc<RefCell<Cache>>| cache.borrow().first_rows_cutoff(position, time, rows);
+    /// Applies [`Cache::limit_end_time`] to both generations and returns the earlier result.
+    pub(crate) fn limit_end_time(&self, position: SeriesIndex, time: TimeRange, rows: usize) -> Option<i64> {
+        let time_in = |cache: &Rc<RefCell<Cache>>| cache.borrow().limit_end_time(position, time, rows);
         self.sealed.iter().chain([&self.hot]).filter_map(time_in).min()
     }
 
     /// Applies [`newest`] to both generations.
     pub(crate) fn newest(
         &self,
-        position: SeriesPosition,
+        position: SeriesIndex,
         time: TimeRange,
         requested_fields: &[Vec<u8>],
         rows: usize,
@@ -251,15 +242,17 @@ impl CacheView {
     /// Returns the sorted names and types of a measurement's fields that occur in cached rows.
     pub(crate) fn fields_of(&self, measurement: &[u8]) -> Vec<(Vec<u8>, FieldType)> {
         let (hot, sealed) = (self.hot.borrow(), self.sealed.as_ref().map(|cache| cache.borrow()));
-        self.index.borrow().fields_of(measurement, |shape| {
-            hot.shape_row_count(shape) + sealed.as_ref().map_or(0, |cache| cache.shape_row_count(shape)) > 0
+        self.index.borrow().fields_of(measurement, |layout| {
+            hot.layout_row_count(layout) + sealed.as_ref().map_or(0, |cache| cache.layout_row_count(layout))
+                > 0
         })
     }
 
     /// Returns the distinct measurement names in the cache. Some may have no rows.
     pub(crate) fn measurements(&self) -> Vec<Vec<u8>> {
         let index = self.index.borrow();
-        let mut names: Vec<Vec<u8>> = index.shapes().iter().map(|shape| shape.measurement.clone()).collect();
+        let mut names: Vec<Vec<u8>> =
+            index.layouts().iter().map(|layout| layout.measurement.clone()).collect();
         names.sort_unstable();
         names.dedup();
         names
@@ -267,7 +260,7 @@ impl CacheView {
 
     /// Deletes the rows of a series within `time` from both generations. If `before` is set, deletes only
     /// rows with a lower version.
-    pub(crate) fn delete(&self, position: SeriesPosition, time: TimeRange, before: Option<Version>) {
+    pub(crate) fn delete(&self, position: SeriesIndex, time: TimeRange, before: Option<Version>) {
         let index = self.index.borrow();
         if let Some(sealed) = &self.sealed {
             sealed.borrow_mut().delete(&index, position, time, before);

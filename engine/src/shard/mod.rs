@@ -1,17 +1,17 @@
 //! A shard on its owning core: the index of active series, the cache generations, and the TSM files.
 //!
-//! All reads go through [`Shard::view`]. A [`ShardView`] stays consistent while it is held. Files that a
-//! compaction replaces remain readable, and rows that a snapshot writes to a file remain in the view's
+//! All reads go through [`Shard::view`]. A [`ShardReadView`] stays consistent while it is held. Files that a
+//! compaction replaces remain readable, and rows that a snapshot writes to a file remain in the read view's
 //! caches. Later writes may be visible for some series and not for others, but a row is never partly visible.
 //!
 //! From oldest to newest, the sources are the files in manifest order and then the cache. For equal
 //! timestamps, the field from the later source wins, unless the rows have versions (see `store/versions.rs`).
 //!
 //! A delete removes rows from the cache before it returns. Rows in files are masked by tombstones, and
-//! [`ShardView::masks`] returns the deleted ranges of a series in a file.
+//! [`ShardReadView::masks`] returns the deleted ranges of a series in a file.
 //!
 //! New rows go to the *hot* generation of the cache. A snapshot *seals* that generation and writes it to a
-//! file. A batch is *late* if an earlier batch had newer timestamps. A *shape* is a measurement and the
+//! file. A batch is *late* if an earlier batch had newer timestamps. A *row layout* is a measurement and the
 //! ordered list of fields that a row has. A *version* is a write's hybrid logical clock timestamp and node
 //! ID.
 
@@ -62,7 +62,7 @@ pub(crate) struct Shard<D: Disk> {
     pub(crate) orphans: RefCell<Vec<String>>,
     /// True if `files` has tombstones that are not in the on-disk manifest yet.
     is_manifest_dirty: Cell<bool>,
-    /// True if a view has been requested since startup.
+    /// True if a read view has been requested since startup.
     has_been_read: Cell<bool>,
     /// Held while `files` is loaded, so that only one task reads and cleans the directory.
     load_lock: LocalMutex,
@@ -141,8 +141,8 @@ pub(crate) struct PartialRecord {
 /// generation was sealed should have arrived.
 const LATE_WINDOW_BATCHES: u32 = u16::BITS;
 
-/// A consistent view of one shard for scans.
-pub struct ShardView<D: Disk> {
+/// A consistent read view of one shard for scans.
+pub struct ShardReadView<D: Disk> {
     pub shard: ShardRef,
     /// Oldest first. Use [`ShardFile::reader`] to open a file.
     pub files: Rc<Vec<Rc<ShardFile<D>>>>,
@@ -151,7 +151,7 @@ pub struct ShardView<D: Disk> {
     pub cache: CacheView,
 }
 
-impl<D: Disk> ShardView<D> {
+impl<D: Disk> ShardReadView<D> {
     /// Returns the masks that apply to a series in a file.
     pub fn masks(&self, file: &ShardFile<D>, key: &[u8]) -> Vec<Mask> {
         masks(&self.tombstones, file.entry.id, key).collect()
@@ -261,13 +261,13 @@ impl<D: Disk> Shard<D> {
         ShardRef { shard: self.id, group: self.group }
     }
 
-    /// Returns a consistent view for a scan. See the module documentation for its guarantees.
-    pub(crate) async fn view(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<ShardView<D>> {
+    /// Returns a consistent read view for a scan. See the module documentation for its guarantees.
+    pub(crate) async fn view(&self, disk: &D, cache: &Rc<BlockCache>) -> Result<ShardReadView<D>> {
         self.has_been_read.set(true);
         let file_set = self.file_set(disk, cache).await?;
         // Do not await between reading the files and the cache. A snapshot moves rows from one to the other
         // atomically.
-        Ok(ShardView {
+        Ok(ShardReadView {
             shard: self.reference(),
             files: file_set.files,
             tombstones: file_set.tombstones,
@@ -306,7 +306,7 @@ impl<D: Disk> Shard<D> {
         self.files.borrow().clone()
     }
 
-    /// Returns whether a view or a shard transfer refers to any of the files.
+    /// Returns whether a read view or a shard transfer refers to any of the files.
     pub(crate) fn has_shared_files(&self) -> bool {
         let is_shared = |file_set: &FileSet<D>| {
             Rc::strong_count(&file_set.files) > 1 || file_set.files.iter().any(ShardFile::is_shared)
@@ -355,8 +355,8 @@ impl<D: Disk> Shard<D> {
         (inserted, false)
     }
 
-    /// Records a batch's WAL sequence number and whether it is late, and resolves its series and shapes in
-    /// the index.
+    /// Records a batch's WAL sequence number and whether it is late, and resolves its series and row layouts
+    /// in the index.
     fn register_batch(&self, batch: &Batch, wal_id: u64, sequence: u64) -> BatchPositions {
         self.record_sequence(wal_id, sequence);
         let cache = self.cache.borrow();
@@ -393,9 +393,9 @@ impl<D: Disk> Shard<D> {
         // Each generation starts empty, so a series that is new to the generation usually has rows in files
         // already. Only the index knows whether the series is new to the shard.
         let mut is_new = false;
-        let mut mark_seen = |FirstSeen { series, shapes }| {
+        let mut mark_seen = |FirstSeen { series, layouts }| {
             series.into_iter().for_each(|position| is_new |= index.mark_series_seen(position));
-            shapes.into_iter().for_each(|position| is_new |= index.mark_shape_seen(position));
+            layouts.into_iter().for_each(|position| is_new |= index.mark_layout_seen(position));
         };
         mark_seen(hot.take_first_seen());
         if let Some((late_window, sealed)) = late_window.zip(cache.sealed.as_ref()) {
@@ -583,7 +583,7 @@ pub(crate) fn advance_sequence(sequences: &mut Vec<(u64, u64)>, wal_id: u64, seq
 }
 
 /// Drops the series without rows in the hot generation from the index, if they make up at least half of it.
-/// Existing views keep the old index and generation.
+/// Existing read views keep the old index and generation.
 fn shrink_index(cache: &mut CacheView) {
     let (live_series, indexed_series) =
         (cache.hot.borrow().series_count(), cache.index.borrow().len() as u64);
@@ -600,7 +600,7 @@ fn shrink_index(cache: &mut CacheView) {
     {
         return;
     }
-    let mut successor = cache.index.borrow().with_same_shapes();
+    let mut successor = cache.index.borrow().with_same_layouts();
     cache.hot.borrow_mut().move_to(&cache.index.borrow(), &mut successor);
     cache.index = Rc::new(RefCell::new(successor));
 }

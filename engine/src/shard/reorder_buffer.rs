@@ -6,9 +6,9 @@
 //!
 //! Buffering is invisible to readers because every read flushes the buffer first. A batch is therefore
 //! buffered only if inserting it has no effect other than adding all of its rows: it must have no new series
-//! or shapes, and it must fit in the cache.
+//! or row layouts, and it must fit in the cache.
 //!
-//! A *shape* is a measurement and the ordered list of fields that a row has.
+//! A *row layout* is a measurement and the ordered list of fields that a row has.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ const BUFFERED_BATCH_BYTES_MAX: usize = 1 << 20;
 /// wait for a flush.
 const BYPASS_BATCHES: u32 = 64;
 
-/// A batch with the index positions of its series and shapes.
+/// A batch with the index positions of its series and row layouts.
 pub(super) struct ResolvedBatch {
     pub batch: Batch,
     pub positions: BatchPositions,
@@ -68,7 +68,7 @@ impl ReorderBuffer {
             && resolved.batch.as_bytes().len() <= BUFFERED_BATCH_BYTES_MAX
             && has_capacity(&caches.hot)
             && caches.sealed.as_ref().is_none_or(has_capacity)
-            && caches.hot.borrow().has_all_series_and_shapes(&resolved.positions)
+            && caches.hot.borrow().has_all_series_and_layouts(&resolved.positions)
     }
 
     /// Adds an accepted batch. If the buffer then exceeds its capacity, removes and returns the first batch.
@@ -144,7 +144,7 @@ mod tests {
     fn batch(rows: impl IntoIterator<Item = (u8, i64, i64)>) -> Batch {
         let mut builder = BatchBuilder::new();
         let mut series = [None; 4];
-        let shape = builder.add_shape(b"m", [(FieldType::Integer, &b"f"[..])].into_iter());
+        let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"f"[..])].into_iter());
         for (tag, time, value) in rows {
             let series = *series[usize::from(tag)].get_or_insert_with(|| {
                 let key = SeriesKey::build(b"m", &[(b"t", &[b'a' + tag])]);
@@ -152,7 +152,7 @@ mod tests {
             });
             let mut values = Vec::new();
             put_value(&mut values, &Value::Integer(value));
-            builder.add_row(series, shape, time, &values);
+            builder.add_row(series, layout, time, &values);
         }
         builder.finish(1, 1)
     }

@@ -1,6 +1,6 @@
 //! Tests of cache reads during concurrent changes, and of new-series detection.
 //!
-//! A *shape* is a measurement and the ordered list of fields that a row has.
+//! A *row layout* is a measurement and the ordered list of fields that a row has.
 
 use futures_lite::future::{block_on, poll_once};
 
@@ -17,10 +17,10 @@ fn insert(view: &CacheView, cache: &RefCell<Cache>, times: impl Iterator<Item = 
     let fields = [(FieldType::Integer, &b"a"[..]), (FieldType::Integer, b"b")];
     for time in times {
         let fields = &fields[..1 + usize::from(time % 2 == 0)];
-        let shape = builder.add_shape(b"m", fields.iter().copied());
+        let layout = builder.add_layout(b"m", fields.iter().copied());
         let mut values = Vec::new();
         fields.iter().for_each(|_| put_value(&mut values, &Value::Integer(sign * time)));
-        builder.add_row(series, shape, time, &values);
+        builder.add_row(series, layout, time, &values);
     }
     cache.borrow_mut().insert(&mut view.index.borrow_mut(), &builder.finish(1, 1));
 }
@@ -79,10 +79,10 @@ fn series_and_fields_are_new_once_and_again_after_delete() {
     let is_new = |tag: &[u8], field: &[u8]| {
         let (key, mut builder) = (SeriesKey::build(b"m", &[(b"t", tag)]), BatchBuilder::new());
         let series = builder.add_series(key.hash(), &key.0);
-        let shape = builder.add_shape(b"m", [(FieldType::Integer, field)].into_iter());
+        let layout = builder.add_layout(b"m", [(FieldType::Integer, field)].into_iter());
         let mut values = Vec::new();
         put_value(&mut values, &Value::Integer(1));
-        builder.add_row(series, shape, 1, &values);
+        builder.add_row(series, layout, 1, &values);
         shard.insert(&builder.finish(1, 1), 0, 1).1
     };
     assert!(is_new(b"a", b"f"));
@@ -105,10 +105,10 @@ fn series_and_fields_are_new_once_and_again_after_delete() {
     let row_at = |time| {
         let (key, mut builder) = (SeriesKey::build(b"m", &[(b"t", b"c")]), BatchBuilder::new());
         let (series, fields) = (builder.add_series(key.hash(), &key.0), [(FieldType::Integer, &b"f"[..])]);
-        let shape = builder.add_shape(b"m", fields.into_iter());
+        let layout = builder.add_layout(b"m", fields.into_iter());
         let mut values = Vec::new();
         put_value(&mut values, &Value::Integer(1));
-        builder.add_row(series, shape, time, &values);
+        builder.add_row(series, layout, time, &values);
         builder.finish(1, 1)
     };
     shard.insert(&row_at(1), 0, 2);

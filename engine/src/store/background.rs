@@ -13,7 +13,7 @@ use std::rc::Rc;
 use super::Store;
 use super::state::compaction::RunningCompaction;
 use super::versions::version_floor;
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::Merge;
 use crate::compact::plan::{LEVEL_FULL, LEVEL_SNAPSHOT, Plan, plan};
@@ -67,7 +67,7 @@ impl<D: Disk> Store<D> {
     async fn step(&self, now_ns: u64, budget_bytes: u64) -> Result<Step> {
         let inner = &*self.0;
         inner.latest_time_ns.set(inner.latest_time_ns.get().max(now_ns));
-        self.wait_for_backlog().await?;
+        self.wait_for_wal_replay().await?;
         let _guard = inner.shard_files_lock.lock().await;
         self.expire_exports(now_ns);
         self.remove_unused(now_ns).await?;
@@ -404,12 +404,12 @@ impl<D: Disk> Store<D> {
             inputs.iter().any(|id| file_set.tombstones.iter().any(|tombstone| tombstone.masks_file(*id)))
                 || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
         let temperature = match plan.level {
-            LEVEL_FULL if inner.options.cold_codec => Temperature::Cold,
-            _ => Temperature::Hot,
+            LEVEL_FULL if inner.options.cold_codec => CompressionTier::Cold,
+            _ => CompressionTier::Hot,
         };
         let mut manifest = (*file_set.manifest).clone();
         if let ([file], false) = (files, needs_rewrite)
-            && (temperature == Temperature::Hot || file.reader().await?.meta().is_cold)
+            && (temperature == CompressionTier::Hot || file.reader().await?.meta().is_cold)
         {
             // A single file that needs no rewriting only changes its level.
             manifest.files[plan.start].level = plan.level;

@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use super::Store;
 use super::background::manifest_entry;
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::compact::merge::Merge;
 use crate::compact::plan::{FILES_MIN, FULL_COMPACTION_DIVISOR, LEVEL_FULL};
 use crate::disk::Disk;
@@ -68,7 +68,7 @@ impl<D: Disk> Store<D> {
             files,
             tombstones,
             omitted_versions.clone(),
-            Temperature::Hot,
+            CompressionTier::Hot,
         )
         .await;
         let mut merge = match started {

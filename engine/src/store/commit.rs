@@ -1,7 +1,7 @@
 //! The store's write path. Writes are type-checked and queued. The commit loop appends all queued writes to
 //! the WAL as one record, applies them to the caches, and wakes the callers.
 //!
-//! The *backlog* holds the durable writes that have not yet been applied to the caches after startup.
+//! After startup, writes are deferred until the WAL has been replayed into the caches.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use std::rc::Rc;
 use futures_lite::future::{yield_now, zip};
 
 use super::state::commit::{CommitOperation, Completion, PendingCommit};
-use super::state::received::Delivery;
+use super::state::received::ReceivedRows;
 use super::{ShardWrite, Store, WriteOutcome};
 use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
@@ -87,7 +87,7 @@ impl<D: Disk> Store<D> {
         let outcomes = writes.iter_mut().map(|write| self.remove_type_conflicts(write)).collect();
         writes.retain(|write| write.batch.row_count() > 0);
         let deliveries: Vec<_> = (writes.iter().filter(|_| self.has_peers()))
-            .filter_map(|write| Delivery::of_batch(write.shard, write.batch.as_bytes()))
+            .filter_map(|write| ReceivedRows::of_batch(write.shard, write.batch.as_bytes()))
             .collect();
         self.enqueue_and_wait(CommitOperation::Write { writes }, bytes, Some(reservation)).await?;
         deliveries.into_iter().for_each(|delivery| inner.received.borrow_mut().insert(delivery));
@@ -191,7 +191,7 @@ impl<D: Disk> Store<D> {
         result.unwrap_or(Err(Error::Closed))
     }
 
-    /// Runs group commit and WAL maintenance, and drains the startup backlog. Spawn this as its own task. It
+    /// Runs group commit and WAL maintenance, and finishes the WAL replay. Spawn this as its own task. It
     /// returns after [`Store::close`].
     pub async fn commit_loop(&self) {
         let Some(wal) = self.0.wal.get() else { return };
@@ -202,7 +202,7 @@ impl<D: Disk> Store<D> {
                 Err(error)
             });
         });
-        zip(self.drain_backlog(), zip(self.commit_groups(), maintenance)).await;
+        zip(self.finish_wal_replay(), zip(self.commit_groups(), maintenance)).await;
     }
 
     async fn commit_groups(&self) {
@@ -274,13 +274,13 @@ impl<D: Disk> Store<D> {
     async fn apply(&self, pending: PendingCommit, sequence: u64, is_last: bool) {
         let inner = &*self.0;
         let wal_id = inner.options.wal_id;
-        let (mut rows_rejected, mut is_shard_newly_dirty, mut backlog_error) = (0, false, None);
+        let (mut rows_rejected, mut is_shard_newly_dirty, mut replay_error) = (0, false, None);
         match pending.work {
             CommitOperation::Write { writes } => {
                 let is_deferred = self.should_defer_writes();
                 // This fails if the WAL entries found at startup could not be applied.
-                let drained = if is_deferred { Ok(()) } else { self.wait_for_backlog().await };
-                backlog_error = drained.err();
+                let drained = if is_deferred { Ok(()) } else { self.wait_for_wal_replay().await };
+                replay_error = drained.err();
                 for write in writes {
                     if is_deferred {
                         self.defer_write(write, sequence);
@@ -313,7 +313,7 @@ impl<D: Disk> Store<D> {
         inner.capacity_freed.raise();
         // Rows that a cache rejected must not be acknowledged, even though they are in the WAL. A replay may
         // restore them, as it may for any failed write.
-        pending.completion.complete(match (backlog_error, rows_rejected) {
+        pending.completion.complete(match (replay_error, rows_rejected) {
             (Some(error), _) => Err(error),
             (None, 0) => Ok(()),
             (None, _) => Err(Error::Full { what: "the shard cache".into() }),

@@ -56,7 +56,7 @@ impl<D: Disk> Store<D> {
         if predicate_from_bytes(&body)? != predicate {
             return Err(Error::Invalid("the delete condition is nested too deeply".to_owned()));
         }
-        self.wait_for_backlog().await?;
+        self.wait_for_wal_replay().await?;
         let _guard = inner.shard_files_lock.lock().await;
         // If older rows may still arrive from peers, create the shard even if it is empty, so that it can
         // record the delete.

@@ -33,7 +33,7 @@ impl<D: Disk> Store<D> {
     /// file, requests an early snapshot and full compaction and returns `None`. The caller should retry
     /// later.
     pub async fn start_digest(&self, shard: ShardRef) -> Result<Option<DigestReader<D>>> {
-        self.wait_for_backlog().await?;
+        self.wait_for_wal_replay().await?;
         let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         let needs_compaction =

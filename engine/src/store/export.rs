@@ -10,7 +10,7 @@ use std::rc::Rc;
 use super::Store;
 use super::background::manifest_entry;
 use super::state::export::Export;
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::compact::file::ShardFile;
 use crate::compact::manifest::Manifest;
 use crate::compact::merge::{Merge, VersionFilter};
@@ -40,7 +40,7 @@ impl<D: Disk> Store<D> {
     /// The files stay readable through [`read_export`](Self::read_export) until five minutes pass without a
     /// read, or until another export of the shard's files begins.
     pub async fn export_files(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
-        self.wait_for_backlog().await?;
+        self.wait_for_wal_replay().await?;
         let shard = self.writable_shard(shard)?;
         let file_set = self.flush_shard(&shard).await?;
         self.pin_export(&shard, false, Rc::clone(&file_set.files), now_ns);
@@ -63,7 +63,7 @@ impl<D: Disk> Store<D> {
         now_ns: u64,
     ) -> Result<Vec<u8>> {
         let inner = &*self.0;
-        self.wait_for_backlog().await?;
+        self.wait_for_wal_replay().await?;
         let shard = self.writable_shard(shard)?;
         let file_set = self.flush_shard(&shard).await?;
         let watermark = file_set.manifest.watermark;
@@ -92,7 +92,7 @@ impl<D: Disk> Store<D> {
             &files,
             file_set.tombstones.clone(),
             VersionFilter::Within { span: span.clone(), watermark },
-            Temperature::Hot,
+            CompressionTier::Hot,
         )
         .await?;
         loop {

@@ -49,8 +49,8 @@ impl<D: Disk> Store<D> {
             is_committing: Cell::new(false),
             committed: Signal::new(),
             applying: Cell::new(None),
-            backlog: RefCell::default(),
-            backlog_drained: Signal::new(),
+            unapplied: RefCell::default(),
+            wal_replayed: Signal::new(),
             shard_files_lock: LocalMutex::new(),
             compaction: RefCell::new(None),
             is_compacting: Cell::new(false),
@@ -109,7 +109,7 @@ impl<D: Disk> Store<D> {
         inner.committed.until(|| inner.queue.borrow().is_empty() && !inner.is_committing.get()).await;
         let result = self.close_files(snapshot).await;
         inner.is_closed.set(true);
-        inner.backlog_drained.raise();
+        inner.wal_replayed.raise();
         inner.queued.raise();
         inner.background_signal.raise();
         let closed = match inner.wal.get() {
@@ -124,7 +124,7 @@ impl<D: Disk> Store<D> {
     async fn close_files(&self, snapshot: bool) -> Result<()> {
         let inner = &*self.0;
         if snapshot && self.read_only_error().is_none() {
-            self.wait_for_backlog().await?;
+            self.wait_for_wal_replay().await?;
         }
         let _guard = inner.shard_files_lock.lock().await;
         let running = inner.compaction.borrow_mut().take();

@@ -2,7 +2,7 @@
 //!
 //! [`Store`] is a cheaply cloneable handle that must stay on its core. Three kinds of task use it:
 //!
-//! * **Requests** call `write`, `delete`, `views` and the field type methods. A write is durable once it
+//! * **Requests** call `write`, `delete`, `read_views` and the field type methods. A write is durable once it
 //!   returns.
 //! * **The commit loop** runs for the lifetime of the store. It takes all queued writes, persists them in one
 //!   WAL record, applies them to the caches in arrival order, and wakes the callers. After startup it also
@@ -16,7 +16,6 @@
 //! The *field type authority* is the core that decides a shard group's field types.
 
 mod background;
-mod backlog;
 mod cold;
 mod cold_snapshot;
 mod commit;
@@ -38,6 +37,7 @@ mod shards;
 mod state;
 mod stats;
 mod sweep;
+mod unapplied;
 mod versions;
 mod wal_tail;
 
@@ -48,7 +48,7 @@ pub use received::RowsByVersion;
 pub use replay::{EntryKind, ForeignEntry};
 pub use request::{DeleteRequest, DropReason, ShardWrite, WriteOutcome};
 pub use state::Store;
-pub use state::removal::RemovalNotice;
+pub use state::removal::FileCleanupProblem;
 pub use state::replay::ReplayedWal;
 pub use sweep::{LiveShards, SweepReport};
 pub use wal_tail::WalTail;

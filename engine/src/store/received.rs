@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::state::received::{Delivery, ENTRIES_MAX};
+use super::state::received::{ENTRIES_MAX, ReceivedRows};
 use super::{ShardWrite, Store};
 use crate::disk::Disk;
 use crate::error::Result;
@@ -23,7 +23,7 @@ impl<D: Disk> Store<D> {
     /// Returns whether this replica has already stored `write`. Its rows may have been deleted since.
     pub async fn has_received(&self, write: &ShardWrite) -> Result<bool> {
         self.load_manifests_for(std::slice::from_ref(write)).await?;
-        let delivery = Delivery::of_batch(write.shard, write.batch.as_bytes());
+        let delivery = ReceivedRows::of_batch(write.shard, write.batch.as_bytes());
         Ok(self.is_duplicate(write) || delivery.is_some_and(|batch| self.0.received.borrow().contains(batch)))
     }
 
@@ -61,7 +61,7 @@ impl<D: Disk> Store<D> {
     /// Records that the rows of a repair file have been imported.
     pub fn record_repair(&self, shard: ShardId, imported: RowsByVersion) {
         for (version, rows) in imported.0 {
-            self.0.received.borrow_mut().insert(Delivery { shard, version, hash: None, rows });
+            self.0.received.borrow_mut().insert(ReceivedRows { shard, version, hash: None, rows });
         }
     }
 

@@ -9,7 +9,7 @@
 use std::rc::Rc;
 
 use super::Store;
-use super::state::removal::RemovalNotice;
+use super::state::removal::FileCleanupProblem;
 use crate::disk::{Disk, RemovalOutcome};
 use crate::error::{Error, Result};
 use crate::model::ShardRef;
@@ -46,11 +46,11 @@ impl<D: Disk> Store<D> {
     }
 
     /// Removes and returns the pending notices about files that remain on disk, for the caller to log.
-    pub fn take_removal_notices(&self) -> Vec<RemovalNotice> {
+    pub fn take_file_cleanup_problems(&self) -> Vec<FileCleanupProblem> {
         self.0.removals.notices.take()
     }
 
-    pub(super) fn push_removal_notice(&self, notice: RemovalNotice) {
+    pub(super) fn push_removal_notice(&self, notice: FileCleanupProblem) {
         let mut notices = self.0.removals.notices.borrow_mut();
         if notices.len() < NOTICES_MAX {
             notices.push(notice);
@@ -69,7 +69,7 @@ impl<D: Disk> Store<D> {
         }
         if now_ns >= removals.report_ns.get() {
             removals.report_ns.set(now_ns.saturating_add(REPORT_INTERVAL_NS));
-            self.push_removal_notice(RemovalNotice::Failed(error));
+            self.push_removal_notice(FileCleanupProblem::Failed(error));
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ impl<D: Disk> Store<D> {
             match remove_directory(&inner.disk, &shard.dir).await {
                 Ok(removed) => {
                     if removed == RemovalOutcome::ForeignFilesRemain {
-                        self.push_removal_notice(RemovalNotice::ForeignFiles {
+                        self.push_removal_notice(FileCleanupProblem::ForeignFiles {
                             directory: shard.dir.clone(),
                         });
                     }

@@ -1,5 +1,5 @@
 //! Replays WAL entries that are not yet in TSM files at startup. When possible, applying them is deferred
-//! until the core accepts writes (see backlog.rs).
+//! until the core accepts writes (see unapplied.rs).
 //!
 //! The core's own WAL is replayed first, followed by the *orphaned* WALs of cores that no longer exist. This
 //! order is safe even if an earlier startup replayed an orphaned WAL and crashed before removing it: that
@@ -8,10 +8,10 @@
 //! Entries for shards that belong to other cores, or that the cluster metadata does not list yet, are
 //! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].
 
-use super::state::backlog::UnflushedEntries;
-use super::state::received::Delivery;
+use super::state::received::ReceivedRows;
 use super::state::replay::OrphanWal;
-use super::{Placement, RemovalNotice, ReplayedWal, Store};
+use super::state::unapplied::UnflushedEntries;
+use super::{FileCleanupProblem, Placement, ReplayedWal, Store};
 use crate::compact::tombstone::{Tombstone, predicate_from_bytes};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
@@ -85,8 +85,8 @@ impl<D: Disk> Store<D> {
         let can_defer = !unflushed.has_non_writes && foreign.is_empty() && orphan_ids.is_empty();
         self.defer_replay(unflushed);
         if !can_defer {
-            self.drain_backlog().await;
-            self.wait_for_backlog().await?;
+            self.finish_wal_replay().await;
+            self.wait_for_wal_replay().await?;
         }
         for wal_id in orphan_ids {
             let replay = self.read_wal(wal_id, &mut foreign, None).await?;
@@ -110,7 +110,7 @@ impl<D: Disk> Store<D> {
             join_all(reading.collect()).await.into_iter().try_for_each(|file_set| file_set.map(drop))?;
         }
         for path in shards.iter().flat_map(|shard| shard.orphans.take()) {
-            self.push_removal_notice(RemovalNotice::Orphan { path });
+            self.push_removal_notice(FileCleanupProblem::Orphan { path });
         }
         Ok(())
     }
@@ -147,7 +147,7 @@ impl<D: Disk> Store<D> {
                     let hlc = Batch::peek_version(batch).map_or(0, |(hlc, _)| hlc);
                     inner.max_replayed_hlc.set(inner.max_replayed_hlc.get().max(hlc));
                     if self.has_peers()
-                        && let Some(delivery) = Delivery::of_batch(shard.shard, batch)
+                        && let Some(delivery) = ReceivedRows::of_batch(shard.shard, batch)
                     {
                         inner.received.borrow_mut().insert(delivery);
                     }
@@ -302,8 +302,8 @@ impl<D: Disk> Store<D> {
 
     /// Durably applies entries that another core found for this core's shards.
     pub async fn adopt(&self, entries: Vec<ForeignEntry>) -> Result<()> {
-        self.drain_backlog().await;
-        self.wait_for_backlog().await?;
+        self.finish_wal_replay().await;
+        self.wait_for_wal_replay().await?;
         let _guard = self.0.shard_files_lock.lock().await;
         let is_unknown = |shard: &ShardRef| (self.0.options.placement)(*shard) == Placement::Unknown;
         let unknown_shards: Vec<ShardRef> =

@@ -14,7 +14,7 @@ impl<D: Disk> Store<D> {
     /// Returns statistics for `shards`, skipping dropped ones. Opens their files.
     pub async fn shard_stats(&self, shards: &[ShardRef]) -> Result<ShardsStats> {
         let inner = &*self.0;
-        self.wait_for_backlog().await?;
+        self.wait_for_wal_replay().await?;
         let yield_budget = YieldBudget::new();
         let mut stats = ShardsStats::default();
         for shard in shards {

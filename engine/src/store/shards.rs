@@ -7,7 +7,7 @@ use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::ShardRef;
 use crate::pool::Pools;
-use crate::shard::{CacheSize, Shard, ShardView};
+use crate::shard::{CacheSize, Shard, ShardReadView};
 
 impl<D: Disk> Store<D> {
     /// Returns the shard, creating it on first use.
@@ -30,10 +30,10 @@ impl<D: Disk> Store<D> {
         self.0.schema_changes.set(self.0.schema_changes.get() + 1);
     }
 
-    /// Returns views for scanning `shards`, skipping dropped ones. All of the shards must belong to this
+    /// Returns read views for scanning `shards`, skipping dropped ones. All of the shards must belong to this
     /// core.
-    pub async fn views(&self, shards: &[ShardRef]) -> Result<Vec<ShardView<D>>> {
-        self.wait_for_backlog().await?;
+    pub async fn read_views(&self, shards: &[ShardRef]) -> Result<Vec<ShardReadView<D>>> {
+        self.wait_for_wal_replay().await?;
         let mut views = Vec::with_capacity(shards.len());
         for shard in shards {
             // A shard missing from `self.0.shards` may still have files, if replay flushed it as

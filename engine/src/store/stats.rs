@@ -45,7 +45,7 @@ impl<D: Disk> Store<D> {
         let queue = inner.queue.borrow();
         stats.commit_queue_now = queue.len() as u64;
         stats.commit_queue_bytes_now = queue.iter().map(PendingCommit::bytes).sum();
-        stats.backlog_bytes_now = inner.backlog.borrow().bytes();
+        stats.backlog_bytes_now = inner.unapplied.borrow().bytes();
         if let Some(wal) = inner.wal.get() {
             let wal = wal.stats();
             stats.wal_writes = wal.records;

@@ -99,7 +99,7 @@ impl<D: Disk> Store<D> {
     /// count as not yet arrived.
     pub(super) fn watermark(&self) -> Version {
         let inner = &*self.0;
-        let is_complete = !self.has_peers() || !inner.backlog.borrow().is_pending();
+        let is_complete = !self.has_peers() || !inner.unapplied.borrow().is_pending();
         if is_complete { (inner.watermark.get(), 0) } else { (0, 0) }
     }
 
@@ -222,19 +222,19 @@ impl<D: Disk> Shard<D> {
         if batch.rows().all(|row| survives(row.series, row.timestamp)) {
             return batch;
         }
-        // Keep series and shapes (a measurement with its list of fields) at their original indexes, so that
-        // data keyed by index stays valid.
+        // Keep series and row layouts (a measurement with its list of fields) at their original indexes, so
+        // that data keyed by index stays valid.
         let mut builder = BatchBuilder::new();
         for series in 0..batch.series_count() as u32 {
             let (hash, key) = keys.get(series);
             builder.add_series(hash, key);
         }
-        for shape in (0..batch.shape_count() as u32).map(|shape| batch.shape(shape)) {
-            let fields: Vec<_> = shape.fields().collect();
-            builder.add_shape(shape.measurement(), fields.into_iter());
+        for layout in (0..batch.layout_count() as u32).map(|layout| batch.layout(layout)) {
+            let fields: Vec<_> = layout.fields().collect();
+            builder.add_layout(layout.measurement(), fields.into_iter());
         }
         for row in batch.rows().filter(|row| survives(row.series, row.timestamp)) {
-            builder.add_row(row.series, row.shape, row.timestamp, row.values);
+            builder.add_row(row.series, row.layout, row.timestamp, row.values);
         }
         builder.finish(version.0, version.1)
     }

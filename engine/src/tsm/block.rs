@@ -4,11 +4,11 @@
 //!
 //! A block's data is a sequence of *chunks*, each of which is one encoded column: for each group, the
 //! timestamps and then the field columns. The block's entry in the index page holds the metadata needed to
-//! read any column on its own. The *shape* lists the groups and their columns, and is stored once per page.
+//! read any column on its own. The *layout* lists the groups and their columns, and is stored once per page.
 //! The *chunk table* holds lengths, checksums, null counts and statistics.
 //!
 //! ```text
-//! chunk table, per group in shape order
+//! chunk table, per group in layout order
 //!   except first group: varint rows · scaled (group min time - block min time)
 //!                       · scaled (block max time - group max time)
 //!   timestamps:         varint length · [u32 crc32c]
@@ -32,7 +32,7 @@ use crate::codec::varint::{
     put_scaled, put_varint, take_bytes, take_count, take_length, take_scaled, take_u32,
 };
 use crate::codec::{
-    DecodeError, FloatHint, Temperature, Values, boolean, decode_column, encode_column, timestamp,
+    CompressionTier, DecodeError, FloatHint, Values, boolean, decode_column, encode_column, timestamp,
 };
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn};
 
@@ -51,12 +51,12 @@ pub struct BlockRows {
 
 /// The groups of a block and the columns in each.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
-pub struct BlockShape {
-    pub groups: Vec<Vec<ColumnShape>>,
+pub struct BlockLayout {
+    pub groups: Vec<Vec<ColumnLayout>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct ColumnShape {
+pub struct ColumnLayout {
     pub field: FieldId,
     pub field_type: FieldType,
     /// True if at least one row of the group has no value.
@@ -75,7 +75,7 @@ pub struct Chunk {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct ColumnChunk {
-    pub shape: ColumnShape,
+    pub layout: ColumnLayout,
     pub chunk: Chunk,
     pub nulls: usize,
     pub statistics: Option<Statistics>,
@@ -91,9 +91,9 @@ pub struct GroupChunks {
     pub columns: Vec<ColumnChunk>,
 }
 
-impl BlockShape {
+impl BlockLayout {
     #[cfg(test)]
-    pub(crate) fn columns(&self) -> impl Iterator<Item = &ColumnShape> {
+    pub(crate) fn columns(&self) -> impl Iterator<Item = &ColumnLayout> {
         self.groups.iter().flatten()
     }
 
@@ -116,8 +116,8 @@ impl BlockShape {
                 let field = take_count(bytes, u32::MAX as usize)?;
                 let byte = crate::codec::varint::take_byte(bytes)?;
                 let field_type = FieldType::from_byte(byte >> 1)
-                    .ok_or(DecodeError("invalid field type in block shape"))?;
-                columns.push(ColumnShape {
+                    .ok_or(DecodeError("invalid field type in block layout"))?;
+                columns.push(ColumnLayout {
                     field: FieldId(field as u32),
                     field_type,
                     is_nullable: byte & 1 == 1,
@@ -140,7 +140,7 @@ pub(crate) struct BlockExtent {
 
 /// Decodes a chunk table. Also returns the total length of the block's data.
 pub(crate) fn take_chunks(
-    shape: &BlockShape,
+    layout: &BlockLayout,
     extent: BlockExtent,
     bytes: &mut &[u8],
 ) -> Result<(Vec<GroupChunks>, usize), DecodeError> {
@@ -152,8 +152,8 @@ pub(crate) fn take_chunks(
         at += length;
         Ok(chunk)
     };
-    let mut groups = Vec::with_capacity(shape.groups.len());
-    for (position, group) in shape.groups.iter().enumerate() {
+    let mut groups = Vec::with_capacity(layout.groups.len());
+    for (position, group) in layout.groups.iter().enumerate() {
         let (mut rows, mut min_time, mut max_time) = (extent.rows, extent.min_time, extent.max_time);
         if position > 0 {
             rows = take_count(bytes, extent.rows)?;
@@ -170,7 +170,7 @@ pub(crate) fn take_chunks(
             } else {
                 statistics::take(column.field_type, (rows - nulls) as u64, bytes)?
             };
-            columns.push(ColumnChunk { shape: column, chunk, nulls, statistics });
+            columns.push(ColumnChunk { layout: column, chunk, nulls, statistics });
         }
         groups.push(GroupChunks { rows, min_time, max_time, times, columns });
     }
@@ -200,14 +200,14 @@ pub(crate) fn put_chunks(
         put_chunk(&group.times, out);
         for column in &group.columns {
             put_chunk(&column.chunk, out);
-            if column.shape.is_nullable {
+            if column.layout.is_nullable {
                 put_varint(out, column.nulls as u64);
             }
             if extent.rows >= STATISTICS_ROWS_MIN {
-                let decimal_places = hints.get(column.shape.field.0 as usize).and_then(FloatHint::places);
+                let decimal_places = hints.get(column.layout.field.0 as usize).and_then(FloatHint::places);
                 let count = (group.rows - column.nulls) as u64;
                 statistics::put(
-                    column.shape.field_type,
+                    column.layout.field_type,
                     column.statistics.as_ref(),
                     count,
                     decimal_places,
@@ -223,17 +223,17 @@ pub(crate) fn put_chunks(
 pub(crate) struct BlockEncoder {
     /// Float encoding parameters from each field's previous block, indexed by field ID.
     pub hints: Vec<FloatHint>,
-    pub temperature: Temperature,
+    pub temperature: CompressionTier,
     /// The chunks of the encoded block.
     pub data: Vec<u8>,
-    pub shape: BlockShape,
+    pub layout: BlockLayout,
     pub groups: Vec<GroupChunks>,
     /// The column lists of a group of the previous block, retained to reuse their allocations.
-    spare: (Vec<ColumnShape>, Vec<ColumnChunk>),
+    spare: (Vec<ColumnLayout>, Vec<ColumnChunk>),
 }
 
 impl BlockEncoder {
-    pub(crate) fn new(temperature: Temperature) -> Self {
+    pub(crate) fn new(temperature: CompressionTier) -> Self {
         Self { temperature, ..Self::default() }
     }
 
@@ -249,8 +249,8 @@ impl BlockEncoder {
         self.data.clear();
         // Reuse one group's lists, because most blocks have a single group with the same columns.
         let chunks = self.groups.pop().map(|group| group.columns);
-        self.spare = (self.shape.groups.pop().unwrap_or_default(), chunks.unwrap_or_default());
-        self.shape.groups.clear();
+        self.spare = (self.layout.groups.pop().unwrap_or_default(), chunks.unwrap_or_default());
+        self.layout.groups.clear();
         self.groups.clear();
         let rows = to - from;
         if !columns.is_empty() && columns.iter().all(|(_, column)| column.present.is_none()) {
@@ -376,8 +376,8 @@ impl BlockEncoder {
         let at = self.data.len();
         timestamp::encode(times, &mut self.data);
         let time_chunk = self.chunk_since(at);
-        let (mut shapes, mut chunks) = std::mem::take(&mut self.spare);
-        shapes.clear();
+        let (mut layouts, mut chunks) = std::mem::take(&mut self.spare);
+        layouts.clear();
         chunks.clear();
         for (position, (field, column, count)) in columns.enumerate() {
             let at = self.data.len();
@@ -406,10 +406,10 @@ impl BlockEncoder {
                 }
             };
             encode_column(values, self.temperature, &mut self.hints[field.0 as usize], &mut self.data);
-            let shape = ColumnShape { field, field_type: column.field_type(), is_nullable: nulls > 0 };
-            shapes.push(shape);
+            let layout = ColumnLayout { field, field_type: column.field_type(), is_nullable: nulls > 0 };
+            layouts.push(layout);
             chunks.push(ColumnChunk {
-                shape,
+                layout,
                 chunk: self.chunk_since(at),
                 nulls,
                 statistics: if to - from < STATISTICS_ROWS_MIN {
@@ -419,7 +419,7 @@ impl BlockEncoder {
                 },
             });
         }
-        self.shape.groups.push(shapes);
+        self.layout.groups.push(layouts);
         self.groups.push(GroupChunks {
             rows: times.len(),
             min_time: times[0],
@@ -493,7 +493,7 @@ pub(crate) fn decode_present(
     if column.nulls > 0 {
         take_presence(&mut bytes)?;
     }
-    decode_column(column.shape.field_type, bytes, rows - column.nulls)
+    decode_column(column.layout.field_type, bytes, rows - column.nulls)
 }
 
 /// Decodes a column, including its nulls. `rows` is the row count of its group.
@@ -503,7 +503,7 @@ pub(crate) fn decode_group_column(
     mut bytes: &[u8],
 ) -> Result<Column, DecodeError> {
     if column.nulls == 0 {
-        return Ok(Column { data: decode_column(column.shape.field_type, bytes, rows)?, present: None });
+        return Ok(Column { data: decode_column(column.layout.field_type, bytes, rows)?, present: None });
     }
     let mut present = Vec::with_capacity(rows);
     boolean::decode(take_presence(&mut bytes)?, rows, &mut present)?;
@@ -512,7 +512,7 @@ pub(crate) fn decode_group_column(
     if bits.count() != rows - column.nulls {
         return Err(DecodeError("presence bitmap does not match the null count"));
     }
-    let dense = decode_column(column.shape.field_type, bytes, rows - column.nulls)?;
+    let dense = decode_column(column.layout.field_type, bytes, rows - column.nulls)?;
     let target_rows: Vec<u32> = (0..rows as u32).filter(|&row| bits.get(row as usize)).collect();
     Ok(Column { data: scatter(&dense, &target_rows, rows), present: Some(bits) })
 }

@@ -135,7 +135,7 @@ impl BlockCache {
     /// Allocates a cache file ID for a file that is about to be written. The first reader to open `path`
     /// inherits the ID and its entries.
     pub(crate) fn begin_file(&self, path: &str) -> u64 {
-        self.evict_written(path);
+        self.evict_unopened_file(path);
         let file = self.allocate_file_id();
         self.written_files.borrow_mut().insert(path.to_owned(), file);
         file
@@ -148,7 +148,7 @@ impl BlockCache {
     }
 
     /// Evicts the entries of a file that was written but never opened.
-    pub(crate) fn evict_written(&self, path: &str) {
+    pub(crate) fn evict_unopened_file(&self, path: &str) {
         let written = self.written_files.borrow_mut().remove(path);
         if let Some(file) = written {
             self.evict_file(file);
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(cache.open_file("a"), file);
         assert!(cache.get(file, 7).is_some());
         // Once the file is open, its entries are evicted only when the reader is dropped.
-        cache.evict_written("a");
+        cache.evict_unopened_file("a");
         assert!(cache.get(file, 7).is_some());
         assert_ne!(cache.open_file("a"), file);
     }
@@ -301,7 +301,7 @@ mod tests {
         let file = cache.begin_file("a");
         assert!(cache.get(file, 7).is_none() && cache.get(before, 7).is_none());
         cache.put_written(file, 7, || Some(bytes(100)));
-        cache.evict_written("a");
+        cache.evict_unopened_file("a");
         assert_eq!(cache.bytes(), 0);
     }
 

@@ -1,6 +1,6 @@
 //! The block index. Pages of about [`PAGE_BYTES`] hold sorted, prefix-compressed series keys and their block
 //! entries. A sparse top level locates the pages and is the only part that a reader keeps in memory. A
-//! block's *shape* lists its column groups and their columns, and its *chunk table* describes each encoded
+//! block's *layout* lists its column groups and their columns, and its *chunk table* describes each encoded
 //! column. An *inline* block is small enough to be stored in the page itself. A series' *position* is its
 //! zero-based index in the file, in key order.
 //!
@@ -11,14 +11,14 @@
 //! ```text
 //! page
 //!   header:     i64 base time · u64 data offset · u32 first series position · u32 series count
-//!               · u32 shapes offset · u32 flags (1: the first series continues from the previous page)
+//!               · u32 layouts offset · u32 flags (1: the first series continues from the previous page)
 //!   per series: varint shared prefix length · varint suffix length · suffix · varint remaining length
 //!               · varint (block count × 2 + has data) · [varint data offset, relative to the page's]
 //!               · entries
-//!   shapes:     varint count · shapes (see block.rs)
+//!   layouts:    varint count · layouts (see block.rs)
 //! entry
 //!   u8 flags (1: inline, 2: start is negative) · varint rows · scaled start · scaled (max time - min time)
-//!   · varint shape · inline:    varint length of table and data · chunk table · data
+//!   · varint layout · inline:    varint length of table and data · chunk table · data
 //!                  · otherwise: varint table length · varint data length · chunk table
 //!   start is relative to the base time for a series' first block, else to the previous block's max time
 //!
@@ -34,7 +34,7 @@ use std::collections::VecDeque;
 use std::ops::{Deref, Range};
 use std::rc::Rc;
 
-use super::block::{BlockExtent, BlockShape, GroupChunks, take_chunks};
+use super::block::{BlockExtent, BlockLayout, GroupChunks, take_chunks};
 use super::key_compression::{put_key, take_key};
 use crate::codec::DecodeError;
 use crate::codec::varint::{
@@ -58,7 +58,7 @@ pub(crate) struct PageBuilder {
     /// Entries of finished series, without the header.
     entries: Vec<u8>,
     series: u32,
-    shapes: Vec<BlockShape>,
+    layouts: Vec<BlockLayout>,
     /// The key of the last finished series.
     key: Vec<u8>,
     /// Block entries of the current series.
@@ -86,7 +86,7 @@ impl PageBuilder {
     /// `first_position`.
     pub(crate) fn start(&mut self, data_base: u64, first_position: u32, continues: bool) {
         self.entries.clear();
-        self.shapes.clear();
+        self.layouts.clear();
         self.series = 0;
         self.key.clear();
         self.blocks.clear();
@@ -112,16 +112,16 @@ impl PageBuilder {
     /// at file offset `offset`.
     pub(crate) fn add_block(
         &mut self,
-        shape: &BlockShape,
+        layout: &BlockLayout,
         extent: BlockExtent,
         chunk_table: &[u8],
         offset: u64,
         data: &[u8],
     ) {
         let base = *self.base_time.get_or_insert(extent.min_time);
-        let shape_at = self.shapes.iter().rposition(|other| other == shape).unwrap_or_else(|| {
-            self.shapes.push(shape.clone());
-            self.shapes.len() - 1
+        let layout_at = self.layouts.iter().rposition(|other| other == layout).unwrap_or_else(|| {
+            self.layouts.push(layout.clone());
+            self.layouts.len() - 1
         });
         let out = &mut self.blocks;
         let reference_time = if self.block_count == 0 { base } else { self.last_max_time };
@@ -130,7 +130,7 @@ impl PageBuilder {
         put_varint(out, extent.rows as u64);
         put_scaled(out, extent.min_time.abs_diff(reference_time));
         put_scaled(out, extent.max_time.abs_diff(extent.min_time));
-        put_varint(out, shape_at as u64);
+        put_varint(out, layout_at as u64);
         if extent.is_inline {
             put_varint(out, (chunk_table.len() + data.len()) as u64);
             out.extend_from_slice(chunk_table);
@@ -184,9 +184,9 @@ impl PageBuilder {
         out.extend_from_slice(&((PAGE_HEADER_BYTES + self.entries.len()) as u32).to_le_bytes());
         out.extend_from_slice(&(u32::from(self.continues) * CONTINUES).to_le_bytes());
         out.extend_from_slice(&self.entries);
-        put_varint(&mut out, self.shapes.len() as u64);
-        for shape in &self.shapes {
-            shape.put(&mut out);
+        put_varint(&mut out, self.layouts.len() as u64);
+        for layout in &self.layouts {
+            layout.put(&mut out);
         }
         let top = TopEntry {
             key: std::mem::take(&mut self.first_key),
@@ -366,7 +366,7 @@ pub struct IndexPage {
     pub first_position: u32,
     pub series: u32,
     entries: Range<usize>,
-    pub shapes: Vec<BlockShape>,
+    pub layouts: Vec<BlockLayout>,
 }
 
 impl IndexPage {
@@ -376,32 +376,32 @@ impl IndexPage {
         let data_base = take_u64(&mut rest)?;
         let first_position = take_u32(&mut rest)?;
         let series = take_u32(&mut rest)?;
-        let shapes_at = take_u32(&mut rest)? as usize;
+        let layouts_at = take_u32(&mut rest)? as usize;
         let mut tail =
-            bytes.get(shapes_at..).ok_or(DecodeError("index page: shapes offset is out of bounds"))?;
-        if shapes_at < PAGE_HEADER_BYTES || data_base > offset {
+            bytes.get(layouts_at..).ok_or(DecodeError("index page: layouts offset is out of bounds"))?;
+        if layouts_at < PAGE_HEADER_BYTES || data_base > offset {
             return Err(DecodeError("index page: invalid header"));
         }
-        let mut shapes = Vec::new();
+        let mut layouts = Vec::new();
         for _ in 0..take_length(&mut tail)? {
-            shapes.push(BlockShape::take(&mut tail)?);
+            layouts.push(BlockLayout::take(&mut tail)?);
         }
         Ok(Self {
             base_time,
             data_base,
             first_position,
             series,
-            entries: PAGE_HEADER_BYTES..shapes_at,
-            shapes,
+            entries: PAGE_HEADER_BYTES..layouts_at,
+            layouts,
             bytes,
             offset,
         })
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
-        let shapes: usize =
-            self.shapes.iter().flat_map(|shape| &shape.groups).map(|group| group.len() * 8 + 24).sum();
-        self.bytes.len() + shapes + size_of::<Self>()
+        let layouts: usize =
+            self.layouts.iter().flat_map(|layout| &layout.groups).map(|group| group.len() * 8 + 24).sum();
+        self.bytes.len() + layouts + size_of::<Self>()
     }
 
     /// Returns whether any of the page's blocks may be stored outside the page.
@@ -497,7 +497,7 @@ impl IndexPage {
             };
             let min_time = min_time.ok_or(MALFORMED)?;
             let max_time = min_time.checked_add_unsigned(take_scaled(&mut bytes)?).ok_or(MALFORMED)?;
-            let shape = take_count(&mut bytes, self.shapes.len().saturating_sub(1))?;
+            let layout = take_count(&mut bytes, self.layouts.len().saturating_sub(1))?;
             let is_inline = flags & INLINE != 0;
             let table_length = take_count(&mut bytes, self.bytes.len())?;
             let data_length = if is_inline { 0 } else { take_varint(&mut bytes)? };
@@ -509,7 +509,7 @@ impl IndexPage {
             visit(BlockInfo {
                 table_at: table_at as u32,
                 table_length: table_length as u32,
-                shape: shape as u32,
+                layout: layout as u32,
                 rows: rows as u32,
                 is_inline,
                 min_time,
@@ -520,7 +520,7 @@ impl IndexPage {
             data_at += data_length;
             reference_time = max_time;
         }
-        if bytes.is_empty() && !self.shapes.is_empty() { Ok(()) } else { Err(MALFORMED) }
+        if bytes.is_empty() && !self.layouts.is_empty() { Ok(()) } else { Err(MALFORMED) }
     }
 }
 
@@ -546,8 +546,8 @@ pub struct BlockInfo {
     table_at: u32,
     /// Length of the chunk table, plus that of the data if the block is inline.
     table_length: u32,
-    /// Index into the page's `shapes`.
-    shape: u32,
+    /// Index into the page's `layouts`.
+    layout: u32,
     /// The row count, which is at least 1.
     pub rows: u32,
     /// True if the data is stored in the index page.
@@ -578,8 +578,8 @@ impl BlockInfo {
 }
 
 impl BlockEntry {
-    pub(crate) fn shape(&self) -> &BlockShape {
-        &self.page.shapes[self.shape as usize]
+    pub(crate) fn layout(&self) -> &BlockLayout {
+        &self.page.layouts[self.layout as usize]
     }
 
     pub(crate) fn extent(&self) -> BlockExtent {
@@ -605,10 +605,10 @@ impl BlockEntry {
     /// Decodes the chunk table. Also returns the data if the block is inline.
     pub(crate) fn chunks(&self) -> Result<(Vec<GroupChunks>, &[u8]), DecodeError> {
         let mut bytes = self.table_bytes();
-        let (groups, length) = take_chunks(self.shape(), self.extent(), &mut bytes)?;
+        let (groups, length) = take_chunks(self.layout(), self.extent(), &mut bytes)?;
         let expected = if self.is_inline { bytes.len() as u64 } else { self.data_length };
         if length as u64 != expected || (!self.is_inline && !bytes.is_empty()) {
-            return Err(DecodeError("chunk table does not match the block length"));
+            return Err(DecodeError("the chunk sizes do not add up to the block length"));
         }
         Ok((groups, bytes))
     }

@@ -5,7 +5,7 @@
 //! no nulls and no statistics. Its chunk table is just the encoded length of each column (see `block.rs`), so
 //! its rows can be appended to existing columns without intermediate allocations.
 
-use super::block::{ColumnShape, STATISTICS_ROWS_MIN};
+use super::block::{ColumnLayout, STATISTICS_ROWS_MIN};
 use super::index::BlockEntry;
 use crate::codec::varint::{take_bytes, take_count};
 use crate::codec::{DecodeError, append_column, timestamp};
@@ -14,14 +14,14 @@ use crate::model::Column;
 /// An inline block with one group, no nulls and no statistics.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PlainBlock<'a> {
-    pub columns: &'a [ColumnShape],
+    pub columns: &'a [ColumnLayout],
     entry: &'a BlockEntry,
 }
 
 impl BlockEntry {
     /// Returns the block as a [`PlainBlock`] if it qualifies.
     pub(crate) fn plain(&self) -> Option<PlainBlock<'_>> {
-        let [columns] = self.shape().groups.as_slice() else { return None };
+        let [columns] = self.layout().groups.as_slice() else { return None };
         let is_plain = self.is_inline
             && (self.rows as usize) < STATISTICS_ROWS_MIN
             && columns.iter().all(|column| !column.is_nullable);
@@ -47,11 +47,15 @@ impl PlainBlock<'_> {
             take_count(&mut data, max_length)?;
         }
         timestamp::decode(take_bytes(&mut data, times_length)?, rows, entry.min_time, entry.max_time, times)?;
-        for (shape, column) in self.columns.iter().zip(columns) {
+        for (layout, column) in self.columns.iter().zip(columns) {
             let length = take_count(&mut table, max_length)?;
             let bytes = take_bytes(&mut data, length)?;
-            append_column(bytes, rows, shape.field_type, &mut column.data)?;
+            append_column(bytes, rows, layout.field_type, &mut column.data)?;
         }
-        if data.is_empty() { Ok(()) } else { Err(DecodeError("chunk table does not match the block length")) }
+        if data.is_empty() {
+            Ok(())
+        } else {
+            Err(DecodeError("the chunk sizes do not add up to the block length"))
+        }
     }
 }

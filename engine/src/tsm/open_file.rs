@@ -15,11 +15,11 @@ pub(crate) struct OpenFiles {
     max: Cell<Option<usize>>,
     /// The eviction queue, oldest first. Eviction moves a recently read file to the back instead of closing
     /// it.
-    open: RefCell<VecDeque<Weak<dyn Closable>>>,
+    open: RefCell<VecDeque<Weak<dyn ClosableFile>>>,
 }
 
 /// A file that can be closed, independent of its `Disk` type.
-trait Closable {
+trait ClosableFile {
     /// Closes the file unless it is being read or was read since the last call. Returns whether it is closed.
     fn close_if_idle(&self) -> bool;
 }
@@ -38,7 +38,7 @@ struct Handle<D: Disk> {
     is_used: Cell<bool>,
 }
 
-impl<D: Disk> Closable for Handle<D> {
+impl<D: Disk> ClosableFile for Handle<D> {
     fn close_if_idle(&self) -> bool {
         let mut file = self.file.borrow_mut();
         let is_reading = file.as_ref().is_some_and(|file| Rc::strong_count(file) > 1);
@@ -67,7 +67,7 @@ impl OpenFiles {
         self.open.borrow().len()
     }
 
-    fn add(&self, file: Weak<dyn Closable>) {
+    fn add(&self, file: Weak<dyn ClosableFile>) {
         let Some(max) = self.max.get() else { return };
         let mut open = self.open.borrow_mut();
         open.push_back(file);
@@ -107,7 +107,7 @@ impl<D: Disk> OpenFile<D> {
         }
         *slot = Some(opened.clone());
         drop(slot);
-        let handle: Rc<dyn Closable> = self.handle.clone();
+        let handle: Rc<dyn ClosableFile> = self.handle.clone();
         self.files.add(Rc::downgrade(&handle));
         Ok(opened)
     }

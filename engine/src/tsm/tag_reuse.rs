@@ -78,7 +78,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::codec::Temperature;
+    use crate::codec::CompressionTier;
     use crate::disk::sim::SimDisk;
     use crate::error::Error;
     use crate::model::{Column, ColumnData, FieldType, SeriesKey, series_key};
@@ -100,7 +100,7 @@ mod tests {
         keys: &BTreeSet<Vec<u8>>,
         tag_source: Option<(&TsmReader<SimDisk>, &BTreeSet<Vec<u8>>)>,
     ) -> Result<TsmReader<SimDisk>> {
-        let mut writer = TsmWriter::create(disk, path, Temperature::Hot).await?;
+        let mut writer = TsmWriter::create(disk, path, CompressionTier::Hot).await?;
         if let Some((reader, _)) = tag_source {
             writer = writer.reuse_tags_from(reader).await?;
         }

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 
 use super::FieldId;
-use super::block::{BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockShape, put_chunks};
+use super::block::{BLOCK_STRING_BYTES_MAX, BlockEncoder, BlockExtent, BlockLayout, put_chunks};
 use super::block_cache::{BlockBytes, BlockCache, CacheEntry};
 use super::footer::{FOOTER_BYTES, FileMeta, Footer, MAGIC, Section};
 use super::index::{BlockEntry, IndexPage, PageBuilder, TopLevel, compress_page};
@@ -20,7 +20,7 @@ use super::schema::{FieldEntry, Schema, TagPageEntry};
 use super::tag_reuse::ReusableTagPages;
 use super::tags::TagBuilder;
 use crate::checksum;
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
 use crate::limits::BLOCK_ROWS_MAX;
@@ -108,14 +108,14 @@ impl WriteThrough {
 impl Drop for WriteThrough {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.cache.evict_written(&self.path);
+            self.cache.evict_unopened_file(&self.path);
         }
     }
 }
 
 impl<D: Disk> TsmWriter<D> {
     /// Creates a temporary file that [`Self::finish`] renames to `path`. The directory must exist.
-    pub async fn create(disk: &D, path: &str, temperature: Temperature) -> Result<Self> {
+    pub async fn create(disk: &D, path: &str, temperature: CompressionTier) -> Result<Self> {
         let temporary = temporary_path(path);
         // Remove or truncate any leftover temporary file, because it could be longer than the new contents.
         let removed = disk.remove_file(&temporary).await;
@@ -153,7 +153,7 @@ impl<D: Disk> TsmWriter<D> {
             meta: FileMeta {
                 min_time: i64::MAX,
                 max_time: i64::MIN,
-                is_cold: temperature == Temperature::Cold,
+                is_cold: temperature == CompressionTier::Cold,
                 ..FileMeta::default()
             },
             write_through: None,
@@ -300,19 +300,19 @@ impl<D: Disk> TsmWriter<D> {
         self.check_times(block.min_time, block.max_time)?;
         let schema = source.schema().await?;
         let (mut groups, _) = source.chunks(block)?;
-        let mut shape = BlockShape::default();
+        let mut layout = BlockLayout::default();
         for group in &mut groups {
             for column in &mut group.columns {
                 let field = schema
-                    .field(column.shape.field)
+                    .field(column.layout.field)
                     .ok_or_else(|| source.corrupted(block.page_offset(), "block entry: unknown field"))?;
-                column.shape.field = self.intern_field(&field.name, field.field_type);
+                column.layout.field = self.intern_field(&field.name, field.field_type);
             }
-            shape.groups.push(group.columns.iter().map(|column| column.shape).collect());
+            layout.groups.push(group.columns.iter().map(|column| column.layout).collect());
         }
         let mut encoder = std::mem::take(&mut self.encoder);
         encoder.data = data;
-        encoder.shape = shape;
+        encoder.layout = layout;
         encoder.groups = groups;
         let values = count_values(&encoder.groups);
         let written = self.add_block(&mut encoder, block.extent(), values).await;
@@ -346,7 +346,7 @@ impl<D: Disk> TsmWriter<D> {
         if !self.has_blocks {
             self.add_series().await?;
         }
-        self.page.add_block(&encoder.shape, extent, &self.chunk_table, offset, &encoder.data);
+        self.page.add_block(&encoder.layout, extent, &self.chunk_table, offset, &encoder.data);
         if !extent.is_inline {
             if let Some(write_through) = &self.write_through {
                 let block = || Some(CacheEntry::Block(BlockBytes::verified(&encoder.data)));

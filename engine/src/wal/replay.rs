@@ -89,7 +89,8 @@ impl<D: Disk> WalReplay<D> {
     /// sequence number is preserved in case the node later restarts with more cores. See
     /// [`WalReplay::finish`] for `highest_used`.
     pub(crate) async fn retire(self, highest_used: u64) -> Result<()> {
-        let (journal, _) = self.journal.with_options(JournalOptions::growing()).finish(highest_used).await?;
+        let (journal, _) =
+            self.journal.with_options(JournalOptions::without_preallocation()).finish(highest_used).await?;
         journal.roll().await?;
         // The next startup skips any remaining entries, because the manifests cover them.
         ignore_failed_removal(journal.release(u64::MAX).await)?;

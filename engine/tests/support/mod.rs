@@ -14,7 +14,7 @@ use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{
     Batch, BatchBuilder, Field, FieldType, Rows, SeriesKey, ShardGroupId, ShardId, ShardRef, Value, Version,
 };
-use tidemark_engine::shard::ShardView;
+use tidemark_engine::shard::ShardReadView;
 use tidemark_engine::store::{ShardWrite, Step, Store, StoreOptions, WriteOutcome};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::tsm::ColumnSelection;
@@ -89,7 +89,7 @@ pub fn versioned_batch(points: &[&Point], version: Version) -> Batch {
         let key = SeriesKey(key(point.measurement, point.tag));
         let series = builder.add_series(key.hash(), &key.0);
         let names: Vec<Vec<u8>> = point.fields.iter().map(|(kind, _)| field_name(*kind)).collect();
-        let shape = builder.add_shape(
+        let layout = builder.add_layout(
             format!("m{}", point.measurement).as_bytes(),
             point
                 .fields
@@ -101,7 +101,7 @@ pub fn versioned_batch(points: &[&Point], version: Version) -> Batch {
         for (kind, seed) in &point.fields {
             put_value(&mut values, &value(*kind, *seed));
         }
-        builder.add_row(series, shape, point.time, &values);
+        builder.add_row(series, layout, point.time, &values);
     }
     builder.finish(version.0, version.1)
 }
@@ -211,7 +211,7 @@ pub async fn run_background_until(store: &Store<SimDisk>, mut now: u64, end: u64
 }
 
 /// Reads all data in `views`.
-pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
+pub async fn read_views(views: &[ShardReadView<SimDisk>]) -> Result<Model> {
     let mut model = Model::new();
     for view in views {
         let mut rows_by_series: BTreeMap<Vec<u8>, Rows> = BTreeMap::new();
@@ -257,7 +257,7 @@ pub async fn read_views(views: &[ShardView<SimDisk>]) -> Result<Model> {
 }
 
 pub async fn read_all(store: &Store<SimDisk>) -> Result<Model> {
-    read_views(&store.views(&shards()).await?).await
+    read_views(&store.read_views(&shards()).await?).await
 }
 
 /// Removes empty rows and series.

@@ -31,7 +31,7 @@ pub async fn scan(store: &Store<SimDisk>, measurement: u8, descending: bool, lim
         budget_bytes: 1 << 20,
         series_max: 0,
     };
-    let mut scan = Scan::start(store.views(&shards()).await?, request, None).await?;
+    let mut scan = Scan::start(store.read_views(&shards()).await?, request, None).await?;
     let mut model = Model::new();
     while let Some(chunk) = scan.next().await? {
         let ScanChunk::Rows { times, columns, series, series_keys, .. } = chunk else { continue };

@@ -2,7 +2,7 @@
 
 use futures_lite::future::block_on;
 use tidemark_engine::Result;
-use tidemark_engine::codec::Temperature;
+use tidemark_engine::codec::CompressionTier;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::{Column, FieldType, TimeRange, Value, series_key};
@@ -50,7 +50,7 @@ const FIELDS: [(&str, FieldType); 9] = [
     ("up", FieldType::Boolean),
 ];
 
-pub fn write(disk: &SimDisk, temperature: Temperature) -> FileMeta {
+pub fn write(disk: &SimDisk, temperature: CompressionTier) -> FileMeta {
     block_on(async {
         let mut writer = TsmWriter::create(disk, PATH, temperature).await.expect("failed to create writer");
         for (series, (measurement, rows)) in

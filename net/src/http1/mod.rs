@@ -102,8 +102,8 @@ impl Connections {
     }
 
     /// Serves one connection until it ends. The handler gets each request with its body unread. A write
-    /// error ends the connection, so pass a [`Draining`](crate::socket::draining::Draining) stream to serve
-    /// all requests of a client that does not wait for responses.
+    /// error ends the connection, so pass a [`DrainingStream`](crate::socket::draining::DrainingStream)
+    /// stream to serve all requests of a client that does not wait for responses.
     pub async fn serve<S, H, F>(&self, stream: S, handler: H) -> Result<()>
     where
         S: Stream,

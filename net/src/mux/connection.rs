@@ -3,7 +3,8 @@
 use super::CloseReason;
 use super::frame::{HEADER_BYTES, Header, Kind, PAYLOAD_BYTES_MAX, ReceivedHeader};
 
-/// Initial and maximum size of the input buffer. It grows to the maximum, two full frames, once it fills up.
+/// Initial and maximum size of the input buffer. It starts at 4 KiB and grows to two full frames when it
+/// first fills.
 const INPUT_BYTES_MIN: usize = 4 << 10;
 const INPUT_BYTES_MAX: usize = 2 * (HEADER_BYTES + PAYLOAD_BYTES_MAX);
 
@@ -36,7 +37,7 @@ pub struct FramedConnection {
     /// When the outstanding PING was issued.
     pinged_ms: Option<u64>,
     is_ping_due: bool,
-    /// Argument of the PING to reply to. Only the most recent PING gets a reply.
+    /// The PING's opaque value, to echo in the PONG. Only the most recent PING gets a reply.
     pending_pong: Option<u32>,
     /// The reason for a GOAWAY that has been queued but not yet written to `output`.
     pending_goaway: Option<CloseReason>,

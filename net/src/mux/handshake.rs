@@ -1,5 +1,5 @@
 //! Connection handshake: identifies the nodes, negotiates the protocol version and verifies the shared
-//! secret. It also sets the connection's lane, which is its traffic class: low latency or bulk.
+//! secret. It also sets the connection's traffic class: low latency or bulk.
 //!
 //! Both sides send a hello message with this layout. Integers are little-endian.
 //!
@@ -7,7 +7,7 @@
 //!  0   8  "TIDEMARK"
 //!  8  u16 lowest protocol version; in the reply, the negotiated version
 //! 10  u16 highest protocol version; in the reply, the negotiated version
-//! 12  u8  lane: 0 = low latency, 1 = bulk
+//! 12  u8  traffic class: 0 = low latency, 1 = bulk
 //! 13  u8  1 if the sender has a shared secret and will send a proof
 //! 14  u16 rejection code, or 0 if the connection is accepted
 //! 16  u64 cluster ID, or 0 if not assigned yet
@@ -16,8 +16,8 @@
 //! 40  u64 feature bits (none defined yet); in the reply, those that both sides support
 //! 48  i64 sender's wall clock, in nanoseconds since the Unix epoch
 //! 56  16  random nonce
-//! 72  u32 request window, in bytes
-//! 76  u32 urgent request window, in bytes
+//! 72  u32 limit on in-flight request bytes
+//! 76  u32 limit on in-flight urgent request bytes
 //! 80  u32 n: length of the extension, at most 1,024
 //! 84  n   extension, reserved for later versions
 //! 84+n u32 crc32c of all preceding bytes
@@ -44,7 +44,7 @@ const CLOCK_SKEW_MAX_NS: u64 = 300_000_000_000;
 
 /// The traffic class of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lane {
+pub enum TrafficClass {
     /// Latency-sensitive calls.
     LowLatency,
     /// Large transfers that may saturate the connection.
@@ -62,7 +62,7 @@ pub struct RequestLimits {
 
 /// The information that a node sends about itself in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
+pub struct HandshakeInfo {
     /// 0 if the node has not joined a cluster yet.
     pub cluster: u64,
     /// 0 if the node has no ID yet.
@@ -146,20 +146,20 @@ impl std::error::Error for HandshakeError {}
 struct Hello {
     /// The lowest and highest supported protocol version.
     versions: (u16, u16),
-    lane: Lane,
+    traffic_class: TrafficClass,
     has_proof: bool,
     rejection_code: u16,
     expected_node: u64,
-    identity: Identity,
+    identity: HandshakeInfo,
 }
 
 impl Hello {
     fn encode(&self) -> Vec<u8> {
-        let Self { versions, lane, has_proof, rejection_code, expected_node, identity } = self;
+        let Self { versions, traffic_class, has_proof, rejection_code, expected_node, identity } = self;
         let mut out = MAGIC.to_vec();
         out.extend_from_slice(&versions.0.to_le_bytes());
         out.extend_from_slice(&versions.1.to_le_bytes());
-        out.extend_from_slice(&[u8::from(*lane == Lane::Bulk), u8::from(*has_proof)]);
+        out.extend_from_slice(&[u8::from(*traffic_class == TrafficClass::Bulk), u8::from(*has_proof)]);
         out.extend_from_slice(&rejection_code.to_le_bytes());
         for number in [identity.cluster, identity.node, *expected_node, 0, identity.wall_ns as u64] {
             out.extend_from_slice(&number.to_le_bytes());
@@ -186,7 +186,7 @@ impl Hello {
             Ok(field.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte)))
         };
         let versions = (read_int(2)? as u16, read_int(2)? as u16);
-        let lane = if read_int(1)? == 1 { Lane::Bulk } else { Lane::LowLatency };
+        let traffic_class = if read_int(1)? == 1 { TrafficClass::Bulk } else { TrafficClass::LowLatency };
         let (has_proof, rejection_code) = (read_int(1)? == 1, read_int(2)? as u16);
         let (cluster, node, expected_node, _features) =
             (read_int(8)?, read_int(8)?, read_int(8)?, read_int(8)?);
@@ -195,8 +195,8 @@ impl Hello {
         nonce[..8].copy_from_slice(&read_int(8)?.to_le_bytes());
         nonce[8..].copy_from_slice(&read_int(8)?.to_le_bytes());
         let limits = RequestLimits { request_bytes: read_int(4)? as u32, urgent_bytes: read_int(4)? as u32 };
-        let identity = Identity { cluster, node, wall_ns, limits, nonce };
-        Ok(Self { versions, lane, has_proof, rejection_code, expected_node, identity })
+        let identity = HandshakeInfo { cluster, node, wall_ns, limits, nonce };
+        Ok(Self { versions, traffic_class, has_proof, rejection_code, expected_node, identity })
     }
 }
 
@@ -208,7 +208,7 @@ enum Role {
 
 /// The input that the handshake expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Expect {
+enum ExpectedInput {
     Hello,
     /// The extension and checksum that follow the fixed part, with their total length.
     HelloTail(usize),
@@ -222,7 +222,7 @@ pub struct Handshake {
     role: Role,
     local: Hello,
     secret: Option<Secret>,
-    expect: Expect,
+    expect: ExpectedInput,
     output: Vec<u8>,
     /// Both encoded hello messages, the client's first.
     transcript: Vec<u8>,
@@ -233,31 +233,48 @@ pub struct Handshake {
 
 /// The result of a successful handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Negotiated {
-    pub lane: Lane,
-    pub peer: Identity,
+pub struct HandshakeOutcome {
+    pub traffic_class: TrafficClass,
+    pub peer: HandshakeInfo,
 }
 
 impl Handshake {
     /// Starts the client side. `expected_node` is the ID of the node to reach, or 0 for any node.
-    pub fn dial(identity: Identity, secret: Option<Secret>, lane: Lane, expected_node: u64) -> Self {
-        let mut handshake = Self::new(Role::Client, identity, secret, lane, expected_node);
+    pub fn dial(
+        identity: HandshakeInfo,
+        secret: Option<Secret>,
+        traffic_class: TrafficClass,
+        expected_node: u64,
+    ) -> Self {
+        let mut handshake = Self::new(Role::Client, identity, secret, traffic_class, expected_node);
         handshake.output = handshake.local.encode();
         handshake.transcript = handshake.output.clone();
         handshake
     }
 
     /// Starts the server side.
-    pub fn accept(identity: Identity, secret: Option<Secret>) -> Self {
-        Self::new(Role::Server, identity, secret, Lane::LowLatency, 0)
+    pub fn accept(identity: HandshakeInfo, secret: Option<Secret>) -> Self {
+        Self::new(Role::Server, identity, secret, TrafficClass::LowLatency, 0)
     }
 
-    fn new(role: Role, identity: Identity, secret: Option<Secret>, lane: Lane, expected_node: u64) -> Self {
+    fn new(
+        role: Role,
+        identity: HandshakeInfo,
+        secret: Option<Secret>,
+        traffic_class: TrafficClass,
+        expected_node: u64,
+    ) -> Self {
         let versions = (*VERSIONS.start(), *VERSIONS.end());
-        let local =
-            Hello { versions, lane, has_proof: secret.is_some(), rejection_code: 0, expected_node, identity };
+        let local = Hello {
+            versions,
+            traffic_class,
+            has_proof: secret.is_some(),
+            rejection_code: 0,
+            expected_node,
+            identity,
+        };
         let (output, transcript, received, peer) = Default::default();
-        Self { role, local, secret, expect: Expect::Hello, output, transcript, received, peer }
+        Self { role, local, secret, expect: ExpectedInput::Hello, output, transcript, received, peer }
     }
 
     /// Takes the bytes to send now. They must be sent even after an error, because they may hold the
@@ -269,21 +286,21 @@ impl Handshake {
     /// Returns the number of bytes to read next, or 0 if the handshake is complete.
     pub fn bytes_needed(&self) -> usize {
         match self.expect {
-            Expect::Hello => FIXED_BYTES,
-            Expect::HelloTail(bytes) => bytes,
-            Expect::Proof => PROOF_BYTES,
-            Expect::Nothing => 0,
+            ExpectedInput::Hello => FIXED_BYTES,
+            ExpectedInput::HelloTail(bytes) => bytes,
+            ExpectedInput::Proof => PROOF_BYTES,
+            ExpectedInput::Nothing => 0,
         }
     }
 
     pub(crate) fn awaits_proof(&self) -> bool {
-        self.expect == Expect::Proof
+        self.expect == ExpectedInput::Proof
     }
 
     /// Processes input, which must be exactly [`bytes_needed`](Self::bytes_needed) bytes long.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
         match self.expect {
-            Expect::Hello => {
+            ExpectedInput::Hello => {
                 if !bytes.starts_with(MAGIC) {
                     return Err(HandshakeError::WrongProtocol);
                 }
@@ -293,10 +310,10 @@ impl Handshake {
                     return Err(HandshakeError::Corrupt);
                 }
                 self.received = bytes.to_vec();
-                self.expect = Expect::HelloTail(extension_len + CHECKSUM_BYTES);
+                self.expect = ExpectedInput::HelloTail(extension_len + CHECKSUM_BYTES);
                 Ok(())
             }
-            Expect::HelloTail(_) => {
+            ExpectedInput::HelloTail(_) => {
                 self.received.extend_from_slice(bytes);
                 let peer = Hello::decode(&self.received)?;
                 match self.role {
@@ -304,8 +321,8 @@ impl Handshake {
                     Role::Server => self.on_client_hello(peer),
                 }
             }
-            Expect::Proof => self.verify_proof(bytes),
-            Expect::Nothing => Err(HandshakeError::WrongProtocol),
+            ExpectedInput::Proof => self.verify_proof(bytes),
+            ExpectedInput::Nothing => Err(HandshakeError::WrongProtocol),
         }
     }
 
@@ -316,15 +333,15 @@ impl Handshake {
         if let Ok(version) = validated {
             self.local.versions = (version, version);
         }
-        self.local.lane = peer.lane;
+        self.local.traffic_class = peer.traffic_class;
         self.output = self.local.encode();
         validated?;
         self.transcript = [std::mem::take(&mut self.received), self.output.clone()].concat();
         self.peer = Some(peer);
-        self.expect = Expect::Nothing;
+        self.expect = ExpectedInput::Nothing;
         if let Some(secret) = &self.secret {
             self.output.extend_from_slice(proof(secret, Role::Server, &self.transcript).as_ref());
-            self.expect = Expect::Proof;
+            self.expect = ExpectedInput::Proof;
         }
         Ok(())
     }
@@ -357,7 +374,7 @@ impl Handshake {
         self.validate_peer(&peer)?;
         self.transcript.append(&mut self.received);
         self.peer = Some(peer);
-        self.expect = if self.secret.is_some() { Expect::Proof } else { Expect::Nothing };
+        self.expect = if self.secret.is_some() { ExpectedInput::Proof } else { ExpectedInput::Nothing };
         Ok(())
     }
 
@@ -369,14 +386,14 @@ impl Handshake {
         if self.role == Role::Client {
             self.output = proof(secret, Role::Client, &self.transcript).as_ref().to_vec();
         }
-        self.expect = Expect::Nothing;
+        self.expect = ExpectedInput::Nothing;
         Ok(())
     }
 
     /// Returns the result, or `None` if the handshake is not complete.
-    pub fn finish(self) -> Option<Negotiated> {
-        let peer = self.peer.filter(|_| self.expect == Expect::Nothing)?;
-        Some(Negotiated { lane: peer.lane, peer: peer.identity })
+    pub fn finish(self) -> Option<HandshakeOutcome> {
+        let peer = self.peer.filter(|_| self.expect == ExpectedInput::Nothing)?;
+        Some(HandshakeOutcome { traffic_class: peer.traffic_class, peer: peer.identity })
     }
 }
 
@@ -394,9 +411,9 @@ fn proof(secret: &Secret, role: Role, transcript: &[u8]) -> hmac::Tag {
 mod tests {
     use super::*;
 
-    fn identity(cluster: u64, node: u64) -> Identity {
+    fn identity(cluster: u64, node: u64) -> HandshakeInfo {
         let limits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
-        Identity { cluster, node, wall_ns: 1_000, limits, nonce: [node as u8; 16] }
+        HandshakeInfo { cluster, node, wall_ns: 1_000, limits, nonce: [node as u8; 16] }
     }
 
     fn secret(text: &str) -> Option<Secret> {
@@ -408,7 +425,7 @@ mod tests {
     fn run_handshake(
         mut sides: [Handshake; 2],
         flipped_bit: Option<usize>,
-    ) -> [Result<Negotiated, HandshakeError>; 2] {
+    ) -> [Result<HandshakeOutcome, HandshakeError>; 2] {
         let mut pipes: [Vec<u8>; 2] = Default::default();
         let mut errors = [None, None];
         let mut received = 0;
@@ -452,13 +469,17 @@ mod tests {
         expected_error: Option<HandshakeError>,
     ) {
         let (cluster, node, secret_text, expected_node) = client;
-        let dial = Handshake::dial(identity(cluster, node), secret(secret_text), Lane::Bulk, expected_node);
+        let dial =
+            Handshake::dial(identity(cluster, node), secret(secret_text), TrafficClass::Bulk, expected_node);
         let accept = Handshake::accept(identity(server.0, server.1), secret(server.2));
         let [client_result, server_result] = run_handshake([dial, accept], None);
         match expected_error {
             None => {
                 assert_eq!(client_result.unwrap().peer, identity(server.0, server.1));
-                assert_eq!(server_result, Ok(Negotiated { lane: Lane::Bulk, peer: identity(cluster, node) }));
+                assert_eq!(
+                    server_result,
+                    Ok(HandshakeOutcome { traffic_class: TrafficClass::Bulk, peer: identity(cluster, node) })
+                );
             }
             Some(error) => {
                 assert_eq!(client_result, Err(error));
@@ -482,11 +503,11 @@ mod tests {
     #[test]
     fn clock_skew_and_version_mismatch_are_rejected() {
         let accept = || Handshake::accept(identity(7, 2), None);
-        let skewed = Identity { wall_ns: 301_000_000_000, ..identity(7, 1) };
+        let skewed = HandshakeInfo { wall_ns: 301_000_000_000, ..identity(7, 1) };
         let [client_result, _] =
-            run_handshake([Handshake::dial(skewed, None, Lane::LowLatency, 2), accept()], None);
+            run_handshake([Handshake::dial(skewed, None, TrafficClass::LowLatency, 2), accept()], None);
         assert_eq!(client_result, Err(HandshakeError::Clock));
-        let mut dial = Handshake::dial(identity(7, 1), None, Lane::LowLatency, 2);
+        let mut dial = Handshake::dial(identity(7, 1), None, TrafficClass::LowLatency, 2);
         dial.local.versions = (2, 3);
         dial.output = dial.local.encode();
         assert_eq!(run_handshake([dial, accept()], None)[0], Err(HandshakeError::Version));
@@ -495,7 +516,7 @@ mod tests {
     #[test]
     fn bit_flips_in_the_server_reply_are_detected() {
         for bit in 0..(FIXED_BYTES + CHECKSUM_BYTES + PROOF_BYTES) * 8 {
-            let dial = Handshake::dial(identity(7, 1), secret("s"), Lane::LowLatency, 2);
+            let dial = Handshake::dial(identity(7, 1), secret("s"), TrafficClass::LowLatency, 2);
             let accept = Handshake::accept(identity(7, 2), secret("s"));
             assert!(run_handshake([dial, accept], Some(bit))[0].is_err(), "bit {bit}");
         }
@@ -507,7 +528,7 @@ mod tests {
         let identity = identity(0x0102, 3);
         let hello = Hello {
             versions,
-            lane: Lane::Bulk,
+            traffic_class: TrafficClass::Bulk,
             has_proof: true,
             rejection_code: 0,
             expected_node: 9,

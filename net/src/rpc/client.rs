@@ -10,7 +10,7 @@ use super::driver::{ConnectionSide, Shared, drive_connection};
 use crate::error::Result;
 use crate::mux::client::{ClientEvent, ClientState, OutgoingRequest};
 use crate::mux::connection::FramedConnection;
-use crate::mux::handshake::Negotiated;
+use crate::mux::handshake::HandshakeOutcome;
 use crate::mux::{CloseReason, ResetCode};
 use crate::socket::BoxStream;
 
@@ -176,7 +176,7 @@ impl Client {
     /// Returns the client and the future that drives the connection, which the caller must spawn.
     pub fn new(
         stream: BoxStream,
-        negotiated: &Negotiated,
+        negotiated: &HandshakeOutcome,
         clock: Clock,
     ) -> (Self, impl Future<Output = Result<()>> + use<>) {
         let mux = ClientState::new(negotiated.peer.limits, clock());

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::{Error, Result};
-use crate::mux::handshake::{Handshake, HandshakeError, Negotiated};
+use crate::mux::handshake::{Handshake, HandshakeError, HandshakeOutcome};
 use crate::socket::BoxStream;
 
 /// Returns the current time in milliseconds.
@@ -29,7 +29,7 @@ pub fn nonce() -> Result<[u8; 16]> {
 }
 
 /// Runs the handshake on a stream. The caller is responsible for the timeout.
-pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake) -> Result<Negotiated> {
+pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake) -> Result<HandshakeOutcome> {
     let protocol_error = |error: HandshakeError| Error::Protocol(error.to_string());
     loop {
         let needed = handshake.bytes_needed();

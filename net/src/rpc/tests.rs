@@ -11,7 +11,7 @@ use futures_lite::future::{block_on, or, poll_once, yield_now, zip};
 use super::client::{Client, Request, RequestError};
 use super::server::{self, Server};
 use super::{Clock, perform_handshake};
-use crate::mux::handshake::{Handshake, Identity, Lane, RequestLimits, Secret};
+use crate::mux::handshake::{Handshake, HandshakeInfo, RequestLimits, Secret, TrafficClass};
 use crate::pool::Pool;
 use crate::socket::BoxStream;
 use crate::socket::sim::{Faults, pair};
@@ -61,9 +61,9 @@ fn with_connection<F: Future>(
         let (mut client_stream, mut server_stream): (BoxStream, BoxStream) =
             (Box::new(client_stream), Box::new(server_stream));
         let identity =
-            |node| Identity { cluster: 1, node, wall_ns: 0, limits: LIMITS, nonce: [node as u8; 16] };
+            |node| HandshakeInfo { cluster: 1, node, wall_ns: 0, limits: LIMITS, nonce: [node as u8; 16] };
         let secret = Secret::new(b"secret");
-        let dial = Handshake::dial(identity(1), Some(secret.clone()), Lane::LowLatency, 2);
+        let dial = Handshake::dial(identity(1), Some(secret.clone()), TrafficClass::LowLatency, 2);
         let accept = Handshake::accept(identity(2), Some(secret));
         let (client_result, server_result) =
             zip(perform_handshake(&mut client_stream, dial), perform_handshake(&mut server_stream, accept))

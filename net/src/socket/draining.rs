@@ -14,12 +14,12 @@ use futures_lite::{AsyncRead, AsyncWrite};
 use super::{Peer, Stream};
 
 /// Discards all output after the first write error. [`Stream::is_broken`] then returns true.
-pub struct Draining<S> {
+pub struct DrainingStream<S> {
     stream: S,
     has_failed: bool,
 }
 
-impl<S: Stream> Draining<S> {
+impl<S: Stream> DrainingStream<S> {
     pub fn new(stream: S) -> Self {
         Self { stream, has_failed: false }
     }
@@ -41,7 +41,7 @@ impl<S: Stream> Draining<S> {
     }
 }
 
-impl<S: Stream> Stream for Draining<S> {
+impl<S: Stream> Stream for DrainingStream<S> {
     fn peer(&self) -> Peer {
         self.stream.peer()
     }
@@ -59,7 +59,7 @@ impl<S: Stream> Stream for Draining<S> {
     }
 }
 
-impl<S: Stream> AsyncRead for Draining<S> {
+impl<S: Stream> AsyncRead for DrainingStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -69,7 +69,7 @@ impl<S: Stream> AsyncRead for Draining<S> {
     }
 }
 
-impl<S: Stream> AsyncWrite for Draining<S> {
+impl<S: Stream> AsyncWrite for DrainingStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_output(|stream| stream.poll_write(cx, buffer), || buffer.len())
     }

@@ -9,13 +9,13 @@ use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite};
 use super::{BoxStream, Peer, Stream};
 
 /// Replays the peeked bytes, then reads from the underlying stream.
-pub struct Peeked {
+pub struct PeekedStream {
     prefix: Vec<u8>,
     offset: usize,
     stream: BoxStream,
 }
 
-impl Peeked {
+impl PeekedStream {
     pub fn new(prefix: Vec<u8>, stream: BoxStream) -> Self {
         Self { prefix, offset: 0, stream }
     }
@@ -34,7 +34,7 @@ impl Peeked {
     }
 }
 
-impl Stream for Peeked {
+impl Stream for PeekedStream {
     fn peer(&self) -> Peer {
         self.stream.peer()
     }
@@ -44,7 +44,7 @@ impl Stream for Peeked {
     }
 }
 
-impl AsyncRead for Peeked {
+impl AsyncRead for PeekedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -61,7 +61,7 @@ impl AsyncRead for Peeked {
     }
 }
 
-impl AsyncWrite for Peeked {
+impl AsyncWrite for PeekedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buffer)
     }

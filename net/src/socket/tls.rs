@@ -9,7 +9,7 @@ use futures_lite::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use futures_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use rustls::pki_types::ServerName;
 
-use super::peeked::Peeked;
+use super::peeked::PeekedStream;
 use super::{BoxStream, Peer, Stream};
 
 /// The response to a client that sends plain HTTP to a TLS port.
@@ -31,7 +31,7 @@ impl Tls {
     /// timeout.
     pub async fn accept(stream: BoxStream, config: Arc<rustls::ServerConfig>) -> io::Result<Self> {
         let peer = stream.peer();
-        let mut stream = Peeked::peek(stream, PEEK_BYTES).await?;
+        let mut stream = PeekedStream::peek(stream, PEEK_BYTES).await?;
         // An HTTP method starts with a letter, and a TLS handshake does not.
         if stream.peeked().first().is_some_and(u8::is_ascii_uppercase) {
             stream.write_all(PLAIN_HTTP).await?;

@@ -149,12 +149,12 @@ impl SocketListener {
 }
 
 /// An accepted connection that is not yet bound to a core. Dropping it on a core closes it.
-pub struct Accepted {
+pub struct AcceptedConnection {
     socket: Option<glommio_net::AcceptedTcpStream>,
     is_unix: bool,
 }
 
-impl Drop for Accepted {
+impl Drop for AcceptedConnection {
     fn drop(&mut self) {
         if let Some(socket) = self.socket.take() {
             drop(socket.bind_to_executor());
@@ -162,7 +162,7 @@ impl Drop for Accepted {
     }
 }
 
-impl Accepted {
+impl AcceptedConnection {
     /// Creates the stream on this core. Nothing has been read from it yet.
     pub fn open(mut self) -> io::Result<BoxStream> {
         let socket = self
@@ -186,14 +186,14 @@ impl Accepted {
 }
 
 impl Listener for SocketListener {
-    type Accepted = Accepted;
+    type Accepted = AcceptedConnection;
 
-    async fn accept(&self) -> io::Result<Accepted> {
+    async fn accept(&self) -> io::Result<AcceptedConnection> {
         let socket = self.listener.shared_accept().await.map_err(io_error)?;
-        Ok(Accepted { socket: Some(socket), is_unix: self.is_unix })
+        Ok(AcceptedConnection { socket: Some(socket), is_unix: self.is_unix })
     }
 
-    fn open(&self, accepted: Accepted) -> io::Result<BoxStream> {
+    fn open(&self, accepted: AcceptedConnection) -> io::Result<BoxStream> {
         accepted.open()
     }
 }

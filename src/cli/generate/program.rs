@@ -104,10 +104,7 @@ pub(crate) fn shell() -> Program {
         ],
         exit_codes: &[
             ("0", "The shell finished without errors."),
-            (
-                "1",
-                "The connection, a statement, an import or an export failed, or an argument is unexpected.",
-            ),
+            ("1", "Failed to connect, run a statement, import or export, or got an unexpected argument."),
             ("2", "A flag is unknown, or its value is missing or cannot be parsed."),
         ],
         files: &[("~/.tidemark_history", "Default history file.")],

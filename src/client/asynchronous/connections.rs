@@ -30,7 +30,7 @@ impl Connections {
 }
 
 /// One request's use of a connection, shared between its future and the thread that does its I/O.
-pub(super) struct Lease {
+pub(super) struct ConnectionLease {
     connections: Arc<Connections>,
     state: Mutex<LeaseState>,
 }
@@ -41,7 +41,7 @@ enum LeaseState {
     Cancelled,
 }
 
-impl Lease {
+impl ConnectionLease {
     /// Returns an agent for this request alone, or `None` if the request was cancelled.
     pub fn acquire(&self) -> Option<Agent> {
         let mut state = lock(&self.state);
@@ -69,18 +69,21 @@ impl Lease {
 }
 
 /// A request in progress. Dropping it closes its connection, unless the lease was released.
-pub(super) struct Request(Arc<Lease>);
+pub(super) struct Request(Arc<ConnectionLease>);
 
 impl Request {
     pub fn new(connections: &Arc<Connections>) -> Self {
-        Self(Arc::new(Lease { connections: Arc::clone(connections), state: Mutex::new(LeaseState::Unused) }))
+        Self(Arc::new(ConnectionLease {
+            connections: Arc::clone(connections),
+            state: Mutex::new(LeaseState::Unused),
+        }))
     }
 
     /// Runs `job`, a blocking part of the request, on a pool thread at `start` or later.
     pub fn spawn<T: Send + 'static>(
         &self,
         start: Instant,
-        job: impl FnOnce(&Lease) -> T + Send + 'static,
+        job: impl FnOnce(&ConnectionLease) -> T + Send + 'static,
     ) -> Result<Task<T>, Error> {
         let lease = Arc::clone(&self.0);
         let task = self.0.connections.threads.spawn(start, move || job(&lease));

@@ -37,7 +37,7 @@ use std::{fmt, mem, vec};
 
 use serde::de::DeserializeOwned;
 
-use self::connections::{Lease, Request, lock};
+use self::connections::{ConnectionLease, Request, lock};
 use self::threads::Task;
 use crate::buffer::Buffer;
 use crate::retries::Retries;
@@ -104,7 +104,7 @@ impl Query {
     pub async fn rows<T: DeserializeOwned + Send + 'static>(self) -> Result<Rows<T>, Error> {
         let client = self.0.client().clone();
         let (request, queued_at) = (Request::new(client.connections()), Instant::now());
-        let begin = move |lease: &Lease| {
+        let begin = move |lease: &ConnectionLease| {
             let client = client_for_lease(client, lease, queued_at)?;
             self.0.with_client(client).series().inspect_err(|_| lease.release())
         };
@@ -261,7 +261,11 @@ async fn send<T: Send + 'static>(
 
 /// Returns a blocking client that uses the connection of `lease`. Fails if the request was cancelled, or if
 /// it has waited for a thread since `start` for longer than the client's timeout.
-fn client_for_lease(client: crate::Client, lease: &Lease, start: Instant) -> Result<crate::Client, Error> {
+fn client_for_lease(
+    client: crate::Client,
+    lease: &ConnectionLease,
+    start: Instant,
+) -> Result<crate::Client, Error> {
     if start.elapsed() > client.request_timeout() {
         return Err(Error::unavailable("timed out waiting for the client's other requests to finish"));
     }

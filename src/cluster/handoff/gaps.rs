@@ -248,7 +248,8 @@ async fn open_journal<D: Disk>(disk: &D, dir: &str) -> Result<(Journal<D>, GapSe
         recorded = binary::decode_exact(body).map_err(malformed)?;
         Ok(())
     };
-    let (journal, report) = Journal::open(disk.clone(), dir, JournalOptions::growing(), on_record).await?;
+    let (journal, report) =
+        Journal::open(disk.clone(), dir, JournalOptions::without_preallocation(), on_record).await?;
     Ok((journal, recorded, report))
 }
 

@@ -27,7 +27,8 @@ pub(crate) const DIR: &str = "hints";
 pub const OVERSIZED_BASE: u64 = 1_000_000;
 
 /// Hints leave the last 128 MiB of the disk for local writes and for operations that free space.
-const OPTIONS: JournalOptions = JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::growing() };
+const OPTIONS: JournalOptions =
+    JournalOptions { free_bytes_min: 128 << 20, ..JournalOptions::without_preallocation() };
 
 pub(crate) struct Queue<D: Disk> {
     /// The node that the hints are for.

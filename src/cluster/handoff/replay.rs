@@ -61,7 +61,7 @@ impl Hint {
 }
 
 /// The hints that must be kept after an attempt to deliver them.
-struct Undelivered<'a> {
+struct UndeliveredHints<'a> {
     /// The number of hints that were sent to the target.
     sent: usize,
     rejected: Vec<Entry<'a>>,
@@ -228,7 +228,7 @@ impl<D: Disk> HintQueues<D> {
         queue: &Queue<D>,
         hints: &'a [Hint],
         bytes: u64,
-    ) -> Result<Option<Undelivered<'a>>> {
+    ) -> Result<Option<UndeliveredHints<'a>>> {
         let inner = &*self.0;
         add(&queue.counts.bytes_read, bytes);
         let meta = inner.context.view.current();
@@ -249,7 +249,7 @@ impl<D: Disk> HintQueues<D> {
             }
         }
         let mut undelivered =
-            Undelivered { sent: to_send.len(), rejected: Vec::new(), too_large: Vec::new() };
+            UndeliveredHints { sent: to_send.len(), rejected: Vec::new(), too_large: Vec::new() };
         if to_send.is_empty() {
             return Ok(Some(undelivered));
         }

@@ -158,8 +158,8 @@ fn batch(number: u64, bytes: usize) -> Batch {
     let mut builder = BatchBuilder::new();
     let key = SeriesKey::build(b"m", &[]);
     let series = builder.add_series(key.hash(), &key.0);
-    let shape = builder.add_shape(b"m", [(FieldType::Boolean, &b"v"[..])].into_iter());
-    (0..1 + bytes / 6).for_each(|row| builder.add_row(series, shape, row as i64, &[1]));
+    let layout = builder.add_layout(b"m", [(FieldType::Boolean, &b"v"[..])].into_iter());
+    (0..1 + bytes / 6).for_each(|row| builder.add_row(series, layout, row as i64, &[1]));
     builder.finish(BASE_TIMESTAMP + number, 1)
 }
 

@@ -139,13 +139,14 @@ async fn open<D: Disk>(disk: &D) -> Result<(Journal<D>, u64)> {
         ceiling = decode_exact(body).unwrap_or(ceiling);
         Ok(())
     };
-    let (journal, report) = Journal::open(disk.clone(), DIR, JournalOptions::growing(), on_record).await?;
+    let (journal, report) =
+        Journal::open(disk.clone(), DIR, JournalOptions::without_preallocation(), on_record).await?;
     for corruption in &report.corruptions {
         tracing::error!(
             file = corruption.file,
             offset = corruption.offset,
             reason = corruption.reason,
-            "the persisted clock upper bound is corrupt"
+            "the file that stores the hybrid logical clock's upper bound is corrupt"
         );
     }
     Ok((journal, ceiling))

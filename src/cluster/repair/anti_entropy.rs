@@ -88,11 +88,11 @@ fn next_comparison(
         .filter(|(_, shard)| {
             shard.owners.len() > 1 && shard.owners[0].node == local_node && !shard.is_moving()
         })
-        .find(|(_, shard)| is_due(shard.id) && shard.serving().all(&is_reachable))?;
+        .find(|(_, shard)| is_due(shard.id) && shard.serving_replicas().all(&is_reachable))?;
     Some(Comparison {
         shard: ShardRef { shard: shard.id, group: group.id },
         epoch: shard.epoch,
-        owners: shard.serving().collect(),
+        owners: shard.serving_replicas().collect(),
         digests: BTreeMap::new(),
         previous_mismatch: None,
     })

@@ -140,7 +140,7 @@ pub(crate) async fn flush_and_list_files(
         let is_reachable = |node: &NodeId| {
             *node == local_node || nodes.is_some_and(|nodes| nodes.state(*node) != NodeState::Unreachable)
         };
-        let mut owners: Vec<NodeId> = info.serving().filter(is_reachable).collect();
+        let mut owners: Vec<NodeId> = info.serving_replicas().filter(is_reachable).collect();
         if owners.is_empty() {
             return Err(ReplicaError::Unavailable(format!("no owner of shard {} is reachable", shard.shard)));
         }

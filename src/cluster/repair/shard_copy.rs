@@ -356,7 +356,7 @@ async fn copy_shard(
         .and_then(|group| group.shard(shard.shard))
         .ok_or_else(shard_not_found)?;
     let progress = cores.cluster_progress();
-    let source = info.serving().filter(|node| nodes.state(*node) != NodeState::Unreachable);
+    let source = info.serving_replicas().filter(|node| nodes.state(*node) != NodeState::Unreachable);
     // A delete that started before this node became an owner is not sent to it. Its effect arrives only
     // through the copied files, so the source must have applied it.
     let earlier_deletes =

@@ -84,18 +84,18 @@ fn merge_duplicates(batch: &Batch) -> Option<Batch> {
     if rows.windows(2).all(|pair| point_of(&pair[0]) != point_of(&pair[1])) {
         return None;
     }
-    let mut shapes = HashMap::new();
+    let mut layouts = HashMap::new();
     for rows in rows.chunk_by(|a, b| point_of(a) == point_of(b)) {
         let ((series, timestamp), measurement) =
-            (point_of(&rows[0]), batch.shape(rows[0].shape).measurement());
-        // A row's shape (its measurement with its field names and types) holds a limited number of fields. A
+            (point_of(&rows[0]), batch.layout(rows[0].layout).measurement());
+        // A row's layout (its measurement with its field names and types) holds a limited number of fields. A
         // point with more needs several rows, which share no field.
         for fields in last_values(batch, rows).chunks(u16::MAX.into()) {
             let (names, values): (Vec<_>, Vec<_>) = fields.iter().copied().unzip();
-            let shape = *shapes
+            let layout = *layouts
                 .entry((measurement, names.clone()))
-                .or_insert_with(|| builder.add_shape(measurement, names.into_iter()));
-            builder.add_row(series, shape, timestamp, &values.concat());
+                .or_insert_with(|| builder.add_layout(measurement, names.into_iter()));
+            builder.add_row(series, layout, timestamp, &values.concat());
         }
     }
     Some(finish_like(batch, builder))
@@ -109,7 +109,7 @@ fn last_values<'a>(batch: &'a Batch, rows: &[RowRef<'a>]) -> Vec<(Field<'a>, &'a
     let mut last = BTreeMap::new();
     for row in rows {
         let mut rest = row.values;
-        for (field_type, name) in batch.shape(row.shape).fields() {
+        for (field_type, name) in batch.layout(row.layout).fields() {
             let length = value_length(rest, field_type).expect("BUG: a validated row is malformed");
             last.insert((field_type, name), &rest[..length]);
             rest = &rest[length..];
@@ -118,25 +118,25 @@ fn last_values<'a>(batch: &'a Batch, rows: &[RowRef<'a>]) -> Vec<(Field<'a>, &'a
     last.into_iter().collect()
 }
 
-/// Returns the first and the second half of a batch's rows, each with only the series and shapes that it
+/// Returns the first and the second half of a batch's rows, each with only the series and row layouts that it
 /// uses. An empty half is omitted.
 fn split_in_half(batch: &Batch) -> Vec<Batch> {
     let (keys, mut rows) = (batch.series().decode_all(), batch.rows());
     let counts = [batch.row_count() / 2, batch.row_count().div_ceil(2)];
     let half = |count| {
         let mut builder = BatchBuilder::new();
-        let (mut series, mut shapes) = (vec![None; batch.series_count()], vec![None; batch.shape_count()]);
+        let (mut series, mut layouts) = (vec![None; batch.series_count()], vec![None; batch.layout_count()]);
         for row in rows.by_ref().take(count) {
             let series = *series[row.series as usize].get_or_insert_with(|| {
                 let (hash, key) = keys.get(row.series);
                 builder.add_series(hash, key)
             });
-            let shape = *shapes[row.shape as usize].get_or_insert_with(|| {
-                let shape = batch.shape(row.shape);
-                let fields: Vec<_> = shape.fields().collect();
-                builder.add_shape(shape.measurement(), fields.into_iter())
+            let layout = *layouts[row.layout as usize].get_or_insert_with(|| {
+                let layout = batch.layout(row.layout);
+                let fields: Vec<_> = layout.fields().collect();
+                builder.add_layout(layout.measurement(), fields.into_iter())
             });
-            builder.add_row(series, shape, row.timestamp, row.values);
+            builder.add_row(series, layout, row.timestamp, row.values);
         }
         finish_like(batch, builder)
     };
@@ -171,8 +171,8 @@ mod tests {
         let mut builder = BatchBuilder::new();
         let key = SeriesKey::build(b"m", &[]);
         let series = builder.add_series(key.hash(), &key.0);
-        let shape = builder.add_shape(b"m", [(FieldType::Boolean, &b"v"[..])].into_iter());
-        sizes.iter().for_each(|size| builder.add_row(series, shape, *size, &[1]));
+        let layout = builder.add_layout(b"m", [(FieldType::Boolean, &b"v"[..])].into_iter());
+        sizes.iter().for_each(|size| builder.add_row(series, layout, *size, &[1]));
         let mut batch = builder.finish(7, 1);
         batch.mark_types_checked();
         batch

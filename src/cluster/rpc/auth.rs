@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tidemark_engine::model::NodeId;
 use tidemark_net::mux::handshake::Secret;
-use tidemark_runtime::Gauges;
+use tidemark_runtime::SharedAtomics;
 
 use super::log_limit::LogRateLimiter;
 
@@ -20,16 +20,16 @@ pub struct RpcAuth {
 }
 
 /// The cluster ID and this node's ID, each 0 until assigned. All cores share them, because any core may have
-/// to perform a handshake. Each `Gauges` has one element and serves as an atomic integer.
+/// to perform a handshake. Each `SharedAtomics` has one element and serves as an atomic integer.
 #[derive(Clone)]
 pub struct NodeIdentity {
-    cluster: Gauges,
-    node: Gauges,
+    cluster: SharedAtomics,
+    node: SharedAtomics,
 }
 
 impl Default for NodeIdentity {
     fn default() -> Self {
-        Self { cluster: Gauges::new(1), node: Gauges::new(1) }
+        Self { cluster: SharedAtomics::new(1), node: SharedAtomics::new(1) }
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
 use tidemark_net::Error;
-use tidemark_net::mux::handshake::{Handshake, Identity, Lane, Negotiated, RequestLimits};
+use tidemark_net::mux::handshake::{Handshake, HandshakeInfo, HandshakeOutcome, RequestLimits, TrafficClass};
 use tidemark_net::rpc::client::{Client, Request};
 use tidemark_net::rpc::{Clock, nonce, perform_handshake};
 use tidemark_net::socket::tls::Tls;
@@ -47,10 +47,10 @@ impl Handshaker {
 
     /// Spawns a connection's I/O task. It does not run at control priority, because a burst of data must not
     /// starve other tasks.
-    pub(crate) fn spawn(&self, lane: Lane, io_task: impl Future<Output = ()> + 'static) {
-        let priority = match lane {
-            Lane::LowLatency => Priority::Ingest,
-            Lane::Bulk => Priority::Interactive,
+    pub(crate) fn spawn(&self, traffic_class: TrafficClass, io_task: impl Future<Output = ()> + 'static) {
+        let priority = match traffic_class {
+            TrafficClass::LowLatency => Priority::Ingest,
+            TrafficClass::Bulk => Priority::Interactive,
         };
         self.runtime.spawn_transport(priority, io_task);
     }
@@ -65,9 +65,9 @@ impl Handshaker {
     }
 
     /// Builds this node's side of a handshake, with a new nonce.
-    fn new_handshake_identity(&self) -> Result<Identity, Error> {
+    fn new_handshake_identity(&self) -> Result<HandshakeInfo, Error> {
         let (cluster, NodeId(node)) = self.auth.identity.get();
-        Ok(Identity {
+        Ok(HandshakeInfo {
             cluster,
             node,
             wall_ns: self.runtime.wall_ns(),
@@ -81,7 +81,7 @@ impl Handshaker {
     pub(crate) async fn dial(
         &self,
         address: &str,
-        lane: Lane,
+        traffic_class: TrafficClass,
         expected: NodeId,
     ) -> Result<(Client, impl Future<Output = Result<(), Error>> + use<>), Error> {
         let connected = async {
@@ -92,8 +92,12 @@ impl Handshaker {
                 let name = name.trim_start_matches('[').trim_end_matches(']');
                 stream = Box::new(Tls::connect(stream, Arc::clone(&tls.client), name).await?);
             }
-            let handshake =
-                Handshake::dial(self.new_handshake_identity()?, self.auth.secret.clone(), lane, expected.0);
+            let handshake = Handshake::dial(
+                self.new_handshake_identity()?,
+                self.auth.secret.clone(),
+                traffic_class,
+                expected.0,
+            );
             let negotiated = perform_handshake(&mut stream, handshake).await?;
             Ok((stream, negotiated))
         };
@@ -104,7 +108,7 @@ impl Handshaker {
     }
 
     /// Performs the server side of TLS and the handshake on a newly accepted stream.
-    pub(crate) async fn accept(&self, mut stream: BoxStream) -> Result<(BoxStream, Negotiated), Error> {
+    pub(crate) async fn accept(&self, mut stream: BoxStream) -> Result<(BoxStream, HandshakeOutcome), Error> {
         stream.limit_unsent_bytes();
         let connected = async {
             if let Some(tls) = &self.auth.tls {
@@ -139,7 +143,7 @@ impl Handshaker {
         body: Vec<u8>,
         timeout: Duration,
     ) -> Result<Vec<u8>, RpcError> {
-        let dialed = self.dial(address, Lane::LowLatency, NodeId(0)).await;
+        let dialed = self.dial(address, TrafficClass::LowLatency, NodeId(0)).await;
         let (client, io_task) = dialed.map_err(|error| RpcError::NotSent(error.to_string()))?;
         let request = Request {
             method: method.number(),

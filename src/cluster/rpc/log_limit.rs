@@ -1,6 +1,6 @@
 //! Limits each distinct log message to once a minute across all cores.
 
-use tidemark_runtime::Gauges;
+use tidemark_runtime::SharedAtomics;
 use xxhash_rust::xxh3::xxh3_64;
 
 const INTERVAL_MS: u64 = 60_000;
@@ -12,11 +12,11 @@ const SLOTS: usize = 64;
 /// A rate limiter shared by all cores of a node. Each slot holds the wall-clock time, in milliseconds, at
 /// which it last allowed a message. Cheap to clone.
 #[derive(Clone)]
-pub struct LogRateLimiter(Gauges);
+pub struct LogRateLimiter(SharedAtomics);
 
 impl Default for LogRateLimiter {
     fn default() -> Self {
-        Self(Gauges::new(SLOTS))
+        Self(SharedAtomics::new(SLOTS))
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::task::notify::Signal;
 use tidemark_net::Error;
-use tidemark_net::mux::handshake::Lane;
+use tidemark_net::mux::handshake::TrafficClass;
 use tidemark_net::rpc::client::Client;
 use tidemark_runtime::Priority;
 
@@ -51,14 +51,14 @@ pub(crate) struct Peer {
 
 impl Peer {
     pub(crate) fn new(node: NodeId, handshaker: &Handshaker, addresses: &Addresses) -> Self {
-        let link = |lane| {
+        let link = |traffic_class| {
             let (state, is_dialing, is_refused, failures, changed, idle_since_ms) = Default::default();
             let (handshaker, addresses) = (handshaker.clone(), Rc::clone(addresses));
             Rc::new(Link {
                 handshaker,
                 addresses,
                 node,
-                lane,
+                traffic_class,
                 state,
                 is_dialing,
                 is_refused,
@@ -68,7 +68,12 @@ impl Peer {
             })
         };
         let (latency, unreachable_since_ns) = Default::default();
-        Self { low_latency: link(Lane::LowLatency), bulk: link(Lane::Bulk), latency, unreachable_since_ns }
+        Self {
+            low_latency: link(TrafficClass::LowLatency),
+            bulk: link(TrafficClass::Bulk),
+            latency,
+            unreachable_since_ns,
+        }
     }
 
     /// Closes the connections, after in-flight RPCs finish, because the node has left the cluster.
@@ -176,7 +181,7 @@ pub(crate) struct Link {
     handshaker: Handshaker,
     addresses: Addresses,
     node: NodeId,
-    lane: Lane,
+    traffic_class: TrafficClass,
     state: RefCell<State>,
     is_dialing: Cell<bool>,
     /// True if the last attempt failed with "connection refused".
@@ -242,7 +247,7 @@ impl Link {
         if !matches!(&*self.state.borrow(), State::Failing(_)) {
             self.set_state(State::Dialing { since_ns: runtime.monotonic_ns() });
         }
-        self.handshaker.spawn(self.lane, Rc::clone(self).run());
+        self.handshaker.spawn(self.traffic_class, Rc::clone(self).run());
     }
 
     fn set_state(&self, state: State) {
@@ -261,7 +266,7 @@ impl Link {
                 self.node
             )));
         };
-        let dialed = self.handshaker.dial(&address, self.lane, self.node).await;
+        let dialed = self.handshaker.dial(&address, self.traffic_class, self.node).await;
         self.is_dialing.set(false);
         self.is_refused
             .set(matches!(&dialed, Err(Error::Io(error)) if error.kind() == ErrorKind::ConnectionRefused));
@@ -294,14 +299,17 @@ impl Link {
         // Reconnect immediately to find out whether the node is still up. If the connection was short-lived,
         // wait for the next tick to avoid a busy loop.
         let lasted_ms = self.handshaker.runtime.monotonic_ms() - connected_at_ms;
-        if is_still_active_connection && self.lane == Lane::LowLatency && lasted_ms > STABLE_MS {
+        if is_still_active_connection
+            && self.traffic_class == TrafficClass::LowLatency
+            && lasted_ms > STABLE_MS
+        {
             self.open();
         }
     }
 
     async fn retry_with_backoff(self: &Rc<Self>) {
         let failures = self.failures.replace(self.failures.get() + 1);
-        if self.lane == Lane::LowLatency && failures < FAST_RETRIES {
+        if self.traffic_class == TrafficClass::LowLatency && failures < FAST_RETRIES {
             self.handshaker.runtime.sleep(INITIAL_BACKOFF * (1 << failures)).await;
             if matches!(&*self.state.borrow(), State::Failing(_)) {
                 self.open();
@@ -319,7 +327,7 @@ impl Link {
     /// the connection open even without RPCs.
     pub(crate) fn tick(self: &Rc<Self>, keep_alive: bool) {
         let (is_low_latency, now_ms) =
-            (self.lane == Lane::LowLatency, self.handshaker.runtime.monotonic_ms());
+            (self.traffic_class == TrafficClass::LowLatency, self.handshaker.runtime.monotonic_ms());
         if let Some(client) = self.open_client() {
             client.tick(keep_alive);
             let since_ms = self.idle_since_ms.get().filter(|_| !client.is_busy()).unwrap_or(now_ms);

@@ -119,7 +119,7 @@ impl Server {
         match result {
             Ok((stream, negotiated)) => {
                 let serving = Rc::clone(&self).serve(stream, NodeId(negotiated.peer.node));
-                self.handshaker.spawn(negotiated.lane, serving);
+                self.handshaker.spawn(negotiated.traffic_class, serving);
             }
             Err(error) => self.log_rejection(&peer.to_string(), &error.to_string()),
         }

@@ -6,7 +6,7 @@ use tidemark_engine::Error;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Corruption;
 use tidemark_engine::model::ShardId;
-use tidemark_engine::store::{RemovalNotice, Step, Store};
+use tidemark_engine::store::{FileCleanupProblem, Step, Store};
 use tidemark_runtime::Runtime;
 
 /// Bytes that a compaction processes before it yields.
@@ -46,7 +46,7 @@ pub(crate) async fn run_background_work<D: Disk>(store: Store<D>, runtime: Runti
     let mut logger = CompactionLogger::default();
     loop {
         log_field_corruption(&store);
-        store.take_removal_notices().into_iter().for_each(log_removal_notice);
+        store.take_file_cleanup_problems().into_iter().for_each(log_file_cleanup_problem);
         while let Some(error) = store.take_scrub_error() {
             tracing::error!(%error, "scrub found corruption");
         }
@@ -69,13 +69,15 @@ pub(crate) async fn run_background_work<D: Disk>(store: Store<D>, runtime: Runti
     }
 }
 
-pub(crate) fn log_removal_notice(notice: RemovalNotice) {
+pub(crate) fn log_file_cleanup_problem(notice: FileCleanupProblem) {
     match notice {
-        RemovalNotice::Failed(error) => tracing::warn!(%error, "failed to remove unused files; will retry"),
-        RemovalNotice::ForeignFiles { directory } => {
+        FileCleanupProblem::Failed(error) => {
+            tracing::warn!(%error, "failed to remove unused files; will retry")
+        }
+        FileCleanupProblem::ForeignFiles { directory } => {
             tracing::warn!(directory, "kept the directory of a dropped shard, because it holds other files");
         }
-        RemovalNotice::Orphan { path } => tracing::warn!(
+        FileCleanupProblem::Orphan { path } => tracing::warn!(
             path,
             "moved a file aside because its shard has no manifest; unless the server stopped during \
              the shard's first snapshot, restore the shard from a backup"

@@ -19,7 +19,7 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::Store;
 use tidemark_meta::MetaUpdate;
-use tidemark_net::socket::uring::Accepted;
+use tidemark_net::socket::uring::AcceptedConnection;
 use tidemark_runtime::Runtime;
 
 use super::calls::serve_call;
@@ -27,7 +27,7 @@ use super::handle::RequestHandler;
 use super::message::Message;
 use super::{CoreRequest, Cores};
 
-pub(super) use background::{log_field_corruption, log_removal_notice, run_background_work};
+pub(super) use background::{log_field_corruption, log_file_cleanup_problem, run_background_work};
 pub(crate) use server::Server;
 pub use services::NodeServices;
 
@@ -36,7 +36,7 @@ pub(super) async fn run_mailbox_loop<D: Disk>(
     mailbox: flume::Receiver<Message>,
     server: Rc<Server<D>>,
     runtime: Runtime,
-    connections: flume::Sender<Accepted>,
+    connections: flume::Sender<AcceptedConnection>,
 ) {
     while let Ok(message) = mailbox.recv_async().await {
         match message {
@@ -49,7 +49,7 @@ pub(super) async fn run_mailbox_loop<D: Disk>(
             Message::Scan { request, is_long, batches, cancel } => {
                 runtime.spawn_query(is_long, server.send_scan(request, batches, cancel));
             }
-            Message::ScanExpected => runtime.stay_awake(),
+            Message::WakeForScan => runtime.spin_briefly(),
             Message::Connection(connection) => {
                 let _ = connections.send(connection);
             }

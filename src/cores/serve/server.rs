@@ -335,7 +335,7 @@ impl<D: Disk> Server<D> {
         for ShardRef { shard, group } in self.store.take_corrupt_shards() {
             let info = meta.live_group(group).and_then(|group| group.shard(shard));
             let mut others =
-                info.into_iter().flat_map(|info| info.serving()).filter(|node| *node != local_node);
+                info.into_iter().flat_map(|info| info.serving_replicas()).filter(|node| *node != local_node);
             if !others.any(|node| !progress.is_behind(node) && !is_unreachable(node)) {
                 continue;
             }
@@ -387,13 +387,13 @@ impl<D: Disk> Server<D> {
     }
 
     async fn query_schema(&self, request: SchemaQuery) -> Result<SchemaQueryReply> {
-        let sources = self.store.views(&request.shards).await?;
+        let sources = self.store.read_views(&request.shards).await?;
         let reservation = self.store.pools().query.reserve(0)?;
         tidemark_engine::scan::query_schema(sources, &request, Some(reservation)).await
     }
 
     async fn open_scan(&self, request: ScanRequest) -> Result<Box<dyn PulledScan>> {
-        let sources = self.store.views(&request.shards).await?;
+        let sources = self.store.read_views(&request.shards).await?;
         let reservation = self.store.pools().query.reserve(0)?;
         Ok(Box::new(Scan::<D>::start(sources, request, Some(reservation)).await?))
     }

@@ -17,7 +17,7 @@ use crate::statement::executor::{has_secret, is_mutation};
 /// The effect of running a statement, in increasing order of risk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Effect {
+enum StatementEffect {
     Read,
     Change,
     /// The console asks for confirmation first.
@@ -26,9 +26,9 @@ enum Effect {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Description {
+pub(super) struct StatementInfo {
     /// The highest risk among the statements.
-    effect: Effect,
+    effect: StatementEffect,
     /// Whether the query contains a password or other credential. If so, the console keeps it out of the URL
     /// and the query history.
     has_secret: bool,
@@ -46,7 +46,7 @@ impl Http {
         &self,
         head: &Head,
         body: RequestBody,
-    ) -> Result<Description, ApiError> {
+    ) -> Result<StatementInfo, ApiError> {
         let form = self.read_form(head, body).await?.unwrap_or_default();
         let text = form.get("q").trim_start_matches('\u{feff}').trim().to_owned();
         let parameters = parse_bound_parameters(form.get("params"))
@@ -64,7 +64,7 @@ impl Http {
     }
 }
 
-fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<Description, String> {
+fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<StatementInfo, String> {
     let statements = parse_query(text, parameters).map_err(|error| error.to_string())?.statements;
     let selects = || {
         statements.iter().filter_map(|statement| match statement {
@@ -74,8 +74,8 @@ fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<Description
     };
     let range = union(selects().map(|select| time_range(select, now)));
     let to_ms = |ns: i64| ns.div_euclid(1_000_000);
-    Ok(Description {
-        effect: statements.iter().map(effect).max().unwrap_or(Effect::Read),
+    Ok(StatementInfo {
+        effect: statements.iter().map(effect).max().unwrap_or(StatementEffect::Read),
         has_secret: statements.iter().any(has_secret),
         source: selects().find_map(first_source),
         from: range.min.map(to_ms),
@@ -85,10 +85,10 @@ fn describe(text: &str, parameters: &Parameters, now: i64) -> Result<Description
 
 /// Classifies a statement. Changes are destructive by default, so that the console asks for confirmation for
 /// any kind of statement that is added later and not listed here.
-fn effect(statement: &Statement) -> Effect {
+fn effect(statement: &Statement) -> StatementEffect {
     use Statement::*;
     match statement {
-        _ if !is_mutation(statement) => Effect::Read,
+        _ if !is_mutation(statement) => StatementEffect::Read,
         Select(_)
         | CreateDatabase(_)
         | CreateRetentionPolicy(_)
@@ -97,8 +97,8 @@ fn effect(statement: &Statement) -> Effect {
         | CreateUser { .. }
         | SetPassword { .. }
         | Grant { .. }
-        | GrantAdmin { .. } => Effect::Change,
-        _ => Effect::Destructive,
+        | GrantAdmin { .. } => StatementEffect::Change,
+        _ => StatementEffect::Destructive,
     }
 }
 
@@ -147,23 +147,23 @@ mod tests {
 
     const NOW_MS: i64 = 100_000;
 
-    fn describe_text(text: &str) -> Description {
+    fn describe_text(text: &str) -> StatementInfo {
         describe(text, &Parameters::new(), NOW_MS * 1_000_000).expect("failed to parse the query")
     }
 
     #[test]
     fn the_effect_ignores_comments_strings_and_names() {
         for (text, expected) in [
-            ("/* x */ DROP DATABASE d", Effect::Destructive),
-            ("-- x\nDELETE FROM m", Effect::Destructive),
-            ("SHOW DATABASES; /* ; */ KILL QUERY 1", Effect::Destructive),
-            ("ALTER RETENTION POLICY p ON d DURATION 1h", Effect::Destructive),
-            ("REVOKE ALL ON d FROM u", Effect::Destructive),
-            ("CREATE DATABASE d", Effect::Change),
-            ("SELECT v INTO n FROM m", Effect::Change),
-            ("SELECT v FROM m WHERE s = 'logged into'", Effect::Read),
-            ("SELECT \"into\" FROM m WHERE s = '; drop it'", Effect::Read),
-            ("/* x */ EXPLAIN SELECT v FROM m", Effect::Read),
+            ("/* x */ DROP DATABASE d", StatementEffect::Destructive),
+            ("-- x\nDELETE FROM m", StatementEffect::Destructive),
+            ("SHOW DATABASES; /* ; */ KILL QUERY 1", StatementEffect::Destructive),
+            ("ALTER RETENTION POLICY p ON d DURATION 1h", StatementEffect::Destructive),
+            ("REVOKE ALL ON d FROM u", StatementEffect::Destructive),
+            ("CREATE DATABASE d", StatementEffect::Change),
+            ("SELECT v INTO n FROM m", StatementEffect::Change),
+            ("SELECT v FROM m WHERE s = 'logged into'", StatementEffect::Read),
+            ("SELECT \"into\" FROM m WHERE s = '; drop it'", StatementEffect::Read),
+            ("/* x */ EXPLAIN SELECT v FROM m", StatementEffect::Read),
         ] {
             assert_eq!(describe_text(text).effect, expected, "{text}");
         }

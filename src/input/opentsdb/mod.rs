@@ -18,7 +18,7 @@ use tidemark_engine::model::Value;
 use tidemark_line_protocol::{BYTE_ORDER_MARK, Points};
 use tidemark_net::http1::{Connections, RequestBody, ResponseBody};
 use tidemark_net::pool::Pool;
-use tidemark_net::socket::peeked::Peeked;
+use tidemark_net::socket::peeked::PeekedStream;
 use tidemark_net::socket::{BoxStream, Peer, Stream};
 use tidemark_runtime::Runtime;
 
@@ -103,7 +103,7 @@ impl<B: Backend + 'static> OpenTsdbInput<B> {
             // The HTTP server waits for this connection at shutdown, as it does for those of the main API.
             drop(guard);
             add(&self.counters.http_connections, 1);
-            let stream: BoxStream = Box::new(Peeked::new(prefix, stream));
+            let stream: BoxStream = Box::new(PeekedStream::new(prefix, stream));
             let result = self.connections.serve(stream, |peer, request| {
                 let input = Rc::clone(self);
                 async move { input.handle_http(peer, request).await }

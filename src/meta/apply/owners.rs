@@ -21,7 +21,7 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome,
         return Err(MetaError::NodeNotFound);
     }
     let is_only_replica =
-        |shard: &&ShardInfo| shard.has_replica_on(id) && !shard.serving().any(|owner| owner != id);
+        |shard: &&ShardInfo| shard.has_replica_on(id) && !shard.serving_replicas().any(|owner| owner != id);
     let sole_replicas = meta.live_shards().map(|(_, shard)| shard).filter(is_only_replica);
     let sole_replicas: Vec<ShardId> = sole_replicas.map(|shard| shard.id).collect();
     if let Some(first) = sole_replicas.first() {

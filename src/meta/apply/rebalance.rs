@@ -209,7 +209,7 @@ mod tests {
             let moves = plan_moves(&meta, &[], FAR_FUTURE);
             apply(&mut meta, &Command::MoveShards { moves }).expect("failed to apply the command");
             assert!(
-                meta.live_shards().all(|(_, shard)| shard.serving().count() == 2),
+                meta.live_shards().all(|(_, shard)| shard.serving_replicas().count() == 2),
                 "every shard keeps two serving replicas"
             );
             complete_moves(&mut meta);

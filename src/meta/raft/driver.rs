@@ -151,7 +151,7 @@ impl<D: Disk> Driver<D> {
         inbox: flume::Receiver<Input>,
         updates: flume::Sender<MetaUpdate>,
     ) -> Result<Self> {
-        let SnapshotState { member, index, members, state_machine, .. } = state;
+        let SnapshotState { raft_id: member, index, conf_state: members, state_machine, .. } = state;
         if is_only_voter(&members, member) && !log.all_entries().iter().any(adds_voter) {
             // Every entry that the only voter has persisted is committed.
             log.hard_state.commit = log.last();
@@ -441,7 +441,7 @@ impl<D: Disk> Driver<D> {
             hard_state.commit = hard_state.commit.max(state.index);
             let log_base = (state.index, state.term);
             self.store.replace(&state, log_base, &hard_state, ready.entries()).await?;
-            *self.raw_node.mut_store() = Log::after(state.index, state.term, state.members.clone());
+            *self.raw_node.mut_store() = Log::after(state.index, state.term, state.conf_state.clone());
             self.install_snapshot(state);
         } else if self.store.needs_snapshot {
             let (log_base, state) = (self.raw_node.store().base(), self.snapshot_state());
@@ -508,10 +508,10 @@ impl<D: Disk> Driver<D> {
     fn snapshot_state(&self) -> SnapshotState {
         let (index, log) = (self.applied, self.raw_node.store());
         SnapshotState {
-            member: self.shared.member,
+            raft_id: self.shared.member,
             index,
             term: log.term(index).unwrap_or(log.base().1),
-            members: self.members.clone(),
+            conf_state: self.members.clone(),
             state_machine: self.state_machine.clone(),
         }
     }
@@ -521,10 +521,10 @@ impl<D: Disk> Driver<D> {
         let state_machine =
             StateMachine::from_bytes(&snapshot.data).map_err(|malformed| unsupported_format(malformed.0))?;
         Ok(SnapshotState {
-            member: self.shared.member,
+            raft_id: self.shared.member,
             index: snapshot_meta.index,
             term: snapshot_meta.term,
-            members: snapshot_meta.get_conf_state().clone(),
+            conf_state: snapshot_meta.get_conf_state().clone(),
             state_machine,
         })
     }
@@ -532,7 +532,7 @@ impl<D: Disk> Driver<D> {
     /// Replaces the state machine with a snapshot from the leader.
     fn install_snapshot(&mut self, state: SnapshotState) {
         let old = std::mem::replace(&mut self.state_machine, state.state_machine);
-        (self.members, self.applied) = (state.members, state.index);
+        (self.members, self.applied) = (state.conf_state, state.index);
         self.publish(old.meta.shards_dropped_in(&self.state_machine.meta));
         self.proposals.resolve_from_snapshot(&self.state_machine);
     }
@@ -588,7 +588,7 @@ impl<D: Disk> Driver<D> {
             let mut snapshot = Snapshot::default();
             let snapshot_meta = snapshot.mut_metadata();
             (snapshot_meta.index, snapshot_meta.term) = (state.index, state.term);
-            *snapshot_meta.mut_conf_state() = state.members;
+            *snapshot_meta.mut_conf_state() = state.conf_state;
             snapshot.data = state.state_machine.to_bytes().into();
             self.raw_node.mut_store().snapshot = Some(snapshot);
         }

@@ -137,7 +137,7 @@ impl MetaStore {
             voters: Cell::new(0),
             is_applying: Cell::new(false),
             fatal_error: RefCell::default(),
-            member: state.member,
+            member: state.raft_id,
             transport,
             runtime: runtime.clone(),
         });

@@ -1,8 +1,8 @@
 //! Persistent storage for Raft: a journal with a snapshot followed by log entries. The format is specified in
 //! docs/internals/formats/meta.md.
 //!
-//! A snapshot atomically replaces all earlier records. A journal from a release without clustering holds the
-//! commands and metadata of one node. It is read as a single-node group and rewritten at the first change.
+//! A snapshot atomically replaces all earlier records. A journal from a release without clustering is loaded
+//! as a single-node Raft group and rewritten at the first change.
 
 pub mod offline;
 
@@ -42,7 +42,7 @@ const JOURNAL_BYTES_MIN: u64 = 1024 * 1024;
 /// The node id used by releases without clustering.
 const ONLY_NODE: NodeId = NodeId(1);
 
-/// The Raft journal, owned by the driver.
+/// The Raft journal, owned by the task that drives Raft.
 pub(crate) struct Store<D: Disk> {
     journal: Journal<D>,
     /// Set while the journal has no snapshot. The next write must include one.
@@ -55,24 +55,24 @@ pub(crate) struct Store<D: Disk> {
 /// A snapshot of the state machine and the configuration at a log index.
 pub(crate) struct SnapshotState {
     /// This node's Raft member id, generated once per journal.
-    pub member: u64,
+    pub raft_id: u64,
     pub index: u64,
     pub term: u64,
-    pub members: ConfState,
+    pub conf_state: ConfState,
     pub state_machine: StateMachine,
 }
 
 /// The header of a snapshot record.
 struct SnapshotHeader {
-    member: u64,
+    raft_id: u64,
     index: u64,
     term: u64,
-    /// Index and term just before the first entry that follows the snapshot.
-    log_index: u64,
-    log_term: u64,
+    /// Index and term of the entry before the first retained log entry.
+    prev_log_index: u64,
+    prev_log_term: u64,
 }
 
-binary_struct!(SnapshotHeader { member, index, term, log_index, log_term });
+binary_struct!(SnapshotHeader { raft_id, index, term, prev_log_index, prev_log_term });
 
 /// How to initialize a meta store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,24 +86,25 @@ pub enum StartMode {
 }
 
 impl<D: Disk> Store<D> {
-    /// Replays the journal in `dir`. `member` becomes the Raft member id if the journal has none. Corruption
+    /// Replays the journal in `dir`. `raft_id` becomes the Raft member id if the journal has none. Corruption
     /// is an error, because Raft cannot continue from a log with missing entries. A torn last record is
     /// skipped and listed in the report, because it is indistinguishable from an interrupted write.
     pub(crate) async fn open(
         disk: D,
         dir: &str,
-        member: u64,
+        raft_id: u64,
         mode: StartMode,
     ) -> Result<(Self, SnapshotState, Log, ReplayReport), Error> {
         let mut replayed = ReplayState::default();
-        let (journal, report) = Journal::open(disk, dir, JournalOptions::growing(), |sequence, body| {
-            replayed.apply_record(body).map_err(|Malformed(reason)| Error::Corrupted {
-                file: dir.to_owned(),
-                offset: sequence,
-                what: reason.to_owned(),
+        let (journal, report) =
+            Journal::open(disk, dir, JournalOptions::without_preallocation(), |sequence, body| {
+                replayed.apply_record(body).map_err(|Malformed(reason)| Error::Corrupted {
+                    file: dir.to_owned(),
+                    offset: sequence,
+                    what: reason.to_owned(),
+                })
             })
-        })
-        .await?;
+            .await?;
         if mode == StartMode::Rejoin {
             replayed = ReplayState::default();
         }
@@ -122,7 +123,7 @@ impl<D: Disk> Store<D> {
         };
         let (state, log) = match replayed.state {
             Some(state) => (state, replayed.log),
-            None => initial_state(member, replayed.legacy_meta, mode),
+            None => initial_state(raft_id, replayed.legacy_meta, mode),
         };
         Ok((store, state, log, report))
     }
@@ -143,10 +144,11 @@ impl<D: Disk> Store<D> {
         hard_state: &HardState,
         entries: &[Entry],
     ) -> Result<(), Error> {
-        let SnapshotState { member, index, term, .. } = *state;
+        let SnapshotState { raft_id, index, term, .. } = *state;
         let mut record = vec![KIND_SNAPSHOT];
-        SnapshotHeader { member, index, term, log_index: log_base.0, log_term: log_base.1 }.put(&mut record);
-        encode_configuration(&mut record, &state.members);
+        SnapshotHeader { raft_id, index, term, prev_log_index: log_base.0, prev_log_term: log_base.1 }
+            .put(&mut record);
+        encode_configuration(&mut record, &state.conf_state);
         record.extend_from_slice(&state.state_machine.to_bytes());
         self.journal.rewrite(&[&record, &entries_record(hard_state, entries)]).await?;
         self.needs_snapshot = false;
@@ -194,12 +196,12 @@ impl ReplayState {
             }
             (KIND_META, false) => self.legacy_meta = codec::decode_meta(rest)?,
             (KIND_SNAPSHOT, _) => {
-                let SnapshotHeader { member, index, term, log_index, log_term } =
+                let SnapshotHeader { raft_id, index, term, prev_log_index, prev_log_term } =
                     BinaryCodec::take(&mut rest)?;
-                let members = decode_configuration(&mut rest)?;
+                let conf_state = decode_configuration(&mut rest)?;
                 let state_machine = StateMachine::from_bytes(rest)?;
-                self.log = Log::after(log_index, log_term, members.clone());
-                self.state = Some(SnapshotState { member, index, term, members, state_machine });
+                self.log = Log::after(prev_log_index, prev_log_term, conf_state.clone());
+                self.state = Some(SnapshotState { raft_id, index, term, conf_state, state_machine });
                 self.snapshot_bytes = body.len() as u64;
             }
             (KIND_ENTRIES, true) => {
@@ -217,19 +219,20 @@ impl ReplayState {
 
 /// Builds the initial state for a journal without a snapshot, which is either new or from a release without
 /// clustering.
-fn initial_state(member: u64, meta: ClusterMeta, mode: StartMode) -> (SnapshotState, Log) {
+fn initial_state(raft_id: u64, meta: ClusterMeta, mode: StartMode) -> (SnapshotState, Log) {
     let is_new = meta.index == 0;
     if is_new && mode != StartMode::Bootstrap {
         let state_machine = StateMachine::default();
-        let state = SnapshotState { member, index: 0, term: 0, members: ConfState::default(), state_machine };
+        let state =
+            SnapshotState { raft_id, index: 0, term: 0, conf_state: ConfState::default(), state_machine };
         return (state, Log::default());
     }
-    let members = ConfState { voters: vec![member], ..ConfState::default() };
+    let conf_state = ConfState { voters: vec![raft_id], ..ConfState::default() };
     // The Raft library reserves index 0 for an empty log.
     let (index, term) = (meta.index.max(1), 1);
-    let state_machine = StateMachine::new(meta, vec![(member, ONLY_NODE)]);
-    let log = Log::after(index, term, members.clone());
-    (SnapshotState { member, index, term, members, state_machine }, log)
+    let state_machine = StateMachine::new(meta, vec![(raft_id, ONLY_NODE)]);
+    let log = Log::after(index, term, conf_state.clone());
+    (SnapshotState { raft_id, index, term, conf_state, state_machine }, log)
 }
 
 #[cfg(all(test, feature = "sim"))]

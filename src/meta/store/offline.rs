@@ -46,7 +46,7 @@ async fn replay_journal<D: Disk>(
     replayed: &mut ReplayState,
     report: &mut ReplayReport,
 ) -> Result<(), Error> {
-    let mut replay = Replay::open(disk, dir, JournalOptions::growing()).await?;
+    let mut replay = Replay::open(disk, dir, JournalOptions::without_preallocation()).await?;
     while let Some(record) = replay.next().await? {
         replayed.apply_record(record.body).map_err(|malformed| corrupted(dir, malformed))?;
     }
@@ -60,7 +60,8 @@ fn apply_committed(
     replayed: &ReplayState,
 ) -> Result<Arc<ClusterMeta>, (Arc<ClusterMeta>, Malformed)> {
     // Every entry that the only voter has persisted is committed.
-    let is_only_voter = state.members.voters == [state.member] && state.members.voters_outgoing.is_empty();
+    let is_only_voter =
+        state.conf_state.voters == [state.raft_id] && state.conf_state.voters_outgoing.is_empty();
     let commit_index = if is_only_voter { replayed.log.last() } else { replayed.log.hard_state.commit };
     let entries = replayed
         .log

@@ -102,7 +102,7 @@ fn commands_rejected_on_a_full_disk_are_never_applied() {
 fn legacy_journal_opens_and_accepts_new_commands() {
     let (simulation, disk) = (Simulation::new(5), SimDisk::new(5));
     let mut meta = ClusterMeta::default();
-    let journal = Journal::open(disk.clone(), "meta", JournalOptions::growing(), |_, _| Ok(()));
+    let journal = Journal::open(disk.clone(), "meta", JournalOptions::without_preallocation(), |_, _| Ok(()));
     let (journal, _) = futures_lite::future::block_on(journal).unwrap();
     for (at, command) in commands().iter().enumerate() {
         apply(&mut meta, command).unwrap();

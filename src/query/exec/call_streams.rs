@@ -9,7 +9,7 @@ use std::rc::Rc;
 use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
 use super::selector_columns;
 use super::sources::{InputBatch, SourceMerger};
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::{Plan, PlannedSource};
 use crate::rows::SeriesId;
@@ -19,7 +19,7 @@ use crate::source::DataSource;
 pub(crate) struct CallStreams<'a, D: DataSource> {
     plan: &'a Plan,
     storage: &'a D,
-    control: Control,
+    context: QueryContext,
     /// Seeds the random choices of `sample()`.
     seed: u64,
     /// Empty until the first call to `next`.
@@ -37,8 +37,8 @@ struct CallStream<'a, D: DataSource> {
 }
 
 impl<'a, D: DataSource> CallStreams<'a, D> {
-    pub(crate) fn new(plan: &'a Plan, storage: &'a D, control: &Control, seed: u64) -> Self {
-        Self { plan, storage, control: control.clone(), seed, streams: Vec::new() }
+    pub(crate) fn new(plan: &'a Plan, storage: &'a D, context: &QueryContext, seed: u64) -> Self {
+        Self { plan, storage, context: context.clone(), seed, streams: Vec::new() }
     }
 
     /// Returns whether [`skip_source`](Self::skip_source) would drop only rows of the last batch's
@@ -102,16 +102,16 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
         }
         let is_shared =
             self.plan.partials.is_some() || modes.iter().all(|(mode, _)| *mode == ReadMode::AllInputs);
-        if is_shared || !self.needs_tie_order().await? {
+        if is_shared || !self.needs_influxdb_tie_breaking().await? {
             let mode = selector_columns::read_mode(self.plan).unwrap_or(ReadMode::AllInputs);
             modes = vec![(mode, (0..self.plan.calls.len()).collect())];
         }
-        let Self { plan, storage, control, seed, .. } = self;
+        let Self { plan, storage, context, seed, .. } = self;
         self.streams = modes
             .into_iter()
             .map(|(mode, calls)| CallStream {
                 calls: calls.into(),
-                sources: SourceMerger::new(plan, *storage, control, *seed, mode),
+                sources: SourceMerger::new(plan, *storage, context, *seed, mode),
                 head: None,
                 ended: false,
             })
@@ -121,8 +121,8 @@ impl<'a, D: DataSource> CallStreams<'a, D> {
 
     /// Returns whether rows with equal timestamps must be merged in InfluxDB's order. False if no such rows
     /// can occur, or if a measurement has too many series to reproduce that order.
-    async fn needs_tie_order(&self) -> Result<bool> {
-        let budget_bytes = self.control.limits().budget_bytes;
+    async fn needs_influxdb_tie_breaking(&self) -> Result<bool> {
+        let budget_bytes = self.context.limits().budget_bytes;
         let mut may_tie = false;
         for planned in &self.plan.sources {
             let PlannedSource::Measurement(scan) = planned else { continue };

@@ -12,7 +12,7 @@ use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanGroup};
 use super::merge::MergedChunk;
 use super::read_mode::{ReadMode, SeriesOverlap, series_overlap};
 use super::scan::open_scan;
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::{MeasurementScan, Plan};
 use crate::rows;
@@ -34,7 +34,7 @@ impl FirstLastResolver {
         scan: &MeasurementScan,
         plan: &Plan,
         storage: &D,
-        control: &Control,
+        context: &QueryContext,
         merged: &mut MergedChunk,
     ) -> Result<()> {
         let MergedChunk::Partials { group, partials, .. } = merged else { return Ok(()) };
@@ -46,14 +46,14 @@ impl FirstLastResolver {
                 continue;
             }
             if self.too_many_series.is_none() {
-                let overlap = series_overlap(storage, scan, plan, control.limits().budget_bytes).await?;
+                let overlap = series_overlap(storage, scan, plan, context.limits().budget_bytes).await?;
                 self.too_many_series = Some(overlap == SeriesOverlap::TooManySeries);
             }
             if self.too_many_series == Some(true) {
                 return Ok(());
             }
             if !self.results.contains_key(call) {
-                let results = read_first_last(scan, plan, storage, control, call).await?;
+                let results = read_first_last(scan, plan, storage, context, call).await?;
                 self.results.insert(*call, results);
             }
             if let Some((time, value)) = self.results.get(call).and_then(|results| results.get(group)) {
@@ -70,13 +70,13 @@ async fn read_first_last<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,
     storage: &D,
-    control: &Control,
+    context: &QueryContext,
     call: &PartialCall,
 ) -> Result<HashMap<ScanGroup, (i64, Column)>> {
     let mut results = HashMap::new();
     let mode = ReadMode::FirstLast { column: call.column, descending: call.kind == PartialKind::Last };
     let Some(scan) = mode.narrowed(plan, scan) else { return Ok(results) };
-    let mut first_rows = open_scan(&scan, plan, storage, control, plan.read_range, mode).await?;
+    let mut first_rows = open_scan(&scan, plan, storage, context, plan.read_range, mode).await?;
     while let Some(chunk) = first_rows.next().await? {
         let MergedChunk::Rows { group, times, columns } = chunk else { continue };
         let ([first, ..], [column, ..]) = (times.as_slice(), columns.as_slice()) else { continue };
@@ -84,6 +84,6 @@ async fn read_first_last<D: DataSource>(
         let at = usize::from(second_row_wins);
         results.insert(group, (*first, rows::slice(column, at..at + 1)));
     }
-    control.record_scan_peak(first_rows.peak_bytes());
+    context.record_scan_peak(first_rows.peak_bytes());
     Ok(results)
 }

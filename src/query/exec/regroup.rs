@@ -21,7 +21,7 @@ use tidemark_engine::model::{Column, Value};
 use tidemark_influxql::ast::Fill;
 
 use super::project::project;
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::functions::fill::{fill_value_or_zero, interpolate};
 use crate::plan::{CallNode, Plan};
@@ -106,22 +106,22 @@ impl Regrouper {
         self,
         plan: &Plan,
         rows_max: u64,
-        control: &Control,
+        context: &QueryContext,
     ) -> Result<Option<RowBatch>> {
         let Some(first) = self.batches.first() else { return Ok(None) };
         let series = Rc::new(SeriesId {
             name: first.series.name.clone(),
             tags: first.series.tags[..plan.outer_dimension_count].to_vec(),
         });
-        let mut sequence = self.sorted_rows(plan, control).await?;
+        let mut sequence = self.sorted_rows(plan, context).await?;
         if !plan.calls.is_empty() {
             if let Some(fill) = deferred_fill(plan) {
-                sequence = self.fill_windows(&sequence, plan, fill, rows_max, control).await?;
+                sequence = self.fill_windows(&sequence, plan, fill, rows_max, context).await?;
             }
             sequence = self.apply_limit(sequence, plan);
             sequence.truncate(usize::try_from(plan.merged_rows_max).unwrap_or(usize::MAX));
         }
-        let (times, columns) = self.materialize(&sequence, control).await?;
+        let (times, columns) = self.materialize(&sequence, context).await?;
         if times.is_empty() {
             return Ok(None);
         }
@@ -167,7 +167,7 @@ impl Regrouper {
 
     /// Orders all rows by window, then by ascending inner tags. Without GROUP BY time(), raw rows and
     /// transformations are ordered by time, and aggregates by tags alone.
-    async fn sorted_rows(&self, plan: &Plan, control: &Control) -> Result<Vec<MergedRow>> {
+    async fn sorted_rows(&self, plan: &Plan, context: &QueryContext) -> Result<Vec<MergedRow>> {
         let by_time = match plan.calls.first().map(|call| &call.node) {
             Some(CallNode::Reduce { windows, .. }) => windows.interval.is_some(),
             _ => true,
@@ -190,7 +190,7 @@ impl Regrouper {
                 let before = keyed.len();
                 keyed.extend(times.iter().enumerate().map(|(row, time)| (key(*time), before + row)));
                 is_ordered &= keyed[before.saturating_sub(1)..].is_sorted();
-                control.consume_cpu_budget(times.len() as u64 * CELL_NS).await?;
+                context.consume_cpu_budget(times.len() as u64 * CELL_NS).await?;
             }
             // Rows are already sorted, except for the few calls that return the timestamps of selected
             // points.
@@ -214,7 +214,7 @@ impl Regrouper {
                 None => _ = PeekMut::pop(head),
             }
             if sequence.len().is_multiple_of(ROWS_PER_YIELD) {
-                control.consume_cpu_budget(ROWS_PER_YIELD as u64 * MERGE_ROW_NS).await?;
+                context.consume_cpu_budget(ROWS_PER_YIELD as u64 * MERGE_ROW_NS).await?;
             }
         }
         Ok(sequence)
@@ -240,7 +240,7 @@ impl Regrouper {
         plan: &Plan,
         fill: Fill,
         rows_max: u64,
-        control: &Control,
+        context: &QueryContext,
     ) -> Result<Vec<MergedRow>> {
         let (windows, ascending) = (&plan.windows, plan.ascending);
         let Some(every) = windows.interval.map(|interval| interval.every) else {
@@ -269,7 +269,7 @@ impl Regrouper {
         while rows_after_offset < plan.merged_rows_max {
             iterations += 1;
             if iterations % ROWS_PER_YIELD == 0 {
-                control.consume_cpu_budget((ROWS_PER_YIELD as u64) * CELL_NS).await?;
+                context.consume_cpu_budget((ROWS_PER_YIELD as u64) * CELL_NS).await?;
             }
             let next = sequence.get(at).map(row_of);
             let mut current = next.filter(|next| self.is_same_series(next.0, batch));
@@ -332,7 +332,7 @@ impl Regrouper {
     async fn materialize(
         &self,
         sequence: &[MergedRow],
-        control: &Control,
+        context: &QueryContext,
     ) -> Result<(Vec<i64>, Vec<Column>)> {
         let mut columns: Vec<Column> =
             self.batches[0].columns.iter().map(|column| Column::empty(column.field_type())).collect();
@@ -348,7 +348,7 @@ impl Regrouper {
         let mut times = Vec::with_capacity(sequence.len());
         for merged_row in sequence {
             if times.len() % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
-                control.consume_cpu_budget((ROWS_PER_YIELD * (columns.len() + 1)) as u64 * CELL_NS).await?;
+                context.consume_cpu_budget((ROWS_PER_YIELD * (columns.len() + 1)) as u64 * CELL_NS).await?;
             }
             match merged_row {
                 MergedRow::Row { batch, row } => {

@@ -6,7 +6,7 @@ use super::merge::MergedScan;
 use super::read_mode::ReadMode;
 use super::selector_columns;
 use super::series_limit;
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::rewrite::time_range;
 use crate::plan::{MeasurementScan, Plan};
@@ -17,11 +17,11 @@ pub(crate) async fn open_scan<D: DataSource>(
     scan: &MeasurementScan,
     plan: &Plan,
     storage: &D,
-    control: &Control,
+    context: &QueryContext,
     read_range: (i64, i64),
     mode: ReadMode,
 ) -> Result<MergedScan<D::Stream>> {
-    let limits = control.limits();
+    let limits = context.limits();
     let tie_order = mode.tie_order(storage, scan, plan, limits.budget_bytes).await?;
     let descending = mode.is_descending(plan);
     let output = match plan.partials.as_ref().filter(|_| mode == ReadMode::AllInputs) {
@@ -68,7 +68,7 @@ pub(crate) async fn open_scan<D: DataSource>(
     };
     // Each request covers part of the time range, and comes with the tag sets to keep from its result.
     let requests = if let ReadMode::Selected { column, kind } = mode {
-        selector_columns::split_request(storage, scan, plan, control, &request, (column, kind)).await?
+        selector_columns::split_request(storage, scan, plan, context, &request, (column, kind)).await?
     } else if plan.slimit == 0 && plan.soffset == 0 {
         let streams = storage.scan(&scan.measurement.policy, &request).await?;
         return Ok(with_tie_order(MergedScan::new(streams, descending, kinds)));

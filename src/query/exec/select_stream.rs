@@ -17,7 +17,7 @@ use super::calls::{CallState, EarlyTermination, join};
 use super::project::project;
 use super::regroup::{self, Regrouper};
 use super::sources::InputBatch;
-use crate::control::{Control, FILLED_WINDOW_BYTES, Limits};
+use crate::context::{FILLED_WINDOW_BYTES, Limits, QueryContext};
 use crate::error::{QueryError, Result};
 use crate::functions::fill;
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
@@ -37,7 +37,7 @@ const CALL_SETUP_NS: u64 = 200;
 /// Streams the rows of one SELECT, ordered by measurement, outer tags and time.
 pub(crate) struct SelectStream<'a, D: DataSource> {
     plan: &'a Plan,
-    control: Control,
+    context: QueryContext,
     /// Seeds the random choices of `sample()`.
     seed: u64,
     streams: CallStreams<'a, D>,
@@ -68,11 +68,11 @@ struct SeriesState<'a> {
 }
 
 impl<'a, D: DataSource> SelectStream<'a, D> {
-    pub(crate) fn new(plan: &'a Plan, storage: &'a D, control: Control, seed: u64) -> Self {
-        let streams = CallStreams::new(plan, storage, &control, seed);
+    pub(crate) fn new(plan: &'a Plan, storage: &'a D, context: QueryContext, seed: u64) -> Self {
+        let streams = CallStreams::new(plan, storage, &context, seed);
         Self {
             plan,
-            control,
+            context,
             seed,
             streams,
             current_series: None,
@@ -87,11 +87,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     /// query that reads it. No rows follow an error.
     pub(crate) fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<RowBatch>>> + '_>> {
         Box::pin(async move {
-            let control = self.control.clone();
-            let next = or(self.produce_batch(), async { Err(control.canceled().await) }).await;
+            let context = self.context.clone();
+            let next = or(self.produce_batch(), async { Err(context.canceled().await) }).await;
             if next.is_err() {
                 // Dropping thousands of open scans at once would stall the core.
-                let _cleanup = control.begin_cleanup();
+                let _cleanup = context.begin_cleanup();
                 self.streams.close().await;
             }
             next
@@ -107,7 +107,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             if self.ended {
                 return Ok(None);
             }
-            self.control.check()?;
+            self.context.check()?;
             match self.streams.next().await? {
                 Some((calls, batch)) => {
                     self.process_batch(&calls, batch).await?;
@@ -127,7 +127,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         if self.current_series.as_ref().is_none_or(|state| state.series != *batch.series()) {
             self.finish_series().await?;
             self.begin_series(batch.series().clone())?;
-            self.control.consume_cpu_budget(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
+            self.context.consume_cpu_budget(CALL_SETUP_NS * self.plan.calls.len() as u64).await?;
         }
         let Some(state) = &mut self.current_series else { return Ok(()) };
         if state.is_limit_reached {
@@ -136,18 +136,18 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         let plan = self.plan;
         match batch {
             InputBatch::Partials { windows, partials, .. } => {
-                self.control.count_points(windows.len() as u64)?;
+                self.context.count_points(windows.len() as u64)?;
                 if let Some(calls) = &plan.partials {
                     for &at in call_indexes {
                         state.calls[at].push_partials(calls, &windows, &partials);
-                        self.control
+                        self.context
                             .consume_cpu_budget(CALL_SETUP_NS + CALL_NS * windows.len() as u64)
                             .await?;
                     }
                 }
             }
             InputBatch::Truncated { windows, .. } => {
-                let limits = self.control.limits();
+                let limits = self.context.limits();
                 let max = limits.windows_max();
                 return Err(window_limit_error(
                     QueryError::TooManyBuckets { requested: windows, max },
@@ -156,11 +156,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 ));
             }
             InputBatch::Rows(batch) => {
-                self.control.count_points(batch.times.len() as u64)?;
+                self.context.count_points(batch.times.len() as u64)?;
                 if plan.calls.is_empty() {
                     return self.emit_raw(batch).await;
                 }
-                self.control
+                self.context
                     .consume_cpu_budget(CALL_NS * (batch.times.len() * call_indexes.len()) as u64)
                     .await?;
                 for &at in call_indexes {
@@ -183,7 +183,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 let used_bytes: u64 = state.calls.iter().map(CallState::bytes).sum();
                 let change = used_bytes as i64 - state.tracked_bytes;
                 state.tracked_bytes = used_bytes as i64;
-                self.control.track_memory(change)?;
+                self.context.track_memory(change)?;
                 // A regrouped subquery buffers its results anyway. Leave them in the call, so that
                 // `has_enough_results` counts them.
                 if !plan.is_regrouped()
@@ -270,17 +270,17 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             self.current_series = None;
             return Ok(());
         }
-        let limits = self.control.limits();
+        let limits = self.context.limits();
         let windows_max = limits.windows_max();
         let apply_fill = regroup::deferred_fill(self.plan).is_none();
         let rows_needed = self.plan.rows_needed();
         let mut call_results = Vec::with_capacity(calls.len());
         for (call, termination) in calls.into_iter().zip(&mut self.terminations) {
-            let result = call.finish(apply_fill, rows_needed, windows_max, termination, &self.control).await;
+            let result = call.finish(apply_fill, rows_needed, windows_max, termination, &self.context).await;
             call_results.push(result.map_err(|error| window_limit_error(error, windows_max, &limits))?);
-            self.control.consume_cpu_budget(CALL_SETUP_NS).await?;
+            self.context.consume_cpu_budget(CALL_SETUP_NS).await?;
         }
-        self.control.track_memory(-tracked_bytes)?;
+        self.context.track_memory(-tracked_bytes)?;
         // OFFSET and LIMIT apply to each call's results before the calls are joined into rows. There are two
         // exceptions. A single transformation of a raw field has already emitted rows, so `emit_within_limit`
         // continues counting them. Regrouped series are limited after they are combined.
@@ -302,7 +302,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             aux = aux.into_iter().map(|column| fill::fill_absent(column, self.plan.fill)).collect();
         }
         let (times, mut columns) =
-            join(call_results, &mut self.terminations, self.plan.ascending, self.plan.fill, &self.control)
+            join(call_results, &mut self.terminations, self.plan.ascending, self.plan.fill, &self.context)
                 .await?;
         columns.extend(aux);
         if self.plan.fill == Fill::Previous {
@@ -333,7 +333,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             return Ok(());
         }
         if count < times.len() {
-            self.control.consume_cpu_budget(CELL_NS * columns.len() as u64).await?;
+            self.context.consume_cpu_budget(CELL_NS * columns.len() as u64).await?;
             times = times[skip..skip + count].to_vec();
             columns = columns.iter().map(|column| rows::slice(column, skip..skip + count)).collect();
         }
@@ -354,7 +354,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
                 self.flush_regrouped().await?;
             }
             let bytes = self.regrouper.push(&series, times, columns);
-            return self.control.track_memory(bytes as i64);
+            return self.context.track_memory(bytes as i64);
         }
         let chunk_rows = (CHUNK_CELLS / (self.plan.outputs.len() + 1)).clamp(1, CHUNK_ROWS);
         if times.len() <= chunk_rows {
@@ -375,7 +375,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
         times: Vec<i64>,
         columns: Vec<Column>,
     ) -> Result<()> {
-        self.control.consume_cpu_budget(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
+        self.context.consume_cpu_budget(CELL_NS * (times.len() * (columns.len() + 1)) as u64).await?;
         let tag = |dimension: usize, _row: usize| series.tags.get(dimension).map_or(&[][..], Vec::as_slice);
         let columns = project(self.plan, &tag, &times, columns);
         self.ready_batches.push_back(RowBatch { series: series.clone(), times, columns });
@@ -386,11 +386,11 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
     async fn flush_regrouped(&mut self) -> Result<()> {
         let regrouper = std::mem::take(&mut self.regrouper);
         let (buffered_bytes, sort_bytes) = (regrouper.bytes() as i64, regrouper.sort_bytes() as i64);
-        self.control.track_memory(sort_bytes)?;
-        let limits = self.control.limits();
+        self.context.track_memory(sort_bytes)?;
+        let limits = self.context.limits();
         let rows_max = limits.windows_max();
-        let finished = regrouper.finish(self.plan, rows_max, &self.control).await;
-        self.control.track_memory(-buffered_bytes - sort_bytes)?;
+        let finished = regrouper.finish(self.plan, rows_max, &self.context).await;
+        self.context.track_memory(-buffered_bytes - sort_bytes)?;
         self.ready_batches.extend(finished.map_err(|error| window_limit_error(error, rows_max, &limits))?);
         Ok(())
     }

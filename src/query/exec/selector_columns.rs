@@ -15,7 +15,7 @@ use tidemark_engine::scan::request::{PartialCall, PartialKind, ScanOutput, ScanR
 use super::merge::{MergedChunk, MergedScan};
 use super::read_mode::ReadMode;
 use super::series_limit::{TagSetSelection, TagSets};
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::reduce::Reduce;
 use crate::plan::rewrite::time_range;
@@ -65,7 +65,7 @@ pub(crate) async fn split_request<D: DataSource>(
     storage: &D,
     scan: &MeasurementScan,
     plan: &Plan,
-    control: &Control,
+    context: &QueryContext,
     request: &ScanRequest,
     (column, kind): (usize, PartialKind),
 ) -> Result<Vec<(ScanRequest, Option<Rc<TagSets>>)>> {
@@ -87,7 +87,7 @@ pub(crate) async fn split_request<D: DataSource>(
             by_time.entry(time).or_default().insert(group.values);
         }
     }
-    control.record_scan_peak(points.peak_bytes());
+    context.record_scan_peak(points.peak_bytes());
     Ok(match count {
         0 => Vec::new(),
         count if count > TAG_SETS_MAX => {

@@ -15,7 +15,7 @@ use tidemark_engine::scan::request::{
 use tidemark_engine::scan::top_series::tag_set_sort_key;
 use tidemark_engine::task::yield_budget::YieldBudget;
 
-use crate::control::Limits;
+use crate::context::Limits;
 use crate::error::{QueryError, Result};
 use crate::functions::reduce::Reduce;
 use crate::plan::rewrite::time_range;

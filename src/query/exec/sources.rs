@@ -24,7 +24,7 @@ use super::read_mode::ReadMode;
 use super::scan::open_scan;
 use super::series_limit::TopInputLimit;
 use super::{SelectStream, go_heap};
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::plan::types::Type;
 use crate::plan::{CallInput, CallNode, MeasurementScan, Plan, PlannedSource, SubquerySource};
@@ -43,7 +43,7 @@ const CLOSE_NS: u64 = 6_000;
 pub(crate) struct SourceMerger<'a, D: DataSource> {
     plan: &'a Plan,
     storage: &'a D,
-    control: Control,
+    context: QueryContext,
     streams: VecDeque<SourceStream<'a, D>>,
     /// True if several sources may return the same series, which requires a row-by-row merge.
     interleaved: bool,
@@ -53,7 +53,13 @@ pub(crate) struct SourceMerger<'a, D: DataSource> {
 
 impl<'a, D: DataSource> SourceMerger<'a, D> {
     /// Creates the merger without reading anything. `seed` seeds the random choices of `sample()`.
-    pub(crate) fn new(plan: &'a Plan, storage: &'a D, control: &Control, seed: u64, mode: ReadMode) -> Self {
+    pub(crate) fn new(
+        plan: &'a Plan,
+        storage: &'a D,
+        context: &QueryContext,
+        seed: u64,
+        mode: ReadMode,
+    ) -> Self {
         let mut streams: Vec<SourceStream<'a, D>> = Vec::with_capacity(plan.sources.len());
         let mut names: HashSet<&[u8]> = HashSet::new();
         let mut interleaved = false;
@@ -79,7 +85,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                 }
                 PlannedSource::Subquery(subquery) => {
                     interleaved |= plan.sources.len() > 1;
-                    let stream = SelectStream::new(&subquery.plan, storage, control.clone(), seed);
+                    let stream = SelectStream::new(&subquery.plan, storage, context.clone(), seed);
                     SourceState::Subquery { subquery, stream: Box::new(stream), series_rows_left: None }
                 }
             };
@@ -93,7 +99,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             }
             _ => Ordering::Equal,
         });
-        Self { plan, storage, control: control.clone(), streams: streams.into(), interleaved, heap: None }
+        Self { plan, storage, context: context.clone(), streams: streams.into(), interleaved, heap: None }
     }
 
     /// Returns whether several sources may return rows of the same series.
@@ -104,7 +110,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
     /// Skips the remaining rows of the current source.
     pub(crate) fn skip_source(&mut self) {
         if let Some(stream) = self.streams.pop_front() {
-            stream.record_peak_memory(&self.control);
+            stream.record_peak_memory(&self.context);
         }
     }
 
@@ -115,7 +121,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             drop(stream);
             // `charge` yields when the time slice is used up. Ignore its cancellation error, because the
             // cleanup must finish.
-            let _ = self.control.consume_cpu_budget(CLOSE_NS).await;
+            let _ = self.context.consume_cpu_budget(CLOSE_NS).await;
         }
     }
 
@@ -125,7 +131,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             return self.next_merged().await;
         }
         while let Some(stream) = self.streams.front_mut() {
-            stream.load_head(self.plan, self.storage, &self.control).await?;
+            stream.load_head(self.plan, self.storage, &self.context).await?;
             if let Some(batch) = stream.head.take() {
                 return Ok(Some(batch));
             }
@@ -136,7 +142,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
 
     /// Returns the next run of rows that come from a single source.
     async fn next_merged(&mut self) -> Result<Option<InputBatch>> {
-        let Self { plan, storage, control, streams, heap, .. } = self;
+        let Self { plan, storage, context, streams, heap, .. } = self;
         let tie_columns: &[usize] =
             if plan.calls.is_empty() { &plan.aux[..plan.selected_aux_count] } else { &[] };
         let heap = match heap {
@@ -144,7 +150,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             None => {
                 let mut non_empty = Vec::new();
                 for (at, stream) in streams.iter_mut().enumerate() {
-                    stream.load_head(plan, *storage, control).await?;
+                    stream.load_head(plan, *storage, context).await?;
                     if stream.head.is_some() {
                         non_empty.push(at);
                     }
@@ -165,7 +171,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             stream.next_row += 1;
             let rows = stream.head_len();
             if stream.next_row >= rows {
-                control.consume_cpu_budget(MERGE_ROW_NS * (rows - first) as u64).await?;
+                context.consume_cpu_budget(MERGE_ROW_NS * (rows - first) as u64).await?;
                 let mut head = stream.head.take();
                 stream.next_row = 0;
                 if let Some(InputBatch::Rows(batch)) = &mut head
@@ -174,7 +180,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
                     batch.retain_range(first..rows);
                 }
                 // InfluxDB pushes a source's next row onto the heap before the next pop.
-                stream.load_head(plan, *storage, control).await?;
+                stream.load_head(plan, *storage, context).await?;
                 if stream.head.is_some() {
                     go_heap::push(heap, current, &|a, b| {
                         precedes(&streams[*a], &streams[*b], plan.ascending, tie_columns)
@@ -187,7 +193,7 @@ impl<'a, D: DataSource> SourceMerger<'a, D> {
             });
             if heap[0] != current {
                 let (stream, end) = (&streams[current], streams[current].next_row);
-                control.consume_cpu_budget(MERGE_ROW_NS * (end - first) as u64).await?;
+                context.consume_cpu_budget(MERGE_ROW_NS * (end - first) as u64).await?;
                 let Some(InputBatch::Rows(batch)) = &stream.head else { return Ok(None) };
                 return Ok(Some(InputBatch::Rows(RowBatch {
                     series: batch.series.clone(),
@@ -318,14 +324,14 @@ impl<D: DataSource> SourceStream<'_, D> {
     }
 
     /// Records the peak memory of a scan that is closed early.
-    fn record_peak_memory(&self, control: &Control) {
+    fn record_peak_memory(&self, context: &QueryContext) {
         if let SourceState::Scan { merged: Some(merged_scan), .. } = &self.state {
-            control.record_scan_peak(merged_scan.peak_bytes());
+            context.record_scan_peak(merged_scan.peak_bytes());
         }
     }
 
     /// Reads the next batch into `head`, unless it is already set or the source is exhausted.
-    async fn load_head(&mut self, plan: &Plan, storage: &D, control: &Control) -> Result<()> {
+    async fn load_head(&mut self, plan: &Plan, storage: &D, context: &QueryContext) -> Result<()> {
         while self.head.is_none() && !self.ended {
             self.head = match &mut self.state {
                 SourceState::Scan {
@@ -340,7 +346,7 @@ impl<D: DataSource> SourceStream<'_, D> {
                     if merged.is_none() {
                         let range =
                             leading_windows.as_ref().map_or(plan.read_range, |leading| leading.read_range);
-                        *merged = Some(open_scan(scan, plan, storage, control, range, *mode).await?);
+                        *merged = Some(open_scan(scan, plan, storage, context, range, *mode).await?);
                     }
                     let Some(merged_scan) = merged else { return Ok(()) };
                     if reversed_chunks.is_none() && mode.is_descending(plan) == plan.ascending {
@@ -356,25 +362,25 @@ impl<D: DataSource> SourceStream<'_, D> {
                         None => merged_scan.next().await?,
                     };
                     if let Some(fetched) = &mut fetched {
-                        first_last.resolve(scan, plan, storage, control, fetched).await?;
+                        first_last.resolve(scan, plan, storage, context, fetched).await?;
                     }
                     if let Some(attempted) = leading_windows.take()
                         && !attempted.is_enough(fetched.as_ref())
                     {
                         // The leading windows were not enough. Scan the whole range.
-                        control.record_scan_peak(merged_scan.peak_bytes());
+                        context.record_scan_peak(merged_scan.peak_bytes());
                         *merged = None;
                         continue;
                     }
                     match fetched {
                         None => {
-                            control.record_scan_peak(merged_scan.peak_bytes());
+                            context.record_scan_peak(merged_scan.peak_bytes());
                             self.ended = true;
                             *merged = None;
                             None
                         }
                         Some(fetched) => {
-                            control.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
+                            context.consume_cpu_budget(INPUT_NS * plan.inputs.len() as u64).await?;
                             let mut fetched = scan_chunk_to_input(scan, plan, fetched);
                             if let (Some(top_input_limit), InputBatch::Rows(batch)) =
                                 (top_input_limit, &mut fetched)

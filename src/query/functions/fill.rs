@@ -5,7 +5,7 @@
 use tidemark_engine::model::{Column, ColumnData, FieldType, Value};
 use tidemark_influxql::ast::Fill;
 
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 use crate::functions::Points;
 use crate::window::{MAX_TIME, MIN_TIME, Windows};
@@ -39,7 +39,7 @@ const ROW_NS: u64 = 30;
 
 /// Produces the filled windows of one series on demand, so that a query with a LIMIT generates only the
 /// windows it reads.
-pub(crate) struct Filler {
+pub(crate) struct WindowFiller {
     points: Points,
     fill: Fill,
     windows: Windows,
@@ -59,7 +59,7 @@ pub(crate) struct Filler {
     windows_added: u64,
 }
 
-impl Filler {
+impl WindowFiller {
     /// Returns a filler that adds no windows.
     pub(crate) fn unfilled(points: Points) -> Self {
         let windows = Windows { interval: None, zone: None, start: MIN_TIME, end: MAX_TIME };
@@ -144,14 +144,14 @@ impl Filler {
 
     /// Returns up to `count` more rows, or all points at once if they need no filling. Returns no rows once
     /// the series is exhausted.
-    pub(crate) async fn next(&mut self, count: u64, control: &Control) -> Result<Points> {
+    pub(crate) async fn next(&mut self, count: u64, context: &QueryContext) -> Result<Points> {
         let Some(every) = self.interval_ns else { return Ok(self.points.drain()) };
         let points = &self.points;
         let aux: Vec<FieldType> = points.aux.iter().map(Column::field_type).collect();
         let mut out = Points::empty(points.values.field_type(), &aux);
         for rows in 1..=count {
             if rows % YIELD_CHECK_ROWS == 0 {
-                control.consume_cpu_budget(YIELD_CHECK_ROWS * ROW_NS).await?;
+                context.consume_cpu_budget(YIELD_CHECK_ROWS * ROW_NS).await?;
             }
             let (expected, end) = (self.next_start, self.last_window_start);
             let inside = if self.ascending { expected <= end } else { expected >= end && end > MIN_TIME };

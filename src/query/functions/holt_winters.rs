@@ -8,7 +8,7 @@
 //!
 //! Fitting many points is slow, so it periodically yields and checks for cancellation.
 
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::{QueryError, Result};
 
 /// The arguments of a `holt_winters` call.
@@ -48,7 +48,7 @@ pub(crate) async fn forecast(
     options: HoltWinters,
     times: &[i64],
     values: &[f64],
-    control: &Control,
+    context: &QueryContext,
 ) -> Result<Vec<(i64, f64)>> {
     let interval = options.interval.max(1);
     let season = if options.season > 1 { options.season } else { 0 };
@@ -78,7 +78,7 @@ pub(crate) async fn forecast(
             for gamma in guesses() {
                 for phi in guesses() {
                     guess[..4].copy_from_slice(&[alpha, beta, gamma, phi]);
-                    let (error, parameters) = minimize(&model, &guess, control).await?;
+                    let (error, parameters) = minimize(&model, &guess, context).await?;
                     if best.as_ref().is_none_or(|(best_error, _)| error < *best_error) {
                         best = Some((error, parameters));
                     }
@@ -87,7 +87,7 @@ pub(crate) async fn forecast(
         }
     }
     let Some((_, mut parameters)) = best else { return Ok(Vec::new()) };
-    let fitted = model.run(&mut parameters, window_count + options.horizon, control).await?;
+    let fitted = model.run(&mut parameters, window_count + options.horizon, context).await?;
     let points = fitted
         .into_iter()
         .enumerate()
@@ -153,7 +153,7 @@ impl Model {
 
     /// Returns `length` values: the fit, followed by the forecast. As in InfluxDB, this also clamps the
     /// weights and updates the seasonal factors in `parameters`.
-    async fn run(&self, parameters: &mut [f64], length: usize, control: &Control) -> Result<Vec<f64>> {
+    async fn run(&self, parameters: &mut [f64], length: usize, context: &QueryContext) -> Result<Vec<f64>> {
         let (weights, rest) = parameters.split_at_mut(4);
         // NaN weights stay NaN.
         weights.iter_mut().for_each(|weight| *weight = weight.clamp(0.0, 1.0));
@@ -165,7 +165,7 @@ impl Model {
         out.push(value);
         for window in 1..length {
             if window % YIELD_CHECK_POINTS == 0 {
-                control.consume_cpu_budget((POINT_NS * YIELD_CHECK_POINTS) as u64).await?;
+                context.consume_cpu_budget((POINT_NS * YIELD_CHECK_POINTS) as u64).await?;
             }
             let at = (2 * window - 2).checked_rem(self.season);
             let seasonal = at.map_or(1.0, |at| seasons[at]);
@@ -180,13 +180,13 @@ impl Model {
             damping += power(phi, window);
             out.push(value);
         }
-        control.consume_cpu_budget((POINT_NS * (length % YIELD_CHECK_POINTS + rest.len())) as u64).await?;
+        context.consume_cpu_budget((POINT_NS * (length % YIELD_CHECK_POINTS + rest.len())) as u64).await?;
         Ok(out)
     }
 
     /// Returns the sum of the squared errors of the fit.
-    async fn sum_squared_errors(&self, parameters: &mut [f64], control: &Control) -> Result<f64> {
-        let fitted = self.run(parameters, self.series.len(), control).await?;
+    async fn sum_squared_errors(&self, parameters: &mut [f64], context: &QueryContext) -> Result<f64> {
+        let fitted = self.run(parameters, self.series.len(), context).await?;
         let mut error = 0.0;
         for (fitted, values) in fitted.chunks(YIELD_CHECK_POINTS).zip(self.series.chunks(YIELD_CHECK_POINTS))
         {
@@ -196,7 +196,7 @@ impl Model {
                 }
                 error += (fit - value) * (fit - value);
             }
-            control.consume_cpu_budget(values.len() as u64).await?;
+            context.consume_cpu_budget(values.len() as u64).await?;
         }
         Ok(error)
     }
@@ -216,7 +216,7 @@ fn power(mut base: f64, mut exponent: usize) -> f64 {
 }
 
 /// Runs Nelder-Mead from `start` and returns the smallest error and its parameters.
-async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f64, Vec<f64>)> {
+async fn minimize(model: &Model, start: &[f64], context: &QueryContext) -> Result<(f64, Vec<f64>)> {
     let n = start.len();
     let size = n as f64;
     let near = ((size + 1.0).sqrt() - 1.0) / (size * 2f64.sqrt());
@@ -231,14 +231,14 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
     }));
     let mut errors = Vec::with_capacity(n + 1);
     for vertex in &mut vertices {
-        errors.push(model.sum_squared_errors(vertex, control).await?);
+        errors.push(model.sum_squared_errors(vertex, context).await?);
     }
     for _ in 0..ITERATIONS_MAX {
         let (best, second, worst) = rank_vertices(&errors);
         let mut center = vec![0.0; n];
         for (_, vertex) in vertices.iter().enumerate().filter(|(at, _)| *at != worst) {
             center.iter_mut().zip(vertex).for_each(|(sum, x)| *sum += x);
-            control.consume_cpu_budget(n as u64).await?;
+            context.consume_cpu_budget(n as u64).await?;
         }
         center.iter_mut().for_each(|sum| *sum /= size);
         // Moves from the centroid toward `point` by `factor`.
@@ -247,20 +247,20 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
         };
         let mut reflected: Vec<f64> =
             center.iter().zip(&vertices[worst]).map(|(center, x)| center + (center - x)).collect();
-        let error = model.sum_squared_errors(&mut reflected, control).await?;
+        let error = model.sum_squared_errors(&mut reflected, context).await?;
         if error < errors[second] && error >= errors[best] {
             (vertices[worst], errors[worst]) = (reflected.clone(), error);
         }
         if error < errors[best] {
             let mut expanded = towards(&reflected, 2.0);
-            let expanded_error = model.sum_squared_errors(&mut expanded, control).await?;
+            let expanded_error = model.sum_squared_errors(&mut expanded, context).await?;
             (vertices[worst], errors[worst]) =
                 if expanded_error < error { (expanded, expanded_error) } else { (reflected.clone(), error) };
         }
         if error >= errors[second] {
             let is_outside = error < errors[worst];
             let mut contracted = towards(if is_outside { &reflected } else { &vertices[worst] }, 0.5);
-            let contracted_error = model.sum_squared_errors(&mut contracted, control).await?;
+            let contracted_error = model.sum_squared_errors(&mut contracted, context).await?;
             if contracted_error < errors[worst] {
                 (vertices[worst], errors[worst]) = (contracted, contracted_error);
             } else {
@@ -268,8 +268,8 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
                 for (_, vertex) in vertices.iter_mut().enumerate().filter(|(at, _)| *at != best) {
                     vertex.iter_mut().zip(&anchor).for_each(|(x, anchor)| *x = anchor + (*x - anchor) / 2.0);
                 }
-                errors[worst] = model.sum_squared_errors(&mut vertices[worst], control).await?;
-                errors[second] = model.sum_squared_errors(&mut vertices[second], control).await?;
+                errors[worst] = model.sum_squared_errors(&mut vertices[worst], context).await?;
+                errors[second] = model.sum_squared_errors(&mut vertices[second], context).await?;
             }
         }
         let average = errors.iter().sum::<f64>() / (size + 1.0);
@@ -281,7 +281,7 @@ async fn minimize(model: &Model, start: &[f64], control: &Control) -> Result<(f6
     }
     let (best, ..) = rank_vertices(&errors);
     let parameters = vertices[best].clone();
-    Ok((model.sum_squared_errors(&mut vertices[best], control).await?, parameters))
+    Ok((model.sum_squared_errors(&mut vertices[best], context).await?, parameters))
 }
 
 /// Returns the indexes of the smallest, second largest and largest errors.
@@ -321,8 +321,8 @@ mod tests {
             (3, 0, &[23.122116818559707, 23.122116818547887, 23.122116818547063]),
         ] {
             let options = HoltWinters { horizon, season, with_fit: false, interval: 60 };
-            let control = Control::new(Limits::default());
-            let points = block_on(forecast(options, &times, &values, &control)).expect("forecast failed");
+            let context = QueryContext::new(Limits::default());
+            let points = block_on(forecast(options, &times, &values, &context)).expect("forecast failed");
             let times: Vec<i64> = points.iter().map(|(time, _)| *time).collect();
             assert_eq!(times, (12..12 + horizon as i64).map(|at| 60 * at).collect::<Vec<_>>());
             for ((_, value), expected) in points.iter().zip(expected) {

@@ -77,11 +77,11 @@ enum Kind {
     Rsi(GainsAndLosses),
     /// Chande's momentum, smoothed.
     SmoothMomentum(GainsAndLosses),
-    Momentum(Momentum),
-    Efficiency(Efficiency),
+    Momentum(MomentumOscillator),
+    Efficiency(EfficiencyRatio),
     /// Kaufman's adaptive average.
     Adaptive {
-        efficiency: Efficiency,
+        efficiency: EfficiencyRatio,
         count: usize,
         last: f64,
     },
@@ -110,14 +110,14 @@ impl GainsAndLosses {
 
 /// Chande's momentum oscillator: `(gains - losses) / (gains + losses)` over one period.
 #[derive(Debug, Clone)]
-struct Momentum {
+struct MomentumOscillator {
     changes: VecDeque<f64>,
     last: Option<f64>,
     rise: f64,
     fall: f64,
 }
 
-impl Momentum {
+impl MomentumOscillator {
     fn new(period: usize) -> Self {
         Self { changes: VecDeque::from(vec![0.0; period]), last: None, rise: 0.0, fall: 0.0 }
     }
@@ -141,13 +141,13 @@ impl Momentum {
 /// Kaufman's efficiency ratio: the net change over a period, divided by the sum of the absolute changes in
 /// that period.
 #[derive(Debug, Clone)]
-struct Efficiency {
+struct EfficiencyRatio {
     /// The most recent values, each with its absolute change.
     history: VecDeque<(f64, f64)>,
     total_change: f64,
 }
 
-impl Efficiency {
+impl EfficiencyRatio {
     fn new(period: usize) -> Self {
         Self { history: VecDeque::from(vec![(0.0, 0.0); period]), total_change: 0.0 }
     }
@@ -169,13 +169,13 @@ impl Efficiency {
 
 /// The state of a technical analysis function for one call and series.
 #[derive(Debug, Clone)]
-pub(crate) struct Technical {
+pub(crate) struct TechnicalIndicator {
     kind: Kind,
     /// The number of values still to consume before the first result.
     hold: usize,
 }
 
-impl Technical {
+impl TechnicalIndicator {
     /// Creates the function called `name`, or returns `None` if there is none. `hold` is the number of values
     /// consumed before the first result, and defaults to the function's warmup length.
     pub(crate) fn by_name(
@@ -198,12 +198,12 @@ impl Technical {
             }
             "relative_strength_index" => (Kind::Rsi(GainsAndLosses::new(period, average_warmup)), period),
             "chande_momentum_oscillator" => match warmup.unwrap_or(Warmup::None) {
-                Warmup::None => (Kind::Momentum(Momentum::new(period)), period - 1),
+                Warmup::None => (Kind::Momentum(MomentumOscillator::new(period)), period - 1),
                 warmup => (Kind::SmoothMomentum(GainsAndLosses::new(period, warmup)), period),
             },
-            "kaufmans_efficiency_ratio" => (Kind::Efficiency(Efficiency::new(period)), period),
+            "kaufmans_efficiency_ratio" => (Kind::Efficiency(EfficiencyRatio::new(period)), period),
             "kaufmans_adaptive_moving_average" => {
-                (Kind::Adaptive { efficiency: Efficiency::new(period), count: 0, last: 0.0 }, period)
+                (Kind::Adaptive { efficiency: EfficiencyRatio::new(period), count: 0, last: 0.0 }, period)
             }
             _ => return None,
         };
@@ -340,7 +340,8 @@ mod tests {
             ),
             ("chande_momentum_oscillator", &[100.0, 50.0, 66.66666666666666, 20.0, 71.42857142857143, -40.0]),
         ] {
-            let mut function = Technical::by_name(name, 3, None, None).expect("unknown function name");
+            let mut function =
+                TechnicalIndicator::by_name(name, 3, None, None).expect("unknown function name");
             let actual: Vec<f64> = prices.iter().filter_map(|price| function.next(*price)).collect();
             assert_eq!(actual, expected, "{name}");
         }

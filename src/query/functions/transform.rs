@@ -2,7 +2,7 @@
 
 use tidemark_engine::model::{Column, FieldType, Value};
 
-use super::technical::Technical;
+use super::technical::TechnicalIndicator;
 use super::{Points, float_at};
 use crate::window::{MIN_TIME, Windows};
 
@@ -28,7 +28,7 @@ pub(crate) enum Transform {
     Integral {
         unit: i64,
     },
-    Technical(Technical),
+    Technical(TechnicalIndicator),
 }
 
 impl Transform {

@@ -11,7 +11,7 @@ use super::types::{Type, type_of};
 use crate::error::{QueryError, Result};
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
-use crate::functions::technical::{Technical, Warmup};
+use crate::functions::technical::{TechnicalIndicator, Warmup};
 use crate::functions::transform::Transform;
 use crate::window::{MAX_TIME, MIN_TIME, Windows};
 
@@ -60,7 +60,7 @@ impl Planner<'_> {
                     Some(Expr::String(_)) => Some(Warmup::None),
                     _ => None,
                 };
-                Technical::by_name(
+                TechnicalIndicator::by_name(
                     name,
                     integer_argument(1).max(1) as usize,
                     hold.map(|hold| hold as usize),

@@ -21,7 +21,7 @@ use crate::window::{Interval, MAX_TIME, MIN_TIME};
 
 /// A SELECT that has passed the semantic checks.
 #[derive(Debug, Clone)]
-pub struct Compiled {
+pub struct CompiledSelect {
     /// The statement without its `time` field and with constants folded. Its condition and sources are moved
     /// to `condition` and `sources`.
     pub statement: SelectStatement,
@@ -45,11 +45,11 @@ pub struct Compiled {
 #[derive(Debug, Clone)]
 pub enum CompiledSource {
     Measurement(Measurement),
-    Subquery(Box<Compiled>),
+    Subquery(Box<CompiledSelect>),
 }
 
 /// Checks a statement. `now` is in nanoseconds since the Unix epoch.
-pub fn compile(statement: &SelectStatement, now: i64) -> Result<Compiled> {
+pub fn compile(statement: &SelectStatement, now: i64) -> Result<CompiledSelect> {
     Compiler::preprocess(statement, now)?.compile(statement)
 }
 
@@ -126,7 +126,7 @@ impl Compiler {
         })
     }
 
-    fn compile(mut self, statement: &SelectStatement) -> Result<Compiled> {
+    fn compile(mut self, statement: &SelectStatement) -> Result<CompiledSelect> {
         let mut time_name = "time".to_string();
         let mut fields = Vec::with_capacity(statement.fields.len());
         for field in &statement.fields {
@@ -163,7 +163,7 @@ impl Compiler {
         if self.has_target && self.fill == Fill::Null && !is_raw {
             self.fill = Fill::None;
         }
-        Ok(Compiled {
+        Ok(CompiledSelect {
             // Copied field by field, because the sources and the condition can be large.
             statement: SelectStatement {
                 fields,
@@ -192,7 +192,7 @@ impl Compiler {
         })
     }
 
-    fn compile_subquery(&self, statement: &SelectStatement) -> Result<Compiled> {
+    fn compile_subquery(&self, statement: &SelectStatement) -> Result<CompiledSelect> {
         let mut inner = Self::preprocess(statement, self.now)?;
         if !statement.sort_fields.is_empty() && inner.ascending != self.ascending {
             return fail("subqueries must be ordered in the same direction as the query itself");

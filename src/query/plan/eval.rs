@@ -1,7 +1,7 @@
 //! Evaluates select-list expressions and conditions in the query layer, using the engine's column evaluator.
 
 use tidemark_engine::model::{Column, ColumnData, Value};
-use tidemark_engine::scan::filter::{Division, Program, SeriesProgram};
+use tidemark_engine::scan::filter::{IntegerDivision, Program, SeriesProgram};
 use tidemark_engine::scan::request::{BinaryOp as ScanOp, Expr as ScanExpr};
 use tidemark_influxql::ast::{BinaryOp, Expr, VarRef};
 
@@ -21,7 +21,7 @@ impl ColumnExpr {
     /// that is not a column.
     pub(crate) fn compile(
         expr: &Expr,
-        division: Division,
+        division: IntegerDivision,
         column_of: &dyn Fn(&Expr) -> Option<Option<usize>>,
     ) -> Result<Self> {
         let expr = scan_expr(expr, &|leaf| {
@@ -123,7 +123,7 @@ pub(crate) fn scan_op(op: BinaryOp) -> Option<ScanOp> {
 
 /// Evaluates an expression of literals. Returns `None` if the result is null or a string.
 pub(crate) fn eval_constant(expr: &Expr) -> Option<Expr> {
-    let compiled = ColumnExpr::compile(expr, Division::Float, &|_| None).ok()?;
+    let compiled = ColumnExpr::compile(expr, IntegerDivision::Float, &|_| None).ok()?;
     let column = compiled.evaluate(&[0], &[]);
     if !column.is_present(0) {
         return None;

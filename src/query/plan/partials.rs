@@ -14,12 +14,12 @@ use crate::window::Windows;
 
 /// The distinct partial aggregates that the cores compute.
 #[derive(Debug, Default)]
-pub(crate) struct Partials {
+pub(crate) struct PartialAggregates {
     pub calls: Vec<PartialCall>,
     positions: HashMap<(usize, PartialKind), usize>,
 }
 
-impl Partials {
+impl PartialAggregates {
     /// Returns the partial aggregates for `calls`, or `None` if any call cannot be pushed down.
     pub(crate) fn for_calls(
         calls: &[CallPlan],
@@ -84,7 +84,7 @@ fn add_partials(
     node: &CallNode,
     inputs: &[Input],
     read_range: (i64, i64),
-    partials: &mut Partials,
+    partials: &mut PartialAggregates,
 ) -> Option<()> {
     match node {
         CallNode::Reduce { function, input: CallInput::Column(column), windows, .. } => {

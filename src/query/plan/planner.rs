@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use hashbrown::HashMap;
 use tidemark_engine::model::{FieldType, TagFilter, Value};
-use tidemark_engine::scan::filter::Division;
+use tidemark_engine::scan::filter::IntegerDivision;
 use tidemark_engine::scan::request::ScanColumn;
 use tidemark_influxql::ast::{DataType, Expr, Field, Fill, VarRef};
 
@@ -15,30 +15,30 @@ use super::calls::widen_read_range;
 use super::columns::{column_names, expr_text, field_name, output_fields};
 use super::eval::ColumnExpr;
 use super::inputs::{Input, Inputs};
-use super::partials::Partials;
+use super::partials::PartialAggregates;
 use super::placeholders::with_placeholders;
 use super::pushdown::push_down_limit;
 use super::rewrite::{
-    Resolved, ResolvedMeasurement, ResolvedSource, collect_calls, collect_refs, type_in_schema,
+    ResolvedMeasurement, ResolvedSelect, ResolvedSource, collect_calls, collect_refs, type_in_schema,
     type_in_sources,
 };
 use super::tree::{MeasurementScan, Output, Plan, PlannedSource, SubquerySource};
 use super::types::{Type, is_selector};
 use super::where_clause::{split_condition, with_field_types};
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::fill::fill_value;
 use crate::window::Windows;
 
 /// Builds the plan for a top-level SELECT.
-pub(crate) async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan> {
+pub(crate) async fn plan(resolved: &ResolvedSelect, context: &QueryContext) -> Result<Plan> {
     let mut dimensions = resolved.dimensions.clone();
     dimensions.sort();
     dimensions.dedup();
     let count = dimensions.len();
     let mut plan =
-        Planner { resolved, outermost_dimension_count: count, control }.plan(dimensions, count, &[]).await?;
-    push_down_limit(&mut plan, control.limits().windows_max());
+        Planner { resolved, outermost_dimension_count: count, context }.plan(dimensions, count, &[]).await?;
+    push_down_limit(&mut plan, context.limits().windows_max());
     Ok(plan)
 }
 
@@ -47,16 +47,16 @@ pub(crate) async fn plan(resolved: &Resolved, control: &Control) -> Result<Plan>
 const FIELD_NS: u64 = 300;
 
 pub(super) struct Planner<'a> {
-    pub(super) resolved: &'a Resolved,
+    pub(super) resolved: &'a ResolvedSelect,
     outermost_dimension_count: usize,
-    control: &'a Control,
+    context: &'a QueryContext,
 }
 
 impl Planner<'_> {
     /// Records the CPU cost of one pass over `fields` fields, and yields if the time slice is used up. Fails
     /// if the query was canceled.
     async fn consume_cpu_budget(&self, fields: usize) -> Result<()> {
-        self.control.consume_cpu_budget(FIELD_NS * fields as u64).await
+        self.context.consume_cpu_budget(FIELD_NS * fields as u64).await
     }
 
     /// Plans one SELECT that groups by the tags in `dimensions`. If it is a subquery, the first
@@ -167,7 +167,7 @@ impl Planner<'_> {
                 Some(None) => Output::Absent,
                 None => Output::Computed(Box::new(ColumnExpr::compile(
                     &field.expr,
-                    Division::Float,
+                    IntegerDivision::Float,
                     &column_index,
                 )?)),
             });
@@ -214,7 +214,7 @@ impl Planner<'_> {
         }
         self.consume_cpu_budget(inputs.list.len() + calls.len()).await?;
         Ok(Plan {
-            partials: Partials::for_calls(&calls, &aux, &inputs.list, &sources, read_range, windows),
+            partials: PartialAggregates::for_calls(&calls, &aux, &inputs.list, &sources, read_range, windows),
             inputs: inputs.list,
             dimensions,
             outer_dimension_count,
@@ -339,7 +339,7 @@ impl Planner<'_> {
             None => (None, None),
             Some(condition) => {
                 let typed = with_field_types(condition, &self.resolved.sources);
-                self.control.yield_if_due().await?;
+                self.context.yield_if_due().await?;
                 split_condition(&typed, measurement)?
             }
         };
@@ -353,7 +353,7 @@ impl Planner<'_> {
     /// supplies none of them.
     async fn plan_subquery(
         &self,
-        inner: &Resolved,
+        inner: &ResolvedSelect,
         inputs: &[Input],
         dimensions: &[String],
         read_range: (i64, i64),
@@ -424,7 +424,7 @@ impl Planner<'_> {
                         None => *expr = Expr::String(String::new()),
                     }
                 });
-                Some(ColumnExpr::compile(&condition, Division::Integer, &|expr| match expr {
+                Some(ColumnExpr::compile(&condition, IntegerDivision::Integer, &|expr| match expr {
                     Expr::VarRef(var) => {
                         located.iter().find(|(candidate, _)| candidate == var).map(|(_, at)| Some(*at))
                     }

@@ -6,26 +6,26 @@
 
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 
-use super::rewrite::{Resolved, ResolvedSource, time_range};
+use super::rewrite::{ResolvedSelect, ResolvedSource, time_range};
 use super::where_clause::{split_condition, with_field_types};
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::source::DataSource;
 
 /// Removes the measurements without a selected series from a query and its subqueries.
 pub(crate) async fn prune_sources<D: DataSource>(
     source: &D,
-    resolved: &mut Resolved,
-    control: &Control,
+    resolved: &mut ResolvedSelect,
+    context: &QueryContext,
 ) -> Result<()> {
     let compiled = &resolved.compiled;
     let condition =
         compiled.condition.as_deref().map(|condition| with_field_types(condition, &resolved.sources));
     for mut query_source in std::mem::take(&mut resolved.sources) {
-        control.yield_if_due().await?;
+        context.yield_if_due().await?;
         match (&mut query_source, &condition) {
             // Boxed, because subqueries nest.
-            (ResolvedSource::Subquery(inner), _) => Box::pin(prune_sources(source, inner, control)).await?,
+            (ResolvedSource::Subquery(inner), _) => Box::pin(prune_sources(source, inner, context)).await?,
             (ResolvedSource::Measurement(_), None) => {}
             (ResolvedSource::Measurement(measurement), Some(condition)) => {
                 let request = SchemaQuery {
@@ -35,7 +35,7 @@ pub(crate) async fn prune_sources<D: DataSource>(
                     series: split_condition(condition, measurement)?.0,
                     kind: SchemaQueryKind::Series,
                     limit: 1,
-                    budget_bytes: control.limits().budget_bytes,
+                    budget_bytes: context.limits().budget_bytes,
                 };
                 let replies = source.query_schema(&measurement.policy, &request).await?;
                 if replies

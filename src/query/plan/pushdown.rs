@@ -5,14 +5,14 @@
 //! - A query that returns each row of a subquery unchanged needs exactly OFFSET + LIMIT rows of each series.
 //! - A query with a condition or a function call needs an unknown number of rows. If the subquery's `fill()`
 //!   would exceed the limit on windows, the subquery produces only the first rows of each series (a
-//!   [`Prefix`]). The query then fails only if it needs more rows.
+//!   [`SubqueryRowLimit`]). The query then fails only if it needs more rows.
 //!
 //! A subquery is regrouped if it groups by more tags than its outer query. Several of its series (inner
 //! series) are then merged into one series of the outer query.
 
 use tidemark_influxql::ast::Fill;
 
-use super::tree::{CallInput, CallNode, Plan, PlannedSource, Prefix};
+use super::tree::{CallInput, CallNode, Plan, PlannedSource, SubqueryRowLimit};
 use crate::functions::reduce::Reduce;
 use crate::window::{MAX_TIME, MIN_TIME};
 
@@ -41,7 +41,7 @@ pub(super) fn push_down_limit(plan: &mut Plan, windows_max: u64) {
             {
                 let spare = if inner.is_regrouped() { REGROUPED_SPARE_ROWS } else { SPARE_ROWS };
                 let rows = rows_needed.saturating_add(spare).min(windows_max.div_ceil(PREFIX_DIVISOR));
-                subquery.prefix = try_limit_rows(inner, rows).then_some(Prefix { rows, windows });
+                subquery.prefix = try_limit_rows(inner, rows).then_some(SubqueryRowLimit { rows, windows });
             }
         }
         push_down_limit(inner, windows_max);

@@ -13,9 +13,9 @@ use tidemark_influxql::ast::{Dimension, Expr, Field, Measurement, MeasurementNam
 use tidemark_influxql::regex::Pattern;
 
 use super::columns::{expr_text, field_name};
-use super::compile::{Compiled, CompiledSource};
+use super::compile::{CompiledSelect, CompiledSource};
 use super::types::{Type, data_type, is_math_function, type_of};
-use crate::control::Limits;
+use crate::context::Limits;
 use crate::error::{QueryError, Result};
 use crate::source::merge_schema::{merge_schema_replies, merge_schemas};
 use crate::source::{DataSource, PolicyName};
@@ -29,8 +29,8 @@ const EXPAND_CALL_NS: u64 = 400;
 
 /// A SELECT whose sources, wildcards and types are resolved.
 #[derive(Debug, Clone)]
-pub(crate) struct Resolved {
-    pub compiled: Compiled,
+pub(crate) struct ResolvedSelect {
+    pub compiled: CompiledSelect,
     /// The fields after wildcard expansion.
     pub fields: Vec<Field>,
     /// The GROUP BY tags after wildcard expansion, in statement order.
@@ -41,7 +41,7 @@ pub(crate) struct Resolved {
 #[derive(Debug, Clone)]
 pub(crate) enum ResolvedSource {
     Measurement(ResolvedMeasurement),
-    Subquery(Box<Resolved>),
+    Subquery(Box<ResolvedSelect>),
 }
 
 /// A measurement with its retention policy and schema.
@@ -71,8 +71,8 @@ pub(crate) fn resolve_policy<D: DataSource>(source: &D, measurement: &Measuremen
 pub(crate) fn resolve<'a, D: DataSource>(
     source: &'a D,
     limits: &'a Limits,
-    compiled: Compiled,
-) -> Pin<Box<dyn Future<Output = Result<Resolved>> + 'a>> {
+    compiled: CompiledSelect,
+) -> Pin<Box<dyn Future<Output = Result<ResolvedSelect>> + 'a>> {
     Box::pin(async move {
         let (mut sources, yield_budget) = (Vec::new(), YieldBudget::new());
         for query_source in compiled.sources.clone() {
@@ -129,7 +129,7 @@ fn is_wildcard_or_regex(expr: &Expr) -> bool {
     matches!(expr, Expr::Wildcard(_) | Expr::Regex(_))
 }
 
-fn has_wildcard(compiled: &Compiled) -> bool {
+fn has_wildcard(compiled: &CompiledSelect) -> bool {
     let mut has_wildcard =
         compiled.statement.dimensions.iter().any(|dimension| is_wildcard_or_regex(&dimension.expr));
     for field in &compiled.statement.fields {
@@ -320,7 +320,7 @@ pub(crate) fn type_in_schema(schema: &MeasurementSchema, name: &str) -> Type {
     var_type
 }
 
-impl Resolved {
+impl ResolvedSelect {
     pub(crate) fn type_of(&self, expr: &Expr) -> Result<Type> {
         type_of(expr, &|var| type_in_sources(&self.sources, var))
     }
@@ -396,10 +396,10 @@ fn typed_ref(name: &str, var_type: Type) -> Expr {
 
 /// Expands wildcards and regexes in the fields and the GROUP BY clause.
 async fn expand(
-    compiled: Compiled,
+    compiled: CompiledSelect,
     sources: Vec<ResolvedSource>,
     yield_budget: &YieldBudget,
-) -> Result<Resolved> {
+) -> Result<ResolvedSelect> {
     let mut field_wildcard = false;
     for field in &compiled.statement.fields {
         field.expr.walk(&mut |expr| field_wildcard |= is_wildcard_or_regex(expr));
@@ -451,7 +451,7 @@ async fn expand(
             _ => {}
         }
     }
-    Ok(Resolved { compiled, fields, dimensions, sources })
+    Ok(ResolvedSelect { compiled, fields, dimensions, sources })
 }
 
 async fn expand_field(

@@ -10,7 +10,7 @@ use tidemark_influxql::ast::Fill;
 
 use super::eval::ColumnExpr;
 use super::inputs::Input;
-use super::partials::Partials;
+use super::partials::PartialAggregates;
 use super::rewrite::ResolvedMeasurement;
 use crate::functions::holt_winters::HoltWinters;
 use crate::functions::reduce::Reduce;
@@ -58,7 +58,7 @@ pub(crate) struct Plan {
     /// need the preceding window.
     pub read_range: (i64, i64),
     /// The partial aggregates that the cores compute. Set only if every call can be pushed down.
-    pub partials: Option<Partials>,
+    pub partials: Option<PartialAggregates>,
     /// Whether no selected field has a known type, in which case the result is empty.
     pub has_empty_result: bool,
 }
@@ -92,7 +92,7 @@ pub(crate) struct SubquerySource {
     pub positions: Vec<Option<usize>>,
     /// Set if the subquery produces only the first rows of each series. The outer query fails if it needs
     /// more rows than that.
-    pub prefix: Option<Prefix>,
+    pub prefix: Option<SubqueryRowLimit>,
 }
 
 /// The source of an output column's values.
@@ -192,7 +192,7 @@ pub(crate) enum CallInput {
 /// A per-series row limit for a subquery. It is used when `fill()` over the subquery's whole time range would
 /// produce more windows than `max-select-buckets` or the memory limit allows.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Prefix {
+pub(crate) struct SubqueryRowLimit {
     /// The number of leading rows to produce for each series.
     pub rows: u64,
     /// The number of windows that filling the whole time range would produce.

@@ -15,7 +15,7 @@ use tidemark_influxql::{Statement, parse_query};
 use crate::conformance_tests::{parse_and_resolve, run_statements, write};
 use crate::result::{Cell, Cells, CollectingSink, Series};
 use crate::source::memory::MemorySource;
-use crate::{Context, Control, Limits, select};
+use crate::{Limits, QueryContext, StatementContext, select};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -63,8 +63,8 @@ fn shared_times() -> MemorySource {
 /// Returns the tags, timestamps and first value column of each chunk, and the number of points read.
 fn query_chunks(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, Vec<String>)>, u64) {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
-    let control = Control::new(Limits::default());
-    let context = Context { now: 0, control: control.clone() };
+    let query_context = QueryContext::new(Limits::default());
+    let context = StatementContext { now: 0, query: query_context.clone() };
     let mut collected = CollectingSink::default();
     block_on(select(source, &statement, &context, &mut collected)).expect("query failed");
     let chunk = |series: Series| {
@@ -83,7 +83,7 @@ fn query_chunks(source: &MemorySource, query: &str) -> (Vec<(String, Vec<i64>, V
             formatted.collect(),
         )
     };
-    (collected.series.into_iter().map(chunk).collect(), control.points())
+    (collected.series.into_iter().map(chunk).collect(), query_context.points())
 }
 
 /// The output of [`values`] for a result without series.

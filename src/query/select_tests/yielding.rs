@@ -5,7 +5,7 @@ use std::pin::{Pin, pin};
 use futures_lite::future::{or, poll_once};
 
 use super::*;
-use crate::control::CancelReason;
+use crate::context::CancelReason;
 use crate::error::QueryError;
 use crate::exec::SelectStream;
 use crate::select::prepare;
@@ -31,7 +31,7 @@ fn long_result_is_split_into_ordered_chunks() {
 /// Returns whether a statement is planned without yielding.
 fn plans_without_yielding(source: &MemorySource, query: &str) -> bool {
     let Statement::Select(statement) = parse_and_resolve(query) else { panic!("{query}") };
-    let context = Context { now: 0, control: Control::new(Limits::default()) };
+    let context = StatementContext { now: 0, query: QueryContext::new(Limits::default()) };
     block_on(poll_once(prepare(source, &statement, &context))).is_some()
 }
 
@@ -65,11 +65,11 @@ fn canceled_query_closes_its_sources_incrementally() {
     let text = format!("SELECT v FROM {}", ["m"; 1_000].join(", "));
     let Statement::Select(statement) = parse_and_resolve(&text) else { panic!("expected a SELECT") };
     for is_waiting in [false, true] {
-        let control = Control::new(Limits::default());
-        let context = Context { now: 0, control: control.clone() };
+        let query_context = QueryContext::new(Limits::default());
+        let context = StatementContext { now: 0, query: query_context.clone() };
         source.chunks_left.set(None);
         let (plan, _) = block_on(prepare(&source, &statement, &context)).expect("planning failed");
-        let mut stream = SelectStream::new(&plan, &source, control.clone(), 0);
+        let mut stream = SelectStream::new(&plan, &source, query_context.clone(), 0);
         source.chunks_left.set(is_waiting.then_some(1_500));
         if !is_waiting {
             assert!(
@@ -78,7 +78,7 @@ fn canceled_query_closes_its_sources_incrementally() {
             );
         }
         // Race against cancellation, as statement execution does. The race must not cut the cleanup short.
-        let mut running = pin!(or(stream.next(), async { Err(control.canceled().await) }));
+        let mut running = pin!(or(stream.next(), async { Err(query_context.canceled().await) }));
         if is_waiting {
             for _ in 0..10_000 {
                 assert!(
@@ -87,7 +87,7 @@ fn canceled_query_closes_its_sources_incrementally() {
                 );
             }
         }
-        control.cancel(CancelReason::Killed);
+        query_context.cancel(CancelReason::Killed);
         let (steps, result) = poll_to_completion(running);
         assert_eq!(result.err(), Some(QueryError::Killed));
         assert!(steps > 20, "{steps} steps, waiting: {is_waiting}");

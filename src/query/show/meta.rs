@@ -277,7 +277,7 @@ pub async fn replication(
                 policy.live_groups().flat_map(|group| group.shards.iter().map(move |shard| (group, shard)));
             for (group, shard) in shards {
                 let target = u64::from(policy.replica_n.max(1));
-                let current = shard.serving().filter(|node| status.is_healthy(*node)).count() as u64;
+                let current = shard.serving_replicas().filter(|node| status.is_healthy(*node)).count() as u64;
                 let lags_ns =
                     status.lag_ns.iter().filter(|(node, _)| shard.has_replica_on(*node)).map(|(_, ns)| *ns);
                 let row = vec![

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use tidemark_engine::Result as EngineResult;
 use tidemark_engine::model::{Column, FieldType, TagFilter, TimeRange, Value, series_key};
-use tidemark_engine::scan::filter::{Division, Program, SeriesMatch};
+use tidemark_engine::scan::filter::{IntegerDivision, Program, SeriesMatch};
 use tidemark_engine::scan::partial::PartialTable;
 use tidemark_engine::scan::request::{
     MeasurementSchema, ScanChunk, ScanColumn, ScanCost, ScanGroup, ScanOutput, ScanRequest, SchemaQuery,
@@ -243,7 +243,7 @@ impl MemorySource {
     ) -> Result<VecDeque<ScanChunk>> {
         let program = match &request.rows {
             None => None,
-            Some(expr) => Some(Program::compile(expr, Division::Integer)?),
+            Some(expr) => Some(Program::compile(expr, IntegerDivision::Integer)?),
         };
         // Group → rows as (time, key, values).
         let mut groups: BTreeMap<ScanGroup, Vec<(i64, Vec<u8>, Vec<Option<Value>>)>> = BTreeMap::new();

@@ -15,9 +15,9 @@ use glommio::timer::Timer;
 const BACKOFF_FACTOR: u32 = 10;
 
 /// A set of timers that stay armed until they fire or are reset.
-pub(crate) struct Alarm(RefCell<Vec<Timer>>);
+pub(crate) struct TimerSet(RefCell<Vec<Timer>>);
 
-impl Alarm {
+impl TimerSet {
     /// Creates an alarm with `timers` unarmed timers.
     pub(crate) fn new(timers: usize) -> Self {
         Self(RefCell::new((0..timers).map(|_| Timer::new(Duration::ZERO)).collect()))
@@ -56,7 +56,7 @@ mod tests {
             let (mut with_alarm, mut without_alarm) = (u64::MAX, u64::MAX);
             for _ in 0..3 {
                 without_alarm = without_alarm.min(scheduler_runs_while_asleep().await);
-                let alarm = Alarm::new(3);
+                let alarm = TimerSet::new(3);
                 alarm.set(Duration::from_millis(2));
                 with_alarm = with_alarm.min(scheduler_runs_while_asleep().await);
             }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use super::alarm::Alarm;
+use super::alarm::TimerSet;
 use crate::HOUSEKEEPING_INTERVAL;
 
 /// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
@@ -60,7 +60,7 @@ impl Heartbeat {
     }
 
     /// Runs the heartbeat for the lifetime of the core. `alarm` fires if a heartbeat is missed.
-    pub(crate) async fn run(self: Rc<Self>, alarm: Alarm, is_working: impl Fn() -> bool) {
+    pub(crate) async fn run(self: Rc<Self>, alarm: TimerSet, is_working: impl Fn() -> bool) {
         loop {
             let interval = if self.idle_beats.get() < FAST_BEATS { FAST_INTERVAL } else { self.interval() };
             alarm.set(interval * 2);

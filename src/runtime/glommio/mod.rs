@@ -5,7 +5,7 @@
 //! * **Missed wakeups.** If a time slice expires before it starts, because the OS ran another process in the
 //!   meantime, the executor can sleep although a task is runnable. Timers bound such sleeps. The [`ticker`]
 //!   timers run while the core has work and after a fully used time slice, and the [`heartbeat`] always runs.
-//!   The tasks that these timers wake can be missed too, so an [`Alarm`] backs them up. The time slice that
+//!   The tasks that these timers wake can be missed too, so a [`TimerSet`] backs them up. The time slice that
 //!   first sets the timers is effectively unlimited; see [`FIRST_SLICE`].
 //! * **Unfair scheduling.** A queue that becomes active gets the lowest virtual time, and every socket event
 //!   ends the current time slice. Writes that arrive in small chunks therefore leave queries less than their
@@ -34,7 +34,7 @@ use glommio::{Latency, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle}
 use tidemark_engine::disk::uring::finish_blocking_calls;
 use tidemark_engine::task::yield_budget::set_preemption_check;
 
-use self::alarm::Alarm;
+use self::alarm::TimerSet;
 use self::heartbeat::{FAST_INTERVAL, Heartbeat};
 use self::short_query::ShortQuery;
 use self::spawn::{HAS_ENDED, spawn_into};
@@ -226,7 +226,7 @@ impl RuntimeBackend for Core {
         !self.tickers[1].is_active.get() && !self.is_long_query()
     }
 
-    fn stay_awake(&self) {
+    fn spin_briefly(&self) {
         self.spinner.keep_awake();
     }
 
@@ -310,7 +310,7 @@ where
             set_preemption_check(|| glommio::executor().need_preempt());
             let core = Rc::new(Core::new(seed));
             let heartbeat_core = Rc::clone(&core);
-            let alarm = Alarm::new(HEARTBEAT_BACKUP_TIMERS);
+            let alarm = TimerSet::new(HEARTBEAT_BACKUP_TIMERS);
             // Set the alarm before anything waits, because the heartbeat task itself may miss its first
             // wakeup.
             alarm.set(FAST_INTERVAL);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use glommio::TaskQueueHandle;
 use tidemark_engine::disk::uring::is_writing;
 
-use super::alarm::Alarm;
+use super::alarm::TimerSet;
 use super::heartbeat::Heartbeat;
 use super::spawn::spawn_into;
 use crate::LocalFuture;
@@ -137,7 +137,7 @@ impl Ticker {
         self.generation.set(generation);
         let ticker = Rc::clone(self);
         spawn_into(self.queue, async move {
-            let alarm = Alarm::new(1);
+            let alarm = TimerSet::new(1);
             while ticker.generation.get() == generation
                 && let Some(delay) = ticker.advance()
             {

@@ -34,14 +34,15 @@ impl Identity {
             identity = Some(binary::decode_exact(body).map_err(malformed)?);
             Ok(())
         };
-        let (journal, _) = Journal::open(disk.clone(), DIR, JournalOptions::growing(), on_record).await?;
+        let (journal, _) =
+            Journal::open(disk.clone(), DIR, JournalOptions::without_preallocation(), on_record).await?;
         journal.close().await?;
         Ok(identity)
     }
 
     /// Saves the identity. It is durable when this returns.
     pub async fn save<D: Disk>(&self, disk: &D) -> Result<()> {
-        let options = JournalOptions::growing();
+        let options = JournalOptions::without_preallocation();
         let (journal, _) = Journal::open(disk.clone(), DIR, options, |_, _| Ok(())).await?;
         journal.rewrite(&[&binary::encode(self)]).await?;
         journal.close().await

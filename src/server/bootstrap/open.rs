@@ -28,7 +28,7 @@ pub struct Disks<D> {
 }
 
 /// A core that is ready to serve.
-pub struct Started<D: Disk> {
+pub struct StartedCore<D: Disk> {
     pub core: Core<D>,
     /// Set only on core 0.
     pub meta: Option<MetaStore>,
@@ -43,7 +43,7 @@ pub async fn start<D: Disk>(
     descriptor: &NodeDescriptor,
     peers: Option<BootstrapPeers>,
     services: Rc<dyn NodeServices>,
-) -> Result<Started<D>, String> {
+) -> Result<StartedCore<D>, String> {
     let error_text = |error: tidemark_engine::Error| error.to_string();
     let cluster_handles = peers
         .as_ref()
@@ -73,5 +73,5 @@ pub async fn start<D: Disk>(
         tracing::warn!(%error, "failed to clean up interrupted deletes; will retry at the next startup");
     }
     core.barrier.wait(core.cores.this()).await.map_err(error_text)?;
-    Ok(Started { core, meta })
+    Ok(StartedCore { core, meta })
 }

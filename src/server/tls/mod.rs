@@ -76,7 +76,7 @@ pub(crate) fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::Clien
 }
 
 /// Returns the TLS configuration for connections between nodes, if a certificate is configured.
-pub(crate) fn for_nodes(config: &Config) -> Result<Option<NodeTls>, String> {
+pub(crate) fn internode_config(config: &Config) -> Result<Option<NodeTls>, String> {
     let section = &config.nodes;
     let is_enabled = !section.certificate.as_os_str().is_empty();
     is_enabled

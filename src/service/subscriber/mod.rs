@@ -19,7 +19,7 @@ use tidemark_net::socket::Connector;
 use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, TaggedStats};
-use crate::write::subscription_tap::{Lines, Tap};
+use crate::write::subscription_tap::{Lines, SubscriberQueue};
 use crate::write::{WriteBackend, Writer};
 use destination::{Connection, Destination, SendOutcome};
 
@@ -63,7 +63,7 @@ struct DestinationStats {
 struct Queue {
     subscription: QueueKey,
     /// The sending end of the queue, into which the write path copies written points.
-    tap: Tap,
+    tap: SubscriberQueue,
     /// One entry per URL, in the order of `subscription.urls`.
     stats: Vec<Rc<DestinationStats>>,
 }
@@ -115,7 +115,7 @@ impl Subscriber {
             }
         };
         let (sender, receiver) = flume::bounded(self.settings.queue_capacity.max(1));
-        let tap = Tap {
+        let tap = SubscriberQueue {
             database: subscription.database.clone(),
             retention_policy: subscription.retention_policy.clone(),
             sender,

@@ -10,8 +10,8 @@ use std::io;
 
 use tidemark_influxql::{Parameters, parse_query};
 use tidemark_line_protocol::{
-    BYTE_ORDER_MARK, Flow, LineEndScanner, Options, Parser, Point, Precision, Rejection, Scratch, Sink, Step,
-    is_definite_line_end,
+    BYTE_ORDER_MARK, LineEndScanner, Options, Parser, Point, Precision, Rejection, Scratch, Sink, SinkAction,
+    Step, is_definite_line_end,
 };
 
 use super::source::Source;
@@ -161,10 +161,10 @@ fn check_point(line: &[u8]) -> Result<(), String> {
     #[derive(Default)]
     struct Count(u32);
     impl Sink for Count {
-        fn point(&mut self, point: &Point<'_>) -> Flow {
+        fn point(&mut self, point: &Point<'_>) -> SinkAction {
             // All points from one line share its line number.
             self.0 = self.0.max(point.line + 1);
-            Flow::Continue
+            SinkAction::Continue
         }
         fn reject(&mut self, line: u32, _: &Rejection<'_>) {
             self.0 = self.0.max(line + 1);

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 /// The size and modification time of the input file. An import resumes only if they are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub(crate) struct FileFingerprint {
     bytes: u64,
     modified_s: i64,
     modified_ns: i64,
@@ -20,7 +20,7 @@ pub(crate) struct Identity {
 /// The progress of an import, as stored in the resume file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    pub identity: Identity,
+    pub identity: FileFingerprint,
     /// The offset, in decompressed UTF-8 text, up to which the server has acknowledged every line.
     pub offset: u64,
     /// Number of lines before `offset`.
@@ -42,9 +42,13 @@ pub(crate) struct Position {
     pub failed: u64,
 }
 
-pub(crate) fn identity(path: &Path) -> io::Result<Identity> {
+pub(crate) fn identity(path: &Path) -> io::Result<FileFingerprint> {
     let metadata = fs::metadata(path)?;
-    Ok(Identity { bytes: metadata.len(), modified_s: metadata.mtime(), modified_ns: metadata.mtime_nsec() })
+    Ok(FileFingerprint {
+        bytes: metadata.len(),
+        modified_s: metadata.mtime(),
+        modified_ns: metadata.mtime_nsec(),
+    })
 }
 
 /// Returns the path of the resume file, `FILE.resume`.
@@ -55,7 +59,7 @@ pub(crate) fn path_for(path: &Path) -> PathBuf {
 }
 
 /// Loads the saved position, or returns the start of the input if none is saved.
-pub(crate) fn load(path: &Path, identity: &Identity) -> Result<Position, String> {
+pub(crate) fn load(path: &Path, identity: &FileFingerprint) -> Result<Position, String> {
     let text = match fs::read_to_string(path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Position::default()),

@@ -448,12 +448,12 @@ impl Backup<'_> {
         group: &ShardGroupInfo,
         shard: &ShardInfo,
     ) -> Result<(NodeId, Vec<u8>), ShardError> {
-        let retry = match shard.serving().all(|node| self.unreachable.contains(&node)) {
+        let retry = match shard.serving_replicas().all(|node| self.unreachable.contains(&node)) {
             true => RetryPolicy::Never,
             false => RetryPolicy::Backoff,
         };
         self.target.snapshot_shard(group, shard, self.hlc_timestamp, retry).map_err(|error| {
-            self.unreachable.extend(shard.serving());
+            self.unreachable.extend(shard.serving_replicas());
             ShardError::Unavailable(error)
         })
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! .tidemark-backup           marks the directory as a backup (owned_dir.rs)
-//! `catalogue`                cluster metadata at the start of the backup
+//! `catalogue`                the metadata file: cluster metadata at the start of the backup
 //! data/<group>/<shard>/      the shard's manifest and its TSM files
 //! ```
 

@@ -4,7 +4,7 @@
 //! before `t=a`, and its keys may not be canonical. Out-of-order series go into another file.
 
 use smallvec::SmallVec;
-use tidemark_engine::codec::Temperature;
+use tidemark_engine::codec::CompressionTier;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{Column, FieldType};
 use tidemark_engine::tsm::{FieldId, TsmWriter};
@@ -110,7 +110,7 @@ impl ShardWriters {
         let number = self.files_created;
         self.files_created += 1;
         let name = format!("{}-{number}.tsm", self.file_prefix);
-        let writer = TsmWriter::create(&self.disk, &name, Temperature::Hot).await.map_err(to_message)?;
+        let writer = TsmWriter::create(&self.disk, &name, CompressionTier::Hot).await.map_err(to_message)?;
         Ok(OpenFile { writer, file: ShardFile { shard, name, number }, last_key: Vec::new() })
     }
 

@@ -39,7 +39,7 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
     if stored_meta.meta.nodes.len() > 1 {
         return Err(
             "this node holds only part of the cluster's data; run `tidemarkd backup -host HOST:PORT \
-             COPY`, then `tidemarkd export-influxdb -backup COPY DIR`"
+             BACKUP_DIR`, then `tidemarkd export-influxdb -backup BACKUP_DIR DIR`"
                 .to_owned(),
         );
     }

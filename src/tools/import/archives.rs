@@ -142,14 +142,14 @@ impl Backups {
 }
 
 /// Shards whose archives have been unpacked. Dropping this deletes the unpacked files.
-pub(crate) struct Unpacked<'a> {
+pub(crate) struct UnpackedShards<'a> {
     pub shards: Vec<ShardFiles>,
     work: &'a WorkDir,
     /// The subdirectory of the work directory that holds the files.
     name: String,
 }
 
-impl Drop for Unpacked<'_> {
+impl Drop for UnpackedShards<'_> {
     fn drop(&mut self) {
         let _ = self.work.remove_subdirectory(&self.name);
     }
@@ -162,8 +162,9 @@ pub(crate) fn unpack<'a>(
     work: &'a WorkDir,
     task_name: &str,
     diagnostics: &mut Diagnostics,
-) -> Result<Unpacked<'a>> {
-    let mut unpacked = Unpacked { shards: shards.to_vec(), work, name: format!("{task_name}.unpacked") };
+) -> Result<UnpackedShards<'a>> {
+    let mut unpacked =
+        UnpackedShards { shards: shards.to_vec(), work, name: format!("{task_name}.unpacked") };
     for (at, shard) in unpacked.shards.iter_mut().enumerate() {
         if shard.archives.is_empty() {
             continue;

@@ -98,7 +98,7 @@ async fn write_index(
                 Ok((groups, _)) => {
                     for group in &groups {
                         for column in &group.columns {
-                            let field = &schema.fields[column.shape.field.0 as usize];
+                            let field = &schema.fields[column.layout.field.0 as usize];
                             if !is_version_column(&field.name) {
                                 let name = String::from_utf8_lossy(&field.name);
                                 let values = group.rows - column.nulls;

@@ -196,7 +196,7 @@ async fn add_measurements(
         for block in &series.blocks {
             let (groups, inline) = reader.chunks(block)?;
             for group in &groups {
-                let fields = group.columns.iter().filter(|column| is_field(column.shape.field.0));
+                let fields = group.columns.iter().filter(|column| is_field(column.layout.field.0));
                 totals.values += fields.map(|column| (group.rows - column.nulls) as u64).sum::<u64>();
             }
             totals.blocks += 1;

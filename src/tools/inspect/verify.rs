@@ -116,7 +116,7 @@ fn report_unused_files(layout: &DataLayout, shard: &Shard, manifest: &Manifest) 
 }
 
 async fn read_journal(layout: &DataLayout, dir: &str) -> tidemark_engine::Result<ReplayReport> {
-    let mut replay = Replay::open(layout.disk.clone(), dir, JournalOptions::growing()).await?;
+    let mut replay = Replay::open(layout.disk.clone(), dir, JournalOptions::without_preallocation()).await?;
     while replay.next().await?.is_some() {}
     Ok(replay.report().clone())
 }

@@ -111,10 +111,10 @@ mod tests {
         let (wal, _) = replay.finish(0).await.expect("failed to finish the replay");
         for timestamp in timestamps {
             let (mut builder, mut values) = (BatchBuilder::new(), Vec::new());
-            let shape = builder.add_shape(b"m", [(FieldType::Integer, &b"v"[..])].into_iter());
+            let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"v"[..])].into_iter());
             let series = builder.add_series(series_key::hash(b"m"), b"m");
             put_value(&mut values, &Value::Integer(timestamp as i64));
-            builder.add_row(series, shape, 7, &values);
+            builder.add_row(series, layout, 7, &values);
             let batch = builder.finish(timestamp, 1);
             let entry = Entry::Write { shard: ShardId(5), group: ShardGroupId(2), batch: batch.as_bytes() };
             wal.append(&[entry]).await.expect("failed to append to the WAL");

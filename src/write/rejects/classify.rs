@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypeConflict};
 use tidemark_engine::model::NodeId;
 use tidemark_engine::store::DropReason;
-use tidemark_line_protocol::{Flow, Parser, Point, Points, Rejection, Scratch, Sink, Step};
+use tidemark_line_protocol::{Parser, Point, Points, Rejection, Scratch, Sink, SinkAction, Step};
 use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo};
 use tidemark_runtime::retention_clock::retention_time;
 
@@ -176,18 +176,18 @@ impl<'p> LineValidator<'p> {
 }
 
 impl Sink for LineValidator<'_> {
-    fn point(&mut self, point: &Point<'_>) -> Flow {
+    fn point(&mut self, point: &Point<'_>) -> SinkAction {
         if point.timestamp < self.retention_cutoff {
             self.rejection = Some(BEYOND_RETENTION_ERROR.to_owned());
         } else if let Some(group) = self.policy.group_at(point.timestamp) {
-            let fields = point.shape.fields.iter().map(|(field_type, name)| FieldDefinition {
-                measurement: point.shape.measurement.clone(),
+            let fields = point.layout.fields.iter().map(|(field_type, name)| FieldDefinition {
+                measurement: point.layout.measurement.clone(),
                 field: name.clone(),
                 field_type: *field_type,
             });
             self.fields = Some((group.clone(), fields.collect()));
         }
-        Flow::Continue
+        SinkAction::Continue
     }
 
     fn reject(&mut self, _: u32, reason: &Rejection<'_>) {

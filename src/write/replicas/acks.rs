@@ -17,22 +17,23 @@ pub(crate) struct AckTracker {
     pub consistency: Consistency,
     batch_acks: RefCell<Vec<BatchAcks>>,
     pub(super) oversized: OversizedRows,
-    /// Raised on every response.
+    /// Notified on every response.
     pub changed: Signal,
 }
 
 /// The state of one batch. Only owners that count toward the consistency level are included.
 struct BatchAcks {
     required_acks: usize,
-    /// The number of owners that stored the batch. At `any` and `reachable`, a stored hint also counts.
+    /// The number of owners that stored the batch. At `any` and the internal level `Reachable`, a stored hint
+    /// also counts.
     acked: usize,
     /// The number of owners that have not responded yet.
     outstanding: usize,
     /// The number of owners that have not rejected the batch as too large.
     eligible_owners: usize,
-    /// The first error other than "too large". A "too large" error replaces it once `eligible_owners` is
-    /// below `required_acks`, because a retry can then never succeed.
-    rejection: Option<WriteError>,
+    /// The error to report: "too large" if too few owners can ever accept the batch, otherwise the first
+    /// other error.
+    error: Option<WriteError>,
     /// The shard was dropped, so any acknowledgment came from an owner with stale metadata.
     is_dropped: bool,
 }
@@ -48,7 +49,7 @@ impl BatchAcks {
 
     /// Returns the client's error for a batch that has failed.
     fn error(&self) -> WriteError {
-        match &self.rejection {
+        match &self.error {
             _ if self.is_dropped => WriteError::shard_dropped(),
             Some(error @ WriteError::TooLarge(_)) => error.clone(),
             // Some owners have stored the batch, or still may.
@@ -57,7 +58,7 @@ impl BatchAcks {
                 WriteError::ConsistencyNotMet(format!("write failed: {reason}"))
             }
             // Return a local error unchanged, as a single node would.
-            Some(rejection) => rejection.clone(),
+            Some(error) => error.clone(),
             None => WriteError::ConsistencyNotMet("write failed".to_owned()),
         }
     }
@@ -66,14 +67,14 @@ impl BatchAcks {
 impl AckTracker {
     pub(crate) fn new(batches: Vec<RoutedBatch>, consistency: Consistency) -> Self {
         let batch_acks = batches.iter().map(|routed| {
-            let outstanding = routed.shard().serving().count();
+            let outstanding = routed.shard().serving_replicas().count();
             let required = consistency.required_acks(outstanding);
             BatchAcks {
                 required_acks: required,
                 acked: 0,
                 outstanding,
                 eligible_owners: outstanding,
-                rejection: None,
+                error: None,
                 is_dropped: false,
             }
         });
@@ -100,12 +101,12 @@ impl AckTracker {
     pub(crate) fn record_rejection(&self, batch_index: usize, node: NodeId, error: WriteError) {
         self.record_response(batch_index, node, |batch_acks| {
             if !matches!(error, WriteError::TooLarge(_)) {
-                batch_acks.rejection.get_or_insert(error);
+                batch_acks.error.get_or_insert(error);
                 return;
             }
             batch_acks.eligible_owners -= 1;
             if batch_acks.eligible_owners < batch_acks.required_acks {
-                batch_acks.rejection = Some(error);
+                batch_acks.error = Some(error);
             }
         });
     }
@@ -124,7 +125,7 @@ impl AckTracker {
 
     /// Applies `update` if `node` counts toward the consistency level, and wakes the waiting tasks.
     fn record_response(&self, batch_index: usize, node: NodeId, update: impl FnOnce(&mut BatchAcks)) {
-        if self.batches[batch_index].shard().serving().any(|serving| serving == node) {
+        if self.batches[batch_index].shard().serving_replicas().any(|serving| serving == node) {
             let mut batch_acks = self.batch_acks.borrow_mut();
             batch_acks[batch_index].outstanding -= 1;
             update(&mut batch_acks[batch_index]);
@@ -132,8 +133,8 @@ impl AckTracker {
         self.changed.raise();
     }
 
-    /// Returns whether the client can get its response: all batches meet the level, or one cannot. At
-    /// [`Consistency::Reachable`], success also needs a response or a hint for every owner.
+    /// Returns whether the client can get its response: all batches meet the level, or one cannot. At the
+    /// internal level [`Consistency::Reachable`], success also needs a response or a hint for every owner.
     pub(crate) fn is_decided(&self) -> bool {
         let batch_acks = self.batch_acks.borrow();
         let waits_for_all = self.consistency == Consistency::Reachable;

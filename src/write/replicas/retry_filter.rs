@@ -31,11 +31,11 @@ impl RetryFilter {
         let shard = routed.shard();
         let unreachable = || {
             shard
-                .serving()
+                .serving_replicas()
                 .filter(|node| *node != nodes.local_id() && nodes.state(*node) == NodeState::Unreachable)
         };
         let Some(first_unreachable) = unreachable().next() else { return Ok(()) };
-        let owners = shard.serving().count();
+        let owners = shard.serving_replicas().count();
         let reachable = owners.saturating_sub(unreachable().count());
         if consistency.counts_hints() || reachable >= consistency.required_acks(owners) {
             return Ok(());

@@ -78,7 +78,7 @@ impl Cluster {
         assert!(batch.are_types_checked(), "batches must be type-checked before they are sent");
         let rows = batch
             .rows()
-            .flat_map(|row| batch.shape(row.shape).fields().map(|(kind, _)| kind).collect::<Vec<_>>());
+            .flat_map(|row| batch.layout(row.layout).fields().map(|(kind, _)| kind).collect::<Vec<_>>());
         self.stored.borrow_mut().push((node, rows.collect()));
     }
 

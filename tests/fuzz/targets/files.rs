@@ -1,7 +1,7 @@
 //! Fuzzes file formats. Checksums are disabled here so that corrupt bytes reach the decoders.
 
 use futures_lite::future::block_on;
-use tidemark_engine::codec::{self, FloatHint, Temperature, Values, timestamp};
+use tidemark_engine::codec::{self, CompressionTier, FloatHint, Values, timestamp};
 use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::compact::tombstone::Predicate;
 use tidemark_engine::disk::Disk;
@@ -96,13 +96,13 @@ pub fn tsm(bytes: &[u8]) {
 }
 
 pub fn tsm_seeds() -> Vec<Vec<u8>> {
-    [Temperature::Hot, Temperature::Cold]
+    [CompressionTier::Hot, CompressionTier::Cold]
         .into_iter()
         .map(|temperature| block_on(tsm_file(temperature)))
         .collect()
 }
 
-async fn tsm_file(temperature: Temperature) -> Vec<u8> {
+async fn tsm_file(temperature: CompressionTier) -> Vec<u8> {
     let disk = SimDisk::new(1);
     disk.create_dir_all("data/1/1").await.expect("failed to create the shard directory");
     let mut writer =
@@ -202,7 +202,7 @@ pub fn codec_seeds() -> Vec<Vec<u8>> {
         Values::Boolean(&bits),
         Values::String(&strings),
     ] {
-        for temperature in [Temperature::Hot, Temperature::Cold] {
+        for temperature in [CompressionTier::Hot, CompressionTier::Cold] {
             let mut bytes = vec![40];
             codec::encode_column(values, temperature, &mut FloatHint::default(), &mut bytes);
             seeds.push(bytes);

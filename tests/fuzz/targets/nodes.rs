@@ -9,7 +9,7 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use tidemark_net::mux::client::{ClientState, OutgoingRequest};
 use tidemark_net::mux::connection::FramedConnection;
 use tidemark_net::mux::frame::{HEADER_BYTES, PAYLOAD_BYTES_MAX};
-use tidemark_net::mux::handshake::{Handshake, Identity, Lane, RequestLimits, Secret};
+use tidemark_net::mux::handshake::{Handshake, HandshakeInfo, RequestLimits, Secret, TrafficClass};
 use tidemark_net::mux::server::ServerState;
 use tidemark_net::pool::Pool;
 use tidemark_net::rpc::server::Server;
@@ -22,9 +22,12 @@ const POOL_BYTES: u64 = 1 << 20;
 const EXTENSION_LENGTH_OFFSET: usize = 80;
 
 fn handshakes() -> [Handshake; 2] {
-    let identity = || Identity { cluster: 1, node: 2, wall_ns: 0, limits: LIMITS, nonce: [7; 16] };
+    let identity = || HandshakeInfo { cluster: 1, node: 2, wall_ns: 0, limits: LIMITS, nonce: [7; 16] };
     let secret = Some(Secret::new(b"secret"));
-    [Handshake::dial(identity(), secret.clone(), Lane::Bulk, 2), Handshake::accept(identity(), secret)]
+    [
+        Handshake::dial(identity(), secret.clone(), TrafficClass::Bulk, 2),
+        Handshake::accept(identity(), secret),
+    ]
 }
 
 pub fn handshake(bytes: &[u8]) {

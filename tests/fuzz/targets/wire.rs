@@ -78,7 +78,7 @@ pub fn batch(bytes: &[u8]) {
     for row in batch.rows() {
         series.get(row.series);
         let mut values = row.values;
-        for (field_type, _) in batch.shape(row.shape).fields() {
+        for (field_type, _) in batch.layout(row.layout).fields() {
             tidemark_engine::model::batch::take_value(&mut values, field_type)
                 .expect("BUG: a decoded batch contains an invalid value");
         }
@@ -96,8 +96,8 @@ pub fn small_batch() -> Batch {
     for key in [b"cpu,host=a".as_slice(), b"cpu,host=b"] {
         let series = builder.add_series(series_key::hash(key), key);
         let fields = [(FieldType::Float, b"f".as_slice()), (FieldType::String, b"s")];
-        let shape = builder.add_shape(b"cpu", fields.into_iter());
-        builder.add_row(series, shape, 7, b"\0\0\0\0\0\0\xf0\x3f\x02ab");
+        let layout = builder.add_layout(b"cpu", fields.into_iter());
+        builder.add_row(series, layout, 7, b"\0\0\0\0\0\0\xf0\x3f\x02ab");
     }
     builder.finish(1, 1)
 }

@@ -23,8 +23,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LossMode {
-    Shutdown,
-    Cache,
+    FilesystemShutdown,
+    DiskCacheLoss,
 }
 
 pub struct Volume {
@@ -64,13 +64,13 @@ impl Volume {
     /// Simulates power loss. Later writes are not persisted.
     pub fn cut_power(&mut self) {
         match self.loss_mode {
-            LossMode::Shutdown => {
+            LossMode::FilesystemShutdown => {
                 let root = File::open(self.path()).expect("failed to open the mount point");
                 // SAFETY: the ioctl only reads one `u32` through the pointer.
                 let result = unsafe { libc::ioctl(root.as_raw_fd(), FS_IOC_SHUTDOWN, &NO_LOG_FLUSH) };
                 assert_eq!(result, 0, "failed to shut down the file system");
             }
-            LossMode::Cache => {
+            LossMode::DiskCacheLoss => {
                 let nbdkit = &mut self.servers[0];
                 nbdkit.kill().expect("failed to kill nbdkit");
                 let _ = nbdkit.wait();
@@ -91,7 +91,7 @@ impl Volume {
 
     fn connect(&mut self) {
         let mut backing = self.file("image");
-        if self.loss_mode == LossMode::Cache {
+        if self.loss_mode == LossMode::DiskCacheLoss {
             let socket = self.file("socket");
             let _ = std::fs::remove_file(&socket);
             self.servers = vec![start(
@@ -103,7 +103,8 @@ impl Volume {
             self.servers.push(start("nbdfuse", &[&backing, "--unix", &socket]));
             wait_until("the image appears", || File::open(&backing).is_ok_and(|file| length(&file) > 0));
         }
-        let direct = format!("--direct-io={}", if self.loss_mode == LossMode::Cache { "on" } else { "off" });
+        let direct =
+            format!("--direct-io={}", if self.loss_mode == LossMode::DiskCacheLoss { "on" } else { "off" });
         self.device = run("losetup", &[&direct, "--find", "--show", &backing]).trim().to_owned();
     }
 
@@ -114,7 +115,7 @@ impl Volume {
     fn disconnect(&mut self) {
         let mount = self.file("mount");
         // The io_uring instances of a killed process keep its files open briefly, so retry the unmount.
-        let lazy: &[&str] = if self.loss_mode == LossMode::Cache { &["-l"] } else { &[] };
+        let lazy: &[&str] = if self.loss_mode == LossMode::DiskCacheLoss { &["-l"] } else { &[] };
         wait_until("the file system is unmounted", || {
             let is_mounted =
                 std::fs::read_to_string("/proc/self/mounts").is_ok_and(|text| text.contains(&mount));
@@ -127,7 +128,7 @@ impl Volume {
             let _ = server.kill();
             let _ = server.wait();
         }
-        if self.loss_mode == LossMode::Cache {
+        if self.loss_mode == LossMode::DiskCacheLoss {
             succeeds("fusermount3", &["-u", "-z", &self.file("fuse")]);
         }
     }

@@ -19,7 +19,7 @@ use tidemark_meta::apply::owners::needs_owners;
 use tidemark_meta::{Command, NodeInfo, ShardMove};
 use tidemark_net::socket::sim::{Faults, Network};
 use tidemark_runtime::Priority;
-use tidemark_runtime::sim::{Machine, Simulation};
+use tidemark_runtime::sim::{SimMachine, Simulation};
 
 use crate::node::{MemberConfig, Node, Topology, digest};
 use crate::oracle::random::env_number;
@@ -102,7 +102,7 @@ struct NodeSlot {
 #[derive(Clone)]
 pub struct RunningNode {
     pub node: Rc<Node>,
-    machine: Machine,
+    machine: SimMachine,
     /// Closed when the node is killed.
     alive: flume::Receiver<()>,
 }

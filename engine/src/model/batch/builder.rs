@@ -1,4 +1,5 @@
-//! Builds a batch point by point. A *shape* is a measurement plus the ordered list of fields that a row has.
+//! Builds a batch point by point. A *row layout* is a measurement plus the ordered list of fields that a row
+//! has.
 
 use super::values::copy_values;
 use super::{Batch, EMPTY_TIME_SPAN, HEADER_BYTES, Header, RowBase, extend_time_span, le_u16};
@@ -11,16 +12,16 @@ const ROW_HEADER_MAX: usize = 5 + 5 + 10 + 5;
 
 /// Collects points of one shard and writes them as a batch.
 ///
-/// The builder does not deduplicate series or shapes. The caller must remember the table positions that
-/// [`add_series`](Self::add_series) and [`add_shape`](Self::add_shape) return, and pass them to
+/// The builder does not deduplicate series or row layouts. The caller must remember the table positions that
+/// [`add_series`](Self::add_series) and [`add_layout`](Self::add_layout) return, and pass them to
 /// [`add_row`](Self::add_row).
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
     /// Space for the header, followed by the series table. Empty until the first series is added.
     header_and_series: Vec<u8>,
     series_count: u32,
-    shapes: Vec<u8>,
-    shape_count: u32,
+    layouts: Vec<u8>,
+    layout_count: u32,
     /// Only the first `rows_length` bytes are in use.
     rows: Vec<u8>,
     rows_length: usize,
@@ -41,7 +42,7 @@ impl BatchBuilder {
 
     /// Returns the size in bytes that the finished batch will have.
     pub(crate) fn byte_len(&self) -> usize {
-        self.header_and_series.len().max(HEADER_BYTES) + self.shapes.len() + self.rows_length
+        self.header_and_series.len().max(HEADER_BYTES) + self.layouts.len() + self.rows_length
     }
 
     /// Adds a series that is not in the table yet and returns its position.
@@ -71,31 +72,31 @@ impl BatchBuilder {
         self.series_count - 1
     }
 
-    /// Adds a shape that is not in the table yet and returns its position. Names are unescaped and at most
-    /// 65,535 bytes long.
-    pub fn add_shape<'a>(
+    /// Adds a row layout that is not in the table yet and returns its position. Names are unescaped and at
+    /// most 65,535 bytes long.
+    pub fn add_layout<'a>(
         &mut self,
         measurement: &[u8],
         fields: impl ExactSizeIterator<Item = (FieldType, &'a [u8])>,
     ) -> u32 {
-        self.shapes.extend_from_slice(&(measurement.len() as u16).to_le_bytes());
-        self.shapes.extend_from_slice(measurement);
-        self.shapes.extend_from_slice(&(fields.len() as u16).to_le_bytes());
+        self.layouts.extend_from_slice(&(measurement.len() as u16).to_le_bytes());
+        self.layouts.extend_from_slice(measurement);
+        self.layouts.extend_from_slice(&(fields.len() as u16).to_le_bytes());
         for (field_type, name) in fields {
-            self.shapes.push(field_type as u8);
-            self.shapes.extend_from_slice(&(name.len() as u16).to_le_bytes());
-            self.shapes.extend_from_slice(name);
+            self.layouts.push(field_type as u8);
+            self.layouts.extend_from_slice(&(name.len() as u16).to_le_bytes());
+            self.layouts.extend_from_slice(name);
         }
-        self.shape_count += 1;
-        self.shape_count - 1
+        self.layout_count += 1;
+        self.layout_count - 1
     }
 
-    /// Adds a row whose values are already encoded in the shape's field order.
+    /// Adds a row whose values are already encoded in the row layout's field order.
     ///
     /// This is always inlined because it runs for every written row, and a call would add 1% to the
     /// instruction count.
     #[inline(always)]
-    pub fn add_row(&mut self, series: u32, shape: u32, timestamp: i64, values: &[u8]) {
+    pub fn add_row(&mut self, series: u32, layout: u32, timestamp: i64, values: &[u8]) {
         let needed = self.rows_length + ROW_HEADER_MAX + values.len();
         if self.rows.len() < needed {
             self.rows.resize(2 * needed, 0);
@@ -104,7 +105,7 @@ impl BatchBuilder {
         let mut length = 0;
         let series_delta = i64::from(series) - i64::from(self.previous_row.series);
         let time_delta = timestamp.wrapping_sub(self.previous_row.timestamp);
-        let numbers = [zigzag(series_delta), u64::from(shape), zigzag(time_delta), values.len() as u64];
+        let numbers = [zigzag(series_delta), u64::from(layout), zigzag(time_delta), values.len() as u64];
         write_varints(out, &mut length, numbers);
         copy_values(&mut out[length..length + values.len()], values);
         self.previous_row = RowBase { series: series.wrapping_add(1), timestamp };
@@ -133,25 +134,25 @@ impl BatchBuilder {
         let header = Header {
             length: length as u32,
             series: self.series_count,
-            shapes: self.shape_count,
+            layouts: self.layout_count,
             rows: self.row_count,
             series_bytes: series_bytes as u32,
-            shape_bytes: self.shapes.len() as u32,
+            layout_bytes: self.layouts.len() as u32,
             row_bytes: self.rows_length as u32,
         };
         bytes[..HEADER_BYTES].copy_from_slice(&header.to_bytes(hlc_timestamp, node));
         bytes.reserve_exact(length - bytes.len());
-        bytes.extend_from_slice(&self.shapes);
+        bytes.extend_from_slice(&self.layouts);
         bytes.extend_from_slice(&self.rows[..self.rows_length]);
         // Memory accounting uses the batch's length, so limit the excess capacity.
         if bytes.capacity() - length > length / 4 {
             bytes.shrink_to_fit();
         }
         let batch = Batch {
-            shape_offsets: entry_offsets(self.shape_count, HEADER_BYTES + series_bytes, |at| {
-                shape_length(&bytes[at..])
+            layout_offsets: entry_offsets(self.layout_count, HEADER_BYTES + series_bytes, |at| {
+                layout_length(&bytes[at..])
             }),
-            rows_at: (HEADER_BYTES + series_bytes + self.shapes.len()) as u32,
+            rows_at: (HEADER_BYTES + series_bytes + self.layouts.len()) as u32,
             time_span: if self.row_count == 0 { EMPTY_TIME_SPAN } else { self.time_span },
             bytes,
         };
@@ -162,11 +163,11 @@ impl BatchBuilder {
 
     pub fn clear(&mut self) {
         self.header_and_series.clear();
-        self.shapes.clear();
+        self.layouts.clear();
         self.rows_length = 0;
         self.previous_key.clear();
         self.previous_row = RowBase::default();
-        (self.series_count, self.shape_count, self.row_count) = (0, 0, 0);
+        (self.series_count, self.layout_count, self.row_count) = (0, 0, 0);
     }
 }
 
@@ -183,10 +184,10 @@ fn entry_offsets(count: u32, start: usize, length_at: impl Fn(usize) -> usize) -
         .collect()
 }
 
-fn shape_length(shape: &[u8]) -> usize {
-    let mut at = 4 + le_u16(shape, 0) as usize;
-    for _ in 0..le_u16(shape, at - 2) {
-        at += 3 + le_u16(shape, at + 1) as usize;
+fn layout_length(layout: &[u8]) -> usize {
+    let mut at = 4 + le_u16(layout, 0) as usize;
+    for _ in 0..le_u16(layout, at - 2) {
+        at += 3 + le_u16(layout, at + 1) as usize;
     }
     at
 }

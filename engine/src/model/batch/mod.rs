@@ -1,6 +1,6 @@
 //! Write batches. Messages between cores, the WAL, replication and hints all use the same encoding, which is
-//! specified in docs/internals/formats/batch.md. A *shape* is a measurement plus the ordered list of fields
-//! that a row has.
+//! specified in docs/internals/formats/batch.md. A *row layout* is a measurement plus the ordered list of
+//! fields that a row has.
 //!
 //! [`BatchBuilder`] builds a batch point by point. [`Batch::from_bytes`] validates all lengths once, so
 //! reading a [`Batch`] cannot fail. Series keys are prefix-compressed and rows are delta-encoded, so both
@@ -44,17 +44,17 @@ impl std::error::Error for BatchError {}
 #[derive(Debug, Clone)]
 pub struct Batch {
     bytes: Vec<u8>,
-    /// Offset of each shape entry.
-    shape_offsets: Vec<u32>,
+    /// Offset of each row layout entry.
+    layout_offsets: Vec<u32>,
     /// Offset of the first row.
     rows_at: u32,
     /// Minimum and maximum timestamp, or `EMPTY_TIME_SPAN` if there are no rows.
     time_span: (i64, i64),
 }
 
-/// A shape in a batch: a measurement and the ordered list of fields that a row has.
+/// A row layout in a batch: a measurement and the ordered list of fields that a row has.
 #[derive(Debug, Clone, Copy)]
-pub struct ShapeRef<'a> {
+pub struct RowLayoutRef<'a> {
     bytes: &'a [u8],
 }
 
@@ -63,10 +63,10 @@ pub struct ShapeRef<'a> {
 pub struct RowRef<'a> {
     /// Position in the series table.
     pub series: u32,
-    /// Position in the shape table.
-    pub shape: u32,
+    /// Position in the row layout table.
+    pub layout: u32,
     pub timestamp: i64,
-    /// The encoded values, in the shape's field order.
+    /// The encoded values, in the row layout's field order.
     pub values: &'a [u8],
 }
 
@@ -78,23 +78,23 @@ impl Batch {
             return Err(BatchError("batch length does not match its header"));
         }
         let series_at = HEADER_BYTES;
-        let shapes_at = series_at + header.series_bytes as usize;
-        let rows_at = shapes_at + header.shape_bytes as usize;
+        let layouts_at = series_at + header.series_bytes as usize;
+        let rows_at = layouts_at + header.layout_bytes as usize;
         if rows_at + header.row_bytes as usize != bytes.len() {
             return Err(BatchError("table sizes do not add up to the batch length"));
         }
-        check_series(&bytes[series_at..shapes_at], header.series)?;
-        let mut at = shapes_at;
-        let mut shapes = Vec::with_capacity((header.shapes as usize).min(bytes.len() / 4 + 1));
-        for _ in 0..header.shapes {
-            shapes.push(at as u32);
-            at = check_shape(&bytes, at, rows_at)?;
+        check_series(&bytes[series_at..layouts_at], header.series)?;
+        let mut at = layouts_at;
+        let mut layouts = Vec::with_capacity((header.layouts as usize).min(bytes.len() / 4 + 1));
+        for _ in 0..header.layouts {
+            layouts.push(at as u32);
+            at = check_layout(&bytes, at, rows_at)?;
         }
         if at != rows_at {
-            return Err(BatchError("shape table has the wrong length"));
+            return Err(BatchError("row layout table has the wrong length"));
         }
         let mut batch =
-            Self { bytes, shape_offsets: shapes, rows_at: rows_at as u32, time_span: EMPTY_TIME_SPAN };
+            Self { bytes, layout_offsets: layouts, rows_at: rows_at as u32, time_span: EMPTY_TIME_SPAN };
         batch.time_span = batch.check_rows(&header)?;
         Ok(batch)
     }
@@ -103,21 +103,21 @@ impl Batch {
     fn check_rows(&self, header: &Header) -> Result<(i64, i64), BatchError> {
         let mut rest = &self.bytes[self.rows_at as usize..];
         let (mut previous, mut times) = (RowBase::default(), EMPTY_TIME_SPAN);
-        // Consecutive rows usually share a shape, so cache the properties of the last one.
-        let (mut last_shape, mut fixed_length, mut integer_fields) = (u32::MAX, None, None);
+        // Consecutive rows usually share a row layout, so cache the properties of the last one.
+        let (mut last_layout, mut fixed_length, mut integer_fields) = (u32::MAX, None, None);
         for _ in 0..header.rows {
             let (row, after) = take_row(rest, &mut previous).ok_or(BatchError("invalid row"))?;
-            if row.series >= header.series || row.shape as usize >= self.shape_offsets.len() {
-                return Err(BatchError("row refers to an unknown series or shape"));
+            if row.series >= header.series || row.layout as usize >= self.layout_offsets.len() {
+                return Err(BatchError("row refers to an unknown series or row layout"));
             }
-            if row.shape != last_shape {
-                (last_shape, fixed_length) = (row.shape, fixed_values_length(self.shape(row.shape)));
-                integer_fields = field_count_if_all_integers(self.shape(row.shape));
+            if row.layout != last_layout {
+                (last_layout, fixed_length) = (row.layout, fixed_values_length(self.layout(row.layout)));
+                integer_fields = field_count_if_all_integers(self.layout(row.layout));
             }
             let is_valid = fixed_length == Some(row.values.len())
                 || integer_fields.is_some_and(|count| are_integers(row.values, count));
             if !is_valid {
-                check_values(self.shape(row.shape), row.values)?;
+                check_values(self.layout(row.layout), row.values)?;
             }
             times = extend_time_span(times, row.timestamp);
             rest = after;
@@ -146,22 +146,22 @@ impl Batch {
         self.bytes[3] |= TYPES_CHECKED;
     }
 
-    /// Returns a copy without the rows whose shape is marked in `rejected`, and without series and shapes
-    /// that become unused.
-    pub(crate) fn without_shapes(&self, rejected: &[bool]) -> Self {
+    /// Returns a copy without the rows whose layout is marked in `rejected`, and without series and
+    /// layouts that become unused.
+    pub(crate) fn without_layouts(&self, rejected: &[bool]) -> Self {
         let (keys, mut builder) = (self.series().decode_all(), BatchBuilder::new());
-        let (mut series, mut shapes) = (vec![None; self.series_count()], vec![None; self.shape_count()]);
-        for row in self.rows().filter(|row| !rejected[row.shape as usize]) {
+        let (mut series, mut layouts) = (vec![None; self.series_count()], vec![None; self.layout_count()]);
+        for row in self.rows().filter(|row| !rejected[row.layout as usize]) {
             let series = *series[row.series as usize].get_or_insert_with(|| {
                 let (hash, key) = keys.get(row.series);
                 builder.add_series(hash, key)
             });
-            let shape = *shapes[row.shape as usize].get_or_insert_with(|| {
-                let shape = self.shape(row.shape);
-                let fields: Vec<_> = shape.fields().collect();
-                builder.add_shape(shape.measurement(), fields.into_iter())
+            let layout = *layouts[row.layout as usize].get_or_insert_with(|| {
+                let layout = self.layout(row.layout);
+                let fields: Vec<_> = layout.fields().collect();
+                builder.add_layout(layout.measurement(), fields.into_iter())
             });
-            builder.add_row(series, shape, row.timestamp, row.values);
+            builder.add_row(series, layout, row.timestamp, row.values);
         }
         let (hlc_timestamp, node) = self.version();
         builder.finish(hlc_timestamp, node)
@@ -188,8 +188,8 @@ impl Batch {
         le_u32(&self.bytes, 24) as usize
     }
 
-    pub fn shape_count(&self) -> usize {
-        self.shape_offsets.len()
+    pub fn layout_count(&self) -> usize {
+        self.layout_offsets.len()
     }
 
     pub fn row_count(&self) -> usize {
@@ -207,8 +207,10 @@ impl Batch {
         SeriesTable { rest: &self.bytes[HEADER_BYTES..HEADER_BYTES + length] }
     }
 
-    pub fn shape(&self, position: u32) -> ShapeRef<'_> {
-        ShapeRef { bytes: &self.bytes[self.shape_offsets[position as usize] as usize..self.rows_at as usize] }
+    pub fn layout(&self, position: u32) -> RowLayoutRef<'_> {
+        RowLayoutRef {
+            bytes: &self.bytes[self.layout_offsets[position as usize] as usize..self.rows_at as usize],
+        }
     }
 
     /// Iterates over the rows in arrival order.
@@ -307,13 +309,13 @@ struct RowBase {
 /// truncated or malformed.
 #[inline(always)]
 fn take_row<'a>(mut bytes: &'a [u8], previous: &mut RowBase) -> Option<(RowRef<'a>, &'a [u8])> {
-    let [series_delta, shape, time_delta, length] = take_varints(&mut bytes)?;
+    let [series_delta, layout, time_delta, length] = take_varints(&mut bytes)?;
     let series = u32::try_from(i64::from(previous.series).checked_add(unzigzag(series_delta))?).ok()?;
-    let shape = u32::try_from(shape).ok()?;
+    let layout = u32::try_from(layout).ok()?;
     let timestamp = previous.timestamp.wrapping_add(unzigzag(time_delta));
     let (values, rest) = bytes.split_at_checked(usize::try_from(length).ok()?)?;
     *previous = RowBase { series: series.wrapping_add(1), timestamp };
-    Some((RowRef { series, shape, timestamp, values }, rest))
+    Some((RowRef { series, layout, timestamp, values }, rest))
 }
 
 /// An iterator over a batch's rows. See [`Batch::rows`].
@@ -334,7 +336,7 @@ impl<'a> Iterator for Rows<'a> {
     }
 }
 
-impl<'a> ShapeRef<'a> {
+impl<'a> RowLayoutRef<'a> {
     /// Returns the unescaped measurement name.
     pub fn measurement(&self) -> &'a [u8] {
         let length = le_u16(self.bytes, 0) as usize;
@@ -365,11 +367,11 @@ pub fn peek_header(batch: &[u8]) -> Option<(u64, u64)> {
     Header::read(batch).ok().map(|header| (le_u64(batch, 8), u64::from(header.rows)))
 }
 
-/// Returns the shape's field count if all of its fields are integers.
-fn field_count_if_all_integers(shape: ShapeRef<'_>) -> Option<usize> {
-    let mut types = shape.fields().map(|(field_type, _)| field_type);
+/// Returns the row layout's field count if all of its fields are integers.
+fn field_count_if_all_integers(layout: RowLayoutRef<'_>) -> Option<usize> {
+    let mut types = layout.fields().map(|(field_type, _)| field_type);
     let are_integers = types.all(|field_type| matches!(field_type, FieldType::Integer | FieldType::Unsigned));
-    are_integers.then(|| shape.fields().count())
+    are_integers.then(|| layout.fields().count())
 }
 
 /// Quickly checks that `values` is exactly `count` varints. May return false for valid input with long
@@ -383,15 +385,15 @@ fn are_integers(values: &[u8], count: usize) -> bool {
         && values.iter().filter(|byte| is_end(byte)).count() == count
 }
 
-/// The sizes stored in a batch header. `length` is the size of the whole batch in bytes. `series`, `shapes`
+/// The sizes stored in a batch header. `length` is the size of the whole batch in bytes. `series`, `layouts`
 /// and `rows` are entry counts, and the `_bytes` fields are the sizes of the corresponding tables.
 struct Header {
     length: u32,
     series: u32,
-    shapes: u32,
+    layouts: u32,
     rows: u32,
     series_bytes: u32,
-    shape_bytes: u32,
+    layout_bytes: u32,
     row_bytes: u32,
 }
 
@@ -410,10 +412,10 @@ impl Header {
         Ok(Self {
             length: at(4),
             series: at(24),
-            shapes: at(28),
+            layouts: at(28),
             rows: at(32),
             series_bytes: at(36),
-            shape_bytes: at(40),
+            layout_bytes: at(40),
             row_bytes: at(44),
         })
     }
@@ -426,7 +428,7 @@ impl Header {
         bytes[8..16].copy_from_slice(&hlc_timestamp.to_le_bytes());
         bytes[16..24].copy_from_slice(&node.to_le_bytes());
         let counts =
-            [self.series, self.shapes, self.rows, self.series_bytes, self.shape_bytes, self.row_bytes];
+            [self.series, self.layouts, self.rows, self.series_bytes, self.layout_bytes, self.row_bytes];
         for (out, count) in bytes[24..].chunks_exact_mut(4).zip(counts) {
             out.copy_from_slice(&count.to_le_bytes());
         }
@@ -457,9 +459,9 @@ fn check_series(mut bytes: &[u8], count: u32) -> Result<(), BatchError> {
     if bytes.is_empty() { Ok(()) } else { Err(BatchError("series table has trailing bytes")) }
 }
 
-/// Validates the shape at offset `at` and returns the offset of the next one.
-fn check_shape(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError> {
-    let truncated = BatchError("truncated shape");
+/// Validates the row layout at offset `at` and returns the offset of the next one.
+fn check_layout(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError> {
+    let truncated = BatchError("truncated row layout");
     let u16_at = |at: usize| (at + 2 <= end).then(|| le_u16(bytes, at) as usize).ok_or(truncated.clone());
     let mut at = at + 2 + u16_at(at)?;
     let fields = u16_at(at)?;
@@ -473,17 +475,17 @@ fn check_shape(bytes: &[u8], at: usize, end: usize) -> Result<usize, BatchError>
     if at > end { Err(truncated) } else { Ok(at) }
 }
 
-/// Returns the encoded size of a row's values if it is fixed for this shape.
-fn fixed_values_length(shape: ShapeRef<'_>) -> Option<usize> {
-    shape.fields().try_fold(0, |sum, (field_type, _)| match field_type {
+/// Returns the encoded size of a row's values if it is fixed for this row layout.
+fn fixed_values_length(layout: RowLayoutRef<'_>) -> Option<usize> {
+    layout.fields().try_fold(0, |sum, (field_type, _)| match field_type {
         FieldType::Float => Some(sum + 8),
         FieldType::Boolean => Some(sum + 1),
         FieldType::Integer | FieldType::Unsigned | FieldType::String => None,
     })
 }
 
-fn check_values(shape: ShapeRef<'_>, mut values: &[u8]) -> Result<(), BatchError> {
-    for (field_type, _) in shape.fields() {
+fn check_values(layout: RowLayoutRef<'_>, mut values: &[u8]) -> Result<(), BatchError> {
+    for (field_type, _) in layout.fields() {
         let length = value_length(values, field_type).ok_or(BatchError("invalid field value"))?;
         values = &values[length..];
     }

@@ -9,7 +9,7 @@ fn sample() -> Batch {
     let mut builder = BatchBuilder::new();
     let key = b"cpu,host=a";
     let series = builder.add_series(series_key::hash(key), key);
-    let shape = builder.add_shape(
+    let layout = builder.add_layout(
         b"cpu",
         [(FieldType::Integer, b"i".as_slice()), (FieldType::String, b"s"), (FieldType::Float, b"f")]
             .into_iter(),
@@ -18,7 +18,7 @@ fn sample() -> Batch {
     put_value(&mut values, &Value::Integer(-3));
     put_value(&mut values, &Value::String(b"x".to_vec()));
     put_value(&mut values, &Value::Float(1.5));
-    builder.add_row(series, shape, 42, &values);
+    builder.add_row(series, layout, 42, &values);
     builder.finish(7, 1)
 }
 
@@ -29,13 +29,13 @@ fn batch_round_trips() {
     let mut key = Vec::new();
     assert_eq!(batch.series().next(&mut key), Some(series_key::hash(b"cpu,host=a")));
     assert_eq!(key, b"cpu,host=a");
-    let shape = batch.shape(0);
-    assert_eq!(shape.measurement(), b"cpu");
+    let layout = batch.layout(0);
+    assert_eq!(layout.measurement(), b"cpu");
     let row = batch.rows().next().expect("batch has no rows");
     assert_eq!(row.timestamp, 42);
     let mut values = row.values;
     let read: Vec<_> =
-        shape.fields().map(|(t, _)| take_value(&mut values, t).expect("failed to decode a value")).collect();
+        layout.fields().map(|(t, _)| take_value(&mut values, t).expect("failed to decode a value")).collect();
     assert_eq!(read, vec![Value::Integer(-3), Value::String(b"x".to_vec()), Value::Float(1.5)]);
 }
 
@@ -72,12 +72,12 @@ proptest! {
         for key in &keys {
             builder.add_series(series_key::hash(key.as_bytes()), key.as_bytes());
         }
-        let shape = builder.add_shape(b"m", [(FieldType::Integer, b"v".as_slice())].into_iter());
+        let layout = builder.add_layout(b"m", [(FieldType::Integer, b"v".as_slice())].into_iter());
         let rows: Vec<_> = rows.into_iter().map(|(s, t, v)| (s % keys.len(), t, v)).collect();
         for (series, time, value) in &rows {
             let mut values = Vec::new();
             put_value(&mut values, &Value::Integer(*value));
-            builder.add_row(*series as u32, shape, *time, &values);
+            builder.add_row(*series as u32, layout, *time, &values);
         }
         let batch = builder.finish(1, 2);
         let batch = Batch::from_bytes(batch.into_bytes()).expect("failed to parse the batch");
@@ -110,7 +110,7 @@ proptest! {
             for row in batch.rows() {
                 prop_assert!((row.series as usize) < count);
                 let mut values = row.values;
-                for (field_type, _) in batch.shape(row.shape).fields() {
+                for (field_type, _) in batch.layout(row.layout).fields() {
                     take_value(&mut values, field_type).expect("validated batch has a malformed value");
                 }
             }

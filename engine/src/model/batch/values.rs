@@ -1,5 +1,5 @@
-//! Encoding of a row's values. They are concatenated without type tags, because the shape gives the types. A
-//! *shape* is a measurement plus the ordered list of fields that a row has.
+//! Encoding of a row's values. They are concatenated without type tags, because the row layout gives the
+//! types. A *row layout* is a measurement plus the ordered list of fields that a row has.
 
 use crate::model::field::{FieldType, Value};
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};

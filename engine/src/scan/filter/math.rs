@@ -129,7 +129,7 @@ fn call_unary(function: Function, argument: Operand<'_>, rows: usize) -> Operand
         Function::Sqrt => f64::sqrt,
         Function::Atan2 | Function::Pow | Function::Log => return Operand::Absent,
     };
-    let values = map2(&numbers, &super::operate::Side::Scalar(()), rows, |number, ()| apply(number));
+    let values = map2(&numbers, &super::operate::OperandValues::Scalar(()), rows, |number, ()| apply(number));
     let present = present_in_both(&argument, &Operand::Absent);
     Operand::Float(Cow::Owned(values), present)
 }

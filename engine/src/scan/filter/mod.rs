@@ -11,7 +11,8 @@
 //! * If either operand is a float, the operation uses floats. Mixed signed and unsigned integers compare by
 //!   value and use unsigned arithmetic. Integer overflow wraps.
 //! * Division by zero and integer modulo by zero return zero. Float modulo by zero returns NaN.
-//! * Dividing two integers is integer division in conditions. The select list uses [`Division::Float`].
+//! * Dividing two integers is integer division in conditions. The select list uses
+//! [`IntegerDivision::Float`].
 //! * A comparison of incompatible types or with an absent value is false, even for `!=`.
 //! * `AND` and `OR` treat absent and non-boolean values as false. Arithmetic on an absent value is absent.
 //! * Bitwise operators apply to integers and booleans.
@@ -34,7 +35,7 @@ const REGEX_BYTES_MAX: usize = 10 << 20;
 
 /// The result type of dividing two integers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Division {
+pub enum IntegerDivision {
     /// An integer, truncated toward zero. Used in conditions.
     Integer,
     /// A float. Used in the select list.
@@ -46,14 +47,14 @@ pub enum Division {
 pub struct Program {
     fields: Vec<Vec<u8>>,
     root: Node,
-    division: Division,
+    division: IntegerDivision,
 }
 
 /// A [`Program`] specialized for one series, with all tags replaced by their values.
 #[derive(Debug, Clone)]
 pub struct SeriesProgram {
     root: Node,
-    division: Division,
+    division: IntegerDivision,
 }
 
 /// The result of evaluating a condition with only the tags of a series.
@@ -96,7 +97,7 @@ impl Program {
     ///
     /// Returns `Error::Invalid` for a bad pattern, an unknown function or a wrong number of arguments. The
     /// query layer checks for these first and produces the messages that clients see.
-    pub fn compile(expr: &Expr, division: Division) -> Result<Self> {
+    pub fn compile(expr: &Expr, division: IntegerDivision) -> Result<Self> {
         let mut fields = Vec::new();
         let root = Node::compile(expr, &mut fields)?;
         Ok(Self { fields, root, division })
@@ -139,8 +140,8 @@ impl SeriesProgram {
     pub fn select(&self, times: &[i64], columns: &[Option<&Column>]) -> Bitmap {
         let rows = times.len();
         match self.root.evaluate(times, columns, self.division).truth() {
-            operate::Truth::Constant(passes) => Bitmap::filled(rows, passes),
-            operate::Truth::Rows(bits) => {
+            operate::ConditionResult::Constant(passes) => Bitmap::filled(rows, passes),
+            operate::ConditionResult::Rows(bits) => {
                 let mut bitmap = Bitmap::filled(rows, false);
                 for (word, bits) in bitmap.words.iter_mut().zip(bits.chunks(64)) {
                     for (at, bit) in bits.iter().enumerate() {
@@ -241,7 +242,11 @@ impl Node {
     }
 
     /// Substitutes tag values, and folds every subexpression that does not depend on fields or time.
-    fn specialize<'a>(&self, tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>, division: Division) -> Self {
+    fn specialize<'a>(
+        &self,
+        tag: &impl Fn(&[u8]) -> Option<Cow<'a, [u8]>>,
+        division: IntegerDivision,
+    ) -> Self {
         let specialized = match self {
             Self::Tag(name) => {
                 return Self::Constant(Some(Value::String(tag(name).unwrap_or_default().into_owned())));
@@ -294,7 +299,7 @@ impl Node {
         &'a self,
         times: &'a [i64],
         columns: &[Option<&'a Column>],
-        division: Division,
+        division: IntegerDivision,
     ) -> Operand<'a> {
         match self {
             Self::Field(at) => {
@@ -399,7 +404,7 @@ fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex> {
 }
 
 #[cfg(test)]
-fn result_type(node: &Node, types: &[Option<FieldType>], division: Division) -> Option<FieldType> {
+fn result_type(node: &Node, types: &[Option<FieldType>], division: IntegerDivision) -> Option<FieldType> {
     match node {
         Node::Field(at) => types.get(*at).copied().flatten(),
         Node::Tag(_) => Some(FieldType::String),

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use super::super::request::BinaryOp;
-use super::{Division, is_comparison, is_logical};
+use super::{IntegerDivision, is_comparison, is_logical};
 use crate::model::{Bitmap, Column, ColumnData, FieldType, StringColumn, Value};
 
 /// The value of an expression for a batch of rows.
@@ -25,7 +25,7 @@ pub(super) enum Operand<'a> {
 type Presence<'a> = Option<Cow<'a, Bitmap>>;
 
 /// The result of a condition, either for all rows or per row.
-pub(super) enum Truth {
+pub(super) enum ConditionResult {
     Constant(bool),
     Rows(Vec<bool>),
 }
@@ -70,69 +70,77 @@ impl<'a> Operand<'a> {
     }
 
     /// Converts the values to floats. Returns `None` if the operand is not numeric.
-    pub(crate) fn floats(&self) -> Option<Side<'_, f64>> {
+    pub(crate) fn floats(&self) -> Option<OperandValues<'_, f64>> {
         Some(match self {
-            Self::Constant(value) => Side::Scalar(match value.as_ref() {
+            Self::Constant(value) => OperandValues::Scalar(match value.as_ref() {
                 Value::Float(value) => *value,
                 Value::Integer(value) => *value as f64,
                 Value::Unsigned(value) => *value as f64,
                 _ => return None,
             }),
-            Self::Float(values, _) => Side::Vector(Cow::Borrowed(values)),
-            Self::Integer(values, _) => Side::Vector(values.iter().map(|value| *value as f64).collect()),
-            Self::Unsigned(values, _) => Side::Vector(values.iter().map(|value| *value as f64).collect()),
+            Self::Float(values, _) => OperandValues::Vector(Cow::Borrowed(values)),
+            Self::Integer(values, _) => {
+                OperandValues::Vector(values.iter().map(|value| *value as f64).collect())
+            }
+            Self::Unsigned(values, _) => {
+                OperandValues::Vector(values.iter().map(|value| *value as f64).collect())
+            }
             _ => return None,
         })
     }
 
-    fn integers(&self) -> Option<Side<'_, i64>> {
+    fn integers(&self) -> Option<OperandValues<'_, i64>> {
         Some(match self {
             Self::Constant(value) => match value.as_ref() {
-                Value::Integer(value) => Side::Scalar(*value),
+                Value::Integer(value) => OperandValues::Scalar(*value),
                 _ => return None,
             },
-            Self::Integer(values, _) => Side::Vector(Cow::Borrowed(values)),
+            Self::Integer(values, _) => OperandValues::Vector(Cow::Borrowed(values)),
             _ => return None,
         })
     }
 
     /// Converts the values to unsigned integers. Negative values wrap, as in mixed arithmetic.
-    fn unsigned(&self) -> Option<Side<'_, u64>> {
+    fn unsigned(&self) -> Option<OperandValues<'_, u64>> {
         Some(match self {
-            Self::Constant(value) => Side::Scalar(match value.as_ref() {
+            Self::Constant(value) => OperandValues::Scalar(match value.as_ref() {
                 Value::Unsigned(value) => *value,
                 Value::Integer(value) => *value as u64,
                 _ => return None,
             }),
-            Self::Unsigned(values, _) => Side::Vector(Cow::Borrowed(values)),
-            Self::Integer(values, _) => Side::Vector(values.iter().map(|value| *value as u64).collect()),
+            Self::Unsigned(values, _) => OperandValues::Vector(Cow::Borrowed(values)),
+            Self::Integer(values, _) => {
+                OperandValues::Vector(values.iter().map(|value| *value as u64).collect())
+            }
             _ => return None,
         })
     }
 
     /// Widens signed or unsigned integers to `i128`, which can represent both.
-    fn wide_integers(&self) -> Option<Side<'_, i128>> {
+    fn wide_integers(&self) -> Option<OperandValues<'_, i128>> {
         Some(match self {
-            Self::Constant(value) => Side::Scalar(match value.as_ref() {
+            Self::Constant(value) => OperandValues::Scalar(match value.as_ref() {
                 Value::Unsigned(value) => i128::from(*value),
                 Value::Integer(value) => i128::from(*value),
                 _ => return None,
             }),
             Self::Unsigned(values, _) => {
-                Side::Vector(values.iter().map(|value| i128::from(*value)).collect())
+                OperandValues::Vector(values.iter().map(|value| i128::from(*value)).collect())
             }
-            Self::Integer(values, _) => Side::Vector(values.iter().map(|value| i128::from(*value)).collect()),
+            Self::Integer(values, _) => {
+                OperandValues::Vector(values.iter().map(|value| i128::from(*value)).collect())
+            }
             _ => return None,
         })
     }
 
-    fn booleans(&self) -> Option<Side<'_, bool>> {
+    fn booleans(&self) -> Option<OperandValues<'_, bool>> {
         Some(match self {
             Self::Constant(value) => match value.as_ref() {
-                Value::Boolean(value) => Side::Scalar(*value),
+                Value::Boolean(value) => OperandValues::Scalar(*value),
                 _ => return None,
             },
-            Self::Boolean(values, _) => Side::Vector(Cow::Borrowed(values)),
+            Self::Boolean(values, _) => OperandValues::Vector(Cow::Borrowed(values)),
             _ => return None,
         })
     }
@@ -149,15 +157,17 @@ impl<'a> Operand<'a> {
     }
 
     /// Interprets the operand as a condition. Absent and non-boolean values are false.
-    pub(crate) fn truth(self) -> Truth {
+    pub(crate) fn truth(self) -> ConditionResult {
         match self {
-            Self::Constant(value) => Truth::Constant(matches!(value.as_ref(), Value::Boolean(true))),
+            Self::Constant(value) => {
+                ConditionResult::Constant(matches!(value.as_ref(), Value::Boolean(true)))
+            }
             Self::Boolean(values, present) => {
                 let mut values = values.into_owned();
                 clear_absent(&mut values, present.as_deref());
-                Truth::Rows(values)
+                ConditionResult::Rows(values)
             }
-            _ => Truth::Constant(false),
+            _ => ConditionResult::Constant(false),
         }
     }
 
@@ -184,7 +194,7 @@ impl<'a> Operand<'a> {
 }
 
 /// One operand of a binary operation: a scalar, or one value per row.
-pub(super) enum Side<'a, T: Copy> {
+pub(super) enum OperandValues<'a, T: Copy> {
     Scalar(T),
     Vector(Cow<'a, [T]>),
 }
@@ -192,16 +202,18 @@ pub(super) enum Side<'a, T: Copy> {
 /// Calls `apply` for every row, without expanding scalars to vectors.
 #[inline]
 pub(super) fn map2<A: Copy, B: Copy, R: Clone>(
-    left: &Side<'_, A>,
-    right: &Side<'_, B>,
+    left: &OperandValues<'_, A>,
+    right: &OperandValues<'_, B>,
     rows: usize,
     apply: impl Fn(A, B) -> R,
 ) -> Vec<R> {
     match (left, right) {
-        (Side::Scalar(a), Side::Scalar(b)) => vec![apply(*a, *b); rows],
-        (Side::Scalar(a), Side::Vector(b)) => b.iter().map(|b| apply(*a, *b)).collect(),
-        (Side::Vector(a), Side::Scalar(b)) => a.iter().map(|a| apply(*a, *b)).collect(),
-        (Side::Vector(a), Side::Vector(b)) => a.iter().zip(b.iter()).map(|(a, b)| apply(*a, *b)).collect(),
+        (OperandValues::Scalar(a), OperandValues::Scalar(b)) => vec![apply(*a, *b); rows],
+        (OperandValues::Scalar(a), OperandValues::Vector(b)) => b.iter().map(|b| apply(*a, *b)).collect(),
+        (OperandValues::Vector(a), OperandValues::Scalar(b)) => a.iter().map(|a| apply(*a, *b)).collect(),
+        (OperandValues::Vector(a), OperandValues::Vector(b)) => {
+            a.iter().zip(b.iter()).map(|(a, b)| apply(*a, *b)).collect()
+        }
     }
 }
 
@@ -231,7 +243,7 @@ pub(super) fn binary<'a>(
     left: Operand<'a>,
     right: Operand<'a>,
     rows: usize,
-    division: Division,
+    division: IntegerDivision,
 ) -> Operand<'a> {
     if is_logical(op) {
         return logical(op, left.truth(), right.truth());
@@ -244,21 +256,22 @@ pub(super) fn binary<'a>(
     arithmetic(op, &left, &right, rows, division)
 }
 
-fn logical<'a>(op: BinaryOp, left: Truth, right: Truth) -> Operand<'a> {
+fn logical<'a>(op: BinaryOp, left: ConditionResult, right: ConditionResult) -> Operand<'a> {
     let is_and = op == BinaryOp::And;
     let values = match (left, right) {
-        (Truth::Constant(left), Truth::Constant(right)) => {
+        (ConditionResult::Constant(left), ConditionResult::Constant(right)) => {
             let value = if is_and { left && right } else { left || right };
             return Operand::Constant(Cow::Owned(Value::Boolean(value)));
         }
-        (Truth::Constant(constant), Truth::Rows(rows)) | (Truth::Rows(rows), Truth::Constant(constant)) => {
+        (ConditionResult::Constant(constant), ConditionResult::Rows(rows))
+        | (ConditionResult::Rows(rows), ConditionResult::Constant(constant)) => {
             if constant == is_and {
                 rows
             } else {
                 return Operand::Constant(Cow::Owned(Value::Boolean(constant)));
             }
         }
-        (Truth::Rows(mut left), Truth::Rows(right)) => {
+        (ConditionResult::Rows(mut left), ConditionResult::Rows(right)) => {
             for (left, right) in left.iter_mut().zip(&right) {
                 *left = if is_and { *left & *right } else { *left | *right };
             }
@@ -298,8 +311,8 @@ fn compare(op: BinaryOp, left: &Operand<'_>, right: &Operand<'_>, rows: usize) -
 
 fn compare_ordered<T: Copy + PartialOrd>(
     op: BinaryOp,
-    left: &Side<'_, T>,
-    right: &Side<'_, T>,
+    left: &OperandValues<'_, T>,
+    right: &OperandValues<'_, T>,
     rows: usize,
 ) -> Vec<bool> {
     match op {
@@ -318,14 +331,14 @@ pub(super) fn type_of_arithmetic(
     op: BinaryOp,
     left: FieldType,
     right: FieldType,
-    division: Division,
+    division: IntegerDivision,
 ) -> Option<FieldType> {
     use FieldType::*;
     let is_bitwise = matches!(op, BinaryOp::BitAnd | BinaryOp::BitOr | BinaryOp::BitXor);
     match (left, right) {
         (Boolean, Boolean) if is_bitwise => Some(Boolean),
         (Float, Float | Integer | Unsigned) | (Integer | Unsigned, Float) if !is_bitwise => Some(Float),
-        (Integer, Integer) if op == BinaryOp::Divide && division == Division::Float => Some(Float),
+        (Integer, Integer) if op == BinaryOp::Divide && division == IntegerDivision::Float => Some(Float),
         (Integer, Integer) => Some(Integer),
         (Unsigned, Unsigned) | (Integer, Unsigned) | (Unsigned, Integer) => Some(Unsigned),
         _ => None,
@@ -337,7 +350,7 @@ fn arithmetic<'a>(
     left: &Operand<'_>,
     right: &Operand<'_>,
     rows: usize,
-    division: Division,
+    division: IntegerDivision,
 ) -> Operand<'a> {
     let calculated = || {
         let field_type = type_of_arithmetic(op, left.field_type()?, right.field_type()?, division)?;
@@ -372,8 +385,8 @@ fn arithmetic<'a>(
 
 fn float_arithmetic(
     op: BinaryOp,
-    left: &Side<'_, f64>,
-    right: &Side<'_, f64>,
+    left: &OperandValues<'_, f64>,
+    right: &OperandValues<'_, f64>,
     rows: usize,
 ) -> Option<Vec<f64>> {
     Some(match op {
@@ -388,8 +401,8 @@ fn float_arithmetic(
 
 fn integer_arithmetic(
     op: BinaryOp,
-    left: &Side<'_, i64>,
-    right: &Side<'_, i64>,
+    left: &OperandValues<'_, i64>,
+    right: &OperandValues<'_, i64>,
     rows: usize,
 ) -> Option<Vec<i64>> {
     Some(match op {
@@ -407,8 +420,8 @@ fn integer_arithmetic(
 
 fn unsigned_arithmetic(
     op: BinaryOp,
-    left: &Side<'_, u64>,
-    right: &Side<'_, u64>,
+    left: &OperandValues<'_, u64>,
+    right: &OperandValues<'_, u64>,
     rows: usize,
 ) -> Option<Vec<u64>> {
     Some(match op {

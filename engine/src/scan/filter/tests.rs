@@ -52,7 +52,7 @@ fn column(name: &[u8]) -> Option<Column> {
 const TIMES: [i64; 4] = [10, 20, 30, 40];
 
 fn specialize(expr: &Expr) -> (SeriesProgram, Vec<Option<Column>>, Program) {
-    let program = Program::compile(expr, Division::Integer).expect("failed to compile the expression");
+    let program = Program::compile(expr, IntegerDivision::Integer).expect("failed to compile the expression");
     let key = SeriesKey::build(b"m", &[(b"host", b"a b"), (b"zone", b"eu")]).0;
     let columns = program.fields().iter().map(|name| column(name)).collect();
     (program.for_series(&|name| series_key::tag_value(&key, name)), columns, program)
@@ -126,7 +126,7 @@ fn patterns_match_strings_and_tags() {
     assert_selects(matches(field("f"), "x", true), [false; 4]);
     assert_selects(matches(tag("zone"), "e|f", false), [true; 4]);
     assert_selects(matches(tag("none"), "^$", false), [true; 4]);
-    assert!(Program::compile(&matches(field("s"), "(", false), Division::Integer).is_err());
+    assert!(Program::compile(&matches(field("s"), "(", false), IntegerDivision::Integer).is_err());
 }
 
 #[test]
@@ -164,7 +164,7 @@ fn arithmetic_follows_type_rules_and_never_fails() {
 #[test]
 fn integer_division_in_select_list_returns_float() {
     let expr = binary(field("i"), BinaryOp::Divide, integer(2));
-    let program = Program::compile(&expr, Division::Float).expect("failed to compile the expression");
+    let program = Program::compile(&expr, IntegerDivision::Float).expect("failed to compile the expression");
     let column = column(b"i");
     let actual = program.for_series(&|_| None).evaluate(&TIMES, &[column.as_ref()]);
     assert_eq!(actual.get(0), Some(Value::Float(2.5)));
@@ -190,14 +190,15 @@ fn math_functions_work_on_numbers() {
         binary(call("log", vec![integer(8), integer(2)]), BinaryOp::Greater, float(2.9)),
         [true; 4],
     );
-    assert!(Program::compile(&call("abs", vec![]), Division::Integer).is_err());
-    assert!(Program::compile(&call("mean", vec![field("f")]), Division::Integer).is_err());
+    assert!(Program::compile(&call("abs", vec![]), IntegerDivision::Integer).is_err());
+    assert!(Program::compile(&call("mean", vec![field("f")]), IntegerDivision::Integer).is_err());
 }
 
 #[test]
 fn tag_conditions_are_evaluated_once_per_series() {
     let match_series = |expr: Expr| {
-        let program = Program::compile(&expr, Division::Integer).expect("failed to compile the expression");
+        let program =
+            Program::compile(&expr, IntegerDivision::Integer).expect("failed to compile the expression");
         program.match_series(&|name| (name == b"host").then_some(Cow::Borrowed(b"a".as_slice())))
     };
     let tag_equals = |name: &str, value: &str| binary(tag(name), BinaryOp::Equal, text(value));
@@ -230,7 +231,7 @@ proptest! {
     ) {
         let (left, right) =
             if swapped { (integer(literal), field("v")) } else { (field("v"), integer(literal)) };
-        let program = Program::compile(&binary(left, op, right), Division::Integer);
+        let program = Program::compile(&binary(left, op, right), IntegerDivision::Integer);
         let program = program.expect("failed to compile the expression").for_series(&|_| None);
         let times: Vec<i64> = (0..values.len() as i64).collect();
         let min = *values.iter().min().expect("no values were generated") as f64;

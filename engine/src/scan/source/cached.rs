@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use super::{Block, BlockData, BlockListing, LimitHint, Occurrence, Sources};
+use super::{Block, BlockData, BlockListing, LimitHint, SeriesInSource, Sources};
 use crate::cache::{NewestRows, ReadSelection};
 use crate::disk::Disk;
 use crate::limits::rows_max;
@@ -23,7 +23,7 @@ impl<D: Disk> Sources<D> {
     pub(super) async fn list_cached(
         &self,
         cache: &CacheView,
-        Occurrence { source, position }: Occurrence,
+        SeriesInSource { source, position }: SeriesInSource,
         fields: &[Vec<u8>],
         time: TimeRange,
         hint: Option<LimitHint>,
@@ -39,7 +39,7 @@ impl<D: Disk> Sources<D> {
             Some(LimitHint { descending: true, .. }) if self.has_versions => (None, None),
             Some(LimitHint { rows, descending: true }) => (cache.newest(position, time, fields, rows), None),
             Some(LimitHint { rows, .. }) if !is_too_large(rows) => {
-                (None, cache.first_rows_cutoff(position, time, rows))
+                (None, cache.limit_end_time(position, time, rows))
             }
             _ => (None, None),
         };

@@ -22,10 +22,10 @@ use crate::compact::file::ShardFile;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::index::active::SeriesPosition;
+use crate::index::active::SeriesIndex;
 use crate::index::tag_filter::TagMatcher;
 use crate::model::{Column, Field, FieldType, Rows, TagFilter, TimeRange, Value, versions};
-use crate::shard::{CacheView, ShardView};
+use crate::shard::{CacheView, ShardReadView};
 use crate::task::YieldBudget;
 use crate::tsm::{
     BlockEntry, ColumnSelection, ColumnSummary, FieldId, LazyBlockList, SeriesFingerprint, Statistics,
@@ -74,7 +74,7 @@ impl<D: Disk> ShardSources<D> {
     }
 
     /// Returns the sources of these shards, opening the files that overlap `time`.
-    pub(crate) async fn open_all(views: Vec<ShardView<D>>, time: TimeRange) -> Result<Vec<Self>> {
+    pub(crate) async fn open_all(views: Vec<ShardReadView<D>>, time: TimeRange) -> Result<Vec<Self>> {
         let mut shards = Vec::with_capacity(views.len());
         for view in views {
             let mut files = Vec::with_capacity(view.files.len());
@@ -110,7 +110,7 @@ impl<D: Disk> FileSource<D> {
 
 /// Identifies a series within one source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Occurrence {
+pub(crate) struct SeriesInSource {
     /// The source's number.
     pub source: u32,
     /// The series' index among the series of that source.
@@ -128,7 +128,7 @@ pub(crate) struct MatchedSeries {
 /// The location of a series in one source.
 #[derive(Debug, Clone)]
 pub(crate) struct SeriesLocation {
-    pub occurrence: Occurrence,
+    pub occurrence: SeriesInSource,
     /// The series' block index, if the lookup returned it. Otherwise it is looked up when needed.
     pub blocks: Option<LazyBlockList>,
 }
@@ -169,7 +169,7 @@ enum BlockData {
     /// Cache rows that were copied when the block was listed.
     Cached(Rc<Rows>),
     /// Cache rows within the block's time range, which are copied only when the block is read.
-    CachedLazy { position: SeriesPosition },
+    CachedLazy { position: SeriesIndex },
     File {
         /// `entries` holds the listed blocks of the series in this file, and this block is `entries[at]`. The
         /// scan also needs `entries[at + 1..end]`, so those blocks may be prefetched.
@@ -360,7 +360,7 @@ impl<D: Disk> Sources<D> {
 
     /// Returns a time range that contains all rows of the occurrence's source, and therefore of the series in
     /// it.
-    pub(crate) fn span(&self, occurrence: Occurrence) -> TimeRange {
+    pub(crate) fn span(&self, occurrence: SeriesInSource) -> TimeRange {
         match &self.sources[occurrence.source as usize] {
             Source::Cache(cache) => cache.time_range(),
             Source::File { file, .. } => file.span(),
@@ -377,7 +377,7 @@ impl<D: Disk> Sources<D> {
         time: TimeRange,
         hint: Option<LimitHint>,
     ) -> Result<BlockListing> {
-        let Occurrence { source, position } = location.occurrence;
+        let SeriesInSource { source, position } = location.occurrence;
         match &self.sources[source as usize] {
             Source::Cache(cache) => {
                 Ok(self.list_cached(cache, location.occurrence, field_names, time, hint).await)

@@ -15,7 +15,7 @@ use crate::error::Result;
 use crate::model::{FieldType, Rows, TimeRange, versions};
 
 /// The part of a block that remains after applying tombstones.
-enum Remaining {
+enum BlockRemainder {
     Nothing,
     /// At least the first or last row remains. The block was not read.
     Edge,
@@ -35,7 +35,7 @@ impl<D: Disk> Sources<D> {
             }
             let listing = self.list_blocks(location, &series.key, &[], TimeRange::ALL, None).await?;
             for block in &listing.blocks {
-                if !matches!(self.remaining(block, &listing.tombstones).await?, Remaining::Nothing) {
+                if !matches!(self.remaining(block, &listing.tombstones).await?, BlockRemainder::Nothing) {
                     return Ok(true);
                 }
             }
@@ -66,15 +66,15 @@ impl<D: Disk> Sources<D> {
             for block in &listing.blocks {
                 let BlockData::File { entries, at, .. } = &block.data else { continue };
                 match self.remaining(block, &listing.tombstones).await? {
-                    Remaining::Nothing => {}
-                    Remaining::Edge => {
+                    BlockRemainder::Nothing => {}
+                    BlockRemainder::Edge => {
                         for summary in file.reader.summaries(&entries[*at as usize])? {
                             if let Some(name) = names.get(&summary.field) {
                                 add(name, summary.field_type);
                             }
                         }
                     }
-                    Remaining::Rows(rows) => {
+                    BlockRemainder::Rows(rows) => {
                         for (field, column) in rows.fields.iter().zip(&rows.columns) {
                             if column.has_values() {
                                 add(&field.name, field.field_type);
@@ -88,21 +88,21 @@ impl<D: Disk> Sources<D> {
     }
 
     /// Applies the tombstones in `masks` to a block. Reads the block only if its time bounds are not enough.
-    async fn remaining(&self, block: &Block, masks: &[Mask]) -> Result<Remaining> {
+    async fn remaining(&self, block: &Block, masks: &[Mask]) -> Result<BlockRemainder> {
         let edges = [block.time_min, block.time_max];
         if edges.iter().any(|edge| masks.iter().all(|mask| !mask.time.contains(*edge))) {
-            return Ok(Remaining::Edge);
+            return Ok(BlockRemainder::Edge);
         }
         let covers =
             |mask: &Mask| mask.before.is_none() && edges.iter().all(|edge| mask.time.contains(*edge));
         if masks.iter().any(covers) {
-            return Ok(Remaining::Nothing);
+            return Ok(BlockRemainder::Nothing);
         }
         let Source::File { fields, .. } = &self.sources[block.source as usize] else {
-            return Ok(Remaining::Edge);
+            return Ok(BlockRemainder::Edge);
         };
         let mut rows = self.read(block, &fields.keys().cloned().collect::<Vec<_>>()).await?;
         masks.iter().for_each(|mask| mask.apply(&mut rows));
-        Ok(if rows.is_empty() { Remaining::Nothing } else { Remaining::Rows(rows) })
+        Ok(if rows.is_empty() { BlockRemainder::Nothing } else { BlockRemainder::Rows(rows) })
     }
 }

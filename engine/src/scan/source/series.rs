@@ -9,10 +9,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::iter;
 
-use super::{FileSource, MatchedSeries, Occurrence, SeriesLocation, Source, Sources};
+use super::{FileSource, MatchedSeries, SeriesInSource, SeriesLocation, Source, Sources};
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::index::active::SeriesPosition;
+use crate::index::active::SeriesIndex;
 use crate::index::tag_filter::{MatchCost, TagMatcher};
 use crate::model::series_key;
 use crate::tsm::{FingerprintBuilder, SeriesCursor, SeriesEntry, SeriesFingerprint};
@@ -45,7 +45,7 @@ impl MirrorFile {
     /// Translates a position in the scanned file to a location in this file.
     fn locate(self, position: u32) -> SeriesLocation {
         let position = self.first + (position - self.scanned_first);
-        let occurrence = Occurrence { source: self.source, position };
+        let occurrence = SeriesInSource { source: self.source, position };
         SeriesLocation { occurrence, blocks: None }
     }
 }
@@ -53,7 +53,7 @@ impl MirrorFile {
 /// The remaining series of one source.
 pub(super) enum SeriesInput<D: Disk> {
     Cache {
-        positions: Vec<SeriesPosition>,
+        positions: Vec<SeriesIndex>,
         next: usize,
     },
     /// All series of the measurement, streamed from the index pages.
@@ -140,7 +140,7 @@ impl<D: Disk> SeriesStream<D> {
                     if cache.row_count(position) == 0 {
                         continue;
                     }
-                    let occurrence = Occurrence { source, position };
+                    let occurrence = SeriesInSource { source, position };
                     let location = SeriesLocation { occurrence, blocks: None };
                     let (matcher, heads) = (&self.matcher, &mut self.heads);
                     let is_match = cache.with_key(position, |key| {
@@ -187,7 +187,7 @@ impl<D: Disk> SeriesStream<D> {
                     fingerprint_builder.add(series.position, &series.key);
                 }
                 if self.matcher.matches_key(&series.key) {
-                    let occurrence = Occurrence { source, position: series.position };
+                    let occurrence = SeriesInSource { source, position: series.position };
                     let location = SeriesLocation { occurrence, blocks: Some(lazy_blocks) };
                     add_head(&mut self.heads, &series.key, location, mirrors);
                     return Ok(());
@@ -200,7 +200,7 @@ impl<D: Disk> SeriesStream<D> {
                     sources.yield_budget.consume(100 * batch.len() as u64).await;
                 }
                 if let Some(key) = keys.pop_front() {
-                    let occurrence = Occurrence { source, position: positions[*next] };
+                    let occurrence = SeriesInSource { source, position: positions[*next] };
                     *next += 1;
                     add_head(&mut self.heads, &key, SeriesLocation { occurrence, blocks: None }, mirrors);
                     return Ok(());

@@ -4,7 +4,7 @@ use futures_lite::future::{block_on, poll_once};
 use proptest::prelude::*;
 
 use super::*;
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::disk::sim::SimDisk;
 use crate::model::SeriesKey;
 use crate::task::set_preemption_check;
@@ -29,7 +29,7 @@ fn build_keys(series: &[(usize, u8)]) -> Vec<Vec<u8>> {
 async fn write_file(disk: &SimDisk, number: i64, keys: &[Vec<u8>]) -> FileSource<SimDisk> {
     let path = format!("data/{number}.tsm");
     let mut writer =
-        TsmWriter::create(disk, &path, Temperature::Hot).await.expect("failed to create the file");
+        TsmWriter::create(disk, &path, CompressionTier::Hot).await.expect("failed to create the file");
     for (at, key) in keys.iter().enumerate() {
         writer.begin_series(key).expect("failed to begin a series");
         let mut column = Column::empty(FieldType::Integer);

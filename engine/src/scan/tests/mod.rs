@@ -14,7 +14,7 @@ use super::request::*;
 use super::source::{FileSource, TombstoneLookup};
 use super::*;
 use crate::cache::ReadSelection;
-use crate::codec::Temperature;
+use crate::codec::CompressionTier;
 use crate::disk::Disk;
 use crate::disk::sim::SimDisk;
 use crate::model::batch::put_value;
@@ -76,11 +76,11 @@ fn insert(shard: &Shard<SimDisk>, writes: &[Write]) {
         }
         let key = key(write.series);
         let series = builder.add_series(series_key::hash(&key), &key);
-        let shape =
-            builder.add_shape(b"m", fields.iter().map(|(name, value)| (value.field_type(), name.as_bytes())));
+        let layout = builder
+            .add_layout(b"m", fields.iter().map(|(name, value)| (value.field_type(), name.as_bytes())));
         let mut values = Vec::new();
         fields.iter().for_each(|(_, value)| put_value(&mut values, value));
-        builder.add_row(series, shape, write.time, &values);
+        builder.add_row(series, layout, write.time, &values);
     }
     shard.insert(&builder.finish(1, 1), 0, 1);
 }
@@ -146,7 +146,7 @@ async fn write_file(
 ) -> Option<TsmReader<SimDisk>> {
     let steps: Vec<Step> = writes.iter().cloned().map(Step::Write).collect();
     let mut writer =
-        TsmWriter::create(disk, path, Temperature::Hot).await.expect("failed to create the file");
+        TsmWriter::create(disk, path, CompressionTier::Hot).await.expect("failed to create the file");
     for (key, rows) in build_model(&steps) {
         writer.begin_series(&key).expect("failed to begin a series");
         let rows: Vec<_> = rows.into_iter().collect();
@@ -516,13 +516,13 @@ async fn shard_with_many_series(series: u32, rows: i64) -> Vec<ShardSources<SimD
     let shard = Shard::new(ShardRef { shard: ShardId(1), group: ShardGroupId(1) });
     for time in 0..rows {
         let mut builder = BatchBuilder::new();
-        let shape = builder.add_shape(b"m", [(FieldType::Integer, &b"i"[..])].into_iter());
+        let layout = builder.add_layout(b"m", [(FieldType::Integer, &b"i"[..])].into_iter());
         for host in 0..series {
             let key = SeriesKey::build(b"m", &[(b"host", format!("h{host:05}").as_bytes())]).0;
             let at = builder.add_series(series_key::hash(&key), &key);
             let mut value = Vec::new();
             put_value(&mut value, &Value::Integer(i64::from(host)));
-            builder.add_row(at, shape, time, &value);
+            builder.add_row(at, layout, time, &value);
         }
         shard.insert(&builder.finish(1, 1), 0, 1);
     }
@@ -621,7 +621,7 @@ fn oldest_cached_rows_are_read_without_copying_the_series() {
                     .expect("series is missing from the cache");
                 for start in [0, all_rows.len() / 2] {
                     let time = TimeRange::new(all_rows.times[start], i64::MAX);
-                    let Some(until) = cache.first_rows_cutoff(position, time, 3) else {
+                    let Some(until) = cache.limit_end_time(position, time, 3) else {
                         assert!(all_rows.len() < 80);
                         continue;
                     };

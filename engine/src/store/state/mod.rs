@@ -3,11 +3,9 @@
 //! Child modules hold state only. The logic is in the `store` module of the same name; for compaction it is
 //! in `store::background`.
 //!
-//! The *field type authority* is the core that decides a shard group's field types. The *backlog* holds the
-//! durable writes that have not yet been applied to the caches after startup. The replication *watermark* is
-//! the lowest version that may still arrive from another node.
+//! The *field type authority* is the core that decides a shard group's field types. The replication
+//! *watermark* is the lowest version that may still arrive from another node.
 
-pub(super) mod backlog;
 pub(super) mod commit;
 pub(super) mod compaction;
 pub(super) mod export;
@@ -15,6 +13,7 @@ pub(super) mod received;
 pub(super) mod removal;
 pub(super) mod replay;
 pub(super) mod scrub;
+pub(super) mod unapplied;
 pub(super) mod wal_tail;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -36,7 +35,6 @@ use crate::stats::Stats;
 use crate::task::{LocalMutex, Signal, YieldBudget};
 use crate::tsm::BlockCache;
 use crate::wal::Wal;
-use backlog::Backlog;
 use commit::PendingCommit;
 use compaction::RunningCompaction;
 use export::Export;
@@ -44,6 +42,7 @@ use received::ReceivedWrites;
 use removal::Removals;
 use replay::{OrphanWal, ReplayedWal};
 use scrub::ScrubState;
+use unapplied::UnappliedWrites;
 use wal_tail::{HlcIndex, OrphanWalWrites};
 
 /// One core's store.
@@ -83,9 +82,9 @@ pub(super) struct Inner<D: Disk> {
     /// The sequence number and lowest version of the WAL record that is being applied to the caches. The
     /// record may be partly applied.
     pub applying: Cell<Option<(u64, Option<Version>)>>,
-    pub backlog: RefCell<Backlog>,
-    /// Raised when the backlog has been drained.
-    pub backlog_drained: Signal,
+    pub unapplied: RefCell<UnappliedWrites>,
+    /// Raised when all unapplied writes have reached the caches.
+    pub wal_replayed: Signal,
     /// Held by snapshots, compactions, imports and deletes while they change a shard's files or flush its
     /// cache.
     pub shard_files_lock: LocalMutex,

@@ -15,7 +15,7 @@ pub const ENTRIES_MAX: usize = 1 << 16;
 
 /// The rows of one version that reached a shard together.
 #[derive(Debug, Clone, Copy)]
-pub struct Delivery {
+pub struct ReceivedRows {
     pub shard: ShardId,
     pub version: Version,
     /// The hash of the batch's contents, or `None` if a repair supplied the rows. A batch that is too large
@@ -24,7 +24,7 @@ pub struct Delivery {
     pub rows: u64,
 }
 
-impl Delivery {
+impl ReceivedRows {
     /// Describes an encoded batch. Returns `None` if its header is malformed.
     pub fn of_batch(shard: ShardId, batch: &[u8]) -> Option<Self> {
         let (version, (_, rows)) = (Batch::peek_version(batch)?, peek_header(batch)?);
@@ -32,7 +32,7 @@ impl Delivery {
     }
 }
 
-/// The HLC timestamp, shard and hash of a [`Delivery`].
+/// The HLC timestamp, shard and hash of some [`ReceivedRows`].
 type Key = (u64, ShardId, Option<u64>);
 
 #[derive(Default)]
@@ -45,7 +45,7 @@ pub struct ReceivedWrites {
 impl ReceivedWrites {
     /// Records a delivery. If the list is full, the origin with the most entries loses its oldest. This keeps
     /// the last writes of a stopped node, which it sends again when it restarts.
-    pub fn insert(&mut self, Delivery { shard, version: (hlc, origin), hash, rows }: Delivery) {
+    pub fn insert(&mut self, ReceivedRows { shard, version: (hlc, origin), hash, rows }: ReceivedRows) {
         let recorded = self.by_origin.entry(origin).or_default().entry((hlc, shard, hash));
         let recorded_rows = recorded.or_insert_with(|| {
             self.entries += 1;
@@ -73,7 +73,7 @@ impl ReceivedWrites {
     }
 
     /// Returns whether the same batch was stored before, or a repair supplied as many rows of its version.
-    pub fn contains(&self, batch: Delivery) -> bool {
+    pub fn contains(&self, batch: ReceivedRows) -> bool {
         self.deliveries(batch.shard, batch.version)
             .any(|(hash, rows)| hash == batch.hash || hash.is_none() && rows >= batch.rows)
     }
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn full_list_keeps_the_last_writes_of_a_stopped_node() {
-        let delivery = |version| Delivery { shard: ShardId(1), version, hash: Some(7), rows: 1 };
+        let delivery = |version| ReceivedRows { shard: ShardId(1), version, hash: Some(7), rows: 1 };
         let mut received = ReceivedWrites::default();
         received.insert(delivery((1, 2)));
         (2..ENTRIES_MAX as u64 + 10).for_each(|hlc| received.insert(delivery((hlc, 1))));

@@ -9,7 +9,7 @@ use crate::shard::Shard;
 
 /// Describes files that remain on disk and should be reported to the operator.
 #[derive(Debug, Clone, PartialEq)]
-pub enum RemovalNotice {
+pub enum FileCleanupProblem {
     /// A removal failed and will be retried.
     Failed(Error),
     /// The directory of a dropped shard holds files that the engine did not create.
@@ -26,7 +26,7 @@ pub(in crate::store) struct Removals<D: Disk> {
     pub retry_ns: Cell<Option<u64>>,
     /// When the next failure may be reported.
     pub report_ns: Cell<u64>,
-    pub notices: RefCell<Vec<RemovalNotice>>,
+    pub notices: RefCell<Vec<FileCleanupProblem>>,
 }
 
 impl<D: Disk> Default for Removals<D> {

@@ -50,8 +50,8 @@ impl<D: Disk> TsmReader<D> {
                     ));
                 }
                 summaries.push(ColumnSummary {
-                    field: column.shape.field,
-                    field_type: column.shape.field_type,
+                    field: column.layout.field,
+                    field_type: column.layout.field_type,
                     count: (group.rows - column.nulls) as u64,
                     statistics,
                 });
@@ -154,7 +154,7 @@ impl<D: Disk> TsmReader<D> {
             let mut is_selected = false;
             for column in &group.columns {
                 chunk_index += 1;
-                if selection.contains(column.shape.field) {
+                if selection.contains(column.layout.field) {
                     is_selected = true;
                     check(chunk_index, &column.chunk)?;
                 }
@@ -332,7 +332,7 @@ fn select_columns<'a>(
                 group
                     .columns
                     .iter()
-                    .filter(|column| selection.contains(column.shape.field))
+                    .filter(|column| selection.contains(column.layout.field))
                     .collect::<Vec<_>>(),
             )
         })
@@ -350,7 +350,7 @@ fn decode_selected<'b>(
         let mut decoded = Vec::with_capacity(columns.len());
         for column in columns {
             let values = decode_group_column(column, group.rows, chunk_bytes(&column.chunk)?)?;
-            decoded.push((column.shape.field, values));
+            decoded.push((column.layout.field, values));
         }
         groups.push(BlockRows { times, columns: decoded });
     }

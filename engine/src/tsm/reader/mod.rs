@@ -378,7 +378,10 @@ impl<D: Disk> TsmReader<D> {
         let mut rest = positions;
         while let Some(&position) = rest.first() {
             let Some(page_index) = self.inner.top.page_for_position(position) else {
-                return Err(Error::Invalid(format!("BUG: no series {position} in {}", self.inner.path)));
+                return Err(Error::Invalid(format!(
+                    "BUG: series index {position} is out of range in {}",
+                    self.inner.path
+                )));
             };
             let page = self.page(page_index).await?;
             let (mut at, mut current_position, mut key) =

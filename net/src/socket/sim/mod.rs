@@ -62,7 +62,7 @@ impl Direction {
 }
 
 /// The state that both ends of a connection share.
-struct Wire {
+struct ConnectionState {
     directions: [Direction; 2],
     /// The network link for each direction.
     links: Option<[Rc<Link>; 2]>,
@@ -70,7 +70,7 @@ struct Wire {
     rng_state: u64,
 }
 
-impl Wire {
+impl ConnectionState {
     /// Returns the next pseudorandom number (SplitMix64).
     fn random(&mut self) -> u64 {
         self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -96,7 +96,7 @@ impl Wire {
 
 /// One end of a simulated connection.
 pub struct Pipe {
-    wire: Rc<RefCell<Wire>>,
+    wire: Rc<RefCell<ConnectionState>>,
     /// The direction this end writes to; it reads from the other.
     side: usize,
     peer: Peer,
@@ -108,7 +108,12 @@ pub fn pair(seed: u64, faults: Faults) -> (Pipe, Pipe) {
 }
 
 fn pair_over(seed: u64, faults: Faults, links: Option<[Rc<Link>; 2]>) -> (Pipe, Pipe) {
-    let wire = Rc::new(RefCell::new(Wire { directions: Default::default(), links, faults, rng_state: seed }));
+    let wire = Rc::new(RefCell::new(ConnectionState {
+        directions: Default::default(),
+        links,
+        faults,
+        rng_state: seed,
+    }));
     let client = Pipe { wire: Rc::clone(&wire), side: 0, peer: Peer::Simulated(seed) };
     (client, Pipe { wire, side: 1, peer: Peer::Simulated(seed) })
 }

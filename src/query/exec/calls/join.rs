@@ -4,7 +4,7 @@ use tidemark_engine::model::Column;
 use tidemark_influxql::ast::Fill;
 
 use super::{EarlyTermination, POINT_NS, POINTS_PER_YIELD};
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::{Points, fill};
 use crate::rows;
@@ -18,7 +18,7 @@ pub(crate) async fn join(
     terminations: &mut [EarlyTermination],
     ascending: bool,
     fill_with: Fill,
-    control: &Control,
+    context: &QueryContext,
 ) -> Result<(Vec<i64>, Vec<Column>)> {
     let same_times =
         calls.split_first().is_none_or(|(first, rest)| rest.iter().all(|other| other.times == first.times));
@@ -55,7 +55,7 @@ pub(crate) async fn join(
         };
         times.push(time);
         if times.len().is_multiple_of(POINTS_PER_YIELD) {
-            control.consume_cpu_budget((POINTS_PER_YIELD * calls.len()) as u64 * POINT_NS).await?;
+            context.consume_cpu_budget((POINTS_PER_YIELD * calls.len()) as u64 * POINT_NS).await?;
         }
         for (((call, at), column), termination) in
             calls.iter().zip(&mut at).zip(&mut columns).zip(terminations.iter_mut())

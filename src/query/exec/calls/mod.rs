@@ -19,14 +19,14 @@ use tidemark_engine::scan::request::PartialColumn;
 pub(crate) use self::early_termination::EarlyTermination;
 pub(crate) use self::join::join;
 use self::partials::from_partials;
-use crate::control::Control;
+use crate::context::QueryContext;
 use crate::error::Result;
-use crate::functions::fill::Filler;
+use crate::functions::fill::WindowFiller;
 use crate::functions::holt_winters::{HoltWinters, forecast};
 use crate::functions::reduce::{Reduce, Reducer};
 use crate::functions::transform::Transformer;
 use crate::functions::{Points, float_at};
-use crate::plan::partials::Partials;
+use crate::plan::partials::PartialAggregates;
 use crate::plan::{CallInput, CallNode, CallPlan, Plan};
 use crate::rows;
 use crate::window::Windows;
@@ -183,7 +183,7 @@ impl<'a> CallState<'a> {
     /// Consumes the cores' partial aggregates for the series instead of rows.
     pub(crate) fn push_partials(
         &mut self,
-        requested: &Partials,
+        requested: &PartialAggregates,
         windows: &[i64],
         partials: &[PartialColumn],
     ) {
@@ -221,7 +221,7 @@ impl<'a> CallState<'a> {
         rows_needed: u64,
         windows_max: u64,
         termination: &'c mut EarlyTermination,
-        control: &'c Control,
+        context: &'c QueryContext,
     ) -> Pin<Box<dyn Future<Output = Result<Points>> + 'c>>
     where
         'a: 'c,
@@ -229,12 +229,12 @@ impl<'a> CallState<'a> {
         Box::pin(async move {
             let (call, ascending) = (self.call, self.ascending);
             let points =
-                self.finish_unfilled(apply_fill, rows_needed, windows_max, termination, control).await?;
+                self.finish_unfilled(apply_fill, rows_needed, windows_max, termination, context).await?;
             match &call.node {
                 CallNode::Reduce { fill: Some(fill), windows, .. } if apply_fill => {
                     let mut filler =
-                        Filler::new(points, *fill, *windows, ascending, windows_max, rows_needed)?;
-                    filler.next(rows_needed, control).await
+                        WindowFiller::new(points, *fill, *windows, ascending, windows_max, rows_needed)?;
+                    filler.next(rows_needed, context).await
                 }
                 _ => Ok(points),
             }
@@ -248,17 +248,17 @@ impl<'a> CallState<'a> {
         rows_needed: u64,
         windows_max: u64,
         termination: &mut EarlyTermination,
-        control: &Control,
-    ) -> Result<Filler> {
+        context: &QueryContext,
+    ) -> Result<WindowFiller> {
         let (call, ascending) = (self.call, self.ascending);
         termination.is_argument = true;
         let points =
-            Box::pin(self.finish_unfilled(true, u64::MAX, windows_max, termination, control)).await?;
+            Box::pin(self.finish_unfilled(true, u64::MAX, windows_max, termination, context)).await?;
         match &call.node {
             CallNode::Reduce { fill: Some(fill), windows, .. } => {
-                Filler::without_nulls(points, *fill, *windows, ascending, windows_max, rows_needed)
+                WindowFiller::without_nulls(points, *fill, *windows, ascending, windows_max, rows_needed)
             }
-            _ => Ok(Filler::unfilled(points)),
+            _ => Ok(WindowFiller::unfilled(points)),
         }
     }
 
@@ -270,11 +270,11 @@ impl<'a> CallState<'a> {
         rows_needed: u64,
         windows_max: u64,
         termination: &mut EarlyTermination,
-        control: &Control,
+        context: &QueryContext,
     ) -> Result<Points> {
         let Self { call, ascending, stage } = self;
         let (mut points, holes) =
-            finish_stage(stage, call, ascending, rows_needed, windows_max, termination, control).await?;
+            finish_stage(stage, call, ascending, rows_needed, windows_max, termination, context).await?;
         if let CallNode::Reduce { fill, windows, .. } = &call.node {
             let windows = (apply_fill && fill.is_some()).then_some(windows);
             if termination.has_other_calls && !termination.is_argument {
@@ -295,13 +295,13 @@ const POINT_NS: u64 = 50;
 /// Passes `points` to `push` in batches, yielding between them.
 async fn push_in_batches(
     points: &Points,
-    control: &Control,
+    context: &QueryContext,
     mut push: impl FnMut(&[i64], &Column),
 ) -> Result<()> {
     for start in (0..points.times.len()).step_by(POINTS_PER_YIELD) {
         let end = (start + POINTS_PER_YIELD).min(points.times.len());
         push(&points.times[start..end], &points.values.slice(start, end));
-        control.consume_cpu_budget((end - start) as u64 * POINT_NS).await?;
+        context.consume_cpu_budget((end - start) as u64 * POINT_NS).await?;
     }
     Ok(())
 }
@@ -412,7 +412,7 @@ async fn finish_stage(
     rows_needed: u64,
     windows_max: u64,
     termination: &mut EarlyTermination,
-    control: &Control,
+    context: &QueryContext,
 ) -> Result<(Points, Vec<usize>)> {
     let points = match stage {
         Stage::Precomputed(points) => points,
@@ -463,12 +463,12 @@ async fn finish_stage(
         Stage::Nested(inner, outer) => {
             if let Stage::Transform { transformer, .. } = *outer {
                 let points =
-                    transform_call(*inner, transformer, rows_needed, windows_max, termination, control)
+                    transform_call(*inner, transformer, rows_needed, windows_max, termination, context)
                         .await?;
                 return Ok((points, Vec::new()));
             }
-            let mut argument = inner.finish_argument(u64::MAX, windows_max, termination, control).await?;
-            let points = argument.next(u64::MAX, control).await?;
+            let mut argument = inner.finish_argument(u64::MAX, windows_max, termination, context).await?;
+            let points = argument.next(u64::MAX, context).await?;
             match *outer {
                 Stage::HoltWinters { options } => {
                     let mut times = Vec::new();
@@ -480,7 +480,7 @@ async fn finish_stage(
                         }
                     }
                     let mut out = Points::empty(FieldType::Float, &[]);
-                    for (time, value) in forecast(options, &times, &values, control).await? {
+                    for (time, value) in forecast(options, &times, &values, context).await? {
                         out.push(time, Some(Value::Float(value)));
                     }
                     out
@@ -492,14 +492,14 @@ async fn finish_stage(
                     let input = points.values.field_type();
                     let mut reducer =
                         Reducer::new(function.clone(), *windows, *uses_window_time, input, &[], 1);
-                    push_in_batches(&points, control, |times, values| reducer.push(times, values, &[]))
+                    push_in_batches(&points, context, |times, values| reducer.push(times, values, &[]))
                         .await?;
                     reducer.finish();
                     reducer.out
                 }
                 other => {
                     let other =
-                        finish_stage(other, call, ascending, rows_needed, windows_max, termination, control);
+                        finish_stage(other, call, ascending, rows_needed, windows_max, termination, context);
                     Box::pin(other).await?.0
                 }
             }
@@ -517,7 +517,7 @@ async fn transform_call(
     rows_needed: u64,
     windows_max: u64,
     termination: &mut EarlyTermination,
-    control: &Control,
+    context: &QueryContext,
 ) -> Result<Points> {
     // The transformations between `argument` and `outermost`, innermost first.
     let mut pipeline = Vec::new();
@@ -529,18 +529,18 @@ async fn transform_call(
         pipeline.insert(0, transformer);
         argument = *inner;
     }
-    let mut filler = argument.finish_argument(rows_needed, windows_max, termination, control).await?;
+    let mut filler = argument.finish_argument(rows_needed, windows_max, termination, context).await?;
     while let rows_left @ 1.. = rows_needed.saturating_sub(outermost.out.times.len() as u64) {
-        let mut points = filler.next(rows_left.min(POINTS_PER_YIELD as u64), control).await?;
+        let mut points = filler.next(rows_left.min(POINTS_PER_YIELD as u64), context).await?;
         let is_end = points.times.is_empty();
         for transformer in &mut pipeline {
-            push_in_batches(&points, control, |times, values| transformer.push(times, values)).await?;
+            push_in_batches(&points, context, |times, values| transformer.push(times, values)).await?;
             if is_end {
                 transformer.finish();
             }
             points = transformer.out.drain();
         }
-        push_in_batches(&points, control, |times, values| outermost.push(times, values)).await?;
+        push_in_batches(&points, context, |times, values| outermost.push(times, values)).await?;
         if is_end {
             outermost.finish();
             break;

@@ -6,7 +6,7 @@ use tidemark_engine::scan::request::{PartialColumn, PartialKind};
 
 use crate::functions::reduce::{Reduce, spread};
 use crate::functions::{Points, float_at};
-use crate::plan::partials::Partials;
+use crate::plan::partials::PartialAggregates;
 use crate::rows;
 use crate::window::MIN_TIME;
 
@@ -19,7 +19,7 @@ pub(super) fn from_partials(
     output: FieldType,
     column: usize,
     uses_window_time: bool,
-    requested: &Partials,
+    requested: &PartialAggregates,
     windows: &[i64],
     partials: &[PartialColumn],
 ) -> Points {

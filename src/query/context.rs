@@ -1,5 +1,5 @@
-//! Cancellation, memory limits and point limits for a running query. Each query has one [`Control`], local to
-//! its core.
+//! Cancellation, memory limits and point limits for a running query. Each query has one [`QueryContext`],
+//! local to its core.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -43,7 +43,7 @@ impl Default for Limits {
 
 /// A handle shared by the stages of a query and any task that may cancel it. Stages check it between chunks.
 #[derive(Debug, Clone)]
-pub struct Control {
+pub struct QueryContext {
     inner: Rc<Inner>,
 }
 
@@ -63,9 +63,9 @@ struct Inner {
     active_cleanups: Cell<usize>,
 }
 
-/// While alive, marks the query as freeing its resources in small batches, which keeps [`Control::canceled`]
-/// pending.
-pub(crate) struct CleanupGuard(Control);
+/// While alive, marks the query as freeing its resources in small batches, which keeps
+/// [`QueryContext::canceled`] pending.
+pub(crate) struct CleanupGuard(QueryContext);
 
 impl Drop for CleanupGuard {
     fn drop(&mut self) {
@@ -84,7 +84,7 @@ pub enum CancelReason {
     Shutdown,
 }
 
-impl Control {
+impl QueryContext {
     pub fn new(limits: Limits) -> Self {
         Self {
             inner: Rc::new(Inner {
@@ -230,8 +230,8 @@ mod tests {
 
     use super::*;
 
-    fn control(points_max: u64, budget_bytes: u64) -> Control {
-        Control::new(Limits { points_max, budget_bytes, ..Limits::default() })
+    fn context(points_max: u64, budget_bytes: u64) -> QueryContext {
+        QueryContext::new(Limits { points_max, budget_bytes, ..Limits::default() })
     }
 
     #[test]
@@ -242,36 +242,36 @@ mod tests {
             (CancelReason::Aborted, QueryError::Aborted),
             (CancelReason::Shutdown, QueryError::Shutdown),
         ] {
-            let control = control(0, 0);
-            assert!(control.check().is_ok() && !control.is_canceled());
-            control.cancel(reason);
-            control.cancel(if reason == CancelReason::Killed {
+            let context = context(0, 0);
+            assert!(context.check().is_ok() && !context.is_canceled());
+            context.cancel(reason);
+            context.cancel(if reason == CancelReason::Killed {
                 CancelReason::Timeout
             } else {
                 CancelReason::Killed
             });
-            assert!(control.is_canceled());
-            assert_eq!(control.check(), Err(error.clone()));
-            assert_eq!(block_on(control.consume_cpu_budget(1)), Err(error.clone()));
-            assert_eq!(block_on(control.canceled()), error);
+            assert!(context.is_canceled());
+            assert_eq!(context.check(), Err(error.clone()));
+            assert_eq!(block_on(context.consume_cpu_budget(1)), Err(error.clone()));
+            assert_eq!(block_on(context.canceled()), error);
         }
     }
 
     #[test]
     fn cancel_wakes_the_waiting_task() {
-        struct Woken(AtomicBool);
-        impl Wake for Woken {
+        struct WakeFlag(AtomicBool);
+        impl Wake for WakeFlag {
             fn wake(self: Arc<Self>) {
                 self.0.store(true, Ordering::Relaxed);
             }
         }
-        let (control, woken) = (control(0, 0), Arc::new(Woken(AtomicBool::new(false))));
+        let (context, woken) = (context(0, 0), Arc::new(WakeFlag(AtomicBool::new(false))));
         let waker = Waker::from(woken.clone());
         let mut cx = Context::from_waker(&waker);
-        let mut waiting = pin!(control.canceled());
+        let mut waiting = pin!(context.canceled());
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Pending);
         assert!(!woken.0.load(Ordering::Relaxed));
-        control.cancel(CancelReason::Killed);
+        context.cancel(CancelReason::Killed);
         assert!(woken.0.load(Ordering::Relaxed));
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Ready(QueryError::Killed));
     }
@@ -279,10 +279,10 @@ mod tests {
     #[test]
     fn canceled_stays_pending_during_cleanup() {
         let mut cx = Context::from_waker(Waker::noop());
-        let control = control(0, 0);
-        let mut waiting = pin!(control.canceled());
-        control.cancel(CancelReason::Timeout);
-        let (outer, inner) = (control.begin_cleanup(), control.begin_cleanup());
+        let context = context(0, 0);
+        let mut waiting = pin!(context.canceled());
+        context.cancel(CancelReason::Timeout);
+        let (outer, inner) = (context.begin_cleanup(), context.begin_cleanup());
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Pending);
         drop(inner);
         assert_eq!(waiting.as_mut().poll(&mut cx), Poll::Pending);
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn points_and_bytes_are_counted_up_to_their_limits() {
-        let bounded = control(10, 100);
+        let bounded = context(10, 100);
         assert_eq!((bounded.count_points(4), bounded.count_points(6)), (Ok(()), Ok(())));
         assert_eq!(bounded.count_points(1), Err(QueryError::TooManyPoints { requested: 11, max: 10 }));
         assert_eq!(bounded.points(), 11);
@@ -305,7 +305,7 @@ mod tests {
         bounded.record_scan_peak(7);
         bounded.record_scan_peak(8);
         assert_eq!(bounded.peak_bytes(), 101 + 15, "the query's peak plus the scans' peaks");
-        let unbounded = control(0, 0);
+        let unbounded = context(0, 0);
         assert_eq!(
             (unbounded.count_points(u64::MAX / 2), unbounded.track_memory(i64::MAX)),
             (Ok(()), Ok(()))

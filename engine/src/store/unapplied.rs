@@ -1,10 +1,10 @@
-//! The *backlog* holds writes that are durable but not yet applied to the caches: WAL entries found at
-//! startup, and new writes that arrive before those entries are applied.
+//! Tracks the writes that are durable but not yet applied to the caches: WAL entries found at startup, and
+//! new writes that arrive before those entries are applied.
 //!
 //! Reading a WAL is much faster than inserting its rows into the caches. Startup therefore only scans the WAL
 //! before the core accepts writes. The commit loop then reads the WAL again and applies its rows. New writes
-//! queue behind them, so the last value written for a field and timestamp still wins. Readers wait until the
-//! backlog is drained, which happens once per startup.
+//! queue behind them, so the last value written for a field and timestamp still wins. Readers wait until all
+//! of them are applied, which happens once per startup.
 //!
 //! If the WAL contains deletes or entries for other cores, startup applies all of it before serving any
 //! request.
@@ -13,12 +13,12 @@ use std::ops::RangeInclusive;
 
 use futures_lite::future::yield_now;
 
-use super::state::backlog::{DeferredWrite, UnflushedEntries};
+use super::state::unapplied::{DeferredWrite, UnflushedEntries};
 use super::{Placement, ShardWrite, Store};
 use crate::cache::InsertCounts;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
-use crate::limits::BACKLOG_BYTES_MAX;
+use crate::limits::DEFERRED_WRITE_BYTES_MAX;
 use crate::model::ShardRef;
 use crate::wal::{WalReplay, dir};
 
@@ -26,73 +26,75 @@ use crate::wal::{WalReplay, dir};
 const POOL_DIVISOR: u64 = 4;
 
 impl<D: Disk> Store<D> {
-    /// Defers the unflushed entries until [`drain_backlog`](Self::drain_backlog) is called.
+    /// Defers the unflushed entries until [`finish_wal_replay`](Self::finish_wal_replay) is called.
     pub(super) fn defer_replay(&self, unflushed: UnflushedEntries) {
-        let mut backlog = self.0.backlog.borrow_mut();
-        backlog.is_pending = unflushed.sequences.is_some();
-        backlog.unflushed = unflushed;
+        let mut unapplied = self.0.unapplied.borrow_mut();
+        unapplied.is_pending = unflushed.sequences.is_some();
+        unapplied.unflushed = unflushed;
     }
 
-    /// Waits until the backlog is drained. The caller must not hold `shard_files_lock`.
-    pub(super) async fn wait_for_backlog(&self) -> Result<()> {
+    /// Waits until the WAL entries found at startup, and the writes deferred behind them, have been applied
+    /// to the caches. The caller must not hold `shard_files_lock`.
+    pub(super) async fn wait_for_wal_replay(&self) -> Result<()> {
         let inner = &*self.0;
-        let is_done = || !inner.backlog.borrow().is_pending || inner.is_closed.get();
-        inner.backlog_drained.until(is_done).await;
-        let backlog = inner.backlog.borrow();
-        match &backlog.error {
+        let is_done = || !inner.unapplied.borrow().is_pending || inner.is_closed.get();
+        inner.wal_replayed.until(is_done).await;
+        let unapplied = inner.unapplied.borrow();
+        match &unapplied.error {
             Some(error) => Err(error.clone()),
-            None if backlog.is_pending => Err(Error::Closed),
+            None if unapplied.is_pending => Err(Error::Closed),
             None => Ok(()),
         }
     }
 
-    /// Returns whether a new write should be added to the backlog. If the backlog is full, returns false, and
-    /// the caller must wait for it to drain.
+    /// Returns whether a new write should be deferred. If too many bytes are already deferred, returns false,
+    /// and the caller must wait for the replay to finish.
     pub(super) fn should_defer_writes(&self) -> bool {
-        let bytes_max = (self.0.pools.write.max() / POOL_DIVISOR).min(BACKLOG_BYTES_MAX);
-        let backlog = self.0.backlog.borrow();
-        backlog.is_pending && backlog.error.is_none() && backlog.deferred_bytes <= bytes_max
+        let bytes_max = (self.0.pools.write.max() / POOL_DIVISOR).min(DEFERRED_WRITE_BYTES_MAX);
+        let unapplied = self.0.unapplied.borrow();
+        unapplied.is_pending && unapplied.error.is_none() && unapplied.deferred_bytes <= bytes_max
     }
 
-    /// Adds a durable write to the backlog. `sequence` is the sequence number of its WAL record.
+    /// Defers a durable write until the WAL is replayed. `sequence` is the sequence number of its WAL record.
     pub(super) fn defer_write(&self, write: ShardWrite, sequence: u64) {
         let bytes = write.batch.as_bytes().len() as u64;
         self.0.pools.write.charge(bytes);
-        let mut backlog = self.0.backlog.borrow_mut();
-        backlog.deferred_bytes += bytes;
-        backlog.deferred_writes.push_back(DeferredWrite { write, sequence });
+        let mut unapplied = self.0.unapplied.borrow_mut();
+        unapplied.deferred_bytes += bytes;
+        unapplied.deferred_writes.push_back(DeferredWrite { write, sequence });
     }
 
-    /// Applies the backlog to the caches. Returns immediately if it is empty or another task is draining it.
+    /// Applies the unflushed WAL entries and the deferred writes to the caches. Returns immediately if there
+    /// are none or another task is applying them.
     ///
     /// Not cancellation safe.
-    pub(super) async fn drain_backlog(&self) {
+    pub(super) async fn finish_wal_replay(&self) {
         let inner = &*self.0;
-        let records = inner.backlog.borrow().unflushed.records;
-        let Some(sequences) = inner.backlog.borrow_mut().unflushed.sequences.take() else { return };
+        let records = inner.unapplied.borrow().unflushed.records;
+        let Some(sequences) = inner.unapplied.borrow_mut().unflushed.sequences.take() else { return };
         if let Err(error) = self.apply_unflushed(sequences, records).await {
             // These rows were acknowledged, so queries must fail rather than return results without them. A
             // restart either recovers the rows or reports the loss.
             self.set_read_only(&error);
-            inner.backlog.borrow_mut().error = Some(error);
+            inner.unapplied.borrow_mut().error = Some(error);
         }
         while let Some(DeferredWrite { write, sequence }) = self.pop_deferred_write() {
             self.apply_write(write, sequence);
             yield_now().await;
         }
-        let mut backlog = inner.backlog.borrow_mut();
-        backlog.unflushed = UnflushedEntries::default();
-        backlog.is_pending = false;
-        drop(backlog);
-        inner.backlog_drained.raise();
+        let mut unapplied = inner.unapplied.borrow_mut();
+        unapplied.unflushed = UnflushedEntries::default();
+        unapplied.is_pending = false;
+        drop(unapplied);
+        inner.wal_replayed.raise();
         inner.background_signal.raise();
     }
 
     fn pop_deferred_write(&self) -> Option<DeferredWrite> {
-        let mut backlog = self.0.backlog.borrow_mut();
-        let next = backlog.deferred_writes.pop_front()?;
+        let mut unapplied = self.0.unapplied.borrow_mut();
+        let next = unapplied.deferred_writes.pop_front()?;
         let bytes = next.write.batch.as_bytes().len() as u64;
-        backlog.deferred_bytes -= bytes;
+        unapplied.deferred_bytes -= bytes;
         self.0.pools.write.release(bytes);
         Some(next)
     }
@@ -120,7 +122,7 @@ impl<D: Disk> Store<D> {
                     continue;
                 }
                 let (kind, body) = super::replay::kind_and_body(entry);
-                inner.backlog.borrow_mut().unflushed.remove_entry(body.len());
+                inner.unapplied.borrow_mut().unflushed.remove_entry(body.len());
                 buffer.clear();
                 buffer.extend_from_slice(body);
                 buffer = self.replay_entry(shard, kind, buffer, wal_id, sequence).await?;

@@ -27,10 +27,11 @@ pub(in crate::store) struct DeferredWrite {
     pub sequence: u64,
 }
 
+/// Durable writes that have not been applied to the caches since startup.
 #[derive(Default)]
-pub(in crate::store) struct Backlog {
+pub(in crate::store) struct UnappliedWrites {
     pub unflushed: UnflushedEntries,
-    /// True until the backlog has been drained.
+    /// True until all unapplied writes have reached the caches.
     pub is_pending: bool,
     /// Writes that arrived after startup. They are applied after `unflushed`.
     pub deferred_writes: VecDeque<DeferredWrite>,
@@ -59,7 +60,7 @@ impl UnflushedEntries {
     }
 }
 
-impl Backlog {
+impl UnappliedWrites {
     /// Returns whether any entries or writes are waiting to be applied.
     pub(crate) fn is_pending(&self) -> bool {
         self.is_pending
