@@ -56,7 +56,8 @@ fn quorum_writes_survive_network_partitions() {
     let mut random = Random::new(seed);
     let network = Network::new(3);
     let first = format!("{}:8088", network.host(1));
-    let configuration = format!("{}{SECRET_CONFIG}[coordinator]\nwrite-timeout = \"2s\"\n", configuration(1));
+    let configuration =
+        format!("{}{SECRET_CONFIG}[coordinator]\nwrite-timeout = \"2s\"\n", config_with_cores(1));
     let start = |node| {
         let join_address = if node == 1 { "" } else { first.as_str() };
         Node::start_member_at(
