@@ -14,7 +14,8 @@ use super::token::Token;
 pub const REDACTED: &str = "[REDACTED]";
 
 /// The longest text that is tokenized to locate secrets; this much takes about a millisecond. In longer text,
-/// everything after the first `PASSWORD`, `DESTINATIONS`, `SET` or `CREATE USER` is redacted.
+/// everything after the first `PASSWORD`, `DESTINATIONS`, `SET` or `CREATE USER` is redacted, and so is
+/// everything from the first quote after an unrecognized statement.
 const SCANNED_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
@@ -22,10 +23,12 @@ pub fn redact_passwords(text: &str) -> String {
     let mut secrets = all_url_secrets(text);
     let lower = text.to_ascii_lowercase();
     let clause = first_secret_clause(&lower);
+    let quote = first_unrecognized_statement(&lower).and_then(|at| Some(at + text[at..].find(QUOTES)?));
     if text.len() > SCANNED_BYTES_MAX {
-        secrets.extend(clause.map(|start| start..text.len()));
-    } else if clause.is_some() {
+        secrets.extend(clause.into_iter().chain(quote).map(|start| start..text.len()));
+    } else if clause.is_some() || quote.is_some() {
         let spans = spans(text);
+        secrets.extend(unrecognized_statement_secrets(&lower, &spans));
         secrets.extend(user_passwords(text, &lower, &spans));
         secrets.extend(user_statement_secrets(&lower, &spans));
         secrets.extend(destination_secrets(&lower, &spans));
@@ -48,7 +51,9 @@ pub fn is_secret_parameter(name: &str) -> bool {
 
 /// Returns whether the text may have a clause that takes a secret, as a literal or as a bound parameter.
 pub fn has_secret_clause(text: &str) -> bool {
-    first_secret_clause(&text.to_ascii_lowercase()).is_some()
+    let lower = text.to_ascii_lowercase();
+    first_secret_clause(&lower).is_some()
+        || first_unrecognized_statement(&lower).is_some_and(|at| lower[at..].contains('$'))
 }
 
 /// Returns the offset after the first word that may introduce a secret.
@@ -209,6 +214,61 @@ fn user_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
     secrets
 }
 
+/// The characters that open a string, including the typographic quotes of pasted text.
+const QUOTES: [char; 4] = ['\'', '"', '‘', '“'];
+
+/// Returns whether a statement or a shell command may begin with these two words. `GRANT` does not count,
+/// because it takes no strings, and MySQL's `GRANT` takes a password.
+fn is_recognized(first: &str, second: &str) -> bool {
+    match first {
+        "create" => ["continuous", "database", "retention", "subscription", "user"].contains(&second),
+        "alter" => second == "retention",
+        "grant" => false,
+        _ => STATEMENT_KEYWORDS.contains(&first) || first == "insert" || first.starts_with('\\'),
+    }
+}
+
+/// Returns the offset of the first statement that may be unrecognized. This is a cheap test that spares most
+/// queries from being tokenized; it treats a semicolon inside a string as a separator.
+fn first_unrecognized_statement(lower: &str) -> Option<usize> {
+    let mut at = 0;
+    for statement in lower.split(';') {
+        let mut words = statement.split_whitespace();
+        if words.next().is_some_and(|first| !is_recognized(first, words.next().unwrap_or_default())) {
+            return Some(at);
+        }
+        at += statement.len() + 1;
+    }
+    None
+}
+
+/// Finds everything from the first string of an unrecognized statement, such as `ALTER USER a IDENTIFIED BY
+/// 'x'`, up to the next recognized statement. A statement with `FROM` or `WHERE` before its first string is a
+/// mistyped query, and stays readable.
+fn unrecognized_statement_secrets(lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
+    let is_token = |span: &&Span| !matches!(span.kind, SpanKind::Space | SpanKind::Comment);
+    let tokens: Vec<&Span> = spans.iter().filter(is_token).collect();
+    let (mut secrets, mut secret) = (Vec::new(), None::<Range<usize>>);
+    for statement in tokens.split(|span| span.kind == SpanKind::Semicolon) {
+        let words: Vec<&str> = statement.iter().map(|span| &lower[span.range.clone()]).collect();
+        let Some(last) = statement.last() else { continue };
+        if is_recognized(words[0], words.get(1).unwrap_or(&"")) {
+            secrets.extend(secret.take());
+        } else if let Some(secret) = &mut secret {
+            secret.end = last.range.end;
+        } else {
+            let mut unquoted = words.iter().take_while(|word| !word.starts_with('\''));
+            let is_query = unquoted.any(|word| ["from", "where"].contains(word));
+            // Double quotes enclose a name in the first three words, and anywhere in a `GRANT`.
+            let is_name = |at: usize| words[at].starts_with('"') && (at < 3 || words[0] == "grant");
+            let first = (0..words.len()).find(|&at| words[at].starts_with(QUOTES) && !is_name(at));
+            secret = first.filter(|_| !is_query).map(|at| statement[at].range.start..last.range.end);
+        }
+    }
+    secrets.extend(secret);
+    secrets
+}
+
 /// Finds the values after the keyword `PASSWORD`. After `WITH` or `SET`, the word also counts if it is
 /// misspelled, or inside a comment or a string, because a stray quote may have opened that string.
 fn user_passwords(text: &str, lower: &str, spans: &[Span]) -> Vec<Range<usize>> {
@@ -310,6 +370,12 @@ mod tests {
             ("creat user a with pasword ", "x", ""),
             ("create usr a with passwrod ", "'x'", ""),
             ("set passwd for a = ", "x", ""),
+            ("alter user a identified by ", "'x'", "; SELECT v FROM m WHERE a = 'b'"),
+            ("SHOW USERS; creat user \"a\" identified by ", "\"x\"", ";"),
+            ("create usr a with pwd ", "'from where'", ""),
+            ("create usr a with pwd ", "'it's;x'", ""),
+            ("create usr a with pwd ", "‘x’", ""),
+            ("grant all on \"d\" to \"a\" identified by ", "'x'", ""),
             ("CREATE USER a WITH PASWORD ", "'x'", " WITH ALL PRIVILEGES"),
             ("create user \"a\" identified by ", "'x'", "; SELECT v FROM m WHERE a = 'b'"),
             ("SHOW USERS; SET PASSWD FOR a = ", "'x'", ""),
@@ -322,6 +388,11 @@ mod tests {
         }
         for text in [
             "SELECT \"password\", password_age FROM m WHERE a = 'bad password given' AND b = 'é'",
+            "selct mean(\"v\") FROM \"m\" WHERE a = 'b'",
+            "SELECT v FORM m WERE a = 'b;c'",
+            "create databse \"d\"",
+            "ALTER RETENTION POLICY \"p\" ON \"d\" DEFAULT",
+            "insert m,t=it's v=\"x\"",
             "SELECT v FROM m WHERE url = 'http://h/a@b' AND mail = 'a@b'",
         ] {
             assert_eq!(redact_passwords(text), text);
@@ -350,7 +421,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn no_text_causes_a_panic(
-            text in "(with password|set password for|destinations|://|p=|[ 'é\"@:/?&;=$a\\\\]){0,14}"
+            text in "(with password|set password for|destinations|://|p=|[ 'é‘\"@:/?&;=$a\\\\]){0,14}"
         ) {
             redact_passwords(&text);
             redact_url(&text);
