@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::Crc;
 
-use super::output_file::{OutputKind, read_head};
+use super::output_file::{Digest, OutputKind};
 
 /// Linux follows at most this many symbolic links in one path.
 const LINKS_MAX: usize = 40;
@@ -38,6 +38,8 @@ pub struct StagedFile {
     target: PathBuf,
     /// The random part of the file's name.
     id: u64,
+    /// The digest of everything written.
+    digest: Digest,
     /// True if the file must not be removed on drop.
     keep_on_drop: bool,
 }
@@ -70,17 +72,24 @@ impl ExportFile {
             // Best effort: only root can give a file to another user.
             let _ = fchown(&file, Some(previous.uid()), Some(previous.gid()));
         }
-        Ok(Self::Staged(StagedFile { file, path, target, id, keep_on_drop: false }))
+        Ok(Self::Staged(StagedFile {
+            file,
+            path,
+            target,
+            id,
+            digest: Digest::default(),
+            keep_on_drop: false,
+        }))
     }
 
     /// Moves the export to its destination. A regular file is durable when this returns.
     pub fn commit(mut self) -> io::Result<()> {
         self.flush()?;
         let Self::Staged(staged) = &mut self else { return Ok(()) };
-        staged.mark()?;
+        OutputKind::Export.set_attribute(&staged.file, &staged.digest);
         staged.file.sync_all()?;
-        // Another program may have created the target during the export.
-        OutputKind::Export.check(&staged.target)?;
+        // Another program may have created or changed the target during the export.
+        OutputKind::Export.save_if_modified(&staged.target)?;
         match fs::rename(&staged.path, &staged.target) {
             Ok(()) => staged.keep_on_drop = true,
             // The target is a mount point, or another user's file in a sticky directory.
@@ -115,7 +124,11 @@ impl ExportFile {
 
 impl Write for ExportFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.writer().write(bytes)
+        let written = self.writer().write(bytes)?;
+        if let Self::Staged(staged) = self {
+            staged.digest.update(&bytes[..written]);
+        }
+        Ok(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -124,14 +137,6 @@ impl Write for ExportFile {
 }
 
 impl StagedFile {
-    /// Sets the extended attribute that identifies the file as an export, so that the next export may replace
-    /// it.
-    fn mark(&mut self) -> io::Result<()> {
-        self.file.rewind()?;
-        OutputKind::Export.mark(&self.file, &read_head(&self.file)?);
-        Ok(())
-    }
-
     /// Protects the temporary file from removal, by this export and by later ones.
     fn keep(&mut self) -> io::Result<()> {
         self.keep_on_drop = true;
@@ -146,7 +151,8 @@ impl StagedFile {
     fn copy_to_target(&mut self) -> io::Result<()> {
         self.file.rewind()?;
         self.keep()?;
-        let copied = OutputKind::Export.create(&self.target).and_then(|mut target| {
+        let copied = OutputKind::Export.append(&self.target).and_then(|target| {
+            let mut target = target.truncate()?;
             io::copy(&mut self.file, &mut target).and_then(|_| target.file.sync_all())
         });
         self.keep_on_drop = copied.is_err();
@@ -202,7 +208,7 @@ fn is_forbidden(error: &io::Error) -> bool {
 }
 
 /// Follows symbolic links to a regular file, which need not exist. Returns `None` for anything else.
-fn resolve_regular_file(path: &Path) -> io::Result<Option<PathBuf>> {
+pub(crate) fn resolve_regular_file(path: &Path) -> io::Result<Option<PathBuf>> {
     let mut path = std::path::absolute(path)?;
     for _ in 0..LINKS_MAX {
         let Some(directory) = path.parent() else { break };

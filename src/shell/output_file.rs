@@ -4,25 +4,29 @@
 //! Earlier output is recognized by an extended attribute. Older releases did not set it, and some file
 //! systems do not support it, so a file is also accepted if its content begins like the shell's output.
 //!
-//! That check can be wrong: a user's own data may look like query results, and users edit rejects files in
-//! place. Before a results or rejects file is replaced, it is therefore copied to `FILE.1`, `FILE.2` and so
-//! on, unless the attribute proves that the shell wrote every byte.
+//! That check can be wrong: a user's own data may look like query results, and users edit exports and rejects
+//! files in place. Before a file is replaced, it is therefore copied to `FILE.1`, `FILE.2` and so on, unless
+//! the attribute proves that the shell wrote every byte.
 //!
 //! A heading is a comment such as `# DDL` or `# DML` that describes the following lines of an import file.
 
 use std::fs::{self, File, Permissions};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, Read, Seek, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
 use flate2::Crc;
 use flate2::read::MultiGzDecoder;
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
+use rustix::io::Errno;
 use tidemark_cli::errln;
 
+use super::export_file::resolve_regular_file;
+
 /// The extended attribute that marks output files. It holds the output kind and the length and checksum of
-/// the bytes written. For an export, these cover only the start of the file. The checksum is needed because
-/// the attribute survives when another program overwrites the file.
+/// the bytes written. The checksum is needed because the attribute survives when another program overwrites
+/// the file.
 const ATTRIBUTE: &str = "user.tidemark.output";
 
 /// Number of bytes to inspect. This covers the first lines of an export or a rejects file, even with names of
@@ -42,13 +46,13 @@ pub(crate) enum OutputKind {
 
 /// The length and checksum of a file's first bytes.
 #[derive(Default)]
-struct Digest {
+pub(crate) struct Digest {
     length: u64,
     crc: Crc,
 }
 
 impl Digest {
-    fn update(&mut self, bytes: &[u8]) {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
         self.length += bytes.len() as u64;
         self.crc.update(bytes);
     }
@@ -79,11 +83,6 @@ impl Write for OutputFile {
         if let Some(digest) = self.digest.as_mut().filter(|_| written > 0) {
             digest.update(&bytes[..written]);
             self.kind.set_attribute(&self.file, digest);
-            // Record only the first write of an export, so that verifying the attribute does not read the
-            // entire file.
-            if self.kind == OutputKind::Export {
-                self.digest = None;
-            }
         }
         Ok(written)
     }
@@ -93,25 +92,66 @@ impl Write for OutputFile {
     }
 }
 
+impl OutputFile {
+    /// Empties a regular file.
+    pub(crate) fn truncate(mut self) -> io::Result<Self> {
+        if self.file.metadata()?.is_file() {
+            self.file.set_len(0)?;
+            self.digest = Some(Digest::default());
+        }
+        Ok(self)
+    }
+}
+
 impl OutputKind {
     /// Opens and truncates a file. Export and rejects files get mode 0600.
     pub(crate) fn create(self, path: &Path) -> io::Result<OutputFile> {
-        let mut output = self.append(path)?;
-        if output.file.metadata()?.is_file() {
-            if self != Self::Export && output.digest.is_none() {
-                let copy = save_numbered_copy(path).map_err(|error| {
-                    let advice = "remove the file or choose another path";
-                    io::Error::new(
-                        error.kind(),
-                        format!("failed to copy the existing file: {error}; {advice}"),
-                    )
-                })?;
-                errln!("note: the previous content of {} is now in {}", path.display(), copy.display());
-            }
-            output.file.set_len(0)?;
-            output.digest = Some(Digest::default());
+        self.save_if_modified(path)?;
+        self.append(path)?.truncate()
+    }
+
+    /// Like [`create`](Self::create), but renames a new file over the old one, so that a program that is
+    /// reading the old one sees all of it. If the old file may be the source of the command's input, it is
+    /// always copied, and is not truncated even if the rename fails.
+    pub(crate) fn replace(self, path: &Path, may_be_input: bool) -> io::Result<OutputFile> {
+        let Some(target) = resolve_regular_file(path)?.filter(|target| has_content(target)) else {
+            return self.create(path);
+        };
+        let old = self.append(&target)?;
+        if may_be_input || old.digest.is_none() {
+            keep_copy(path)?;
         }
-        Ok(output)
+        match replace_with_empty_file(&target, &old.file.metadata()?) {
+            Ok(()) => self.append(&target),
+            Err(error) if may_be_input => Err(io::Error::new(
+                error.kind(),
+                format!("failed to replace the file: {error}; choose another path"),
+            )),
+            // The file is a mount point, or its directory is not writable.
+            Err(_) => old.truncate(),
+        }
+    }
+
+    /// Copies a file that is about to be replaced, unless it is unmodified output. Fails like
+    /// [`check`](Self::check).
+    pub(crate) fn save_if_modified(self, path: &Path) -> io::Result<()> {
+        self.check(path)?;
+        if !has_content(path) {
+            return Ok(());
+        }
+        let file = File::open(path)?;
+        let length = file.metadata()?.len();
+        if self.verify_attribute(&file).is_some_and(|digest| digest.length == length) {
+            return Ok(());
+        }
+        if self == Self::Export {
+            // Exports are large and often scheduled, so a copy on every run would fill the disk.
+            let lacks_attributes = fgetxattr(&file, ATTRIBUTE, &mut [0u8; 64][..]) == Err(Errno::NOTSUP);
+            if lacks_attributes || decompress(File::open(path)?).is_some_and(|text| text.is_empty()) {
+                return Ok(());
+            }
+        }
+        keep_copy(path)
     }
 
     /// Opens a file like [`create`](Self::create), but without truncating it.
@@ -127,6 +167,8 @@ impl OutputKind {
         let digest = match metadata.len() {
             _ if !metadata.is_file() => None,
             0 => Some(Digest::default()),
+            // Nothing appends to an export, so do not read it.
+            _ if self == Self::Export => None,
             length => self.verify_attribute(&File::open(path)?).filter(|digest| digest.length == length),
         };
         Ok(OutputFile { file, kind: self, digest })
@@ -134,9 +176,7 @@ impl OutputKind {
 
     /// Fails if `path` is a file that this kind of output must not replace.
     pub(crate) fn check(self, path: &Path) -> io::Result<()> {
-        // Devices and pipes have no content to lose.
-        let has_content = fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0);
-        if has_content && !self.is_earlier_output(&File::open(path)?)? {
+        if has_content(path) && !self.is_earlier_output(&File::open(path)?)? {
             let message = "the file exists and is not earlier output of this command: remove it or choose \
                  another path";
             return Err(io::Error::new(ErrorKind::AlreadyExists, message));
@@ -144,14 +184,8 @@ impl OutputKind {
         Ok(())
     }
 
-    /// Records that a file, which begins with `head`, is output of this kind.
-    pub(crate) fn mark(self, file: &File, head: &[u8]) {
-        let mut digest = Digest::default();
-        digest.update(head);
-        self.set_attribute(file, &digest);
-    }
-
-    fn set_attribute(self, file: &File, digest: &Digest) {
+    /// Records that a file whose content has this digest is output of this kind.
+    pub(crate) fn set_attribute(self, file: &File, digest: &Digest) {
         // Best effort, because some file systems have no extended attributes.
         let _ = fsetxattr(file, ATTRIBUTE, self.attribute_value(digest).as_bytes(), XattrFlags::empty());
     }
@@ -171,18 +205,40 @@ impl OutputKind {
     }
 
     fn is_earlier_output(self, mut file: &File) -> io::Result<bool> {
-        if self.verify_attribute(file).is_some() {
-            return Ok(true);
-        }
-        file.rewind()?;
         let head = read_head(file)?;
         let text = String::from_utf8_lossy(&head);
-        Ok(match self {
+        let resembles_output = match self {
             Self::Export => is_export(decompress(head.as_slice().chain(file)).as_deref().unwrap_or(&text)),
             Self::Rejects => is_rejects(&text),
             Self::Results => is_results(&text),
-        })
+        };
+        file.rewind()?;
+        Ok(resembles_output || self.verify_attribute(file).is_some())
     }
+}
+
+/// Returns whether `path` is a non-empty regular file. Devices and pipes have no content to lose.
+fn has_content(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() > 0)
+}
+
+/// Renames a new, empty file with mode 0600 and the previous owner over `target`.
+fn replace_with_empty_file(target: &Path, previous: &fs::Metadata) -> io::Result<()> {
+    let path = target.with_file_name(format!("tidemark-{:016x}.new", RandomState::new().hash_one(0)));
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+    // Best effort: only root can give a file to another user.
+    let _ = fchown(&file, Some(previous.uid()), Some(previous.gid()));
+    fs::rename(&path, target).inspect_err(|_| _ = fs::remove_file(&path))
+}
+
+/// Copies a file that is about to be replaced, and tells the user where the copy is.
+fn keep_copy(path: &Path) -> io::Result<()> {
+    let copy = save_numbered_copy(path).map_err(|error| {
+        let advice = "remove the file or choose another path";
+        io::Error::new(error.kind(), format!("failed to copy the existing file: {error}; {advice}"))
+    })?;
+    errln!("note: the previous content of {} is now in {}", path.display(), copy.display());
+    Ok(())
 }
 
 /// Copies a file durably to the first of `FILE.1`, `FILE.2` and so on that does not exist, and returns that
@@ -303,7 +359,7 @@ fn is_export(head: &str) -> bool {
 }
 
 /// Reads up to [`HEAD_BYTES`] from the file's current position.
-pub(crate) fn read_head(file: &File) -> io::Result<Vec<u8>> {
+fn read_head(file: &File) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     file.take(HEAD_BYTES).read_to_end(&mut head)?;
     Ok(head)

@@ -125,13 +125,14 @@ pub(crate) fn run(session: &Session, flags: &Flags) -> Result {
         source.skip_to(position.offset).map_err(|error| format_path_error(path, &error))?;
         log(&mut io::stdout(), &format!("Resuming after {} lines", position.lines));
     }
+    let input = if is_stdin { Path::new("/dev/stdin") } else { path };
     let rejects = match flags.rejects.as_str() {
         "" => None,
-        name if is_same_file(Path::new(name), if is_stdin { Path::new("/dev/stdin") } else { path }) => {
+        name if is_same_file(Path::new(name), input) => {
             return Err(format!("{name} is the file being imported: choose a different -rejects path"));
         }
         name => Some(
-            Rejects::open(Path::new(name), position.offset > 0)
+            Rejects::open(Path::new(name), input, position.offset > 0)
                 .map_err(|error| format!("{name}: {error}"))?,
         ),
     };

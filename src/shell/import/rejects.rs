@@ -14,11 +14,12 @@ pub(crate) struct Rejects {
 }
 
 impl Rejects {
-    /// Opens the file. Appends if the import is being resumed, and truncates otherwise.
-    pub(crate) fn open(path: &Path, is_resumed: bool) -> io::Result<Self> {
+    /// Opens the file. Appends if the import is being resumed, and replaces it otherwise. `input` is the file
+    /// being imported. If that is a pipe, its writer may be reading the old rejects, so they are kept.
+    pub(crate) fn open(path: &Path, input: &Path, is_resumed: bool) -> io::Result<Self> {
         let file = match is_resumed {
             true => OutputKind::Rejects.append(path)?,
-            false => OutputKind::Rejects.create(path)?,
+            false => OutputKind::Rejects.replace(path, !input.is_file())?,
         };
         Ok(Self { file: BufWriter::new(file), context: None })
     }
@@ -57,7 +58,7 @@ mod tests {
     fn rejects_can_be_imported_again() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rejects");
-        let mut rejects = Rejects::open(&path, false).unwrap();
+        let mut rejects = Rejects::open(&path, Path::new("input"), false).unwrap();
         let target = WriteTarget { database: "d".into(), ..WriteTarget::default() };
         rejects.add(&target, b"m v=\n", "bad\nvery").unwrap();
         rejects.add(&target, b"m v=,", "bad").unwrap();
