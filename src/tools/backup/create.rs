@@ -50,6 +50,9 @@ const FOOTER_LENGTH: u64 = FOOTER_BYTES as u64;
 /// portable format.
 const STAGING: &str = "tidemark-staging";
 
+/// The file that holds the cluster's id until the first backup has written its metadata.
+const FIRST_RUN_FILE: &str = ".tidemark-first-run";
+
 /// Regular expressions for the relative paths that a backup creates.
 const BACKUP_FILES: &str = r"catalogue(\.new)?|data/[0-9]+/[0-9]+/(manifest(\.new)?|[0-9]{9,}\.(tsm|part))";
 const BACKUP_DIRECTORIES: &str = "data(/[0-9]+){0,2}";
@@ -58,7 +61,7 @@ fn backup_layout() -> Layout {
     Layout {
         description: "Tidemark backup",
         marker: MARKER,
-        files: BACKUP_FILES.to_owned(),
+        files: format!(r"{BACKUP_FILES}|\.tidemark-first-run(\.new)?"),
         directories: BACKUP_DIRECTORIES.to_owned(),
         link: Some("data"),
         can_adopt,
@@ -217,17 +220,16 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         }
         false => (dir.clone(), backup_layout()),
     };
+    let was_marked = !is_portable && dir.join(MARKER).exists();
     let previous = match read_metadata(&native_dir) {
         // Without the metadata, nothing shows that this is a backup of the same server and selection.
-        Err(error) if dir.join(MARKER).exists() && !is_portable && dir.join(METADATA_FILE).exists() => {
-            return Err(format!(
-                "{error}; choose another directory, or remove the file to replace the backup"
-            ));
+        Err(error) if was_marked && dir.join(METADATA_FILE).exists() => {
+            return Err(format!("{error}; back up to a new directory"));
         }
         previous => previous.ok(),
     };
     if let Some(previous) = &previous {
-        reject_other_cluster(&native_dir, previous, &meta)?;
+        reject_other_cluster(&native_dir, previous.cluster_id, &meta)?;
         // A staging directory holds only temporary files.
         if !is_portable {
             filter.check_covers(dir, previous, &meta)?;
@@ -236,6 +238,9 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     reject_foreign_shards(&native_dir)?;
     let directory = OwnedDirectory::claim(&native_dir, &layout)?;
     let _lock = directory.lock()?;
+    if previous.is_none() && !is_portable {
+        begin_first_run(&directory, was_marked, &meta)?;
+    }
     let shards = native_dir.join("data");
     if !create_private_directory(&shards).map_err(failed_to("create directory", &shards))?
         && !shards.is_symlink()
@@ -258,6 +263,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     };
     let is_complete = backup.fetch_all(&meta, previous.as_ref())?;
     if !is_portable {
+        directory.delete("", |name| name == FIRST_RUN_FILE)?;
         return Ok(is_complete);
     }
     directory.delete("", |name| name.starts_with("influxdb"))?;
@@ -370,9 +376,26 @@ fn retain_groups(meta: &mut ClusterMeta, should_retain: impl Fn(&ShardGroupInfo)
     }
 }
 
+/// Records the cluster of a backup that has no metadata yet, or checks the record of an interrupted run.
+/// Fails if the directory has shards but no record, which means that a finished backup has lost its metadata.
+/// The exception is a directory that had no marker, because earlier releases wrote no record.
+fn begin_first_run(directory: &OwnedDirectory, was_marked: bool, meta: &ClusterMeta) -> Result<()> {
+    let dir = directory.path();
+    match fs::read_to_string(dir.join(FIRST_RUN_FILE)).ok().and_then(|text| text.parse().ok()) {
+        Some(cluster_id) => reject_other_cluster(dir, cluster_id, meta),
+        None if was_marked && directory.list("")?.files.iter().any(|name| name.starts_with("data/")) => {
+            Err(format!(
+                "the backup in {} has shards but no `{METADATA_FILE}` file; back up to a new directory",
+                dir.display()
+            ))
+        }
+        None => save(dir, FIRST_RUN_FILE, meta.cluster_id.to_string().as_bytes()),
+    }
+}
+
 /// Fails if the directory holds a backup of another cluster, which this backup would overwrite.
-fn reject_other_cluster(dir: &Path, previous: &ClusterMeta, meta: &ClusterMeta) -> Result<()> {
-    match previous.cluster_id != meta.cluster_id {
+fn reject_other_cluster(dir: &Path, cluster_id: u64, meta: &ClusterMeta) -> Result<()> {
+    match cluster_id != meta.cluster_id {
         true => {
             Err(format!("{} contains a backup of another server; choose another directory", dir.display()))
         }

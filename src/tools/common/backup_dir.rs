@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! .tidemark-backup           marks the directory as a backup (owned_dir.rs)
+//! .tidemark-first-run        the cluster's id, until the first run writes the metadata
 //! `catalogue`                the metadata file: cluster metadata at the start of the backup
 //! data/<group>/<shard>/      the shard's manifest and its TSM files
 //! ```
