@@ -24,7 +24,7 @@ use crate::common::login::connect;
 use crate::common::offline_server::OfflineServer;
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use crate::common::shard_writer::ShardWriters;
-use crate::common::subscriptions::is_target_url;
+use crate::common::subscriptions::remove_loops;
 use crate::common::work_dir::WorkDir;
 use crate::tsm1::wal::select_values;
 use crate::{Result, failed_to};
@@ -287,14 +287,14 @@ impl Restore<'_> {
                     if exists {
                         continue;
                     }
-                    let is_target = |url: &String| is_target_url(url, &self.target, &target_meta);
-                    if subscription.destinations.iter().any(is_target) {
-                        errln!(
-                            "note: skipped subscription {} of {}.{} because its destination is this server",
-                            subscription.name,
-                            database.name,
-                            policy.name
-                        );
+                    let name =
+                        format!("subscription {} of {}.{}", subscription.name, database.name, policy.name);
+                    let (destinations, note) =
+                        remove_loops(&name, &subscription.destinations, &self.target, &target_meta);
+                    if let Some(note) = note {
+                        errln!("note: {note}");
+                    }
+                    if destinations.is_empty() {
                         continue;
                     }
                     self.target.propose(&Command::CreateSubscription {
@@ -302,7 +302,7 @@ impl Restore<'_> {
                         retention_policy: policy.name.clone(),
                         name: subscription.name.clone(),
                         mode: subscription.mode,
-                        destinations: subscription.destinations.clone(),
+                        destinations,
                     })?;
                 }
             }

@@ -6,8 +6,31 @@ use tidemark_meta::ClusterMeta;
 
 use super::admin_client::Target;
 
-/// Returns whether a subscription destination is the target or another node of its cluster.
-pub(crate) fn is_target_url(url: &str, target: &Target, target_meta: &ClusterMeta) -> bool {
+/// Returns the destinations that do not point at the target's cluster, and a note if any was removed. `name`
+/// describes the subscription, which must be skipped if no destination remains.
+pub(crate) fn remove_loops(
+    name: &str,
+    destinations: &[String],
+    target: &Target,
+    target_meta: &ClusterMeta,
+) -> (Vec<String>, Option<String>) {
+    let (loops, others): (Vec<String>, Vec<String>) =
+        destinations.iter().cloned().partition(|url| is_target_url(url, target, target_meta));
+    let note = (!loops.is_empty()).then(|| match others.is_empty() {
+        true => format!("skipped {name} because its destination is this server"),
+        false => {
+            let addresses: Vec<&str> = loops.iter().map(|url| host_and_port(url)).collect();
+            format!("removed this server ({}) from the destinations of {name}", addresses.join(", "))
+        }
+    });
+    (others, note)
+}
+
+/// Returns whether a subscription destination is the HTTP API of the target or another node of its cluster.
+fn is_target_url(url: &str, target: &Target, target_meta: &ClusterMeta) -> bool {
+    if url.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("udp")) {
+        return false;
+    }
     let destinations = resolve(host_and_port(url));
     let is_destination = |addresses: Vec<SocketAddr>| addresses.iter().any(|it| destinations.contains(it));
     let server = &target.connection.target().address;

@@ -11,7 +11,7 @@ use tidemark_meta::{
 use super::source::Source;
 use crate::Result;
 use crate::common::admin_client::Target;
-use crate::common::subscriptions::is_target_url;
+use crate::common::subscriptions::remove_loops;
 use crate::common::work_dir::{PausedPolicy, WorkDir};
 use crate::tsm1::meta::{Database, InfluxMeta, Policy, User};
 
@@ -223,8 +223,9 @@ pub(crate) fn finish(
                 if target_policy.subscriptions.iter().any(|existing| existing.name == subscription.name) {
                     continue;
                 }
-                if subscription.destinations.iter().any(|url| is_target_url(url, target, &meta)) {
-                    outcome.notes.push(format!("skipped {name} because its destination is this server"));
+                let (destinations, note) = remove_loops(&name, &subscription.destinations, target, &meta);
+                outcome.notes.extend(note);
+                if destinations.is_empty() {
                     continue;
                 }
                 let created = target.propose(&Command::CreateSubscription {
@@ -236,7 +237,7 @@ pub(crate) fn finish(
                     } else {
                         SubscriptionMode::All
                     },
-                    destinations: subscription.destinations.clone(),
+                    destinations,
                 });
                 outcome.record_failure(&name, created);
             }
