@@ -77,6 +77,8 @@ const LOCK: &str = "lock";
 const TARGET: &str = "target";
 /// The file that holds the list of [`PausedPolicy`] entries.
 const PAUSED: &str = "paused";
+/// The file that holds the id of the target cluster from the start of an import until nothing is missing.
+const INCOMPLETE: &str = "import-incomplete";
 
 /// Every file that `import-influxdb`, `export-influxdb` and `restore` create in a work directory must be
 /// listed here.
@@ -87,7 +89,7 @@ fn layout() -> Layout {
     // 2024-10-15 does not match.
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
-        r"lock|(target|paused)(\.tmp)?|server\.log|server/socket".to_owned(),
+        r"lock|(target|paused|import-incomplete)(\.tmp)?|server\.log|server/socket".to_owned(),
         format!(r"{task}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
         format!(r"({task}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
     ];
@@ -160,6 +162,19 @@ impl WorkDir {
     pub(crate) fn has_legacy_migration(&self, cluster: u64) -> bool {
         let is_absent = |name: &str| matches!(self.path().join(name).try_exists(), Ok(false));
         target_cluster(self.path()) == Some(cluster) && is_absent(PAUSED) && is_absent("server.log")
+    }
+
+    /// Returns whether the last import into `cluster` was interrupted or reported missing data.
+    pub(crate) fn is_import_incomplete(&self, cluster: u64) -> bool {
+        fs::read(self.path().join(INCOMPLETE)).is_ok_and(|bytes| bytes == binary::encode(&cluster))
+    }
+
+    pub(crate) fn mark_import_incomplete(&self, cluster: u64) -> Result<()> {
+        self.save(INCOMPLETE, &cluster)
+    }
+
+    pub(crate) fn mark_import_complete(&self) -> Result<()> {
+        self.directory.delete("", |name| name == INCOMPLETE)
     }
 
     /// Deletes the work files in a subdirectory, and then the subdirectory if it is empty.

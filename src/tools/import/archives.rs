@@ -91,11 +91,11 @@ fn read_portable(dir: &Path, manifests: &[&String]) -> Result<Backups> {
         }
         for file in manifest.files.unwrap_or_default() {
             let archive = dir.join(&file.file_name);
-            match archive.is_file() {
-                true => shards.entry(file.shard).or_default().push(archive),
-                false => missing
-                    .push(format!("{}: file is listed in {name} but does not exist", archive.display())),
+            if !archive.is_file() {
+                missing.push(format!("{}: file is listed in {name} but does not exist", archive.display()));
             }
+            // List a missing archive too, so that its shard is not imported from the other archives alone.
+            shards.entry(file.shard).or_default().push(archive);
         }
         let path = dir.join(&manifest.meta.file_name);
         let bytes = fs::read(&path).map_err(failed_to("read", &path))?;
@@ -175,7 +175,7 @@ pub(crate) fn unpack<'a>(
             if let Err(error) = unpack_archive(&archive, &dir) {
                 diagnostics
                     .data_loss_messages
-                    .push(format!("{}: archive is truncated or corrupt: {error}", archive.display()));
+                    .push(format!("{}: failed to unpack the archive: {error}", archive.display()));
             }
         }
         let mut files: Vec<PathBuf> = fs::read_dir(&dir)
@@ -213,5 +213,6 @@ fn unpack_archive(archive: &Path, dir: &Path) -> io::Result<()> {
             }
         }
     }
-    Ok(())
+    // Read to the end, where gzip verifies its checksum.
+    io::copy(&mut tar.into_inner(), &mut io::sink()).map(drop)
 }

@@ -4,6 +4,9 @@
 //! 2. Convert each series and write it to Tidemark TSM files.
 //! 3. Read the new files back and verify that they contain exactly the values that were read.
 //! 4. Upload the files and record the task as done.
+//!
+//! A task that meets corruption uploads nothing. The unreadable part may overwrite or delete readable values,
+//! and a later run could not correct them, because imported points never replace existing ones.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,6 +34,16 @@ use crate::{Result, failed_to};
 /// Maximum number of diagnostics of one kind that are reported individually.
 const MAX_REPORTED: usize = 100;
 
+/// Reported if a task's values differ from those that an earlier run imported.
+const SOURCE_CHANGED: &str = "the source changed after an earlier run imported this shard group, and the \
+     target keeps the earlier values; drop the imported data, then import with a new work directory";
+
+pub(crate) enum TaskOutcome {
+    Imported(TaskRecord),
+    /// Nothing was imported or recorded. Holds a message for each unreadable part of the source.
+    Corrupt(Vec<String>),
+}
+
 pub(crate) struct ImportTask {
     pub group: SourceGroup,
     pub target: Arc<ShardGroupInfo>,
@@ -51,12 +64,15 @@ pub(crate) fn convert(
     target: &Target,
     meta: &ClusterMeta,
     work: &WorkDir,
-) -> Result<TaskRecord> {
+) -> Result<TaskOutcome> {
     let (name, fingerprint) = (task.name(), task.group.fingerprint());
     let mut diagnostics = Diagnostics::default();
     let scratch = work.path().join(&name);
     let unpacked = unpack(&task.group.shards, work, &name, &mut diagnostics)?;
     let inputs = Inputs::open(&unpacked.shards, &scratch, &mut diagnostics)?;
+    if !diagnostics.corruptions.is_empty() || !diagnostics.data_loss_messages.is_empty() {
+        return Ok(TaskOutcome::Corrupt(loss_messages(&diagnostics)));
+    }
     let (mut fields, has_out_of_range) = scan_fields(&inputs, task.time, task.group.time_range());
     let accepted = target.register_fields(&task.target, &fields.definitions())?;
     fields.apply_types(&accepted);
@@ -68,6 +84,12 @@ pub(crate) fn convert(
     block_on(write(task, &inputs, &mut fields, &mut writers, &mut skipped, &mut diagnostics))?;
     skipped.finish().map_err(failed_to("write", &skipped_path))?;
     let files = block_on(writers.finish())?;
+    let remove_files =
+        || files.iter().for_each(|file| _ = std::fs::remove_file(work.path().join(&file.name)));
+    if !diagnostics.corruptions.is_empty() {
+        remove_files();
+        return Ok(TaskOutcome::Corrupt(loss_messages(&diagnostics)));
+    }
     block_on(verify(&disk, &files, &fields))?;
 
     let mut bytes = 0;
@@ -77,21 +99,26 @@ pub(crate) fn convert(
         let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
         target.send(&task.target, &task.target.shards[file.shard], id, &path)?;
     }
-    let record = TaskRecord {
-        fingerprint,
-        measurements: measurement_totals(&fields),
-        data_loss_messages: truncate_messages(
-            diagnostics.corruptions.iter().map(ToString::to_string).chain(diagnostics.data_loss_messages),
-        ),
-        notes: truncate_messages(diagnostics.notes.into_iter()),
-        bytes,
-        has_out_of_range,
-    };
-    work.save_record(&name, &record)?;
-    for file in &files {
-        let _ = std::fs::remove_file(work.path().join(&file.name));
+    let (measurements, mut data_loss_messages) = (measurement_totals(&fields), loss_messages(&diagnostics));
+    if work.load_record(&name).is_some_and(|earlier| has_stale_values(&earlier, &measurements)) {
+        data_loss_messages.push(format!("{}: {SOURCE_CHANGED}", task.group.name()));
     }
-    Ok(record)
+    let notes = truncate_messages(diagnostics.notes.into_iter());
+    let record = TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range };
+    work.save_record(&name, &record)?;
+    remove_files();
+    Ok(TaskOutcome::Imported(record))
+}
+
+/// Returns whether an earlier run of a task may have imported values that the source no longer has.
+fn has_stale_values(earlier: &TaskRecord, current: &[MeasurementTotals]) -> bool {
+    earlier.measurements.iter().any(|totals| totals.values > 0 && !current.contains(totals))
+        || earlier.data_loss_messages.iter().any(|message| message.ends_with(SOURCE_CHANGED))
+}
+
+fn loss_messages(diagnostics: &Diagnostics) -> Vec<String> {
+    let corruptions = diagnostics.corruptions.iter().map(ToString::to_string);
+    truncate_messages(corruptions.chain(diagnostics.data_loss_messages.iter().cloned()))
 }
 
 /// Truncates a list to `MAX_REPORTED` messages and appends the number omitted.

@@ -188,7 +188,7 @@ fn read_tombstones(path: &Path, diagnostics: &mut Diagnostics) -> Result<Deleted
         Err(error) => diagnostics.corruptions.push(Corruption {
             path: path.to_owned(),
             offset: 0,
-            reason: format!("{}; the values that this tombstone file deleted will reappear", error.0),
+            reason: error.0.to_owned(),
         }),
     }
     Ok(deleted)

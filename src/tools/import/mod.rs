@@ -28,6 +28,7 @@ pub(crate) mod series_reader;
 pub(crate) mod skipped;
 pub(crate) mod source;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,7 +45,7 @@ use super::common::login::connect;
 use super::common::offline_server::OfflineServer;
 use super::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use super::common::work_dir::{TaskRecord, WorkDir};
-use convert::{ImportTask, convert, uncovered_time};
+use convert::{ImportTask, TaskOutcome, convert, uncovered_time};
 use source::{Source, SourceGroup};
 
 /// Suffix of the file that lists skipped values. The file is created next to the work directory.
@@ -83,6 +84,14 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let is_online = server.is_none();
     metadata::adopt_legacy_policies(&source, &target, &work, now_ns())?;
     let mut is_complete = true;
+    let was_incomplete = work.is_import_incomplete(target.metadata()?.cluster_id);
+    if args.finish && was_incomplete {
+        outln!(
+            "MISSING: the last import with this work directory was interrupted or reported missing data; \
+             run it again without -finish"
+        );
+        is_complete = false;
+    }
     if args.meta_only {
         is_complete = print_outcome(metadata::create_schema(&source.metadata, &target, &work, is_online)?);
     } else if !args.finish {
@@ -103,7 +112,8 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     if let Some(server) = server {
         server.stop()?;
     }
-    if is_complete {
+    // `-meta-only` must keep the progress of an incomplete import.
+    if is_complete && !(args.meta_only && was_incomplete) {
         work.remove()?;
         if !args.meta_only && !args.finish {
             outln!("import complete: everything was imported");
@@ -135,7 +145,9 @@ impl Importer<'_> {
     /// retention policies with an infinite duration. `dir` is the work directory.
     fn import_data(&self, pause_retention: bool, dir: &Path) -> Result<bool> {
         let initial_fingerprint = self.source.fingerprint();
-        self.work.begin(self.target.metadata()?.cluster_id)?;
+        let cluster_id = self.target.metadata()?.cluster_id;
+        self.work.begin(cluster_id)?;
+        self.work.mark_import_incomplete(cluster_id)?;
         let mut is_complete = print_outcome(metadata::create_schema(
             &self.source.metadata,
             self.target,
@@ -158,16 +170,25 @@ impl Importer<'_> {
             let Some(policy) = meta.retention_policy(&group.database, &group.policy) else { continue };
             tasks.extend(tasks_within(group, policy, group.time_range()));
         }
-        let mut completed = self.run_tasks(tasks, &meta)?;
+        let mut corruptions = BTreeSet::new();
+        let mut completed = self.run_tasks(tasks, &meta, &mut corruptions)?;
 
-        let (extra_tasks, meta) = self.out_of_range_tasks(&completed)?;
-        if !extra_tasks.is_empty() {
-            outln!("importing values outside their shard group's time range:");
-            completed.extend(self.run_tasks(extra_tasks, &meta)?);
+        if corruptions.is_empty() {
+            let (extra_tasks, meta) = self.out_of_range_tasks(&completed)?;
+            if !extra_tasks.is_empty() {
+                outln!("importing values outside their shard group's time range:");
+                completed.extend(self.run_tasks(extra_tasks, &meta, &mut corruptions)?);
+            }
+        } else if completed.iter().any(|(_, record)| record.has_out_of_range) {
+            // Imported now, they would take precedence over the values of a repaired group.
+            outln!("MISSING: values outside their shard group's time range wait until no group is corrupt");
         }
         let names: Vec<String> = completed.iter().map(|(task, _)| task.name()).collect();
         let records: Vec<_> = completed.into_iter().map(|(task, record)| (task.group, record)).collect();
-        is_complete &= !progress::print_summary(&records);
+        let has_losses = progress::print_summary(&records);
+        progress::print_corruptions(&corruptions);
+        is_complete &= corruptions.is_empty();
+        is_complete &= records.iter().all(|(_, record)| record.data_loss_messages.is_empty());
         let skipped_path = dir.with_file_name(format!(
             "{}-{SKIPPED_FILE}",
             dir.file_name().unwrap_or_default().to_string_lossy()
@@ -179,7 +200,11 @@ impl Importer<'_> {
             outln!("MISSING: the source changed during the import; stop influxd and run the import again");
             is_complete = false;
         }
-        Ok(is_complete)
+        // Skipped values are saved in a file, so they need no other run.
+        if is_complete {
+            self.work.mark_import_complete()?;
+        }
+        Ok(is_complete && !has_losses)
     }
 
     /// Returns tasks for values outside their shard group's time range, creating target groups as needed.
@@ -222,11 +247,17 @@ impl Importer<'_> {
         Ok((tasks, meta))
     }
 
-    /// Runs tasks in parallel. Tasks that an earlier run completed are loaded from their records.
-    fn run_tasks(&self, tasks: Vec<ImportTask>, meta: &ClusterMeta) -> Result<Vec<(ImportTask, TaskRecord)>> {
+    /// Runs tasks in parallel. Tasks that an earlier run completed are loaded from their records. Returns the
+    /// completed tasks, and adds a message to `corruptions` for each unreadable part of the source.
+    fn run_tasks(
+        &self,
+        tasks: Vec<ImportTask>,
+        meta: &ClusterMeta,
+        corruptions: &mut BTreeSet<String>,
+    ) -> Result<Vec<(ImportTask, TaskRecord)>> {
         let task_count = tasks.len();
         let (jobs, job_queue) = flume::unbounded();
-        let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskRecord>, Duration)>();
+        let (results, finished) = flume::unbounded::<(ImportTask, Result<TaskOutcome>, Duration)>();
         let mut completed = Vec::with_capacity(task_count);
         for task in tasks {
             let saved_record = self.work.load_record(&task.name());
@@ -254,7 +285,13 @@ impl Importer<'_> {
             drop(results);
             while let Ok((task, converted, elapsed)) = finished.recv() {
                 match converted {
-                    Ok(record) => {
+                    Ok(TaskOutcome::Corrupt(messages)) => {
+                        let group = task.group.name();
+                        corruptions.extend(
+                            messages.iter().map(|message| format!("{group} was not imported: {message}")),
+                        );
+                    }
+                    Ok(TaskOutcome::Imported(record)) => {
                         progress::print_progress(
                             completed.len() + 1,
                             task_count,

@@ -1,6 +1,6 @@
 //! Progress and summary output of an import.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidemark_cli::outln;
@@ -99,4 +99,15 @@ pub(crate) fn print_summary(records: &[(SourceGroup, TaskRecord)]) -> bool {
     data_loss_messages.dedup();
     data_loss_messages.iter().for_each(|data_loss_messages| outln!("MISSING: {data_loss_messages}"));
     skipped > 0 || !data_loss_messages.is_empty()
+}
+
+/// Prints why shard groups were not imported, and what to do about it.
+pub(crate) fn print_corruptions(corruptions: &BTreeSet<String>) {
+    corruptions.iter().for_each(|corruption| outln!("MISSING: {corruption}"));
+    if !corruptions.is_empty() {
+        outln!(
+            "restore these files and run the same command again; to give up their data instead, remove them \
+             from a copy of the source and import the copy"
+        );
+    }
 }
