@@ -1,16 +1,18 @@
 //! Tests commands that run again over the files of an earlier run, which may be edited, corrupt or in use.
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::unix::fs::symlink;
 
 use tidemark_shell::export_file::ExportFile;
 
-use crate::backup::stdout_of_success;
+use crate::backup::{stdout_of_success, tidemarkd};
 use crate::foreign_files::{
     backup, export_commands, node_with_point, path_str, read_tree, run_script, stderr_of_failure,
 };
+use crate::move_in::create_weekly_source;
 use crate::shell::{import, shell};
+use crate::support::Node;
 
 #[test]
 fn redirection_keeps_a_copy_of_anything_but_its_unchanged_output() {
@@ -87,7 +89,24 @@ fn backup_does_not_replace_metadata_that_it_cannot_read() {
     assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("failed to decode"));
     assert_eq!(read_tree(&directory), before);
     fs::remove_file(directory.join("catalogue")).expect("failed to remove the file");
-    stdout_of_success(&backup(&node, &[], &directory));
+    let before = read_tree(&directory);
+    assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("new directory"));
+    assert_eq!(read_tree(&directory), before);
+}
+
+#[test]
+fn an_interrupted_first_backup_resumes_only_from_the_same_server() {
+    let (node, other) = (node_with_point(), node_with_point());
+    let directory = node.data_root().join("backup");
+    // A directory in the place of the temporary metadata file stops the backup after its last shard.
+    let obstacle = directory.join("catalogue.new");
+    fs::create_dir_all(&obstacle).expect("failed to create the directory");
+    stderr_of_failure(&backup(&node, &[], &directory));
+    fs::remove_dir(&obstacle).expect("failed to remove the directory");
+    let before = read_tree(&directory);
+    assert!(stderr_of_failure(&backup(&other, &[], &directory)).contains("another server"));
+    assert_eq!(read_tree(&directory), before);
+    assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
 }
 
 #[test]
@@ -109,4 +128,155 @@ fn backup_rejects_a_directory_that_another_backup_is_writing() {
     assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("in use"));
     marker.unlock().expect("failed to unlock the marker");
     stdout_of_success(&backup(&node, &[], &directory));
+}
+
+#[test]
+fn an_import_does_not_truncate_rejects_that_feed_its_pipe() {
+    let node = node_with_point();
+    let directory = node.data_root().join("import");
+    let address = node.client().address.replace(':', " -port ");
+    let import = format!(
+        "'{}' -host {address} -database d -import -path - -rejects rejects",
+        env!("CARGO_BIN_EXE_tidemark")
+    );
+    run_script(&directory, &format!("printf 'm v=1 1\\nm v=x 2\\n' | {import}"));
+    let read = |name| fs::read_to_string(directory.join(name)).expect("failed to read the file");
+    let rejected = read("rejects");
+    // Stands for a `sed` that has not reached the end of the file when the import starts.
+    let mut reader = File::open(directory.join("rejects")).expect("failed to open the file");
+    stdout_of_success(&run_script(&directory, &format!("sed s/v=x/v=2/ rejects | {import}")));
+    let mut unread = String::new();
+    reader.read_to_string(&mut unread).expect("failed to read the file");
+    assert!(rejected.ends_with("m v=x 2\n") && unread == rejected, "{unread}");
+    assert_eq!([read("rejects"), read("rejects.1")], ["", &rejected]);
+}
+
+#[test]
+fn an_export_keeps_a_copy_of_an_edited_export() {
+    let node = node_with_point();
+    let lines: String = (2..2000).map(|at| format!("m v={at} {at}\n")).collect();
+    assert_eq!(node.client().write("db=d", &lines).status, 204);
+    for (at, export) in export_commands(&node).iter().enumerate() {
+        let directory = node.data_root().join(at.to_string());
+        let run = || stdout_of_success(&run_script(&directory, &format!("{export} export")));
+        run();
+        run();
+        assert_eq!(read_tree(&directory).len(), 1, "{export}");
+        let read = |name| fs::read_to_string(directory.join(name)).expect("failed to read the file");
+        let original = read("export");
+        let edited = original.replace("v=1999 ", "v=7777 ");
+        fs::write(directory.join("export"), &edited).expect("failed to write the file");
+        run();
+        assert!(read("export.1") == edited && read("export") == original, "{export}");
+    }
+}
+
+/// Imports the directory `source` into the running node. Returns the exit status and the standard output.
+fn import_influxdb(node: &Node, flags: &[&str]) -> (Option<i32>, String) {
+    let address = node.client().address;
+    let output = tidemarkd(node, &[&["import-influxdb", "-host", &address], flags, &["source"]].concat());
+    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns an InfluxDB WAL entry of this kind.
+fn wal_entry(kind: u8, content: &[u8]) -> Vec<u8> {
+    let block = snap::raw::Encoder::new().compress_vec(content).expect("failed to compress");
+    [&[kind][..], &(block.len() as u32).to_be_bytes(), &block].concat()
+}
+
+#[test]
+fn a_corrupt_shard_group_is_imported_only_after_its_repair() {
+    let node = node_with_point();
+    let source = node.data_root().join("source");
+    // The WAL writes one integer to the field `v` of `m`, and then deletes it.
+    let point = [&b"\x02\0\x06m#!~#v\0\0\0\x01"[..], &5i64.to_be_bytes(), &5i64.to_be_bytes()].concat();
+    let (write, delete) = (wal_entry(1, &point), wal_entry(2, b"m#!~#v\n"));
+    let corrupt_wal = [&write[..], &[0xff; 16], &delete].concat();
+    let count = || node.client().query("d", "SELECT count(v) FROM m");
+    let tombstone = "data/d/autogen/1/000000001-000000001.tombstone";
+    // Each case ends with the number of points after the repair. Each shard group has two in its TSM file.
+    let cases: [(&str, &[u8], &[u8], &str); 2] = [
+        ("wal/d/autogen/1/_00001.wal", &corrupt_wal, &[write, delete].concat(), ",4]]"),
+        (tombstone, b"\0\0\x15\x04corrupt", b"m#!~#v\n", ",2]]"),
+    ];
+    for (name, corrupt, repaired, expected) in cases {
+        node.client().query("", "DROP DATABASE d");
+        create_weekly_source(&source, 2);
+        fs::create_dir_all(source.join("wal/d/autogen/1")).expect("failed to create the directory");
+        fs::write(source.join(name), corrupt).expect("failed to write the file");
+        let (status, out) = import_influxdb(&node, &[]);
+        assert!(status == Some(1) && out.contains(name), "{name}: {out}");
+        assert!(count().contains(",2]]"), "{name}: {}", count());
+        fs::write(source.join(name), repaired).expect("failed to write the file");
+        assert_eq!(import_influxdb(&node, &[]).0, Some(0), "{name}");
+        assert!(count().contains(expected), "{name}: {}", count());
+        fs::remove_dir_all(&source).expect("failed to remove the directory");
+    }
+}
+
+#[test]
+fn a_shard_group_with_a_missing_or_corrupt_archive_is_not_imported() {
+    let node = node_with_point();
+    let source = node.data_root().join("source");
+    stdout_of_success(&backup(&node, &["-portable"], &source));
+    let first = read_tree(&source);
+    stdout_of_success(&backup(&node, &["-portable"], &source));
+    let is_second_archive =
+        |path: &std::path::PathBuf| !first.contains_key(path) && path_str(path).ends_with(".tar.gz");
+    let (archive, mut bytes) =
+        read_tree(&source).into_iter().find(|(path, _)| is_second_archive(path)).expect("no archive found");
+    node.client().query("", "DROP DATABASE d");
+    let check = |is_imported: bool| {
+        let (status, out) = import_influxdb(&node, &[]);
+        assert_eq!(status == Some(0), is_imported, "{out}");
+        assert_eq!(node.client().query("d", "SELECT v FROM m").contains("values"), is_imported, "{out}");
+    };
+    fs::remove_file(&archive).expect("failed to remove the file");
+    check(false);
+    // A gzip file ends with its checksum and its length, of four bytes each.
+    let checksum_at = bytes.len() - 8;
+    for is_intact in [false, true] {
+        bytes[checksum_at] ^= 1;
+        fs::write(&archive, &bytes).expect("failed to write the file");
+        check(is_intact);
+    }
+}
+
+#[test]
+fn finish_and_reruns_report_what_an_earlier_import_missed() {
+    let node = node_with_point();
+    let source = node.data_root().join("source");
+    create_weekly_source(&source, 2);
+    node.client().query("", "DROP DATABASE d");
+    fs::write(source.join("data/d/autogen/1/000000001-000000001.tsm"), "x")
+        .expect("failed to write the file");
+    assert_eq!(import_influxdb(&node, &[]).0, Some(1));
+    assert_eq!(import_influxdb(&node, &["-meta-only"]).0, Some(0));
+    let (status, out) = import_influxdb(&node, &["-finish"]);
+    assert!(status == Some(1) && out.contains("MISSING: "), "{out}");
+
+    // The repaired source also deletes the points of the group that is already imported.
+    create_weekly_source(&node.data_root().join("intact"), 2);
+    let name = "data/d/autogen/1/000000001-000000001.tsm";
+    fs::copy(node.data_root().join("intact").join(name), source.join(name)).expect("failed to copy the file");
+    fs::write(source.join("data/d/autogen/2/000000001-000000001.tombstone"), "m#!~#v\n")
+        .expect("failed to write the file");
+    for _ in 0..2 {
+        let (status, out) = import_influxdb(&node, &[]);
+        assert!(status == Some(1) && out.contains("changed after an earlier run"), "{out}");
+    }
+}
+
+#[test]
+fn restore_removes_only_the_destinations_that_point_at_the_target() {
+    let (node, target) = (node_with_point(), node_with_point());
+    let (own, other) = (target.client().address, node.client().address);
+    let destinations = format!("'http://{own}', 'udp://{own}', 'http://{other}'");
+    node.client().query("", "CREATE DATABASE s");
+    node.client().query("", &format!("CREATE SUBSCRIPTION a ON s.autogen DESTINATIONS ALL {destinations}"));
+    let directory = node.data_root().join("backup");
+    stdout_of_success(&backup(&node, &["-db", "s"], &directory));
+    stdout_of_success(&tidemarkd(&target, &["restore", "-host", &own, path_str(&directory)]));
+    let subscriptions = target.client().query("", "SHOW SUBSCRIPTIONS");
+    assert!(subscriptions.contains(&format!(r#"["udp://{own}","http://{other}"]"#)), "{subscriptions}");
 }
