@@ -92,12 +92,13 @@ impl Environment for NodeEnvironment {
         let unreachable =
             progress.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
         // A node's lag is the age of the oldest write that it may be missing, on the hybrid logical clock.
-        // All nodes have the writes before the watermark.
+        // All nodes have the writes before the watermark. A gap over all time starts at 0 and has no age.
         let timestamp = self.cores.next_version().0;
         let lag_ns = progress
             .oldest_missing
             .iter()
-            .map(|(node, since)| (*node, timestamp.saturating_sub(progress.watermark.max(*since))))
+            .map(|(node, since)| (*node, progress.watermark.max(*since)))
+            .map(|(node, since)| (node, (since > 0).then(|| timestamp.saturating_sub(since))))
             .collect();
         ClusterStatus {
             lag_ns,

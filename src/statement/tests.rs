@@ -103,7 +103,7 @@ impl Environment for Server {
         ClusterStatus {
             leader: Some(NodeId(1)),
             lagging: vec![NodeId(1)],
-            lag_ns: vec![(NodeId(1), 61_500_000_000)],
+            lag_ns: vec![(NodeId(1), Some(61_500_000_000))],
             unreachable: Vec::new(),
         }
     }

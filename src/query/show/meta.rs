@@ -216,7 +216,7 @@ pub struct ClusterStatus {
     /// The nodes that are missing writes.
     pub lagging: Vec<NodeId>,
     /// Lagging nodes with the age of their oldest missing write in nanoseconds, if known.
-    pub lag_ns: Vec<(NodeId, u64)>,
+    pub lag_ns: Vec<(NodeId, Option<u64>)>,
     /// Unreachable nodes with the time since last contact in nanoseconds.
     pub unreachable: Vec<(NodeId, u64)>,
 }
@@ -278,8 +278,9 @@ pub async fn replication(
             for (group, shard) in shards {
                 let target = u64::from(policy.replica_n.max(1));
                 let current = shard.serving_replicas().filter(|node| status.is_healthy(*node)).count() as u64;
-                let lags_ns =
+                let mut lags_ns =
                     status.lag_ns.iter().filter(|(node, _)| shard.has_replica_on(*node)).map(|(_, ns)| *ns);
+                let lag_ns = lags_ns.try_fold(0, |max, ns| Some(ns?.max(max)));
                 let row = vec![
                     integer(shard.id.0),
                     Cell::text(database.name.as_str()),
@@ -287,7 +288,7 @@ pub async fn replication(
                     Cell::text(format_time(group.start)),
                     integer(target),
                     integer(current),
-                    Cell::text(format_whole_seconds(lags_ns.max().unwrap_or(0))),
+                    lag_ns.map_or(Cell::Null, |ns| Cell::text(format_whole_seconds(ns))),
                     Cell::text(shard.owners.iter().map(owner).collect::<Vec<_>>().join(",")),
                 ];
                 rows.push((if current < target { current } else { u64::MAX }, row));
