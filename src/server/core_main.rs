@@ -28,6 +28,7 @@ use crate::cluster::{Handshaker, RpcAuth};
 use crate::cores::start::CoreSetup;
 use crate::http::{AccessLog, Http};
 use crate::input::shutdown::Shutdown;
+use crate::service::continuous_query;
 
 /// How long shutdown waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,6 +38,10 @@ const RPC_MEMORY_DIVISOR: u64 = 2;
 
 /// How long a store may spend flushing its caches at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long shutdown waits for late ranges to be persisted. It takes one metadata commit, which cannot
+/// succeed if the other nodes have already stopped.
+const LATE_RANGES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A core's startup state, which is moved to its thread.
 pub(crate) struct CoreMain {
@@ -155,6 +160,7 @@ impl CoreMain {
         // Keep serving RPCs until every core has drained. A write on any core may need Raft to create a shard
         // group, and Raft messages may arrive on any core.
         let _ = self.commands.recv_async().await;
+        persist_late_ranges(&runtime, &registry).await;
         rpc_server.begin_shutdown();
         let _ = self.events.send(Event::RpcStopped);
 
@@ -186,6 +192,20 @@ fn start_node_tasks(
     services.cores.runtime().spawn(Priority::Control, history);
     if let Some(requests) = meta.and_then(|meta| services.start_continuous_queries(meta)) {
         let _ = registry.continuous_queries.set(requests);
+    }
+}
+
+/// Persists the time ranges of this node's late points, so that their windows are recomputed after a restart.
+/// Does nothing except on core 0 of the leader.
+async fn persist_late_ranges(runtime: &Runtime, registry: &ServiceRegistry) {
+    let Some(service) = registry.continuous_queries.get() else { return };
+    let (sender, done) = flume::bounded(1);
+    let persisted = async {
+        let _ = service.send_async(continuous_query::Request::PersistLateRanges(sender)).await;
+        let _ = done.recv_async().await;
+    };
+    if runtime.timeout(LATE_RANGES_TIMEOUT, persisted).await.is_none() {
+        tracing::warn!("timed out persisting continuous query progress; the last late points may be ignored");
     }
 }
 

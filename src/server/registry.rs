@@ -22,7 +22,7 @@ use crate::cores::{
     QueryInfo, StatementStats, TaggedStats,
 };
 use crate::http::Http;
-use crate::service::continuous_query::RunRequest;
+use crate::service::continuous_query::{Request, RunRequest};
 use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::Subscriber;
 use crate::stats::history::History;
@@ -36,7 +36,7 @@ pub(crate) struct ServiceRegistry {
     /// The other nodes.
     pub peers: OnceCell<Peers>,
     /// Set on core 0 if continuous queries are enabled.
-    pub continuous_queries: OnceCell<flume::Sender<RunRequest>>,
+    pub continuous_queries: OnceCell<flume::Sender<Request>>,
     pub subscriber: OnceCell<Subscriber>,
     /// Statistics of the UDP, Graphite, OpenTSDB and collectd listeners.
     pub listeners: ListenerStats,
@@ -96,7 +96,7 @@ impl NodeServices for ServiceRegistry {
         Box::pin(async move {
             let not_running = || "continuous queries are not running on this node".to_owned();
             let (reply, result) = flume::bounded(1);
-            let request = RunRequest { database, name, time, reply };
+            let request = Request::Run(RunRequest { database, name, time, reply });
             service.ok_or_else(not_running)?.send_async(request).await.map_err(|_| not_running())?;
             result.recv_async().await.map_err(|_| not_running())?
         })

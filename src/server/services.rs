@@ -24,7 +24,7 @@ use crate::cluster::replication::watermark;
 use crate::cluster::{Nodes, Peers};
 use crate::cores::Cores;
 use crate::http::HttpDependencies;
-use crate::service::continuous_query::{self, RunRequest};
+use crate::service::continuous_query::{self, Request};
 use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
 use crate::service::{monitor, precreate, retention};
@@ -115,7 +115,7 @@ impl Services {
 
     /// Runs continuous queries while this node is the leader, so that each interval is computed once.
     /// Returns the queue for manual runs, or `None` if continuous queries are disabled.
-    pub(crate) fn start_continuous_queries(&self, meta: MetaStore) -> Option<flume::Sender<RunRequest>> {
+    pub(crate) fn start_continuous_queries(&self, meta: MetaStore) -> Option<flume::Sender<Request>> {
         let config = &self.config;
         let section = &config.continuous_queries;
         if !section.enabled {

@@ -17,8 +17,9 @@
 //! therefore recomputed outside the schedule only if a late point affects it ([`history`]), and never if part
 //! of its source data may have expired or was in a deleted shard group.
 //!
-//! A node that stops loses the ranges that the leader has not collected, and records none until its first
-//! round after startup. A scheduled window is never lost this way.
+//! A leader that shuts down cleanly persists its own ranges first. Otherwise, a node that stops loses the
+//! ranges that the leader has not collected. It records none until its first round after startup. A scheduled
+//! window is never lost this way.
 
 mod cycles;
 mod history;
@@ -57,6 +58,13 @@ const ERROR_BYTES_MAX: usize = 512;
 /// The `last_run` value in the metadata for a query that has never run.
 const NEVER: i64 = i64::MIN;
 
+/// A request to the service.
+pub(crate) enum Request {
+    Run(RunRequest),
+    /// Persists this node's late ranges before it shuts down. The sender is dropped when that is done.
+    PersistLateRanges(flume::Sender<()>),
+}
+
 /// An external request to run continuous queries immediately.
 pub(crate) struct RunRequest {
     /// Empty matches all databases.
@@ -78,9 +86,11 @@ pub(crate) struct Settings {
 }
 
 /// Rejects all run requests. Used while this node is not the leader.
-pub(crate) async fn reject_requests(requests: flume::Receiver<RunRequest>) {
+pub(crate) async fn reject_requests(requests: flume::Receiver<Request>) {
     while let Ok(request) = requests.recv_async().await {
-        let _ = request.reply.send(Err("continuous queries run only on the leader".to_owned()));
+        if let Request::Run(request) = request {
+            let _ = request.reply.send(Err("continuous queries run only on the leader".to_owned()));
+        }
     }
 }
 
@@ -165,7 +175,7 @@ impl Service {
     }
 
     /// Runs until the core shuts down. Rounds run at query priority, but the wait between them does not.
-    pub(crate) async fn run(mut self, requests: flume::Receiver<RunRequest>) {
+    pub(crate) async fn run(mut self, requests: flume::Receiver<Request>) {
         let runtime = self.cores.runtime().clone();
         // Run the first round immediately, so that the cores get their watches.
         let mut run_request = None;
@@ -202,9 +212,10 @@ impl Service {
     }
 
     /// Serves `run_request` if there is one, and otherwise runs a scheduled round.
-    async fn run_once(mut self, run_request: Option<RunRequest>) -> Self {
+    async fn run_once(mut self, run_request: Option<Request>) -> Self {
         match run_request {
-            Some(request) => {
+            Some(Request::PersistLateRanges(_done)) => self.persist_late_ranges().await,
+            Some(Request::Run(request)) => {
                 let result = self.run_now(&request).await;
                 let _ = request.reply.send(result);
             }
@@ -246,7 +257,7 @@ impl Service {
         if jobs.is_empty() && !self.is_watching {
             return;
         }
-        self.exchange_watches(&meta, &jobs).await;
+        self.exchange_watches(&meta.nodes.iter().map(|node| node.id).collect::<Vec<_>>(), &jobs).await;
         for job in &jobs {
             if job.is_due || self.progress[&job.key].has_backlog {
                 self.run_job(job, now).await;
@@ -254,6 +265,24 @@ impl Service {
         }
         // A new leader may not have seen what a deposed one persisted, so it needs the cores' reports.
         if self.persist_progress().await && self.cores.leader().await == Some(NodeId(self.cores.node())) {
+            self.late_reports.acknowledge();
+        }
+    }
+
+    /// Collects this node's late ranges and persists them, without running any query.
+    async fn persist_late_ranges(&mut self) {
+        let meta = self.cores.view().current();
+        let jobs = self.definitions.iter().filter_map(|(key, (_, definition))| {
+            let database = meta.database_by_id(key.0)?.name.clone();
+            Some(Job { key: key.clone(), database, definition: definition.clone(), is_due: false })
+        });
+        let jobs: Vec<_> = jobs.collect();
+        // A core with an unacknowledged report sends its newer ranges only in the second exchange.
+        for _ in 0..2 {
+            self.exchange_watches(&[], &jobs).await;
+            if !self.persist_progress().await {
+                return;
+            }
             self.late_reports.acknowledge();
         }
     }
@@ -310,8 +339,8 @@ impl Service {
         jobs
     }
 
-    /// Installs new watches and collects late points (step 2).
-    async fn exchange_watches(&mut self, meta: &ClusterMeta, jobs: &[Job]) {
+    /// Installs new watches and collects late points, on this node and on `members` (step 2).
+    async fn exchange_watches(&mut self, members: &[NodeId], jobs: &[Job]) {
         let mut watches = Vec::new();
         let recomputing = || jobs.iter().filter(|job| job.definition.recomputes_late_points());
         let in_cycle = cycles::in_cycle(&recomputing().map(|job| &job.definition).collect::<Vec<_>>());
@@ -331,10 +360,9 @@ impl Service {
         self.is_watching = !watches.is_empty();
         let mut late_ranges = self.late_reports.collect_local(&self.cores, &watches).await;
         if let Some(nodes) = self.executor.nodes() {
-            let members: Vec<_> = meta.nodes.iter().map(|node| node.id).collect();
             let runtime = self.cores.runtime();
             late_ranges
-                .extend(self.late_reports.collect_from_peers(&**nodes, runtime, &members, &watches).await);
+                .extend(self.late_reports.collect_from_peers(&**nodes, runtime, members, &watches).await);
         }
         for job in jobs {
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
