@@ -320,44 +320,6 @@ fn transfer_files(
     manifest
 }
 
-#[test]
-fn replica_recognizes_the_rows_that_it_has_already_received() {
-    let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] };
-    let write = |times: &[i64]| Event::Write(times.iter().copied().map(point).collect());
-    let (disk, shard, now) = (SimDisk::new(2), shard_of(&point(0)), SECOND);
-    let source = block_on(open(&SimDisk::new(1), replica_options())).expect("open failed");
-    let replica = block_on(open(&disk, replica_options())).expect("open failed");
-    // The replica gets all of the first write, part of the second and none of the third.
-    for (event, times) in [&[0, 1][..], &[2, 3], &[4]].into_iter().enumerate() {
-        run(&source, deliver(&source, &write(times), version(event), now)).expect("delivery failed");
-    }
-    for (event, times) in [&[0, 1][..], &[2]].into_iter().enumerate() {
-        run(&replica, deliver(&replica, &write(times), version(event), now)).expect("delivery failed");
-    }
-    let replica = block_on(open(&disk.crash(), replica_options())).expect("open failed");
-    let has_received = |event, times: &[i64]| {
-        let points: Vec<_> = times.iter().copied().map(point).collect();
-        let batch = versioned_batch(&points.iter().collect::<Vec<_>>(), version(event));
-        let write = ShardWrite { shard: shard.shard, group: shard.group, batch };
-        run(&replica, replica.has_received(&write)).expect("check failed")
-    };
-    assert!(has_received(0, &[0, 1]) && has_received(1, &[2]));
-    assert!(!has_received(1, &[3]) && !has_received(2, &[4]));
-
-    let new_rows_of_repair = |token| {
-        let exported = run(&source, source.export_versions(shard, version(0)..version(3), token, now));
-        let manifest = transfer_files(&source, &replica, shard, &exported.expect("export failed"), now);
-        let mut new_rows = Vec::new();
-        let visit = |_: &[u8], times: &[i64]| new_rows.extend_from_slice(times);
-        let rows = run(&replica, replica.visit_new_rows(shard, manifest.files[0].id, visit));
-        run(&replica, replica.import_versions(shard, &manifest)).expect("import failed");
-        replica.record_repair(shard.shard, rows.expect("read failed"));
-        new_rows
-    };
-    assert_eq!(new_rows_of_repair(4), [2, 3, 4]);
-    assert!(new_rows_of_repair(8).is_empty() && has_received(2, &[4]));
-}
-
 /// An import first deletes the new replica's own rows. That delete is still in the WAL, and replay must not
 /// apply it to the imported files.
 #[test]

@@ -11,7 +11,8 @@
 //! A query reads one replica of each shard, which may get a point long after it was acknowledged. In a
 //! cluster, every replica therefore also checks the rows that it stores, whether they come from a write, a
 //! hint or a repair ([`ReplicaRecorder`]). The last replica to get a point causes the final recomputation.
-//! A row that a replica receives for the second time changes nothing, and is not checked.
+//! A replica skips rows that are below the watermark or older than a delete. It may have received them
+//! before, and a recomputation would then only remove the deleted points from the result.
 //!
 //! A node that the leader cannot reach keeps outdated watches while the leader computes more windows. A point
 //! therefore also counts as late if its window had already ended when it was received. The leader ignores

@@ -261,6 +261,31 @@ fn check_redelivery(restart: impl Fn(&mut Node, &mut Node)) {
 }
 
 #[test]
+fn redelivery_keeps_a_window_with_a_delete_in_another_shard_group() {
+    let start = |join_address: &str| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, MANUAL_RUNS, |_| {})
+    };
+    let leader = start("");
+    let mut follower = start(&leader.bind_address);
+    leader.client().query("", "CREATE DATABASE db WITH REPLICATION 2 SHARD DURATION 1h");
+    create_sum(&leader.client(), "time(2h)");
+    write_late_point(&leader, &follower, 0, 120);
+    let points = format!("m v=1 {}\nm v=10 {}", 130 * MINUTE, 190 * MINUTE);
+    assert_eq!(follower.client().write("db=db&consistency=all", &points).status, 204);
+    follower.stop();
+    run_query_at(&leader.client(), "cq", 240 * MINUTE);
+    leader.client().query("db", &format!("DELETE FROM m WHERE time = {}", 190 * MINUTE));
+
+    follower.restart();
+    wait_until("the follower re-replicates", || follower.log().contains("queued hints to re-replicate"));
+    wait_until("the points are delivered again", || {
+        has_finished_handoff(&follower) && has_finished_handoff(&leader)
+    });
+    write_late_point(&leader, &follower, 240, 480);
+    assert_eq!(windows(&leader.client(), "n"), [(0, 7.0), (120, 11.0), (240, 7.0)]);
+}
+
+#[test]
 fn node_restart_does_not_recompute_unchanged_windows() {
     check_redelivery(|_, follower| follower.restart());
 }
@@ -276,6 +301,91 @@ fn restart_of_both_replicas_does_not_recompute_unchanged_windows() {
         });
         follower.restart();
     });
+}
+
+/// Returns lines that do not fit in a hint queue of 1 kB.
+fn oversized_hint() -> String {
+    (0..300).map(|index| format!("other,id={index} v=1 {}\n", 20 * MINUTE)).collect()
+}
+
+/// Sums two points in one window, deletes one of them, and makes the replicas repair a gap that covers both.
+/// `cause_gap` gets the leader and the follower. The sum must not change.
+fn check_gap_repair(cause_gap: impl FnOnce(&mut Node, &mut Node)) {
+    let configuration = format!("{MANUAL_RUNS}[hinted-handoff]\nmax-size = \"1k\"\n");
+    let start = |join_address: &str| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, &configuration, |_| {})
+    };
+    let mut leader = start("");
+    let mut follower = start(&leader.bind_address);
+    leader.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
+    create_sum(&leader.client(), "time(1m)");
+    write_late_point(&leader, &follower, 5, 10);
+    // The follower's hint for this batch is dropped when it re-replicates its last writes after a restart.
+    let points = format!("{}m v=1 {}\nm v=10 {}", oversized_hint(), 20 * MINUTE, 20 * MINUTE + 1);
+    assert_eq!(follower.client().write("db=db&consistency=all", &points).status, 204);
+    run_query_at(&leader.client(), "cq", 21 * MINUTE);
+    leader.client().query("db", &format!("DELETE FROM m WHERE time = {}", 20 * MINUTE + 1));
+    // Let the watermark pass the delete. Clients cannot observe it, and the result must not depend on it.
+    std::thread::sleep(Duration::from_secs(4));
+    cause_gap(&mut leader, &mut follower);
+
+    wait_until("the gaps are repaired", || {
+        let path = format!("/data/process_continuous_queries?db=db&time={}", 22 * MINUTE);
+        leader.client().request("POST", &path, &[], b"").status == 204
+            && [&leader, &follower].iter().any(|node| node.log().contains("fetched missing writes"))
+            && has_finished_handoff(&follower)
+            && has_finished_handoff(&leader)
+    });
+    write_late_point(&leader, &follower, 6, 30);
+    assert_eq!(windows(&leader.client(), "m"), [(5, 7.0), (6, 7.0), (20, 1.0)]);
+    assert_eq!(windows(&leader.client(), "n"), [(5, 7.0), (6, 7.0), (20, 11.0)]);
+}
+
+#[test]
+fn gap_repair_keeps_a_result_from_before_a_delete() {
+    check_gap_repair(|leader, follower| {
+        follower.stop();
+        leader.kill();
+        follower.restart();
+        wait_until("the follower records a gap", || follower.log().contains("dropped hints"));
+        leader.restart();
+    });
+}
+
+#[test]
+fn corrupt_gap_record_keeps_a_result_from_before_a_delete() {
+    let mut replication = String::new();
+    check_gap_repair(|leader, follower| {
+        follower.kill();
+        assert_eq!(leader.client().write("db=db&consistency=one", &oversized_hint()).status, 204);
+        wait_until("the leader records a gap", || leader.log().contains("dropped hints"));
+        leader.stop();
+        for file in std::fs::read_dir(leader.data_root().join("data/hints/gaps/0")).expect("no gap record") {
+            let path = file.expect("failed to list the directory").path();
+            let mut bytes = std::fs::read(&path).expect("failed to read the file");
+            bytes.iter_mut().skip(50).take(1).for_each(|byte| *byte ^= 1);
+            std::fs::write(&path, bytes).expect("failed to write the file");
+        }
+        leader.restart();
+        wait_until("the leader reports the lag", || {
+            replication = leader.client().query("", "SHOW REPLICATION");
+            !replication.contains(r#""0s""#)
+        });
+        follower.restart();
+    });
+    assert!(replication.contains(",null,"), "the age of the missing writes is unknown: {replication}");
+}
+
+#[test]
+fn late_point_just_before_a_clean_shutdown_is_recomputed() {
+    let mut node = Node::start(&MANUAL_RUNS.replace("cores = 1", "cores = 2"));
+    node.client().query("", "CREATE DATABASE db");
+    create_sum(&node.client(), "time(1m)");
+    run_query_at(&node.client(), "cq", 20 * MINUTE);
+    assert_eq!(node.client().write("db=db", &format!("m v=7 {}", 5 * MINUTE)).status, 204);
+    node.stop();
+    node.restart();
+    wait_until("the late point's window is computed", || windows(&node.client(), "n") == [(5, 7.0)]);
 }
 
 #[test]

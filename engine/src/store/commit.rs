@@ -9,7 +9,6 @@ use std::rc::Rc;
 use futures_lite::future::{yield_now, zip};
 
 use super::state::commit::{CommitOperation, Completion, PendingCommit};
-use super::state::received::ReceivedRows;
 use super::{ShardWrite, Store, WriteOutcome};
 use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
@@ -86,11 +85,7 @@ impl<D: Disk> Store<D> {
         })?;
         let outcomes = writes.iter_mut().map(|write| self.remove_type_conflicts(write)).collect();
         writes.retain(|write| write.batch.row_count() > 0);
-        let deliveries: Vec<_> = (writes.iter().filter(|_| self.has_peers()))
-            .filter_map(|write| ReceivedRows::of_batch(write.shard, write.batch.as_bytes()))
-            .collect();
         self.enqueue_and_wait(CommitOperation::Write { writes }, bytes, Some(reservation)).await?;
-        deliveries.into_iter().for_each(|delivery| inner.received.borrow_mut().insert(delivery));
         Ok(outcomes)
     }
 

@@ -75,7 +75,6 @@ impl<D: Disk> Store<D> {
             watermark: Cell::new(watermark),
             joining_shards: RefCell::default(),
             hlc_index: RefCell::default(),
-            received: RefCell::default(),
             orphan_wal_writes: RefCell::default(),
             max_replayed_hlc: Cell::new(0),
             wal_written_at_ns: Cell::new(0),

@@ -8,7 +8,6 @@
 //! Entries for shards that belong to other cores, or that the cluster metadata does not list yet, are
 //! returned to the caller. They remain in this core's WALs until [`Store::release_foreign`].
 
-use super::state::received::ReceivedRows;
 use super::state::replay::OrphanWal;
 use super::state::unapplied::UnflushedEntries;
 use super::{FileCleanupProblem, Placement, ReplayedWal, Store};
@@ -146,11 +145,6 @@ impl<D: Disk> Store<D> {
                 if let Entry::Write { batch, .. } = entry {
                     let hlc = Batch::peek_version(batch).map_or(0, |(hlc, _)| hlc);
                     inner.max_replayed_hlc.set(inner.max_replayed_hlc.get().max(hlc));
-                    if self.has_peers()
-                        && let Some(delivery) = ReceivedRows::of_batch(shard.shard, batch)
-                    {
-                        inner.received.borrow_mut().insert(delivery);
-                    }
                     if self.has_peers() && wal_id != inner.options.wal_id {
                         inner.orphan_wal_writes.borrow_mut().insert(shard, batch);
                     }

@@ -45,7 +45,6 @@ impl<D: Disk> Store<D> {
     pub fn set_watermark(&self, watermark: u64) {
         let inner = &*self.0;
         let previous = inner.watermark.replace(watermark);
-        inner.received.borrow_mut().remove_before(watermark);
         let mut needs_planning = false;
         for shard in inner.shards.borrow().values() {
             shard.has_peers.set(self.has_peers());

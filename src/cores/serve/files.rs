@@ -46,16 +46,16 @@ impl<D: Disk> Server<D> {
         for file in &manifest.files {
             self.verify_and_register_fields(shard, file.id).await?;
             if let Some(mut observer) = self.services.observe_write(shard.group, file.time_min) {
+                // Rows whose versions the source has discarded arrive with a version just below its
+                // watermark, or with (0, 0). Their real versions may be older than any delete.
+                let version_min = self.late_version_min(shard).await?.max(manifest.watermark).max((0, 1));
                 let visit = |measurement: &[u8], times: &[i64]| observer.add_rows(measurement, times);
-                let rows = self.store.visit_new_rows(shard, file.id, visit).await?;
-                observers.push((observer, rows));
+                self.store.visit_uploaded_rows(shard, file.id, version_min, visit).await?;
+                observers.push(observer);
             }
         }
         self.store.import_versions(shard, &manifest).await?;
-        for (mut observer, rows) in observers {
-            observer.on_stored(self.cores.runtime().wall_ns());
-            self.store.record_repair(shard.shard, rows);
-        }
+        observers.iter_mut().for_each(|observer| observer.on_stored(self.cores.runtime().wall_ns()));
         Ok(())
     }
 

@@ -1,5 +1,5 @@
 //! Lets the continuous query code see the rows that a core stores, whether they come from a write, a hint or
-//! a repair. Rows that the core has already stored are not shown again.
+//! a repair. Rows that are below the watermark or older than a delete are not shown.
 
 use tidemark_engine::model::Batch;
 

@@ -36,7 +36,7 @@ use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, PendingDelete
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
 
-use super::emptied;
+use super::{emptied, windows};
 use crate::cluster::replication::status::local_status;
 use crate::cluster::{Responder, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores};
@@ -346,7 +346,11 @@ async fn delete_rows(
     // A single node cannot have rows that are newer than the delete.
     let version = (meta.nodes.len() > 1).then_some(version);
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];
-    for (_, group) in target.groups(meta) {
+    // A continuous query's window may span shard groups. Record the delete in all of them, so that a row that
+    // is delivered again to any of them does not recompute the window.
+    let near = version.map(|_| windows::range_near(meta, target.time, cores.runtime().wall_ns()));
+    let widened = DeleteTarget { time: near.unwrap_or(target.time), ..target.clone() };
+    for (_, group) in widened.groups(meta) {
         for shard in &group.shards {
             if let Some(core) = cores.core_of(shard) {
                 shards[core].push(ShardRef { shard: shard.id, group: group.id });

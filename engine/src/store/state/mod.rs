@@ -9,7 +9,6 @@
 pub(super) mod commit;
 pub(super) mod compaction;
 pub(super) mod export;
-pub(super) mod received;
 pub(super) mod removal;
 pub(super) mod replay;
 pub(super) mod scrub;
@@ -38,7 +37,6 @@ use crate::wal::Wal;
 use commit::PendingCommit;
 use compaction::RunningCompaction;
 use export::Export;
-use received::ReceivedWrites;
 use removal::Removals;
 use replay::{OrphanWal, ReplayedWal};
 use scrub::ScrubState;
@@ -128,8 +126,6 @@ pub(super) struct Inner<D: Disk> {
     pub latest_time_ns: Cell<u64>,
     /// The replication watermark; see [`Store::set_watermark`].
     pub watermark: Cell<u64>,
-    /// The stored writes that are not yet below the watermark. Empty on a node without peers.
-    pub received: RefCell<ReceivedWrites>,
     /// Shards that are still waiting for older rows from another replica; see [`Store::set_joining`].
     pub joining_shards: RefCell<HashSet<ShardId>>,
     /// Maps hybrid logical clock (HLC) timestamps to WAL sequence numbers, to find recent writes.
