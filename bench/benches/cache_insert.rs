@@ -108,7 +108,7 @@ fn bench(criterion: &mut Criterion) {
                 cache.insert(&mut index, batch);
             }
         }
-        group.bench_function("read_passed", |bencher| bencher.iter(|| read_all(&index, &cache)));
+        group.bench_function("read_out_of_order", |bencher| bencher.iter(|| read_all(&index, &cache)));
         group.finish();
     }
 

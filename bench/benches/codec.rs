@@ -97,9 +97,9 @@ fn times() -> Vec<(&'static str, Vec<i64>)> {
     ]
 }
 
-fn tidemark_encode(values: Values<'_>, temperature: CompressionTier) -> Vec<u8> {
+fn tidemark_encode(values: Values<'_>, tier: CompressionTier) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode_column(values, temperature, &mut FloatHint::default(), &mut bytes);
+    encode_column(values, tier, &mut FloatHint::default(), &mut bytes);
     bytes
 }
 
@@ -199,8 +199,8 @@ fn bench_aggregate(criterion: &mut Criterion, case: &str, bytes: &[u8], kind: Fi
 fn bench(criterion: &mut Criterion) {
     let config = pco::ChunkConfig::default().with_compression_level(PCO_LEVEL);
     for (case, values) in integers().into_iter().map(|(name, values)| (format!("integer_{name}"), values)) {
-        for (codec, temperature) in [("hot", CompressionTier::Hot), ("cold", CompressionTier::Cold)] {
-            let encode = || tidemark_encode(Values::Integer(&values), temperature);
+        for (codec, tier) in [("hot", CompressionTier::Hot), ("cold", CompressionTier::Cold)] {
+            let encode = || tidemark_encode(Values::Integer(&values), tier);
             bench_codec(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Integer, bytes, COUNT).expect("failed to decode"));
             });
@@ -226,8 +226,8 @@ fn bench(criterion: &mut Criterion) {
         });
     }
     for (case, values) in floats().into_iter().map(|(name, values)| (format!("float_{name}"), values)) {
-        for (codec, temperature) in [("hot", CompressionTier::Hot), ("cold", CompressionTier::Cold)] {
-            let encode = || tidemark_encode(Values::Float(&values), temperature);
+        for (codec, tier) in [("hot", CompressionTier::Hot), ("cold", CompressionTier::Cold)] {
+            let encode = || tidemark_encode(Values::Float(&values), tier);
             bench_codec(criterion, &case, codec, encode, |bytes| {
                 black_box(decode_column(FieldType::Float, bytes, COUNT).expect("failed to decode"));
             });

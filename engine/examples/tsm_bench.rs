@@ -62,8 +62,8 @@ impl Random {
 fn main() {
     bench_codecs();
     for (hosts, rows, fields) in [(100, 8640, 10), (4000, 300, 10), (200_000, 5, 1), (1000, 60, 10)] {
-        for temperature in [CompressionTier::Hot, CompressionTier::Cold] {
-            bench_file(hosts, rows, fields, temperature);
+        for tier in [CompressionTier::Hot, CompressionTier::Cold] {
+            bench_file(hosts, rows, fields, tier);
         }
     }
 }
@@ -124,7 +124,7 @@ fn bench_codecs() {
     }
     let floats: Vec<(&str, Vec<f64>)> = vec![
         ("walk, 2 decimals", walk.iter().map(|value| (value * 100.0).round() / 100.0).collect()),
-        ("walk, full", walk.clone()),
+        ("walk, full precision", walk.clone()),
         ("uniform", (0..N).map(|_| random.uniform()).collect()),
     ];
     for (name, values) in &floats {
@@ -145,7 +145,7 @@ fn bench_codecs() {
     }
     let second = 1_000_000_000i64;
     let times: Vec<(&str, Vec<i64>)> = vec![
-        ("grid", (0..N as i64).map(|row| row * 10 * second).collect()),
+        ("fixed interval", (0..N as i64).map(|row| row * 10 * second).collect()),
         (
             "ms jitter",
             (0..N as i64).map(|row| row * 10 * second + (random.next() % 100) as i64 * 1_000_000).collect(),
@@ -183,7 +183,7 @@ fn bench_codecs() {
     black_box(Values::Boolean(&flags));
 }
 
-fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: CompressionTier) {
+fn bench_file(hosts: usize, rows: usize, fields: usize, tier: CompressionTier) {
     let mut random = Random(362436069);
     let disk = SimDisk::new(1);
     let mut keys: Vec<(Vec<u8>, usize)> = (0..hosts)
@@ -214,8 +214,7 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Compression
     block_on(async {
         disk.create_dir_all("d").await.expect("failed to create directory");
         let start = CpuInstant::now();
-        let mut writer =
-            TsmWriter::create(&disk, "d/1.tsm", temperature).await.expect("failed to create writer");
+        let mut writer = TsmWriter::create(&disk, "d/1.tsm", tier).await.expect("failed to create writer");
         for (key, host) in &keys {
             writer.begin_series(key).expect("series is out of order");
             let batch: Vec<_> = columns[host % columns.len()]
@@ -248,7 +247,7 @@ fn bench_file(hosts: usize, rows: usize, fields: usize, temperature: Compression
         let read_time = start.elapsed();
         assert_eq!(values as u64, meta.values);
         println!(
-            "{hosts} series x {rows} rows x {fields} ints, {temperature:?}: {} B = {:.3} B/value, \
+            "{hosts} series x {rows} rows x {fields} ints, {tier:?}: {} B = {:.3} B/value, \
              {:.1} B/series; write {:.1} ns/value, read {:.1} ns/value; open {open_time:?}; {} pages, \
              resident {} B, writer {} B",
             meta.bytes,

@@ -37,9 +37,9 @@ fn check(disk: &SimDisk, expected: &Contents, context: &str) -> bool {
 #[test]
 fn bit_flips_are_detected_or_harmless() {
     // Cold files differ only in their column encoding, so a sample of their bytes is enough.
-    for (temperature, byte_stride) in [(CompressionTier::Hot, 1), (CompressionTier::Cold, 7)] {
+    for (tier, byte_stride) in [(CompressionTier::Hot, 1), (CompressionTier::Cold, 7)] {
         let disk = disk();
-        write(&disk, temperature);
+        write(&disk, tier);
         let (expected, length) = (read(&disk).expect("intact file was rejected"), file_bytes(&disk).len());
         let mut harmless = 0;
         for at in (0..length).step_by(byte_stride) {

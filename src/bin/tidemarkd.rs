@@ -1,6 +1,6 @@
 //! Entry point of `tidemarkd`: parses the command line, then runs the server or a tool.
 
-// These macros panic on a closed pipe; see `tidemark_cli::print`.
+// `println!` and `eprintln!` panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 use std::process::ExitCode;
@@ -48,6 +48,7 @@ fn execute(command: Command) -> Result<bool, String> {
         Command::ExportInfluxdb(args) => tidemark_tools::export_influxdb(&args),
         Command::Version => {
             outln!("Tidemark v{} (git: {BUILD_BRANCH} {BUILD_COMMIT})", env!("CARGO_PKG_VERSION"));
+            // The InfluxDB API version that this server is compatible with. The wording is released output.
             outln!("serves the interface of InfluxDB v{INFLUXDB_VERSION}");
             Ok(true)
         }

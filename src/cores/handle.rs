@@ -27,7 +27,7 @@ use super::mesh::{MeshEndpoint, SharedGauges};
 use super::message::Message;
 use super::placement;
 use super::request::{CoreReply, CoreRequest};
-use super::scans::{PulledScan, ScanBatch, ScanStream};
+use super::scans::{OnDemandScan, ScanBatch, ScanStream};
 
 /// Bytes that one core may have in flight to another: a few large batches. A higher limit would only move the
 /// queue elsewhere.
@@ -41,7 +41,7 @@ const PAIR_FIELDS_BYTES_MAX: u64 = 4 << 20;
 pub(super) trait RequestHandler {
     fn field_types(&self) -> Rc<RefCell<FieldTypes>>;
     fn serve(&self, request: CoreRequest) -> LocalFuture<CoreReply>;
-    fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn PulledScan>>>;
+    fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn OnDemandScan>>>;
     /// Runs a scan and sends its batches until it finishes, or until `cancel` receives a message or closes.
     fn send_scan(
         &self,
@@ -312,7 +312,7 @@ impl Cores {
         let (mut streams, mut local_scan) = (Vec::with_capacity(requests.len()), None);
         for (core, request) in requests {
             if core == inner.index && is_only_scan {
-                return Ok(vec![ScanStream::pulled(handler.scan(request).await?)]);
+                return Ok(vec![ScanStream::on_demand(handler.scan(request).await?)]);
             }
             let (stream, batches, cancel) = ScanStream::channel(&self.1, &inner.runtime);
             if core == inner.index {

@@ -78,10 +78,10 @@ pub struct GapTimestamps {
     /// The oldest missing HLC timestamp per node.
     pub since: Vec<(NodeId, u64)>,
     /// Versions must be retained from this timestamp on, so that repair can identify the newer rows.
-    pub versions_from: Option<u64>,
+    pub retain_versions_since: Option<u64>,
 }
 
-binary_struct!(GapTimestamps { since, versions_from });
+binary_struct!(GapTimestamps { since, retain_versions_since });
 
 impl GapTimestamps {
     pub(crate) fn record_gap(&mut self, node: NodeId, timestamp: u64) {
@@ -91,13 +91,17 @@ impl GapTimestamps {
         }
     }
 
-    pub(crate) fn retain_versions_from(&mut self, timestamp: u64) {
-        self.versions_from = Some(self.versions_from.map_or(timestamp, |current| current.min(timestamp)));
+    pub(crate) fn lower_retain_versions_since(&mut self, timestamp: u64) {
+        self.retain_versions_since =
+            Some(self.retain_versions_since.map_or(timestamp, |current| current.min(timestamp)));
     }
 
     fn merge(mut self, other: Self) -> Self {
         other.since.into_iter().for_each(|(node, timestamp)| self.record_gap(node, timestamp));
-        other.versions_from.into_iter().for_each(|timestamp| self.retain_versions_from(timestamp));
+        other
+            .retain_versions_since
+            .into_iter()
+            .for_each(|timestamp| self.lower_retain_versions_since(timestamp));
         self
     }
 }
@@ -140,7 +144,7 @@ pub struct ClusterProgress {
     /// The metadata index that all reachable nodes have applied.
     pub reachable_applied_index: u64,
     /// The metadata index that all nodes have applied, including unreachable ones.
-    pub all_applied_index: u64,
+    pub min_applied_index: u64,
     /// The highest metadata index on any node.
     pub newest_index: u64,
     /// Whether a majority may be making progress without this node.
@@ -197,8 +201,10 @@ mod tests {
         drop(second);
         assert_eq!(in_flight.oldest()[&node_1], 9);
         drop(later);
-        let gaps =
-            |since: &[(NodeId, u64)], versions_from| GapTimestamps { since: since.to_vec(), versions_from };
+        let gaps = |since: &[(NodeId, u64)], retain_versions_since| GapTimestamps {
+            since: since.to_vec(),
+            retain_versions_since,
+        };
         let (first_gaps, second_gaps) =
             (gaps(&[(node_1, 6)], Some(4)), gaps(&[(node_2, 9), (node_1, 5)], Some(5)));
         let pending = PendingReplication {

@@ -3,10 +3,9 @@
 //! A core owns its shards, WAL and connections. Other code sends it a [`CoreRequest`] and awaits the
 //! [`CoreReply`]. Requests to the current core are direct calls. Between two cores:
 //!
-//! * The sender reserves *credit*, a share of the bytes that it may have in flight to the other core, for
-//!   both the request and its reply. It releases the credit when the reply arrives. This bounds the
-//!   receiver's mailbox, and a reply never waits. Small, rare requests need no credit and never queue behind
-//!   data.
+//! * In-flight bytes to each core are limited. The sender reserves *credit* from that limit for the request
+//!   and its reply, and releases it when the reply arrives. This bounds the receiver's mailbox, and a reply
+//!   never waits. Small, rare requests need no credit and never queue behind data.
 //! * The mailbox loop spawns a task per request and never waits for another core.
 //! * Each scan has its own stream. Dropping a scan or a read-only request cancels the remote work at its next
 //!   yield point. Mutating requests always run to completion.
@@ -37,7 +36,7 @@ pub use request::{
     NodeHistory, QueryInfo, StatementExample, StatementStats, TaggedStats, Warning,
 };
 pub use scans::ScanStream;
-pub(crate) use scans::{PulledScan, ScanBatch};
+pub(crate) use scans::{OnDemandScan, ScanBatch};
 pub(crate) use serve::digest::DigestStatus;
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ pub(crate) struct ScanBatch {
 }
 
 /// A scan that produces or fetches its chunks on demand.
-pub(crate) trait PulledScan {
+pub(crate) trait OnDemandScan {
     fn peak_bytes(&self) -> u64;
     fn next(&mut self) -> Pin<Box<dyn Future<Output = Result<Option<ScanChunk>>> + '_>>;
 }
@@ -32,7 +32,7 @@ pub(crate) trait PulledScan {
 pub struct ScanStream(Source);
 
 enum Source {
-    Pulled(Box<dyn PulledScan>),
+    OnDemand(Box<dyn OnDemandScan>),
     Channel(ChannelSource),
 }
 
@@ -60,8 +60,8 @@ impl Drop for ChannelSource {
 }
 
 impl ScanStream {
-    pub(crate) fn pulled(scan: Box<dyn PulledScan>) -> Self {
-        Self(Source::Pulled(scan))
+    pub(crate) fn on_demand(scan: Box<dyn OnDemandScan>) -> Self {
+        Self(Source::OnDemand(scan))
     }
 
     /// Returns a stream, the sender for the scan's batches, and the scan's cancellation receiver. The scan
@@ -96,7 +96,7 @@ impl ScanStream {
     /// Returns the scan's last reported peak memory use.
     pub(crate) fn peak_bytes(&self) -> u64 {
         match &self.0 {
-            Source::Pulled(scan) => scan.peak_bytes(),
+            Source::OnDemand(scan) => scan.peak_bytes(),
             Source::Channel(source) => source.peak_bytes,
         }
     }
@@ -104,21 +104,21 @@ impl ScanStream {
     /// Returns the next batch of chunks, for callers that forward them. Do not mix with [`next`](Self::next).
     pub(crate) async fn next_batch(&mut self) -> Result<ScanBatch> {
         match &mut self.0 {
-            Source::Pulled(scan) => next_batch(&mut **scan).await,
+            Source::OnDemand(scan) => next_batch(&mut **scan).await,
             Source::Channel(source) => source.next_batch().await,
         }
     }
 
     pub(crate) async fn next(&mut self) -> Result<Option<ScanChunk>> {
         match &mut self.0 {
-            Source::Pulled(scan) => scan.next().await,
+            Source::OnDemand(scan) => scan.next().await,
             Source::Channel(source) => source.next().await,
         }
     }
 }
 
 /// Collects the next batch of chunks from a scan.
-pub(crate) async fn next_batch(scan: &mut dyn PulledScan) -> Result<ScanBatch> {
+pub(crate) async fn next_batch(scan: &mut dyn OnDemandScan) -> Result<ScanBatch> {
     let (mut chunks, mut bytes, mut is_last) = (Vec::new(), 0, false);
     while !is_last && bytes < SCAN_BATCH_BYTES {
         match scan.next().await? {

@@ -38,7 +38,7 @@ impl RequestHandler for BlockedHandler {
         })
     }
 
-    fn scan(&self, _: ScanRequest) -> LocalFuture<Result<Box<dyn PulledScan>>> {
+    fn scan(&self, _: ScanRequest) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
         Box::pin(pending())
     }
 

@@ -326,6 +326,7 @@ fn bound_value(value: serde_json::Value) -> Result<Parameter, String> {
             Parameter::typed(&kind, bound_value(value)?)
         }
         Value::Object(_) => Parameter::Invalid("expected json object with a single key".to_owned()),
+        // The error text matches InfluxDB's.
         Value::Null => Parameter::Invalid("unable to bind parameter with type <nil>".to_owned()),
         Value::Array(_) => Parameter::Invalid("unable to bind parameter with type []interface {}".to_owned()),
     })

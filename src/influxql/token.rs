@@ -22,7 +22,7 @@ pub(crate) struct Lexeme {
 }
 
 impl Lexeme {
-    /// Returns the text that follows `found` in an error message.
+    /// Returns the X in the error `found X, expected Y`.
     pub(crate) fn display_text(&self) -> &str {
         if self.text.is_empty() { self.token.name() } else { &self.text }
     }

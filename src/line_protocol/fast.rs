@@ -3,12 +3,11 @@
 //! Clients tend to send the same series in the same order, each with the same fields. The parser therefore
 //! predicts each line and verifies the prediction:
 //!
-//! 1. The predicted key is the one that followed the previous line's key last time. Verifying it takes a
-//!    single slice comparison. On a miss, the key is looked up by hash, and added as a new series if it has
-//!    no escapes.
+//! 1. If key B followed key A last time, the parser predicts B after A. Verifying the key takes a single
+//!    slice comparison. On a miss, the key is looked up by hash, and added as a new series if it has no
+//!    escapes.
 //! 2. The predicted row layout is the series' previous layout. It takes one comparison per field name to
-//! verify,
-//!    and gives the type of each value.
+//!    verify, and gives the type of each value.
 //! 3. Integers and timestamps are converted eight digits at a time, which avoids branching on their varying
 //!    lengths.
 //!
@@ -67,7 +66,7 @@ pub(super) fn read_line<S: Sink>(
         // verified below.
         predicted_layout = predictor.last_layout;
     }
-    // Try the predicted row layout, then the layout that a series last switched to from it.
+    // Try the predicted row layout, then the layout that most recently replaced it.
     for _ in 0..2 {
         let Some(id) = predicted_layout.checked_sub(1) else { return FastResult::Fallback };
         let layout = cache.layout(id);
@@ -330,7 +329,7 @@ fn read_boolean(body: &[u8], at: usize) -> Option<(bool, usize)> {
     }
 }
 
-/// Encodes values into an oversized buffer that always has space for the line's remaining numbers.
+/// Encodes values into a buffer that always has space for one maximum-length numeric value per field.
 struct ValueWriter<'a> {
     bytes: &'a mut Vec<u8>,
     length: usize,
@@ -345,7 +344,7 @@ impl<'a> ValueWriter<'a> {
         out
     }
 
-    /// Reserves space for `extra` bytes plus a number for every field.
+    /// Reserves space for `extra` bytes plus one maximum-length numeric value per field.
     #[inline]
     fn reserve(&mut self, extra: usize) {
         // A varint takes at most ten bytes, and the widest single store is eight.

@@ -35,7 +35,7 @@ use super::messages::{
 use super::replica_selection::{RemoteShard, ReplicaSelector};
 use super::schema_cache::{CachedValue, SchemaCache, SchemaCacheKey};
 use crate::cluster::{NodeState, Nodes, ResponseStream, RpcError, RpcMethod};
-use crate::cores::{PulledScan, ScanStream};
+use crate::cores::{OnDemandScan, ScanStream};
 
 /// A request fails if the node sends nothing, not even a keepalive, for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -259,7 +259,7 @@ impl Peers {
             });
             for started in join_all(requests.collect()).await {
                 match started? {
-                    ScanStart::Scan(scan) => streams.push(ScanStream::pulled(Box::new(scan))),
+                    ScanStart::Scan(scan) => streams.push(ScanStream::on_demand(Box::new(scan))),
                     ScanStart::SplitByCore(lists_by_core) => shard_lists.extend(lists_by_core),
                 }
             }
@@ -460,7 +460,7 @@ impl PeerScan {
     }
 }
 
-impl PulledScan for PeerScan {
+impl OnDemandScan for PeerScan {
     fn peak_bytes(&self) -> u64 {
         self.peak_bytes
     }

@@ -44,7 +44,11 @@ pub(crate) fn bind(
             config.bind_address
         )),
         Err(error) => {
-            tracing::info!(address = config.bind_address, error, "not listening for other nodes");
+            tracing::info!(
+                address = config.bind_address,
+                error,
+                "failed to bind the cluster RPC address; continuing without the RPC listener"
+            );
             Ok(((0..cores).map(|_| None).collect(), None))
         }
     }

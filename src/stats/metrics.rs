@@ -69,7 +69,8 @@ pub(super) const OLD_NAMES: [(&str, &str); 12] = [
     ("tidemark_write_requests_ns_total", "tidemark_write_requests_seconds_total"),
 ];
 
-/// The storage engine's metrics, as name, help text and accessor.
+/// The storage engine's metrics, as name, help text and accessor. The suffix `_now` marks a gauge; see
+/// [`exported_name`].
 const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     // writes
     ("store_batches", "batches written", |store| store.batches_written),
@@ -96,6 +97,7 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
         store.wal_entries_replayed
     }),
     ("wal_corruptions", "corruptions found in the WAL at startup", |store| store.wal_corruptions),
+    // The WAL replay backlog. The name is released, so it does not have the `wal_` prefix.
     (
         "backlog_bytes_now",
         "bytes recovered from the WAL at startup and not yet applied to the caches",

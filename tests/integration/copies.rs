@@ -21,7 +21,7 @@ fn startup_error(data: &Path, wal: &Path) -> String {
         ("TIDEMARK_DATA_DIR", data.join("data")),
         ("TIDEMARK_DATA_WAL_DIR", wal.join("wal")),
     ];
-    Node::startup_error_prepared(ONE_CORE, move |command| _ = command.envs(variables.clone()))
+    Node::startup_error_with_command(ONE_CORE, move |command| _ = command.envs(variables.clone()))
 }
 
 #[test]

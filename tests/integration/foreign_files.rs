@@ -266,7 +266,8 @@ fn a_pid_file_does_not_replace_another_file() {
     let directory = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = create_user_file(directory.path().join("tidemark.conf"));
     let path = file.clone();
-    let log = Node::startup_error_prepared(ONE_CORE, move |command| _ = command.arg("-pidfile").arg(&path));
+    let log =
+        Node::startup_error_with_command(ONE_CORE, move |command| _ = command.arg("-pidfile").arg(&path));
     assert!(log.contains("is not a pid file"), "{log}");
     assert_unchanged(&file);
 }
@@ -290,8 +291,9 @@ fn a_server_does_not_start_on_a_backup() {
     let directory = node.data_root().join("backup");
     stdout_of_success(&backup(&node, &[], &directory));
     let (before, path) = (read_tree(&directory), directory.clone());
-    let log =
-        Node::startup_error_prepared(ONE_CORE, move |command| _ = command.env("TIDEMARK_DATA_DIR", &path));
+    let log = Node::startup_error_with_command(ONE_CORE, move |command| {
+        _ = command.env("TIDEMARK_DATA_DIR", &path)
+    });
     assert!(log.contains("tidemarkd restore"), "{log}");
     assert_eq!(read_tree(&directory), before);
 }
@@ -305,7 +307,7 @@ fn a_server_with_metadata_does_not_start_on_a_backup() {
     symlink(&directory, &link).expect("failed to create the symlink");
     let check = |key: &'static str, path: PathBuf| {
         let (before, root) = (read_tree(&directory), node.data_root().to_owned());
-        let log = Node::startup_error_prepared(ONE_CORE, move |command| {
+        let log = Node::startup_error_with_command(ONE_CORE, move |command| {
             command.env("TIDEMARK_META_DIR", root.join("meta")).env("TIDEMARK_DATA_DIR", root.join("data"));
             command.env("TIDEMARK_DATA_WAL_DIR", root.join("wal")).env(key, &path);
         });

@@ -144,7 +144,7 @@ fn server_serves_clients_without_an_rpc_port() {
     for address in [occupied.1.as_str(), "0.0.0.0:0"] {
         node.stop();
         node.bind_address = address.to_owned();
-        let warning_count = |node: &Node| node.log().matches("not listening for other nodes").count();
+        let warning_count = |node: &Node| node.log().matches("continuing without the RPC listener").count();
         let before = warning_count(&node);
         node.restart();
         wait_until("the warning is logged", || warning_count(&node) > before);

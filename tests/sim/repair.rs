@@ -244,7 +244,11 @@ fn gap_is_repaired_even_if_its_record_is_corrupt() {
             world.start(node_index, 1).await.expect("failed to start the node");
         }
         let gaps = node(0).cores().pending_replication(0).await.ok().flatten().map(|pending| pending.gaps);
-        assert_eq!(gaps.and_then(|gaps| gaps.versions_from), Some(0), "the corruption was not detected");
+        assert_eq!(
+            gaps.and_then(|gaps| gaps.retain_versions_since),
+            Some(0),
+            "the corruption was not detected"
+        );
         world.wait_for_replication().await.expect("the gaps were not closed");
         for (field, rows) in [("v", ROWS), ("a", 1)] {
             wait_for_rows(&world, field, rows, Duration::ZERO).await;

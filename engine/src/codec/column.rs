@@ -14,12 +14,7 @@ pub enum CompressionTier {
 }
 
 /// Appends an encoded column to `out`.
-pub fn encode_column(
-    values: Values<'_>,
-    temperature: CompressionTier,
-    hint: &mut FloatHint,
-    out: &mut Vec<u8>,
-) {
+pub fn encode_column(values: Values<'_>, tier: CompressionTier, hint: &mut FloatHint, out: &mut Vec<u8>) {
     let start = out.len();
     match values {
         Values::Float(values) => float::encode(values, hint, out),
@@ -31,7 +26,7 @@ pub fn encode_column(
         Values::Boolean(values) => boolean::encode(values, out),
         Values::String(values) => string::encode(values, out),
     }
-    if temperature == CompressionTier::Cold {
+    if tier == CompressionTier::Cold {
         cold::replace_if_smaller(values, start, out);
     }
 }

@@ -131,7 +131,7 @@ impl<D: Disk> Merge<D> {
         files: &[Rc<ShardFile<D>>],
         tombstones: Rc<Vec<Rc<Tombstone>>>,
         version_filter: impl Into<VersionFilter>,
-        temperature: CompressionTier,
+        tier: CompressionTier,
     ) -> Result<Self> {
         let version_filter = version_filter.into();
         let keeps_all_values = matches!(version_filter, VersionFilter::All(_));
@@ -140,14 +140,14 @@ impl<D: Disk> Merge<D> {
             inputs.push(CompactionInput::open(file).await?);
         }
         let read_ahead_bytes = pool.max() / READ_AHEAD_POOL_DIVISOR / inputs.len().max(1) as u64;
-        let mut writer = TsmWriter::create(disk, path, temperature).await?.with_cache(block_cache);
+        let mut writer = TsmWriter::create(disk, path, tier).await?.with_cache(block_cache);
         // Tag pages cannot be reused if rows may be dropped, because a whole series could disappear.
         let tag_source = (0..inputs.len()).rev().max_by_key(|at| inputs[*at].reader.meta().series);
         let tag_source = tag_source.filter(|_| tombstones.is_empty() && keeps_all_values);
         if let Some(at) = tag_source {
             writer = writer.reuse_tags_from(&inputs[at].reader).await?;
         }
-        let is_cold = temperature == CompressionTier::Cold;
+        let is_cold = tier == CompressionTier::Cold;
         let has_versions = !keeps_all_values || inputs.iter().any(|input| input.reader.meta().has_versions);
         Ok(Self {
             inputs,

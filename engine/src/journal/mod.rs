@@ -28,7 +28,7 @@ pub use replay::{Corruption, Progress, Replay, ReplayReport, ReplayedRecord};
 pub use segment::{SegmentId, remove_journal};
 pub use writer::{Journal, RecordLocation};
 
-/// Sequence of the first record of a new journal.
+/// Sequence number of the first record of a new journal.
 pub(crate) const FIRST_SEQUENCE: u64 = 1;
 
 /// The maximum number of corrupt segments retained for inspection. Beyond this, the oldest is deleted; the
@@ -38,7 +38,7 @@ pub(crate) const QUARANTINED_SEGMENTS_MAX: usize = 16;
 /// The subdirectory to which corrupt segments are moved when they are released.
 pub(crate) const QUARANTINE: &str = "quarantine";
 
-/// When bodies are compressed.
+/// The compression policy for record payloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
     Never,
@@ -56,8 +56,8 @@ pub struct JournalOptions {
     /// Maximum number of released segments to keep for reuse instead of deleting them.
     pub spare_segments_max: usize,
     pub compression: Compression,
-    /// Bytes of disk space that must remain free after a new segment is created. Segments are released only
-    /// after their data has been written elsewhere, which needs this space.
+    /// Bytes of disk space that must remain free after a new segment is created. This leaves room for the
+    /// snapshot that must be written before old segments can be released.
     pub free_bytes_min: u64,
 }
 

@@ -78,7 +78,8 @@ pub(super) async fn remove_leftovers<D: Disk>(
 
 /// Removes the directory of a dropped shard whose files are closed. Safe to retry after an error.
 pub(crate) async fn remove_directory<D: Disk>(disk: &D, dir: &str) -> Result<RemovalOutcome> {
-    // Listing syncs the directory, so the manifest is durably removed before any file that it lists.
+    // `remove_engine_files` syncs the directory when it lists it, so the manifest's removal is durable before
+    // any TSM file is deleted.
     disk.remove_file(&format!("{dir}/{MANIFEST}")).await?;
     remove_engine_files(disk, dir, |name| classify(name).is_some()).await
 }

@@ -403,13 +403,13 @@ impl<D: Disk> Store<D> {
         let needs_rewrite =
             inputs.iter().any(|id| file_set.tombstones.iter().any(|tombstone| tombstone.masks_file(*id)))
                 || files.iter().any(|file| file.entry.has_versions_before(omitted_versions.end));
-        let temperature = match plan.level {
+        let tier = match plan.level {
             LEVEL_FULL if inner.options.cold_codec => CompressionTier::Cold,
             _ => CompressionTier::Hot,
         };
         let mut manifest = (*file_set.manifest).clone();
         if let ([file], false) = (files, needs_rewrite)
-            && (temperature == CompressionTier::Hot || file.reader().await?.meta().is_cold)
+            && (tier == CompressionTier::Hot || file.reader().await?.meta().is_cold)
         {
             // A single file that needs no rewriting only changes its level.
             manifest.files[plan.start].level = plan.level;
@@ -425,7 +425,7 @@ impl<D: Disk> Store<D> {
             files,
             file_set.tombstones.clone(),
             omitted_versions.clone(),
-            temperature,
+            tier,
         )
         .await;
         let merge = merge.inspect_err(|_| {

@@ -223,7 +223,7 @@ pub(crate) fn put_chunks(
 pub(crate) struct BlockEncoder {
     /// Float encoding parameters from each field's previous block, indexed by field ID.
     pub hints: Vec<FloatHint>,
-    pub temperature: CompressionTier,
+    pub tier: CompressionTier,
     /// The chunks of the encoded block.
     pub data: Vec<u8>,
     pub layout: BlockLayout,
@@ -233,8 +233,8 @@ pub(crate) struct BlockEncoder {
 }
 
 impl BlockEncoder {
-    pub(crate) fn new(temperature: CompressionTier) -> Self {
-        Self { temperature, ..Self::default() }
+    pub(crate) fn new(tier: CompressionTier) -> Self {
+        Self { tier, ..Self::default() }
     }
 
     /// Encodes rows `from..to`, skipping rows that have no values. Returns the extent of the encoded rows, or
@@ -405,7 +405,7 @@ impl BlockEncoder {
                     Values::from_column(&gathered)
                 }
             };
-            encode_column(values, self.temperature, &mut self.hints[field.0 as usize], &mut self.data);
+            encode_column(values, self.tier, &mut self.hints[field.0 as usize], &mut self.data);
             let layout = ColumnLayout { field, field_type: column.field_type(), is_nullable: nulls > 0 };
             layouts.push(layout);
             chunks.push(ColumnChunk {

@@ -41,8 +41,8 @@ fn to_columns(fields: &BTreeMap<Vec<u8>, BTreeMap<i64, Value>>) -> (Vec<i64>, Ve
     (times.into_iter().collect(), columns)
 }
 
-async fn write_to(disk: &SimDisk, path: &str, model: &Model, temperature: CompressionTier) -> FileMeta {
-    let writer = TsmWriter::create(disk, path, temperature).await.expect("failed to create the file");
+async fn write_to(disk: &SimDisk, path: &str, model: &Model, tier: CompressionTier) -> FileMeta {
+    let writer = TsmWriter::create(disk, path, tier).await.expect("failed to create the file");
     write_with(writer, model).await
 }
 
@@ -658,10 +658,10 @@ proptest! {
             .zip(series)
             .map(|(at, fields)| (format!("m{},t={at}", at % 2).into_bytes(), fields))
             .collect();
-        let temperature = if is_cold { CompressionTier::Cold } else { CompressionTier::Hot };
+        let tier = if is_cold { CompressionTier::Cold } else { CompressionTier::Hot };
         block_on(async {
             let disk = disk();
-            let meta = write_to(&disk, PATH, &model, temperature).await;
+            let meta = write_to(&disk, PATH, &model, tier).await;
             let reader = open(&disk, PATH).await;
             prop_assert_eq!(&read_all(&reader).await.expect("failed to read the file"), &model);
             reader.verify().await.expect("file failed verification");

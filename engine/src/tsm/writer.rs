@@ -115,7 +115,7 @@ impl Drop for WriteThrough {
 
 impl<D: Disk> TsmWriter<D> {
     /// Creates a temporary file that [`Self::finish`] renames to `path`. The directory must exist.
-    pub async fn create(disk: &D, path: &str, temperature: CompressionTier) -> Result<Self> {
+    pub async fn create(disk: &D, path: &str, tier: CompressionTier) -> Result<Self> {
         let temporary = temporary_path(path);
         // Remove or truncate any leftover temporary file, because it could be longer than the new contents.
         let removed = disk.remove_file(&temporary).await;
@@ -142,7 +142,7 @@ impl<D: Disk> TsmWriter<D> {
             first_field: FieldId(0),
             predicted_field: None,
             tags: TagBuilder::default(),
-            encoder: BlockEncoder::new(temperature),
+            encoder: BlockEncoder::new(tier),
             chunk_table: Vec::new(),
             key: Vec::new(),
             measurement_id: 0,
@@ -153,7 +153,7 @@ impl<D: Disk> TsmWriter<D> {
             meta: FileMeta {
                 min_time: i64::MAX,
                 max_time: i64::MIN,
-                is_cold: temperature == CompressionTier::Cold,
+                is_cold: tier == CompressionTier::Cold,
                 ..FileMeta::default()
             },
             write_through: None,

@@ -50,9 +50,9 @@ const FIELDS: [(&str, FieldType); 9] = [
     ("up", FieldType::Boolean),
 ];
 
-pub fn write(disk: &SimDisk, temperature: CompressionTier) -> FileMeta {
+pub fn write(disk: &SimDisk, tier: CompressionTier) -> FileMeta {
     block_on(async {
-        let mut writer = TsmWriter::create(disk, PATH, temperature).await.expect("failed to create writer");
+        let mut writer = TsmWriter::create(disk, PATH, tier).await.expect("failed to create writer");
         for (series, (measurement, rows)) in
             [("cpu", 1), ("cpu", 5), ("cpu", 70), ("disk io", 1100), ("mem", 3)].into_iter().enumerate()
         {

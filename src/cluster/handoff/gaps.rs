@@ -269,11 +269,11 @@ impl<D: Disk> HintQueues<D> {
             .chain(inner.gaps.recently_reported.borrow().iter().map(|reported| (reported.0, reported.1)))
         {
             summary.record_gap(node, since);
-            summary.retain_versions_from(since);
+            summary.lower_retain_versions_since(since);
         }
         let (meta, local_node) = (inner.context.view.current(), inner.context.nodes.local_id());
         for local in recorded.local.values() {
-            summary.retain_versions_from(local.versions_from());
+            summary.lower_retain_versions_since(local.retain_versions_since());
             let others = find_shard(&meta, local.gap).into_iter().flat_map(|shard| &shard.owners);
             let mut others = others.map(|owner| owner.node).filter(|node| *node != local_node);
             let is_pending = |node| local.progress_of(node) != Some(EXHAUSTED) && !self.is_unreachable(node);
@@ -442,7 +442,7 @@ impl<D: Disk> HintQueues<D> {
             // Give an open-ended gap an end once every node knows the shard's current owners, because all
             // later writes are sent to this node.
             if local.gap.until == OPEN_ENDED
-                && shard.is_some_and(|shard| shard.epoch <= (inner.context.all_applied_index)())
+                && shard.is_some_and(|shard| shard.epoch <= (inner.context.min_applied_index)())
             {
                 let until = (inner.context.hlc_now)().saturating_add(GAP_LEAD_NS);
                 gaps.recorded

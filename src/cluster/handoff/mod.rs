@@ -134,7 +134,7 @@ pub(crate) struct HintContext {
     /// Returns the current time of the hybrid logical clock (HLC), which issues write timestamps.
     pub hlc_now: Rc<dyn Fn() -> u64>,
     /// Returns the metadata index that every node has applied, including unreachable ones.
-    pub all_applied_index: Rc<dyn Fn() -> u64>,
+    pub min_applied_index: Rc<dyn Fn() -> u64>,
 }
 
 /// See [`HintContext::fetch`].
@@ -150,7 +150,7 @@ impl HintContext {
         let (fetch_cores, fetch_nodes, progress_source) = (cores.clone(), Rc::clone(&nodes), cores.clone());
         let (clock_cores, index_cores) = (cores.clone(), cores.clone());
         Self {
-            all_applied_index: Rc::new(move || index_cores.cluster_progress().all_applied_index),
+            min_applied_index: Rc::new(move || index_cores.cluster_progress().min_applied_index),
             hlc_now: Rc::new(move || clock_cores.next_version().0),
             runtime: cores.runtime().clone(),
             view: cores.view().clone(),

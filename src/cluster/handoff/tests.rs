@@ -184,18 +184,18 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Opens the queues of one core. `core` is its index and the number of cores.
-    async fn queues(&self, core: (usize, usize), limits: HintLimits) -> HintQueues<SimDisk> {
+    /// Opens the queues of one core.
+    async fn queues(&self, core_index: usize, core_count: usize, limits: HintLimits) -> HintQueues<SimDisk> {
         let (local, fetch_cluster, progress_cluster) =
             (Rc::clone(&self.cluster), Rc::clone(&self.cluster), Rc::clone(&self.cluster));
         let runtime = self.runtime.clone();
         let context = HintContext {
-            all_applied_index: Rc::new(|| u64::MAX),
+            min_applied_index: Rc::new(|| u64::MAX),
             hlc_now: Rc::new(move || runtime.wall_ns() as u64),
             runtime: self.runtime.clone(),
             view: self.view.clone(),
             nodes: Rc::new(MockNodes(Rc::clone(&self.cluster))),
-            core,
+            core: (core_index, core_count),
             write_locally: Rc::new(move |body| {
                 let response = local.handle_write(1, &body);
                 Box::pin(async move { Some(response) })
@@ -244,7 +244,7 @@ fn sum_statistic(queues: &HintQueues<SimDisk>, name: &str) -> u64 {
 #[test]
 fn hints_survive_power_loss_and_replay_when_target_recovers() {
     run(2, |mut fixture| async move {
-        let queues = fixture.queues((0, 1), LIMITS).await;
+        let queues = fixture.queues(0, 1, LIMITS).await;
         for version in 1..=5 {
             enqueue(&queues, 2, 1, version, 10).await;
         }
@@ -256,7 +256,7 @@ fn hints_survive_power_loss_and_replay_when_target_recovers() {
         );
 
         fixture.disk = fixture.disk.crash();
-        let queues = fixture.queues((0, 1), LIMITS).await;
+        let queues = fixture.queues(0, 1, LIMITS).await;
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         enqueue(&queues, 2, 1, 6, 10).await;
         fixture.cluster.up_nodes.borrow_mut().push(2);
@@ -272,7 +272,7 @@ fn hints_survive_power_loss_and_replay_when_target_recovers() {
 #[test]
 fn appends_are_group_committed_and_apply_backpressure() {
     run(2, |fixture| async move {
-        let queues = fixture.queues((0, 1), HintLimits { pending_max: 50, ..LIMITS }).await;
+        let queues = fixture.queues(0, 1, HintLimits { pending_max: 50, ..LIMITS }).await;
         enqueue(&queues, 2, 1, 0, 10).await;
         let writes_before = fixture.disk.writes();
         let (completion_sender, completions) = flume::unbounded();
@@ -306,7 +306,7 @@ fn rejected_hint_does_not_block_others() {
     run(2, |fixture| async move {
         fixture.cluster.rejected_shard.set(1);
         fixture.cluster.up_nodes.borrow_mut().push(2);
-        let queues = fixture.queues((0, 1), HintLimits { batch_bytes: 1, ..LIMITS }).await;
+        let queues = fixture.queues(0, 1, HintLimits { batch_bytes: 1, ..LIMITS }).await;
         for version in 1..=9 {
             enqueue(&queues, 2, 1 + version % 2, version, 10).await;
         }
@@ -327,14 +327,18 @@ fn rejected_hint_does_not_block_others() {
 fn oversized_hint_becomes_gap_without_blocking_others() {
     run(2, |fixture| async move {
         fixture.cluster.oversized_shard.set(1);
-        let queues = fixture.queues((0, 1), LIMITS).await;
+        let queues = fixture.queues(0, 1, LIMITS).await;
         for (shard, version) in [(2, 1), (1, 2), (2, 3)] {
             enqueue(&queues, 2, shard, version, 10).await;
         }
         fixture.cluster.up_nodes.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(fixture.cluster.accepted_by(2), [1, 3]);
-        assert_eq!(fixture.cluster.accepted_by(1), [2], "the other replica must confirm the write");
+        assert_eq!(
+            fixture.cluster.accepted_by(1),
+            [2],
+            "node 1 must store the write before the hint is dropped"
+        );
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (1, 0));
         let gap = Gap {
             shard: ShardId(1),
@@ -348,7 +352,7 @@ fn oversized_hint_becomes_gap_without_blocking_others() {
 }
 
 /// Queues write 1, which is too large for node 2 and which node 1 rejects, and write 2, which fits.
-async fn enqueue_unconfirmed(fixture: &Fixture, queues: &HintQueues<SimDisk>) {
+async fn enqueue_undeliverable(fixture: &Fixture, queues: &HintQueues<SimDisk>) {
     fixture.cluster.oversized_shard.set(1);
     fixture.cluster.rejected_shard.set(1);
     fixture.cluster.up_nodes.borrow_mut().push(2);
@@ -362,8 +366,8 @@ async fn enqueue_unconfirmed(fixture: &Fixture, queues: &HintQueues<SimDisk>) {
 fn oversized_hint_is_kept_until_a_replica_stores_it() {
     for replica in [1, 2] {
         run(2, |mut fixture| async move {
-            let queues = fixture.queues((2, 3), LIMITS).await;
-            enqueue_unconfirmed(&fixture, &queues).await;
+            let queues = fixture.queues(2, 3, LIMITS).await;
+            enqueue_undeliverable(&fixture, &queues).await;
             let writes = fixture.disk.writes();
             fixture.runtime.sleep(Duration::from_secs(3_600)).await;
             assert_eq!(fixture.disk.writes(), writes, "the hint was rewritten");
@@ -372,7 +376,7 @@ fn oversized_hint_is_kept_until_a_replica_stores_it() {
             queues.close().await.expect("failed to close the hint queues");
 
             fixture.disk = fixture.disk.crash();
-            let queues = fixture.queues((0, 1), LIMITS).await;
+            let queues = fixture.queues(0, 1, LIMITS).await;
             fixture.runtime.sleep(Duration::from_secs(1)).await;
             assert_eq!(queues.oldest(), Some(vec![(NodeId(2), BASE_TIMESTAMP + 1)]));
             assert!(fixture.cluster.reported.borrow().is_empty());
@@ -390,8 +394,8 @@ fn oversized_hint_is_kept_until_a_replica_stores_it() {
 fn oversized_hint_expires_at_max_age() {
     run(2, |fixture| async move {
         let age_max = Duration::from_secs(600);
-        let queues = fixture.queues((0, 1), HintLimits { age_max, ..LIMITS }).await;
-        enqueue_unconfirmed(&fixture, &queues).await;
+        let queues = fixture.queues(0, 1, HintLimits { age_max, ..LIMITS }).await;
+        enqueue_undeliverable(&fixture, &queues).await;
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (0, 1));
         fixture.runtime.sleep(2 * age_max).await;
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (1, 0));
@@ -402,7 +406,7 @@ fn oversized_hint_expires_at_max_age() {
 #[test]
 fn hints_for_removed_node_go_to_current_owners() {
     run(3, |fixture| async move {
-        let queues = fixture.queues((0, 1), LIMITS).await;
+        let queues = fixture.queues(0, 1, LIMITS).await;
         enqueue(&queues, 9, 1, 1, 10).await;
         assert_eq!(fixture.queues_on_disk().await, [(NodeId(9), 0)]);
         fixture.cluster.up_nodes.borrow_mut().extend([2, 3]);
@@ -421,7 +425,7 @@ fn hints_for_removed_node_go_to_current_owners() {
 fn hints_over_size_or_age_limit_become_reported_gaps() {
     run(2, |fixture| async move {
         let age_max = Duration::from_secs(600);
-        let queues = fixture.queues((0, 1), HintLimits { bytes_max: 12 << 20, age_max, ..LIMITS }).await;
+        let queues = fixture.queues(0, 1, HintLimits { bytes_max: 12 << 20, age_max, ..LIMITS }).await;
         for version in 1..=20 {
             enqueue(&queues, 2, 1, version, 1 << 20).await;
         }
@@ -433,9 +437,9 @@ fn hints_over_size_or_age_limit_become_reported_gaps() {
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (20, 0));
         queues.close().await.expect("failed to close the hint queues");
 
-        let queues = fixture.queues((0, 1), LIMITS).await;
+        let queues = fixture.queues(0, 1, LIMITS).await;
         let first = BASE_TIMESTAMP + 1;
-        let expected = GapTimestamps { since: vec![(NodeId(2), first)], versions_from: Some(first) };
+        let expected = GapTimestamps { since: vec![(NodeId(2), first)], retain_versions_since: Some(first) };
         assert_eq!(Hints::gaps(&queues), expected);
         fixture.cluster.up_nodes.borrow_mut().push(2);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
@@ -444,7 +448,7 @@ fn hints_over_size_or_age_limit_become_reported_gaps() {
         assert_eq!(
             Hints::gaps(&queues),
             expected,
-            "peers may have polled the node before it knew of the gap"
+            "a reported gap must stay listed briefly, because peers may hold an older status of node 2"
         );
         fixture.runtime.sleep(Duration::from_secs(3)).await;
         assert_eq!(Hints::gaps(&queues), GapTimestamps::default());
@@ -452,9 +456,9 @@ fn hints_over_size_or_age_limit_become_reported_gaps() {
 }
 
 #[test]
-fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
+fn gap_is_refetched_until_every_source_has_caught_up() {
     run(3, |mut fixture| async move {
-        let queues = fixture.queues((1, 2), LIMITS).await;
+        let queues = fixture.queues(1, 2, LIMITS).await;
         let gap = Gap {
             shard: ShardId(1),
             group: ShardGroupId(1),
@@ -476,7 +480,7 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
         assert_eq!(fixture.cluster.fetched.take(), [(2, 5, 9), (2, 7, 9)]);
         let gap_timestamps = Hints::gaps(&queues);
         assert_eq!(
-            (gap_timestamps.since, gap_timestamps.versions_from),
+            (gap_timestamps.since, gap_timestamps.retain_versions_since),
             (vec![], Some(BASE_TIMESTAMP + 5)),
             "the node must not be reported as behind after fetching from all reachable replicas"
         );
@@ -484,7 +488,7 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
         // After a restart with fewer cores, another core takes over the gap.
         queues.close().await.expect("failed to close the hint queues");
         fixture.disk = fixture.disk.crash();
-        let queues = fixture.queues((0, 1), LIMITS).await;
+        let queues = fixture.queues(0, 1, LIMITS).await;
         assert_eq!(Hints::gaps(&queues).since, [(NodeId(1), BASE_TIMESTAMP + 5)]);
         fixture.cluster.up_nodes.borrow_mut().push(3);
         fixture.runtime.sleep(Duration::from_secs(1)).await;
@@ -496,9 +500,9 @@ fn gap_is_fetched_from_every_owner_once_it_has_caught_up() {
 #[test]
 fn corrupt_gap_record_makes_every_replica_fetch_everything() {
     // With one core, core 0 takes over the record of core 1.
-    for core_after_restart in [(1, 2), (0, 1)] {
+    for (core_index, core_count) in [(1, 2), (0, 1)] {
         run(2, |mut fixture| async move {
-            let queues = fixture.queues((1, 2), LIMITS).await;
+            let queues = fixture.queues(1, 2, LIMITS).await;
             let (since, until) = (BASE_TIMESTAMP + 5, BASE_TIMESTAMP + 9);
             let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since, until };
             queues.gap_recorder()(NodeId(2), vec![gap]).await.expect("failed to record the gap");
@@ -508,14 +512,14 @@ fn corrupt_gap_record_makes_every_replica_fetch_everything() {
                 fixture.disk.flip_bits(path, 50, 1);
             }
 
-            // The replacement gaps must also survive a restart.
-            let queues = fixture.queues(core_after_restart, LIMITS).await;
+            // The full-range gaps that replace the corrupt record must also survive a restart.
+            let queues = fixture.queues(core_index, core_count, LIMITS).await;
             let expected =
-                GapTimestamps { since: vec![(NodeId(1), 0), (NodeId(2), 0)], versions_from: Some(0) };
+                GapTimestamps { since: vec![(NodeId(1), 0), (NodeId(2), 0)], retain_versions_since: Some(0) };
             assert_eq!(Hints::gaps(&queues), expected);
             queues.close().await.expect("failed to close the hint queues");
             fixture.disk = fixture.disk.crash();
-            let queues = fixture.queues(core_after_restart, LIMITS).await;
+            let queues = fixture.queues(core_index, core_count, LIMITS).await;
             assert_eq!(Hints::gaps(&queues), expected);
 
             fixture.cluster.received_until.set(u64::MAX);

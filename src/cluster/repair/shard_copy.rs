@@ -374,7 +374,7 @@ async fn copy_shard(
         .await
         .map_err(to_message)?;
     let ShardRef { shard, group } = shard;
-    let until = if progress.all_applied_index < info.epoch { OPEN_ENDED } else { cores.next_version().0 };
+    let until = if progress.min_applied_index < info.epoch { OPEN_ENDED } else { cores.next_version().0 };
     let gap = Gap { shard, group, since: watermark.0, until };
     record_gaps(nodes.local_id(), vec![gap]).await.map_err(to_message)?;
     Ok(fetched_bytes)

@@ -57,7 +57,7 @@ impl LocalGap {
 
     /// Returns the HLC timestamp from which data files must keep each row's write version. The repair needs
     /// the versions to decide whether a fetched row or a local row is newer.
-    pub(crate) fn versions_from(&self) -> u64 {
+    pub(crate) fn retain_versions_since(&self) -> u64 {
         self.progress
             .iter()
             .map(|(_, timestamp)| *timestamp)

@@ -25,7 +25,7 @@ use crate::cores::clock::node_of;
 use crate::cores::handle::RequestHandler;
 use crate::cores::in_flight::{ClusterProgress, PendingReplication};
 use crate::cores::scans::next_batch;
-use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, PulledScan, ScanBatch};
+use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch};
 
 /// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl<D: Disk> RequestHandler for Rc<Server<D>> {
         Box::pin(async move { server.handle(request).await })
     }
 
-    fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn PulledScan>>> {
+    fn scan(&self, request: ScanRequest) -> LocalFuture<Result<Box<dyn OnDemandScan>>> {
         let server = Rc::clone(self);
         Box::pin(async move { server.open_scan(request).await })
     }
@@ -407,7 +407,7 @@ impl<D: Disk> Server<D> {
         tidemark_engine::scan::query_schema(sources, &request, Some(reservation)).await
     }
 
-    async fn open_scan(&self, request: ScanRequest) -> Result<Box<dyn PulledScan>> {
+    async fn open_scan(&self, request: ScanRequest) -> Result<Box<dyn OnDemandScan>> {
         let sources = self.store.read_views(&request.shards).await?;
         let reservation = self.store.pools().query.reserve(0)?;
         Ok(Box::new(Scan::<D>::start(sources, request, Some(reservation)).await?))
@@ -443,7 +443,7 @@ impl<D: Disk> Server<D> {
     }
 }
 
-impl<D: Disk> PulledScan for Scan<D> {
+impl<D: Disk> OnDemandScan for Scan<D> {
     fn peak_bytes(&self) -> u64 {
         Scan::peak_bytes(self)
     }

@@ -92,6 +92,7 @@ impl Parser<'_> {
             for source in &sources {
                 let Source::Measurement(measurement) = source else { continue };
                 let unsupported = match measurement {
+                    // The error text matches InfluxDB's.
                     Measurement { retention_policy: Some(_), .. } => "retention policy not supported",
                     Measurement { database: Some(_), .. } => "database not supported",
                     _ => continue,

@@ -675,6 +675,7 @@ fn window_offset(offset: &Expr, every: i64, time_context: TimeContext) -> Result
                 return fail("time dimension offset function must be now()");
             }
             if !call.args.is_empty() {
+                // The error text matches InfluxDB's.
                 return fail("time dimension offset now() function requires no arguments");
             }
             time_context.now.rem_euclid(every)

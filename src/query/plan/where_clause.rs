@@ -12,7 +12,7 @@ use super::types::{Type, data_type};
 use crate::error::Result;
 use crate::tag_filter::regex_filter;
 
-/// Annotates each name that is a field in any source with its type, so that all sources treat it as a field.
+/// If a name is a field in any source, adds the field's type to it, so that all sources treat it as a field.
 pub(crate) fn with_field_types<'a>(condition: &'a Expr, sources: &[ResolvedSource]) -> Cow<'a, Expr> {
     let missing_field_type = |var: &VarRef| {
         let kind = type_in_sources(sources, var);

@@ -228,9 +228,8 @@ impl FieldTypeCache<'_> {
         })
     }
 
-    /// Looks up field types. If this node assigns the shard group's field types, the lookup uses
-    /// `register_fields`, which adds nothing because the write has already registered the fields. Otherwise
-    /// it uses this core's cached types.
+    /// Looks up field types. On the node that assigns this group's field types, calls `register_fields`. The
+    /// write already registered these fields, so the call only reads them. Other nodes use this core's cache.
     async fn fetch_types(
         &self,
         group: &ShardGroupInfo,

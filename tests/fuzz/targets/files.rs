@@ -96,17 +96,13 @@ pub fn tsm(bytes: &[u8]) {
 }
 
 pub fn tsm_seeds() -> Vec<Vec<u8>> {
-    [CompressionTier::Hot, CompressionTier::Cold]
-        .into_iter()
-        .map(|temperature| block_on(tsm_file(temperature)))
-        .collect()
+    [CompressionTier::Hot, CompressionTier::Cold].into_iter().map(|tier| block_on(tsm_file(tier))).collect()
 }
 
-async fn tsm_file(temperature: CompressionTier) -> Vec<u8> {
+async fn tsm_file(tier: CompressionTier) -> Vec<u8> {
     let disk = SimDisk::new(1);
     disk.create_dir_all("data/1/1").await.expect("failed to create the shard directory");
-    let mut writer =
-        TsmWriter::create(&disk, FILE, temperature).await.expect("failed to create the TSM file");
+    let mut writer = TsmWriter::create(&disk, FILE, tier).await.expect("failed to create the TSM file");
     for host in ["a", "b"] {
         writer.begin_series(format!("cpu,host={host}").as_bytes()).expect("failed to begin the series");
         let times: Vec<i64> = (0..300).map(|row| row * 10 + row % 3).collect();
@@ -202,9 +198,9 @@ pub fn codec_seeds() -> Vec<Vec<u8>> {
         Values::Boolean(&bits),
         Values::String(&strings),
     ] {
-        for temperature in [CompressionTier::Hot, CompressionTier::Cold] {
+        for tier in [CompressionTier::Hot, CompressionTier::Cold] {
             let mut bytes = vec![40];
-            codec::encode_column(values, temperature, &mut FloatHint::default(), &mut bytes);
+            codec::encode_column(values, tier, &mut FloatHint::default(), &mut bytes);
             seeds.push(bytes);
         }
     }

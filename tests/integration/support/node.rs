@@ -122,7 +122,7 @@ impl Node {
     }
 
     /// Like [`startup_error`](Self::startup_error), but `prepare` customizes the command.
-    pub fn startup_error_prepared(
+    pub fn startup_error_with_command(
         configuration: &str,
         prepare: impl Fn(&mut Command) + Send + Sync + 'static,
     ) -> String {

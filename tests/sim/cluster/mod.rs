@@ -294,7 +294,8 @@ impl World {
             let Some(running) = self.running(node_index) else { continue };
             for core in 0..running.node.core_count() {
                 let pending = running.node.cores().pending_replication(core).await.ok().flatten();
-                count += u64::from(pending.is_none_or(|pending| pending.gaps.versions_from.is_some()));
+                count +=
+                    u64::from(pending.is_none_or(|pending| pending.gaps.retain_versions_since.is_some()));
             }
         }
         count

@@ -391,7 +391,7 @@ impl WatermarkTracker {
         let received_until = self.received_until(meta).unwrap_or(0);
         // A lagging node may have to fetch its missing writes from this node, with their versions.
         let missing = self.statuses().flat_map(|status| {
-            status.pending.iter().map(|(_, timestamp)| *timestamp).chain(status.gaps.versions_from)
+            status.pending.iter().map(|(_, timestamp)| *timestamp).chain(status.gaps.retain_versions_since)
         });
         let ceilings = self.statuses().map(|status| status.ceiling);
         self.watermark = self.watermark.max(missing.chain(ceilings).fold(received_until, u64::min));
@@ -452,7 +452,7 @@ impl WatermarkTracker {
             replicated_until,
             dormant: dormant.iter().map(|(node, member)| (**node, member.replicated_until)).collect(),
             reachable_applied_index,
-            all_applied_index: self.members.values().map(Member::index).min().unwrap_or(0),
+            min_applied_index: self.members.values().map(Member::index).min().unwrap_or(0),
             newest_index: self.statuses().map(|status| status.index).max().unwrap_or(0),
             is_in_minority: self.is_in_minority,
             arrived_until: received_until,

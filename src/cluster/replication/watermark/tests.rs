@@ -150,8 +150,8 @@ fn gap_holds_back_watermark() {
     let mut case = Case::new();
     case.receive(110, &[(1, &[]), (2, &[]), (3, &[])]);
     case.progress_at(110, &[]);
-    let (since, versions_from) = (vec![(NodeId(3), 112 * SECOND)], Some(112 * SECOND));
-    let gaps = GapTimestamps { since, versions_from };
+    let (since, retain_versions_since) = (vec![(NodeId(3), 112 * SECOND)], Some(112 * SECOND));
+    let gaps = GapTimestamps { since, retain_versions_since };
     case.receive(120, &[(1, &[]), (3, &[])]);
     case.0.record_status(NodeId(2), ReplicationStatus { gaps, ..status(120, &[]) }, 120 * SECOND);
     let progress = case.0.update_progress(&cluster_meta(5), 120 * SECOND, |_| true);
