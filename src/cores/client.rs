@@ -14,8 +14,8 @@ use tidemark_query::Reject;
 use tidemark_runtime::host;
 
 use super::{
-    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LateExchange,
-    LateReport, NodeHistory, PendingReplication, QueryInfo, StatementStats, TaggedStats, placement,
+    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LatePointsPoll,
+    LatePointsReport, NodeHistory, PendingReplication, QueryInfo, StatementStats, TaggedStats, placement,
 };
 
 /// A core that does not respond within this time is reported as unhealthy.
@@ -144,8 +144,8 @@ impl Cores {
     pub(crate) async fn exchange_late_watches(
         &self,
         core: usize,
-        request: LateExchange,
-    ) -> Result<Option<LateReport>> {
+        request: LatePointsPoll,
+    ) -> Result<Option<LatePointsReport>> {
         match self.call(core, CoreRequest::ExchangeLateWatches(request)).await? {
             CoreReply::Late(report) => Ok(report),
             _ => Err(unexpected_reply()),

@@ -32,8 +32,9 @@ pub use handle::Cores;
 pub use in_flight::{ClusterProgress, GapTimestamps, InFlightWrites, PendingReplication};
 pub use mesh::MeshEndpoint;
 pub use request::{
-    ClientRequestCount, CoreReply, CoreRequest, KillOutcome, LateExchange, LateRanges, LateReport, LateWatch,
-    NodeHistory, QueryInfo, StatementExample, StatementStats, TaggedStats, Warning,
+    ClientRequestCount, CoreReply, CoreRequest, KillOutcome, LatePointRanges, LatePointsPoll,
+    LatePointsReport, LatePointsWatch, NodeHistory, QueryInfo, StatementExample, StatementStats, TaggedStats,
+    Warning,
 };
 pub use scans::ScanStream;
 pub(crate) use scans::{OnDemandScan, ScanBatch};

@@ -79,7 +79,7 @@ pub enum CoreRequest {
     },
     /// Sets the time ranges in which a core watches for late points: writes to windows that a continuous
     /// query has already computed. Returns the core's unacknowledged report of such points, if it has one.
-    ExchangeLateWatches(LateExchange),
+    ExchangeLateWatches(LatePointsPoll),
     /// Runs the matching continuous queries as if the current time were `time`. An empty `database` or `name`
     /// matches everything. Core 0 only.
     RunContinuousQueries {
@@ -115,7 +115,7 @@ pub enum CoreRequest {
 /// A request to record late points: those written to a measurement with a timestamp less than `before`.
 /// Continuous queries use the result to recompute past windows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LateWatch {
+pub struct LatePointsWatch {
     /// An id chosen by the caller.
     pub id: u32,
     pub database: String,
@@ -131,24 +131,24 @@ pub struct LateWatch {
 
 /// The leader's periodic request to a core that tracks late points.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LateExchange {
+pub struct LatePointsPoll {
     /// Replaces the core's watches.
-    pub watches: Vec<LateWatch>,
+    pub watches: Vec<LatePointsWatch>,
     /// The ids of the reports whose ranges the leader has recomputed or persisted.
     pub acknowledged: Vec<Version>,
 }
 
 /// The late points that a core has recorded. The core repeats the report until the leader acknowledges it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LateReport {
+pub struct LatePointsReport {
     /// A reading of the core's clock, which makes the id unique across cores, nodes and restarts.
     pub id: Version,
-    pub by_watch: Vec<LateRanges>,
+    pub by_watch: Vec<LatePointRanges>,
 }
 
 /// The time ranges in which one watch saw late points.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LateRanges {
+pub struct LatePointRanges {
     /// The id of the watch.
     pub watch_id: u32,
     pub ranges: Vec<TimeRange>,
@@ -251,7 +251,7 @@ pub enum CoreReply {
     Stats(Box<CoreStats>),
     Queries(Vec<QueryInfo>),
     Killed(KillOutcome),
-    Late(Option<LateReport>),
+    Late(Option<LatePointsReport>),
     ContinuousQueriesRun(Result<(), String>),
     Senders(Vec<ClientRequestCount>),
     Tagged(Vec<TaggedStats>),

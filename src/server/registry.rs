@@ -18,7 +18,7 @@ use crate::cluster::{Nodes, Peers};
 use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
-    ClientRequestCount, CoreStats, GapTimestamps, KillOutcome, LateExchange, LateReport, NodeHistory,
+    ClientRequestCount, CoreStats, GapTimestamps, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory,
     QueryInfo, StatementStats, TaggedStats,
 };
 use crate::http::Http;
@@ -74,7 +74,7 @@ impl NodeServices for ServiceRegistry {
         })
     }
 
-    fn exchange_late(&self, request: LateExchange) -> Option<LateReport> {
+    fn exchange_late(&self, request: LatePointsPoll) -> Option<LatePointsReport> {
         let services = self.services.get()?;
         services.writer.late_tracker.exchange(request, services.cores.next_version())
     }

@@ -18,7 +18,7 @@ use tidemark_query::show::meta::{RunningNode, RunningQuery};
 
 use super::node_status::{self, ReportKind};
 use crate::cluster::RpcMethod;
-use crate::cores::{Cores, KillOutcome, LateExchange, QueryInfo};
+use crate::cores::{Cores, KillOutcome, LatePointsPoll, QueryInfo};
 use crate::read::remote::Peers;
 use crate::write::late_points;
 
@@ -38,7 +38,7 @@ pub(crate) enum NodeRequest {
     Rejects(String),
     /// Sets the time ranges in which the node watches for late points: writes to windows that a continuous
     /// query has already computed. Returns its cores' unacknowledged reports of such points.
-    ExchangeLate(LateExchange),
+    ExchangeLate(LatePointsPoll),
 }
 
 impl BinaryCodec for NodeRequest {

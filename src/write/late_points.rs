@@ -1,12 +1,12 @@
 //! Tracks late points: writes to windows that a continuous query has already computed.
 //!
-//! A [`LateWatch`] identifies a query's source and the time up to which it has been computed. Each core
+//! A [`LatePointsWatch`] identifies a query's source and the time up to which it has been computed. Each core
 //! records the earlier time ranges that receive writes. A write is checked only after it is stored, so if a
 //! query advances its watch before reading, each point is either visible to the query or recorded as late.
 //!
-//! When the leader sends new watches, the core responds with a [`LateReport`] of its ranges. It keeps the
-//! report in memory and repeats it unchanged until the leader acknowledges it. Ranges that are recorded in
-//! the meantime wait for the next report.
+//! When the leader sends new watches, the core responds with a [`LatePointsReport`] of its ranges. It keeps
+//! the report in memory and repeats it unchanged until the leader acknowledges it. Ranges that are recorded
+//! in the meantime wait for the next report.
 //!
 //! A query reads one replica of each shard, which may get a point long after it was acknowledged. In a
 //! cluster, every replica therefore also checks the rows that it stores, whether they come from a write, a
@@ -27,7 +27,7 @@ use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_meta::ClusterMeta;
 
 use crate::cores::Cores;
-use crate::cores::request::{LateExchange, LateRanges, LateReport, LateWatch};
+use crate::cores::request::{LatePointRanges, LatePointsPoll, LatePointsReport, LatePointsWatch};
 use crate::cores::serve::observer::WriteObserver;
 
 /// Beyond this many ranges, the two closest are merged. This bounds memory at the cost of extra
@@ -94,12 +94,12 @@ impl TimeRangeSet {
     }
 }
 
-binary_struct!(LateWatch { id, database, retention_policy, measurement, before, granularity_ns });
-binary_struct!(LateRanges { watch_id, ranges });
-binary_struct!(LateExchange { watches, acknowledged });
-binary_struct!(LateReport { id, by_watch });
+binary_struct!(LatePointsWatch { id, database, retention_policy, measurement, before, granularity_ns });
+binary_struct!(LatePointRanges { watch_id, ranges });
+binary_struct!(LatePointsPoll { watches, acknowledged });
+binary_struct!(LatePointsReport { id, by_watch });
 
-impl LateWatch {
+impl LatePointsWatch {
     /// Returns the start of the bucket that contains `time`. Late points are recorded in buckets of
     /// `granularity_ns`, which are aligned to the query's windows.
     fn bucket_start(&self, time: i64) -> i64 {
@@ -125,7 +125,7 @@ impl LateWatch {
 }
 
 /// Sends `request` to every core of this node, and returns their unacknowledged reports.
-pub(crate) async fn exchange_on_all_cores(cores: &Cores, request: &LateExchange) -> Vec<LateReport> {
+pub(crate) async fn exchange_on_all_cores(cores: &Cores, request: &LatePointsPoll) -> Vec<LatePointsReport> {
     let mut reports = Vec::new();
     for core in 0..cores.count() {
         match cores.exchange_late_watches(core, request.clone()).await {
@@ -140,11 +140,11 @@ pub(crate) async fn exchange_on_all_cores(cores: &Cores, request: &LateExchange)
 #[derive(Default)]
 pub struct LateTracker {
     /// Each watch with the ranges recorded since it was installed.
-    watches: RefCell<Vec<(LateWatch, TimeRangeSet)>>,
+    watches: RefCell<Vec<(LatePointsWatch, TimeRangeSet)>>,
     /// Incremented whenever the watches are replaced, which invalidates indexes into `watches`.
     generation: Cell<u64>,
     /// The report that awaits the leader's acknowledgment.
-    report: RefCell<Option<LateReport>>,
+    report: RefCell<Option<LatePointsReport>>,
     /// The ranges of replaced watches that wait for the next report, by watch id.
     unreported: RefCell<BTreeMap<u32, TimeRangeSet>>,
 }
@@ -152,17 +152,22 @@ pub struct LateTracker {
 impl LateTracker {
     /// Installs the request's watches and returns the unacknowledged report. If there is none, the ranges
     /// recorded since the last report become a new one with the id `new_report_id`.
-    pub(crate) fn exchange(&self, request: LateExchange, new_report_id: Version) -> Option<LateReport> {
+    pub(crate) fn exchange(
+        &self,
+        request: LatePointsPoll,
+        new_report_id: Version,
+    ) -> Option<LatePointsReport> {
         let (mut report, mut unreported) = (self.report.borrow_mut(), self.unreported.borrow_mut());
         report.take_if(|report| request.acknowledged.contains(&report.id));
-        for LateRanges { watch_id, ranges } in self.replace_watches(request.watches) {
+        for LatePointRanges { watch_id, ranges } in self.replace_watches(request.watches) {
             let waiting = unreported.entry(watch_id).or_default();
             ranges.into_iter().for_each(|range| waiting.add(range));
         }
         if report.is_none() && !unreported.is_empty() {
             let by_watch = std::mem::take(&mut *unreported).into_iter();
-            let by_watch = by_watch.map(|(watch_id, set)| LateRanges { watch_id, ranges: set.0 }).collect();
-            *report = Some(LateReport { id: new_report_id, by_watch });
+            let by_watch =
+                by_watch.map(|(watch_id, set)| LatePointRanges { watch_id, ranges: set.0 }).collect();
+            *report = Some(LatePointsReport { id: new_report_id, by_watch });
         }
         // Forget the ranges of dropped queries, so that memory stays bounded without acknowledgments.
         unreported.retain(|id, _| self.watches.borrow().iter().any(|(watch, _)| watch.id == *id));
@@ -170,13 +175,13 @@ impl LateTracker {
     }
 
     /// Replaces the watches and returns the late ranges recorded for the previous ones.
-    pub(super) fn replace_watches(&self, watches: Vec<LateWatch>) -> Vec<LateRanges> {
+    pub(super) fn replace_watches(&self, watches: Vec<LatePointsWatch>) -> Vec<LatePointRanges> {
         self.generation.set(self.generation.get() + 1);
         let watches = watches.into_iter().map(|watch| (watch, TimeRangeSet::default())).collect();
         let previous = self.watches.replace(watches).into_iter();
         previous
             .filter(|(_, recorded)| !recorded.is_empty())
-            .map(|(watch, recorded)| LateRanges { watch_id: watch.id, ranges: recorded.0 })
+            .map(|(watch, recorded)| LatePointRanges { watch_id: watch.id, ranges: recorded.0 })
             .collect()
     }
 
@@ -229,7 +234,7 @@ impl LateTracker {
         if meta.nodes.len() < 2 {
             return None;
         }
-        let reads_group = |watch: &LateWatch| {
+        let reads_group = |watch: &LatePointsWatch| {
             let policy = meta.retention_policy(&watch.database, &watch.retention_policy);
             policy.and_then(|policy| policy.group_at(time)).is_some_and(|found| found.id == group)
         };
@@ -245,11 +250,11 @@ pub struct ReplicaRecorder<'a> {
     tracker: &'a LateTracker,
     /// Each watch with all the time buckets that the write touches. Which of them are late is decided once
     /// the rows are stored, because the watch may advance in the meantime.
-    written: Vec<(LateWatch, TimeRangeSet)>,
+    written: Vec<(LatePointsWatch, TimeRangeSet)>,
 }
 
 /// Adds the time bucket of each of `times` to `buckets`.
-fn add_buckets(buckets: &mut TimeRangeSet, watch: &LateWatch, times: impl Iterator<Item = i64>) {
+fn add_buckets(buckets: &mut TimeRangeSet, watch: &LatePointsWatch, times: impl Iterator<Item = i64>) {
     let mut last = TimeRange::new(0, 0);
     for time in times {
         if !last.contains(time) {
@@ -388,8 +393,8 @@ pub(crate) mod tests {
     }
 
     /// Returns a watch on measurement `m` with buckets of 10 ns.
-    pub(crate) fn watch(before: i64) -> LateWatch {
-        LateWatch {
+    pub(crate) fn watch(before: i64) -> LatePointsWatch {
+        LatePointsWatch {
             id: 0,
             database: "db".into(),
             retention_policy: "rp".into(),
@@ -408,7 +413,7 @@ pub(crate) mod tests {
 
     #[test]
     fn only_late_points_of_watched_sources_are_recorded() {
-        let watch = |id, measurement: Option<&str>| LateWatch {
+        let watch = |id, measurement: Option<&str>| LatePointsWatch {
             id,
             database: "db".into(),
             retention_policy: "rp".into(),
@@ -426,8 +431,8 @@ pub(crate) mod tests {
         assert_eq!(
             late_ranges,
             vec![
-                LateRanges { watch_id: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
-                LateRanges { watch_id: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
+                LatePointRanges { watch_id: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
+                LatePointRanges { watch_id: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
             ]
         );
         write(&tracker, "m v=1 5\n", 0);
@@ -446,7 +451,7 @@ pub(crate) mod tests {
         recorder.on_stored(0);
         assert_eq!(
             tracker.replace_watches(vec![]),
-            [LateRanges { watch_id: 0, ranges: ranges(&[(0, 10), (100, 110)]) }]
+            [LatePointRanges { watch_id: 0, ranges: ranges(&[(0, 10), (100, 110)]) }]
         );
     }
 
@@ -454,7 +459,7 @@ pub(crate) mod tests {
     fn outdated_watch_records_points_of_ended_windows() {
         let (database, retention_policy) = ("db".into(), "rp".into());
         let tracker = LateTracker::default();
-        tracker.replace_watches(vec![LateWatch {
+        tracker.replace_watches(vec![LatePointsWatch {
             id: 0,
             database,
             retention_policy,
@@ -466,7 +471,7 @@ pub(crate) mod tests {
         write(&tracker, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
         assert_eq!(
             tracker.replace_watches(vec![]),
-            [LateRanges { watch_id: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
+            [LatePointRanges { watch_id: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
         );
     }
 }

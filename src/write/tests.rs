@@ -406,7 +406,7 @@ fn subscribers_get_points_that_a_failed_write_stored() {
 fn structured_points_are_routed_and_published_like_lines() {
     let writer = Writer::new(fake_backend(24 * HOUR));
     let receiver = subscribe(&writer);
-    writer.late_tracker.replace_watches(vec![crate::cores::request::LateWatch {
+    writer.late_tracker.replace_watches(vec![crate::cores::request::LatePointsWatch {
         id: 0,
         database: "db".to_owned(),
         retention_policy: "autogen".to_owned(),

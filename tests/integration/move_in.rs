@@ -341,7 +341,7 @@ fn an_existing_infinite_policy_is_not_shortened() {
     assert!(finished.contains(r#"ALTER RETENTION POLICY "year long" ON plant DURATION 8760h"#), "{finished}");
     node.stop();
     let output = tidemarkd(&node, &["import-influxdb", from]);
-    assert!(String::from_utf8_lossy(&output.stdout).contains("stays infinite"), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("keeps an infinite duration"), "{output:?}");
     node.restart();
     check();
 }

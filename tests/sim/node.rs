@@ -12,8 +12,8 @@ use tidemark::cluster::{Handshaker, Nodes, Peers, RpcAuth};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{Core, CoreSetup, MetadataExchange, ReplayGauges, StoreSetup, startup_barriers};
 use tidemark::cores::{
-    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, GapTimestamps, KillOutcome, LateExchange,
-    LateReport, MeshEndpoint, NodeHistory, QueryInfo, StatementStats, TaggedStats,
+    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, GapTimestamps, KillOutcome, LatePointsPoll,
+    LatePointsReport, MeshEndpoint, NodeHistory, QueryInfo, StatementStats, TaggedStats,
 };
 use tidemark::server::bootstrap::identity::Identity;
 use tidemark::server::bootstrap::join::NodeDescriptor;
@@ -124,7 +124,7 @@ impl NodeServices for CoreServices {
         self.writer.get()?.backend().oldest_hints()
     }
 
-    fn exchange_late(&self, _: LateExchange) -> Option<LateReport> {
+    fn exchange_late(&self, _: LatePointsPoll) -> Option<LatePointsReport> {
         None
     }
 

@@ -9,8 +9,8 @@ use super::observer::WriteObserver;
 use crate::cores::CoreStats;
 use crate::cores::in_flight::GapTimestamps;
 use crate::cores::request::{
-    ClientRequestCount, KillOutcome, LateExchange, LateReport, NodeHistory, QueryInfo, StatementStats,
-    TaggedStats,
+    ClientRequestCount, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo,
+    StatementStats, TaggedStats,
 };
 
 /// Operations of the higher layers that other cores can request.
@@ -24,7 +24,7 @@ pub trait NodeServices: 'static {
     fn metadata_changed(&self);
     /// Sets the time ranges to watch for late points, which make continuous queries recompute past windows.
     /// Returns the core's unacknowledged report of such points, if it has one.
-    fn exchange_late(&self, request: LateExchange) -> Option<LateReport>;
+    fn exchange_late(&self, request: LatePointsPoll) -> Option<LatePointsReport>;
     /// Returns an observer for a write to `group`, or `None` if no continuous query reads that group.
     /// `time` is any timestamp of the write.
     fn observe_write(&self, _group: ShardGroupId, _time: i64) -> Option<Box<dyn WriteObserver + '_>> {

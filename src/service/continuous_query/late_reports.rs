@@ -26,7 +26,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_runtime::{Priority, Runtime};
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::{Cores, LateExchange, LateRanges, LateReport, LateWatch};
+use crate::cores::{Cores, LatePointRanges, LatePointsPoll, LatePointsReport, LatePointsWatch};
 use crate::statement::cluster_queries::NodeRequest;
 use crate::write::late_points;
 
@@ -56,12 +56,16 @@ struct ReportLog {
 struct Peer {
     log: ReportLog,
     /// Receives the response to the request in flight. It disconnects if the request fails.
-    response: Option<flume::Receiver<Vec<LateReport>>>,
+    response: Option<flume::Receiver<Vec<LatePointsReport>>>,
 }
 
 impl ReportCollector {
     /// Sends `watches` to the cores of this node, and returns the newly reported ranges.
-    pub(super) async fn collect_local(&mut self, cores: &Cores, watches: &[LateWatch]) -> Vec<LateRanges> {
+    pub(super) async fn collect_local(
+        &mut self,
+        cores: &Cores,
+        watches: &[LatePointsWatch],
+    ) -> Vec<LatePointRanges> {
         let reports = late_points::exchange_on_all_cores(cores, &self.local.request(watches)).await;
         self.local.receive(reports)
     }
@@ -72,8 +76,8 @@ impl ReportCollector {
         nodes: &dyn Nodes,
         runtime: &Runtime,
         members: &[NodeId],
-        watches: &[LateWatch],
-    ) -> Vec<LateRanges> {
+        watches: &[LatePointsWatch],
+    ) -> Vec<LatePointRanges> {
         self.peers.retain(|node, _| members.contains(node));
         for node in members.iter().filter(|node| **node != nodes.local_id()) {
             self.peers.entry(*node).or_default();
@@ -100,12 +104,12 @@ impl ReportCollector {
 }
 
 impl ReportLog {
-    fn request(&self, watches: &[LateWatch]) -> LateExchange {
-        LateExchange { watches: watches.to_vec(), acknowledged: self.acknowledged.clone() }
+    fn request(&self, watches: &[LatePointsWatch]) -> LatePointsPoll {
+        LatePointsPoll { watches: watches.to_vec(), acknowledged: self.acknowledged.clone() }
     }
 
     /// Records a response, and returns the ranges of the reports that are not repeats.
-    fn receive(&mut self, reports: Vec<LateReport>) -> Vec<LateRanges> {
+    fn receive(&mut self, reports: Vec<LatePointsReport>) -> Vec<LatePointRanges> {
         let previous =
             std::mem::replace(&mut self.received, reports.iter().map(|report| report.id).collect());
         let new_reports = reports.into_iter().filter(|report| !previous.contains(&report.id));
@@ -119,7 +123,7 @@ impl ReportLog {
 
 impl Peer {
     /// Returns the response to an earlier round's request, if it has arrived since.
-    fn take_delayed_response(&mut self) -> Option<Vec<LateReport>> {
+    fn take_delayed_response(&mut self) -> Option<Vec<LatePointsReport>> {
         let completed = self.response.take_if(|response| !response.is_empty() || response.is_disconnected());
         completed?.try_recv().ok()
     }
@@ -131,8 +135,8 @@ impl Peer {
         nodes: &dyn Nodes,
         runtime: &Runtime,
         node: NodeId,
-        watches: &[LateWatch],
-    ) -> Option<Vec<LateReport>> {
+        watches: &[LatePointsWatch],
+    ) -> Option<Vec<LatePointsReport>> {
         if self.response.is_some() || nodes.state(node) == NodeState::Unreachable {
             return None;
         }
@@ -175,7 +179,7 @@ mod tests {
         }
 
         /// Delivers a request to the core, and returns the response without passing it to the leader.
-        fn send_request(&mut self) -> Vec<LateReport> {
+        fn send_request(&mut self) -> Vec<LatePointsReport> {
             self.clock += 1;
             self.core.exchange(self.leader.request(&[watch(100)]), (self.clock, 1)).into_iter().collect()
         }

@@ -35,7 +35,7 @@ use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun};
 use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
 
-use crate::cores::{Cores, LateWatch, counters};
+use crate::cores::{Cores, LatePointsWatch, counters};
 use crate::statement::executor::{Executor, RequestContext};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
@@ -347,7 +347,7 @@ impl Service {
         for (job, _) in recomputing().zip(in_cycle).filter(|(_, in_cycle)| !in_cycle) {
             let Some(last_run) = self.progress[&job.key].last_run else { continue };
             for source in job.definition.sources() {
-                watches.push(LateWatch {
+                watches.push(LatePointsWatch {
                     id: watch_id(&job.key),
                     database: source.database,
                     retention_policy: source.retention_policy,

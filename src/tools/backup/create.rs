@@ -25,7 +25,7 @@ use tidemark_meta::codec::encode_meta;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::portable;
-use crate::common::admin_client::{RetryPolicy, ShardReplica, Target};
+use crate::common::admin_client::{AdminClient, RetryPolicy, ShardReplica};
 use crate::common::backup_dir::{
     MANIFEST, MARKER, METADATA_FILE, describe_group, is_backup, is_data_directory, live_groups,
     read_metadata, shard_dir,
@@ -53,7 +53,10 @@ const STAGING: &str = "tidemark-staging";
 /// The file that holds the cluster's id until the first backup has written its metadata.
 const FIRST_RUN_FILE: &str = ".tidemark-first-run";
 
-/// Regular expressions for the relative paths that a backup creates.
+/// The file that a server creates in a separate `wal-dir` to link it to its data directory.
+const WAL_MARKER_FILE: &str = "tidemark-stamp";
+
+/// Regular expressions for the relative paths that a backup creates. `catalogue` is the metadata file.
 const BACKUP_FILES: &str = r"catalogue(\.new)?|data/[0-9]+/[0-9]+/(manifest(\.new)?|[0-9]{9,}\.(tsm|part))";
 const BACKUP_DIRECTORIES: &str = "data(/[0-9]+){0,2}";
 
@@ -82,14 +85,16 @@ fn staging_layout() -> Layout {
 }
 
 /// Returns whether a non-empty directory without a marker may be used for a backup. Earlier releases wrote no
-/// marker; their backups have valid metadata or, if the first run was interrupted, only shard files. Any
-/// other directory is accepted if it has no metadata file and nothing in `data`.
+/// marker. Three cases are accepted:
+/// - A backup with valid metadata.
+/// - An interrupted first backup, which has no metadata file and only shard files in `data`.
+/// - A directory with no backup files and nothing in `data`.
 fn can_adopt(path: &Path, listing: &Listing) -> bool {
     if path.join(METADATA_FILE).exists() {
         return read_metadata(path).is_ok();
     }
     let has_data = |names: &[String]| names.iter().any(|name| Path::new(name).starts_with("data"));
-    // Shards behind a link may belong to another backup.
+    // If `data` is a symlink, its shards may belong to another backup.
     let owns_files = listing.files.is_empty() || has_data(&listing.files) && !path.join("data").is_symlink();
     owns_files && !has_data(&listing.foreign)
 }
@@ -122,7 +127,7 @@ fn reject_server_directory(path: &Path) -> Result<()> {
     for dir in resolve(path)?.ancestors() {
         let kind = if is_data_directory(dir) {
             "data"
-        } else if dir.join("tidemark-stamp").is_file() || has_log_files(&dir.join("0")) {
+        } else if dir.join(WAL_MARKER_FILE).is_file() || has_log_files(&dir.join("0")) {
             "WAL"
         } else if has_log_files(&dir.join("journal")) {
             "meta"
@@ -160,7 +165,7 @@ fn reject_foreign_shards(path: &Path) -> Result<()> {
 }
 
 struct Backup<'a> {
-    target: Target,
+    server: AdminClient,
     directory: &'a OwnedDirectory,
     /// Rate limit in bytes per second, or 0 for no limit.
     bytes_per_second: u64,
@@ -194,11 +199,11 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let filter = BackupFilter::from_args(args)?;
     reject_server_directory(dir)?;
     let host = if args.host.is_empty() { "127.0.0.1:8086" } else { &args.host };
-    let target = Target { connection: connect(host, &args.login)? };
+    let server = AdminClient { connection: connect(host, &args.login)? };
     // Fetch the backup point (the backup's timestamp and the unreachable nodes) before the metadata, so that
     // the metadata includes every shard that acknowledged a write before that timestamp.
-    let backup_point = target.backup_point()?;
-    let mut meta = target.metadata()?;
+    let backup_point = server.backup_point()?;
+    let mut meta = server.metadata()?;
     for node in &backup_point.unreachable {
         let name = meta.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
         errln!(
@@ -222,7 +227,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     };
     let was_marked = !is_portable && dir.join(MARKER).exists();
     let previous = match read_metadata(&native_dir) {
-        // Without the metadata, nothing shows that this is a backup of the same server and selection.
+        // Without the metadata, we cannot check that the existing backup used the same server and filters.
         Err(error) if was_marked && dir.join(METADATA_FILE).exists() => {
             return Err(format!("{error}; back up to a new directory"));
         }
@@ -253,7 +258,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let (hlc_timestamp, unreachable, started) =
         (backup_point.timestamp, backup_point.unreachable.into_iter().collect(), Instant::now());
     let mut backup = Backup {
-        target,
+        server,
         directory: &directory,
         bytes_per_second: rate,
         hlc_timestamp,
@@ -267,11 +272,11 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         return Ok(is_complete);
     }
     directory.delete("", |name| name.starts_with("influxdb"))?;
-    let locked_out = portable::write(&meta, &native_dir, dir)?;
-    if !locked_out.is_empty() {
+    let users_needing_password_reset = portable::write(&meta, &native_dir, dir)?;
+    if !users_needing_password_reset.is_empty() {
         outln!(
             "influxd cannot verify the passwords of these users; reset them after restoring: {}",
-            locked_out.join(", ")
+            users_needing_password_reset.join(", ")
         );
     }
     // Keep an incomplete staging directory, so that the next run can resume.
@@ -416,7 +421,7 @@ impl Backup<'_> {
                     Err(ShardError::Local(error)) => return Err(error),
                     // Retention enforcement or a DROP may have removed the group since the backup started.
                     Err(ShardError::Unavailable(_))
-                        if self.target.metadata()?.live_group(group.id).is_none() =>
+                        if self.server.metadata()?.live_group(group.id).is_none() =>
                     {
                         outln!("shard group {} was dropped during the backup", group.id);
                         dropped_groups.push(group.id);
@@ -475,7 +480,7 @@ impl Backup<'_> {
             true => RetryPolicy::Never,
             false => RetryPolicy::Backoff,
         };
-        self.target.snapshot_shard(group, shard, self.hlc_timestamp, retry).map_err(|error| {
+        self.server.snapshot_shard(group, shard, self.hlc_timestamp, retry).map_err(|error| {
             self.unreachable.extend(shard.serving_replicas());
             ShardError::Unavailable(error)
         })
@@ -528,7 +533,7 @@ impl Backup<'_> {
         if !is_same_length || file.read_exact_at(&mut footer, at).is_err() {
             return Ok(false);
         }
-        Ok(self.target.read_range(replica, id, at, length - at).map_err(ShardError::Unavailable)? == footer)
+        Ok(self.server.read_range(replica, id, at, length - at).map_err(ShardError::Unavailable)? == footer)
     }
 
     /// Downloads the file with this id and length in bytes to a `.part` file, and renames it to `path` when
@@ -546,7 +551,7 @@ impl Backup<'_> {
         let mut at = downloaded - downloaded % CHUNK_BYTES;
         while at < length {
             let chunk = self
-                .target
+                .server
                 .read_range(replica, id, at, CHUNK_BYTES.min(length - at))
                 .map_err(ShardError::Unavailable)?;
             if chunk.is_empty() {
@@ -584,7 +589,8 @@ impl Backup<'_> {
     }
 
     /// Deletes the shard directories in `known_shards` (those of this run and the previous one) that `meta`
-    /// no longer lists. Any other shard may belong to another backup that links to the same directory.
+    /// no longer lists. Other shards are kept, because another backup may share this directory through a
+    /// symlink.
     fn remove_obsolete_shards(&self, mut known_shards: HashSet<String>, meta: &ClusterMeta) -> Result<()> {
         shard_dirs(meta).for_each(|shard| _ = known_shards.remove(&shard));
         let groups: HashSet<&str> =

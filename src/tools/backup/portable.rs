@@ -45,7 +45,7 @@ pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result
             }
         }
     }
-    let (metadata, locked_out) = to_influxdb_meta(meta)?;
+    let (metadata, users_needing_password_reset) = to_influxdb_meta(meta)?;
     let inner = metadata.encode_to_vec();
     let (size, file_name) = (inner.len(), format!("{file_prefix}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };
@@ -55,7 +55,7 @@ pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result
     let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
     let path = dir.join(format!("{file_prefix}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
-    Ok(locked_out)
+    Ok(users_needing_password_reset)
 }
 
 /// Returns the prefix for the backup's file names: the current time, or the next second that no other backup

@@ -18,7 +18,7 @@ use tidemark_meta::{
     ClusterMeta, Command, DatabaseInfo, RetentionPolicyInfo, RetentionPolicySpec, ShardGroupInfo,
 };
 
-use crate::common::admin_client::Target;
+use crate::common::admin_client::AdminClient;
 use crate::common::backup_dir::{MANIFEST, check_complete, read_metadata, shard_dir};
 use crate::common::login::connect;
 use crate::common::offline_server::OfflineServer;
@@ -96,7 +96,7 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
             (Some(server), connection, work)
         }
     };
-    let restore = Restore { source: &source, dir, names, target: Target { connection }, work: &work };
+    let restore = Restore { source: &source, dir, names, target: AdminClient { connection }, work: &work };
     restore.create_schema()?;
     restore.restore_data()?;
     restore.restore_queries_and_subscriptions()?;
@@ -113,7 +113,7 @@ struct Restore<'a> {
     /// The backup directory.
     dir: &'a Path,
     names: NameMapping,
-    target: Target,
+    target: AdminClient,
     work: &'a WorkDir,
 }
 

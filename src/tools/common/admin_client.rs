@@ -28,11 +28,11 @@ const MAX_FIELDS_PER_REQUEST: usize = 1024;
 
 /// A client for the server that the tool reads from or writes to.
 #[derive(Clone)]
-pub(crate) struct Target {
+pub(crate) struct AdminClient {
     pub connection: Connection,
 }
 
-impl Target {
+impl AdminClient {
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
         let bytes = request(&self.connection, "GET", "catalogue", &[], None)?;
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))

@@ -66,13 +66,13 @@ pub(crate) fn write_tsm_files(
 
 /// Converts the metadata to InfluxDB's format. Also returns the users whose passwords influxd cannot verify.
 pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMeta, Vec<String>)> {
-    let mut locked_out = Vec::new();
+    let mut users_needing_password_reset = Vec::new();
     let mut users = Vec::new();
     for user in &meta.users {
         let hash = match user.hash.starts_with("$2") {
             true => user.hash.clone(),
             false => {
-                locked_out.push(user.name.clone());
+                users_needing_password_reset.push(user.name.clone());
                 // Hash a random password, which locks the account.
                 let random_password: [u8; 32] = std::array::from_fn(|_| random_byte());
                 bcrypt::hash(random_password.map(|byte| byte | 1), BCRYPT_COST)
@@ -115,7 +115,7 @@ pub(crate) fn to_influxdb_meta(meta: &ClusterMeta) -> Result<(influxdb::InfluxMe
         last_group_id: meta.last_shard_group_id,
         last_shard_id: meta.last_shard_group_id,
     };
-    Ok((metadata, locked_out))
+    Ok((metadata, users_needing_password_reset))
 }
 
 /// Returns a random byte derived from the standard library's hash keys.

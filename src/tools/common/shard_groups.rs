@@ -3,7 +3,7 @@
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 
-use super::admin_client::Target;
+use super::admin_client::AdminClient;
 use crate::Result;
 
 /// A time range of a retention policy that shard groups must cover.
@@ -15,7 +15,7 @@ pub(crate) struct RequiredRange {
 
 /// Creates a shard group for each uncovered part of `ranges`. Returns metadata in which all of them are
 /// covered.
-pub(crate) fn ensure_shard_groups(target: &Target, ranges: &[RequiredRange]) -> Result<ClusterMeta> {
+pub(crate) fn ensure_shard_groups(target: &AdminClient, ranges: &[RequiredRange]) -> Result<ClusterMeta> {
     loop {
         let meta = target.metadata()?;
         let mut is_covered = true;

@@ -4,14 +4,14 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 
 use tidemark_meta::ClusterMeta;
 
-use super::admin_client::Target;
+use super::admin_client::AdminClient;
 
 /// Returns the destinations that do not point at the target's cluster, and a note if any was removed. `name`
 /// describes the subscription, which must be skipped if no destination remains.
 pub(crate) fn remove_loops(
     name: &str,
     destinations: &[String],
-    target: &Target,
+    target: &AdminClient,
     target_meta: &ClusterMeta,
 ) -> (Vec<String>, Option<String>) {
     let (loops, others): (Vec<String>, Vec<String>) =
@@ -27,7 +27,7 @@ pub(crate) fn remove_loops(
 }
 
 /// Returns whether a subscription destination is the HTTP API of the target or another node of its cluster.
-fn is_target_url(url: &str, target: &Target, target_meta: &ClusterMeta) -> bool {
+fn is_target_url(url: &str, target: &AdminClient, target_meta: &ClusterMeta) -> bool {
     if url.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("udp")) {
         return false;
     }

@@ -13,7 +13,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::store::offline;
 
-use super::common::admin_client::{RetryPolicy, Target};
+use super::common::admin_client::{AdminClient, RetryPolicy};
 use super::common::backup_dir::{check_complete, read_metadata};
 use super::common::file_owner::{Owner, create_owned_dir};
 use super::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
@@ -47,14 +47,14 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
     // Replay the WAL and snapshot each shard explicitly, because shutdown may not have time to flush a large
     // cache.
     let (server, connection) = OfflineServer::start(config_path, &config, work.path())?;
-    let target = Target { connection };
-    let meta = target.metadata()?;
+    let client = AdminClient { connection };
+    let meta = client.metadata()?;
     let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
     for group in policies.flat_map(|policy| policy.live_groups()) {
         group
             .shards
             .iter()
-            .try_for_each(|shard| target.snapshot_shard(group, shard, 0, RetryPolicy::Backoff).map(drop))?;
+            .try_for_each(|shard| client.snapshot_shard(group, shard, 0, RetryPolicy::Backoff).map(drop))?;
     }
     server.stop()?;
     write(&meta, &config.data.dir, work.path(), dir)?;
@@ -101,10 +101,13 @@ fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<
     for (database, policy, values) in &written {
         outln!("{database}.{policy}: {values} values");
     }
-    let (metadata, locked_out) = to_influxdb_meta(meta)?;
+    let (metadata, users_needing_password_reset) = to_influxdb_meta(meta)?;
     write_private(&dir.join("meta/meta.db"), &metadata.to_bytes())?;
-    if !locked_out.is_empty() {
-        outln!("influxd cannot verify the passwords of these users; set new ones: {}", locked_out.join(", "));
+    if !users_needing_password_reset.is_empty() {
+        outln!(
+            "influxd cannot verify the passwords of these users; set new ones: {}",
+            users_needing_password_reset.join(", ")
+        );
     }
     owner.map_or(Ok(()), |owner| owner.chown_recursive(dir)).map_err(failed_to("change the owner of", dir))
 }

@@ -25,7 +25,7 @@ use super::merged_input::{Diagnostics, Inputs, Series, Values};
 use super::series_reader::{self, Reader};
 use super::skipped::SkippedWriter;
 use super::source::SourceGroup;
-use crate::common::admin_client::Target;
+use crate::common::admin_client::AdminClient;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
 use crate::common::work_dir::{MeasurementTotals, TaskRecord, WorkDir};
 use crate::tsm1::tsm_file::ReadAheadBuffer;
@@ -61,7 +61,7 @@ impl ImportTask {
 /// Runs a task and records its result in the work directory.
 pub(crate) fn convert(
     task: &ImportTask,
-    target: &Target,
+    target: &AdminClient,
     meta: &ClusterMeta,
     work: &WorkDir,
 ) -> Result<TaskOutcome> {
@@ -311,7 +311,7 @@ async fn read_back(
 }
 
 /// Returns the timestamp of a value that is outside both its source group and all `covered` ranges.
-pub(crate) fn uncovered_time(
+pub(crate) fn find_timestamp_without_shard_group(
     group: &SourceGroup,
     work: &WorkDir,
     task: &str,
@@ -319,10 +319,10 @@ pub(crate) fn uncovered_time(
 ) -> Result<Option<i64>> {
     let unpacked = unpack(&group.shards, work, task, &mut Diagnostics::default())?;
     let inputs = Inputs::open(&unpacked.shards, &work.path().join(task), &mut Diagnostics::default())?;
-    Ok(find_uncovered_time(&inputs, group.time_range(), covered))
+    Ok(find_uncovered_timestamp(&inputs, group.time_range(), covered))
 }
 
-fn find_uncovered_time(inputs: &Inputs, group_range: TimeRange, covered: &[TimeRange]) -> Option<i64> {
+fn find_uncovered_timestamp(inputs: &Inputs, group_range: TimeRange, covered: &[TimeRange]) -> Option<i64> {
     let is_uncovered =
         |time: &i64| !group_range.contains(*time) && !covered.iter().any(|group| group.contains(*time));
     let (mut diagnostics, mut series) = (Diagnostics::default(), Series::default());

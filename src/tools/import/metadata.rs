@@ -10,7 +10,7 @@ use tidemark_meta::{
 
 use super::source::Source;
 use crate::Result;
-use crate::common::admin_client::Target;
+use crate::common::admin_client::AdminClient;
 use crate::common::subscriptions::remove_loops;
 use crate::common::work_dir::{PausedPolicy, WorkDir};
 use crate::tsm1::meta::{Database, InfluxMeta, Policy, User};
@@ -37,7 +37,7 @@ impl Outcome {
 /// duration, so that nothing expires during an online import.
 pub(crate) fn create_schema(
     source: &InfluxMeta,
-    target: &Target,
+    target: &AdminClient,
     work: &WorkDir,
     pause_retention: bool,
 ) -> Result<Outcome> {
@@ -72,7 +72,7 @@ pub(crate) fn create_schema(
 /// Records that a newly created policy is paused, meaning that it has an infinite duration until `-finish`
 /// runs. If the process is killed between creating and recording it, the policy stays infinite and `-finish`
 /// reports it, which loses no data.
-fn record_paused(target: &Target, work: &WorkDir, database: &str, policy: &str) -> Result<()> {
+fn record_paused(target: &AdminClient, work: &WorkDir, database: &str, policy: &str) -> Result<()> {
     let meta = target.metadata()?;
     let created = meta.retention_policy(database, policy);
     let paused = created.map(|created| PausedPolicy { cluster_id: meta.cluster_id, policy_id: created.id.0 });
@@ -83,9 +83,9 @@ fn record_paused(target: &Target, work: &WorkDir, database: &str, policy: &str) 
 /// It kept no list of them, so a policy counts as paused if both of these hold:
 /// - It has an infinite duration and the source's shard group duration, as `import-influxdb` would create it.
 /// - Restoring the source's duration would not expire a shard group that only the target has.
-pub(crate) fn adopt_legacy_policies(
+pub(crate) fn record_policies_paused_by_older_release(
     source: &Source,
-    target: &Target,
+    target: &AdminClient,
     work: &WorkDir,
     now: i64,
 ) -> Result<()> {
@@ -120,7 +120,7 @@ pub(crate) fn adopt_legacy_policies(
 /// Creates a retention policy unless it exists, and returns whether it did.
 fn create_policy(
     meta: &ClusterMeta,
-    target: &Target,
+    target: &AdminClient,
     database: &Database,
     policy: &Policy,
     is_new_database: bool,
@@ -153,7 +153,7 @@ fn create_policy(
     target.propose(&Command::CreateRetentionPolicy { database: name, spec, make_default }).map(|_| true)
 }
 
-fn create_user(target: &Target, user: &User) -> Result<()> {
+fn create_user(target: &AdminClient, user: &User) -> Result<()> {
     let cost = user.hash.split('$').nth(2).and_then(|cost| cost.parse::<u32>().ok());
     match cost.filter(|_| user.hash.starts_with("$2")) {
         None => return Err("the password hash is not a bcrypt hash".to_owned()),
@@ -181,13 +181,13 @@ fn create_user(target: &Target, user: &User) -> Result<()> {
 }
 
 /// Creates continuous queries and subscriptions, and restores the durations of paused retention policies. The
-/// source has already run its continuous queries for the windows that ended before `computed_until`, in Unix
-/// nanoseconds.
+/// source has already run its continuous queries for the windows that ended before
+/// `continuous_queries_last_run`, in Unix nanoseconds.
 pub(crate) fn finish(
     source: &InfluxMeta,
-    target: &Target,
+    target: &AdminClient,
     work: &WorkDir,
-    computed_until: i64,
+    continuous_queries_last_run: i64,
 ) -> Result<Outcome> {
     let (meta, mut outcome) = (target.metadata()?, Outcome::default());
     for database in &source.databases {
@@ -205,7 +205,7 @@ pub(crate) fn finish(
                 runs.push(ContinuousQueryRun {
                     database: existing.id,
                     name: query.name.clone(),
-                    last_run: computed_until,
+                    last_run: continuous_queries_last_run,
                     recompute: Vec::new(),
                     error: String::new(),
                 });
@@ -249,7 +249,7 @@ pub(crate) fn finish(
 /// Gives a paused retention policy the source's duration. Any other policy stays unchanged, because a shorter
 /// duration would delete the target's own data.
 fn resume_retention(
-    target: &Target,
+    target: &AdminClient,
     work: &WorkDir,
     meta: &ClusterMeta,
     database: &str,
@@ -266,9 +266,9 @@ fn resume_retention(
             target.propose(&Command::AlterRetentionPolicy { database, name, change })?;
         } else {
             notes.push(format!(
-                "retention policy {database}.{} stays infinite, because {} has no record that \
-                 import-influxdb created it. To delete old data as the source does, run: ALTER \
-                 RETENTION POLICY {} ON {} DURATION {}",
+                "retention policy {database}.{} keeps an infinite duration, because the work directory {} \
+                 does not list it as created by this import. To delete old data as the source does, run: \
+                 ALTER RETENTION POLICY {} ON {} DURATION {}",
                 policy.name,
                 work.path().display(),
                 quote_ident(&policy.name),

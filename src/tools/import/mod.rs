@@ -40,16 +40,23 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 
 use super::Result;
-use super::common::admin_client::Target;
+use super::common::admin_client::AdminClient;
 use super::common::login::connect;
 use super::common::offline_server::OfflineServer;
 use super::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use super::common::work_dir::{TaskRecord, WorkDir};
-use convert::{ImportTask, TaskOutcome, convert, uncovered_time};
+use convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
 use source::{Source, SourceGroup};
 
 /// Suffix of the file that lists skipped values. The file is created next to the work directory.
 const SKIPPED_FILE: &str = "left-out.txt";
+
+/// The default work directory of an offline import, inside the data directory. `move-in` is the command's
+/// former name, which is kept so that an import begun by an earlier release can resume.
+const OFFLINE_WORK_DIR: &str = "move-in";
+
+/// The default work directory of an import with `-host`, relative to the current directory.
+const ONLINE_WORK_DIR: &str = "tidemark-move-in";
 
 /// Runs the import and returns whether it is complete.
 pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
@@ -69,8 +76,8 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
     let dir = match (&args.work, args.host.as_str()) {
         (Some(dir), _) => dir.clone(),
-        (None, "") => config.data.dir.join("move-in"),
-        (None, _) => PathBuf::from("tidemark-move-in"),
+        (None, "") => config.data.dir.join(OFFLINE_WORK_DIR),
+        (None, _) => PathBuf::from(ONLINE_WORK_DIR),
     };
     let work = WorkDir::open(&dir)?;
     let (server, connection) = match args.host.is_empty() {
@@ -80,9 +87,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         }
         false => (None, connect(&args.host, &args.login)?),
     };
-    let target = Target { connection };
+    let target = AdminClient { connection };
     let is_online = server.is_none();
-    metadata::adopt_legacy_policies(&source, &target, &work, now_ns())?;
+    metadata::record_policies_paused_by_older_release(&source, &target, &work, now_ns())?;
     let mut is_complete = true;
     let was_incomplete = work.is_import_incomplete(target.metadata()?.cluster_id);
     if args.finish && was_incomplete {
@@ -100,8 +107,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         is_complete = importer.import_data(is_online, &dir)?;
     }
     if !is_online && !args.meta_only || args.finish {
-        let computed_until = if is_online { now_ns() } else { source.written_at };
-        is_complete &= print_outcome(metadata::finish(&source.metadata, &target, &work, computed_until)?);
+        let continuous_queries_last_run = if is_online { now_ns() } else { source.written_at };
+        is_complete &=
+            print_outcome(metadata::finish(&source.metadata, &target, &work, continuous_queries_last_run)?);
     } else if is_online {
         outln!(
             "continuous queries, subscriptions and retention are paused until you run `import-influxdb \
@@ -135,7 +143,7 @@ fn print_outcome(outcome: metadata::Outcome) -> bool {
 
 struct Importer<'a> {
     source: &'a Source,
-    target: &'a Target,
+    target: &'a AdminClient,
     work: &'a WorkDir,
     workers: usize,
 }
@@ -227,7 +235,9 @@ impl Importer<'_> {
                     format!("retention policy {}.{} no longer exists", group.database, group.policy)
                 })?;
                 let covered: Vec<TimeRange> = policy.live_groups().map(|group| group.range()).collect();
-                let Some(timestamp) = uncovered_time(group, self.work, &task.name(), &covered)? else {
+                let Some(timestamp) =
+                    find_timestamp_without_shard_group(group, self.work, &task.name(), &covered)?
+                else {
                     let before = TimeRange::new(i64::MIN, group.start);
                     let after = TimeRange::new(group.end, i64::MAX);
                     tasks.extend(tasks_within(group, policy, before));

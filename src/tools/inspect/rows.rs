@@ -26,7 +26,7 @@ impl TolerantSeriesCursor {
         on_error: &mut dyn FnMut(Error),
     ) -> Option<Self> {
         match reader.schema().await {
-            // Read one page at a time, so that a corrupt page does not affect the others.
+            // `cursor` reads one index page at a time, so that a corrupt page does not affect the others.
             Ok(schema) => Some(Self { schema, series: SeriesEntry::default(), cursor: reader.cursor(b"") }),
             Err(error) => {
                 on_error(error);
@@ -67,8 +67,8 @@ pub(crate) async fn for_each(
         let (schema, series) = (&*cursor.schema, &cursor.series);
         let mut blocks = series.blocks.as_slice();
         while !blocks.is_empty() {
-            let run = match reader.read_blocks(blocks, ColumnSelection::All).await {
-                Ok(run) => run,
+            let decoded_blocks = match reader.read_blocks(blocks, ColumnSelection::All).await {
+                Ok(decoded_blocks) => decoded_blocks,
                 // Some block in the batch is corrupt, so read the first one alone.
                 Err(_) => match reader.read_block(&blocks[0], ColumnSelection::All).await {
                     Ok(rows) => vec![rows],
@@ -79,8 +79,8 @@ pub(crate) async fn for_each(
                     }
                 },
             };
-            blocks = &blocks[run.len()..];
-            for rows in run {
+            blocks = &blocks[decoded_blocks.len()..];
+            for rows in decoded_blocks {
                 out(SeriesRows { key: &series.key, schema, rows })?;
             }
         }
