@@ -14,15 +14,15 @@
 //!    round then acknowledges the collected ranges, and the cores discard them.
 //!
 //! Recomputing a window overwrites its result using only the source points that still exist. A window is
-//! therefore recomputed outside the schedule only if a late point affects it ([`history`]), and never if part
-//! of its source data may have expired or was in a deleted shard group.
+//! therefore recomputed outside the schedule only if a late point affects it
+//! ([`crate::statement::window_history`]), and never if part of its source data may have expired or was in a
+//! deleted shard group.
 //!
 //! A leader that shuts down cleanly persists its own ranges first. Otherwise, a node that stops loses the
 //! ranges that the leader has not collected. It records none until its first round after startup. A scheduled
 //! window is never lost this way.
 
 mod cycles;
-mod history;
 mod late_reports;
 pub(crate) mod schedule;
 

@@ -348,7 +348,9 @@ async fn delete_rows(
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];
     // A continuous query's window may span shard groups. Record the delete in all of them, so that a row that
     // is delivered again to any of them does not recompute the window.
-    let near = version.map(|_| windows::range_near(meta, target.time, cores.runtime().wall_ns()));
+    let database = meta.database_by_id(target.database).filter(|_| version.is_some());
+    let now = cores.runtime().wall_ns();
+    let near = database.map(|database| windows::range_near(meta, &database.name, target.time, now));
     let widened = DeleteTarget { time: near.unwrap_or(target.time), ..target.clone() };
     for (_, group) in widened.groups(meta) {
         for shard in &group.shards {

@@ -4,7 +4,7 @@
 
 pub(crate) mod coordinator;
 pub(crate) mod emptied;
-pub(crate) mod windows;
+mod windows;
 
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Expr, MeasurementName, Source};

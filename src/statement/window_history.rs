@@ -16,7 +16,7 @@
 use tidemark_influxql::ast::{Call, Expr, Fill, SelectStatement, Source};
 
 /// A longer history is treated as unbounded. This limits the work that one late point causes.
-const WINDOWS_MAX: u64 = crate::statement::delete::windows::DEPENDENT_WINDOWS_MAX;
+const WINDOWS_MAX: u64 = 1_000;
 
 /// A query's dependence on earlier windows. Every window is assumed to have a value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
