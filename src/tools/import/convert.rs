@@ -34,9 +34,10 @@ use crate::{Result, failed_to};
 /// Maximum number of diagnostics of one kind that are reported individually.
 const MAX_REPORTED: usize = 100;
 
-/// Reported if a task's values differ from those that an earlier run imported.
-const SOURCE_CHANGED: &str = "the source changed after an earlier run imported this shard group, and the \
-     target keeps the earlier values; drop the imported data, then import with a new work directory";
+/// The note for a task whose values differ from those that an earlier run imported. Checksums cannot tell
+/// added values, which are imported, from changed ones.
+const SOURCE_CHANGED: &str = "the source changed since an earlier import; new values were imported, but any \
+     that were overwritten or deleted in the source since then are not updated";
 
 pub(crate) enum TaskOutcome {
     Imported(TaskRecord),
@@ -99,11 +100,11 @@ pub(crate) fn convert(
         let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
         target.send(&task.target, &task.target.shards[file.shard], id, &path)?;
     }
-    let (measurements, mut data_loss_messages) = (measurement_totals(&fields), loss_messages(&diagnostics));
+    let (measurements, data_loss_messages) = (measurement_totals(&fields), loss_messages(&diagnostics));
+    let mut notes = truncate_messages(diagnostics.notes.into_iter());
     if work.load_record(&name).is_some_and(|earlier| has_stale_values(&earlier, &measurements)) {
-        data_loss_messages.push(format!("{}: {SOURCE_CHANGED}", task.group.name()));
+        notes.push(format!("{}: {SOURCE_CHANGED}", task.group.name()));
     }
-    let notes = truncate_messages(diagnostics.notes.into_iter());
     let record = TaskRecord { fingerprint, measurements, data_loss_messages, notes, bytes, has_out_of_range };
     work.save_record(&name, &record)?;
     remove_files();
@@ -113,7 +114,7 @@ pub(crate) fn convert(
 /// Returns whether an earlier run of a task may have imported values that the source no longer has.
 fn has_stale_values(earlier: &TaskRecord, current: &[MeasurementTotals]) -> bool {
     earlier.measurements.iter().any(|totals| totals.values > 0 && !current.contains(totals))
-        || earlier.data_loss_messages.iter().any(|message| message.ends_with(SOURCE_CHANGED))
+        || earlier.notes.iter().any(|note| note.ends_with(SOURCE_CHANGED))
 }
 
 fn loss_messages(diagnostics: &Diagnostics) -> Vec<String> {
