@@ -2,6 +2,7 @@
 //! imports the data of one source shard group into one target shard group. An interrupted import resumes with
 //! the tasks that have no record.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -77,7 +78,7 @@ const LOCK: &str = "lock";
 const TARGET: &str = "target";
 /// The file that holds the list of [`PausedPolicy`] entries.
 const PAUSED: &str = "paused";
-/// The file that holds the id of the target cluster from the start of an import until nothing is missing.
+/// The file that holds the id of the target cluster and the names of the incomplete source shard groups.
 const INCOMPLETE: &str = "import-incomplete";
 
 /// Every file that `import-influxdb`, `export-influxdb` and `restore` create in a work directory must be
@@ -164,17 +165,19 @@ impl WorkDir {
         target_cluster(self.path()) == Some(cluster) && is_absent(PAUSED) && is_absent("server.log")
     }
 
-    /// Returns whether the last import into `cluster` was interrupted or reported missing data.
-    pub(crate) fn is_import_incomplete(&self, cluster: u64) -> bool {
-        fs::read(self.path().join(INCOMPLETE)).is_ok_and(|bytes| bytes == binary::encode(&cluster))
+    /// Returns the names of the source shard groups whose last import into `cluster` was interrupted or
+    /// reported missing data.
+    pub(crate) fn incomplete_groups(&self, cluster: u64) -> Result<BTreeSet<String>> {
+        let (target, groups): (u64, Vec<String>) = self.load_or_default(INCOMPLETE)?;
+        Ok(groups.into_iter().filter(|_| target == cluster).collect())
     }
 
-    pub(crate) fn mark_import_incomplete(&self, cluster: u64) -> Result<()> {
-        self.save(INCOMPLETE, &cluster)
-    }
-
-    pub(crate) fn mark_import_complete(&self) -> Result<()> {
-        self.directory.delete("", |name| name == INCOMPLETE)
+    /// Replaces the set of incomplete shard groups durably.
+    pub(crate) fn set_incomplete_groups(&self, cluster: u64, groups: BTreeSet<String>) -> Result<()> {
+        match groups.is_empty() {
+            true => self.directory.delete("", |name| name == INCOMPLETE),
+            false => self.save(INCOMPLETE, &(cluster, Vec::from_iter(groups))),
+        }
     }
 
     /// Deletes the work files in a subdirectory, and then the subdirectory if it is empty.
@@ -193,12 +196,7 @@ impl WorkDir {
     }
 
     pub(crate) fn paused_policies(&self) -> Result<Vec<PausedPolicy>> {
-        let path = self.path().join(PAUSED);
-        match fs::read(&path) {
-            Ok(bytes) => binary::decode_exact(&bytes).map_err(|error| failed_to("decode", &path)(error.0)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(failed_to("read", &path)(error)),
-        }
+        self.load_or_default(PAUSED)
     }
 
     /// Changes the list of paused policies durably.
@@ -206,6 +204,15 @@ impl WorkDir {
         let mut paused = self.paused_policies()?;
         update(&mut paused);
         self.save(PAUSED, &paused)
+    }
+
+    fn load_or_default<T: BinaryCodec + Default>(&self, name: &str) -> Result<T> {
+        let path = self.path().join(name);
+        match fs::read(&path) {
+            Ok(bytes) => binary::decode_exact(&bytes).map_err(|error| failed_to("decode", &path)(error.0)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(T::default()),
+            Err(error) => Err(failed_to("read", &path)(error)),
+        }
     }
 
     fn save(&self, name: &str, value: &impl BinaryCodec) -> Result<()> {
@@ -239,14 +246,15 @@ impl WorkDir {
         Ok(Some(path))
     }
 
-    /// Deletes the work files after a successful run. The list of paused policies stays until it is empty.
+    /// Deletes the work files after a successful run. The lists of paused policies and incomplete shard
+    /// groups stay until they are empty.
     pub(crate) fn remove(self) -> Result<()> {
         // Delete the target file first. If it outlived the list of paused policies, `has_legacy_migration`
         // would mistake the directory for that of an earlier release.
         self.directory.delete("", |name| name == TARGET)?;
-        match self.paused_policies()?.is_empty() {
+        match self.paused_policies()?.is_empty() && !self.path().join(INCOMPLETE).exists() {
             true => self.directory.remove(),
-            false => self.directory.delete("", |name| name != PAUSED && name != LOCK),
+            false => self.directory.delete("", |name| ![PAUSED, INCOMPLETE, LOCK].contains(&name)),
         }
     }
 }

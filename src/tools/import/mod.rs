@@ -91,13 +91,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let is_online = server.is_none();
     metadata::record_policies_paused_by_older_release(&source, &target, &work, now_ns())?;
     let mut is_complete = true;
-    let was_incomplete = work.is_import_incomplete(target.metadata()?.cluster_id);
-    if args.finish && was_incomplete {
-        outln!(
-            "MISSING: the last import with this work directory was interrupted or reported missing data; \
-             run it again without -finish"
-        );
-        is_complete = false;
+    let incomplete_groups = work.incomplete_groups(target.metadata()?.cluster_id)?;
+    if args.finish {
+        is_complete = report_incomplete_groups(&incomplete_groups, &source);
     }
     if args.meta_only {
         is_complete = print_outcome(metadata::create_schema(&source.metadata, &target, &work, is_online)?);
@@ -121,13 +117,29 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         server.stop()?;
     }
     // `-meta-only` must keep the progress of an incomplete import.
-    if is_complete && !(args.meta_only && was_incomplete) {
+    if is_complete && (!args.meta_only || incomplete_groups.is_empty()) {
         work.remove()?;
         if !args.meta_only && !args.finish {
             outln!("import complete: everything was imported");
         }
     }
     Ok(is_complete)
+}
+
+/// Reports the shard groups of incomplete imports. Returns whether none of them is in `source`. The others
+/// are only noted, because the operator may have given them up by removing their files.
+fn report_incomplete_groups(groups: &BTreeSet<String>, source: &Source) -> bool {
+    if !groups.is_disjoint(&source.non_empty_group_names()) {
+        outln!(
+            "MISSING: the last import of this source was interrupted or reported missing data; run it again \
+             without -finish"
+        );
+        return false;
+    }
+    for group in groups {
+        outln!("note: {group} was part of an incomplete import, and is not in this source");
+    }
+    true
 }
 
 fn now_ns() -> i64 {
@@ -155,7 +167,9 @@ impl Importer<'_> {
         let initial_fingerprint = self.source.fingerprint();
         let cluster_id = self.target.metadata()?.cluster_id;
         self.work.begin(cluster_id)?;
-        self.work.mark_import_incomplete(cluster_id)?;
+        let own_groups = self.source.non_empty_group_names();
+        let incomplete_groups = self.work.incomplete_groups(cluster_id)?;
+        self.work.set_incomplete_groups(cluster_id, &incomplete_groups | &own_groups)?;
         let mut is_complete = print_outcome(metadata::create_schema(
             &self.source.metadata,
             self.target,
@@ -164,8 +178,9 @@ impl Importer<'_> {
         )?);
         is_complete &= self.source.missing_files.is_empty();
         self.source.missing_files.iter().for_each(|missing| outln!("MISSING: {missing}"));
-        let non_empty = self.source.groups.iter().filter(|group| group.files().next().is_some());
-        let ranges: Vec<RequiredRange> = non_empty
+        let ranges: Vec<RequiredRange> = self
+            .source
+            .non_empty_groups()
             .map(|group| RequiredRange {
                 database: group.database.clone(),
                 policy: group.policy.clone(),
@@ -210,7 +225,7 @@ impl Importer<'_> {
         }
         // Skipped values are saved in a file, so they need no other run.
         if is_complete {
-            self.work.mark_import_complete()?;
+            self.work.set_incomplete_groups(cluster_id, &incomplete_groups - &own_groups)?;
         }
         Ok(is_complete && !has_losses)
     }

@@ -1,7 +1,7 @@
 //! Discovers the data to import from a stopped InfluxDB 1.x, given its root directory, its configuration
 //! file, or a directory of backups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
@@ -159,6 +159,15 @@ impl Source {
         let files = groups.iter().flat_map(SourceGroup::files);
         let written = files.filter_map(|path| Some(modified_ns(&fs::metadata(path).ok()?))).max();
         Self { metadata, groups, notes, missing_files: missing, written_at: written.unwrap_or(0) }
+    }
+
+    /// Returns the groups that have files. A partial backup's metadata also lists groups that it excludes.
+    pub(crate) fn non_empty_groups(&self) -> impl Iterator<Item = &SourceGroup> {
+        self.groups.iter().filter(|group| group.files().next().is_some())
+    }
+
+    pub(crate) fn non_empty_group_names(&self) -> BTreeSet<String> {
+        self.non_empty_groups().map(SourceGroup::name).collect()
     }
 
     /// Returns a hash that changes if any source file changes.
