@@ -243,9 +243,6 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     reject_foreign_shards(&native_dir)?;
     let directory = OwnedDirectory::claim(&native_dir, &layout)?;
     let _lock = directory.lock()?;
-    if previous.is_none() && !is_portable {
-        begin_first_run(&directory, was_marked, &meta)?;
-    }
     let shards = native_dir.join("data");
     if !create_private_directory(&shards).map_err(failed_to("create directory", &shards))?
         && !shards.is_symlink()
@@ -266,6 +263,9 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         started,
         downloaded_bytes: 0,
     };
+    if previous.is_none() && !is_portable {
+        backup.begin_first_run(was_marked, &meta)?;
+    }
     let is_complete = backup.fetch_all(&meta, previous.as_ref())?;
     if !is_portable {
         directory.delete("", |name| name == FIRST_RUN_FILE)?;
@@ -381,23 +381,6 @@ fn retain_groups(meta: &mut ClusterMeta, should_retain: impl Fn(&ShardGroupInfo)
     }
 }
 
-/// Records the cluster of a backup that has no metadata yet, or checks the record of an interrupted run.
-/// Fails if the directory has shards but no record, which means that a finished backup has lost its metadata.
-/// The exception is a directory that had no marker, because earlier releases wrote no record.
-fn begin_first_run(directory: &OwnedDirectory, was_marked: bool, meta: &ClusterMeta) -> Result<()> {
-    let dir = directory.path();
-    match fs::read_to_string(dir.join(FIRST_RUN_FILE)).ok().and_then(|text| text.parse().ok()) {
-        Some(cluster_id) => reject_other_cluster(dir, cluster_id, meta),
-        None if was_marked && directory.list("")?.files.iter().any(|name| name.starts_with("data/")) => {
-            Err(format!(
-                "the backup in {} has shards but no `{METADATA_FILE}` file; back up to a new directory",
-                dir.display()
-            ))
-        }
-        None => save(dir, FIRST_RUN_FILE, meta.cluster_id.to_string().as_bytes()),
-    }
-}
-
 /// Fails if the directory holds a backup of another cluster, which this backup would overwrite.
 fn reject_other_cluster(dir: &Path, cluster_id: u64, meta: &ClusterMeta) -> Result<()> {
     match cluster_id != meta.cluster_id {
@@ -409,6 +392,75 @@ fn reject_other_cluster(dir: &Path, cluster_id: u64, meta: &ClusterMeta) -> Resu
 }
 
 impl Backup<'_> {
+    /// Records the cluster of a backup that has no metadata yet, or checks the record of an interrupted run.
+    /// Fails if the directory has shards but no record, which means that a finished backup has lost its
+    /// metadata. Earlier releases wrote neither a marker nor a record, so their shards are accepted if the
+    /// server has the same ones.
+    fn begin_first_run(&mut self, was_marked: bool, meta: &ClusterMeta) -> Result<()> {
+        let dir = self.directory.path();
+        let record = fs::read_to_string(dir.join(FIRST_RUN_FILE));
+        if let Some(cluster_id) = record.ok().and_then(|text| text.parse().ok()) {
+            return reject_other_cluster(dir, cluster_id, meta);
+        }
+        let mut files: HashSet<String> = self.directory.list("data")?.files.into_iter().collect();
+        if !was_marked {
+            files.retain(|name| !name.ends_with(".part") && !name.ends_with(".new"));
+            for (_, _, group) in live_groups(meta) {
+                for shard in &group.shards {
+                    let matching = self.matching_files(group, shard);
+                    let matching =
+                        matching.map_err(|(ShardError::Unavailable(error) | ShardError::Local(error))| {
+                            format!(
+                                "failed to check the shards in {}: {error}; back up to a new directory",
+                                dir.display()
+                            )
+                        })?;
+                    matching.iter().for_each(|name| _ = files.remove(name));
+                }
+            }
+        }
+        match files.iter().min() {
+            None => save(dir, FIRST_RUN_FILE, meta.cluster_id.to_string().as_bytes()),
+            Some(name) => Err(format!(
+                "the backup in {} has no `{METADATA_FILE}` file, and this run could overwrite {name}; back \
+                 up to a new directory",
+                dir.display()
+            )),
+        }
+    }
+
+    /// Returns the relative paths of a shard's files that are the same in the backup and on the server.
+    fn matching_files(
+        &mut self,
+        group: &ShardGroupInfo,
+        shard: &ShardInfo,
+    ) -> Result<Vec<String>, ShardError> {
+        let (root, dir, mut matching) = (self.directory.path(), shard_dir(group, shard), Vec::new());
+        if !root.join(&dir).exists() {
+            return Ok(matching);
+        }
+        let (owner, bytes) = self.fetch_manifest(group, shard)?;
+        let Ok(manifest) = Manifest::from_bytes(&bytes) else { return Ok(matching) };
+        for file in &manifest.files {
+            let name = format!("{dir}/{}", file_name(file.id));
+            if self.has_file(
+                ShardReplica::new(group, shard, owner),
+                (file.id, file.bytes),
+                &root.join(&name),
+            )? {
+                matching.push(name);
+            }
+        }
+        // The rest of a manifest, such as its watermark, changes even if the data does not.
+        let name = format!("{dir}/{MANIFEST}");
+        let saved = fs::read(root.join(&name)).ok().and_then(|bytes| Manifest::from_bytes(&bytes).ok());
+        if saved.is_some_and(|saved| saved.files == manifest.files && saved.tombstones == manifest.tombstones)
+        {
+            matching.push(name);
+        }
+        Ok(matching)
+    }
+
     /// Backs up every shard and then the metadata. Returns whether the backup is complete.
     fn fetch_all(&mut self, meta: &ClusterMeta, previous: Option<&ClusterMeta>) -> Result<bool> {
         let groups: Vec<_> = live_groups(meta).collect();
