@@ -325,7 +325,8 @@ fn check_gap_repair(cause_gap: impl FnOnce(&mut Node, &mut Node)) {
     assert_eq!(follower.client().write("db=db&consistency=all", &points).status, 204);
     run_query_at(&leader.client(), "cq", 21 * MINUTE);
     leader.client().query("db", &format!("DELETE FROM m WHERE time = {}", 20 * MINUTE + 1));
-    // Let the watermark pass the delete. Clients cannot observe it, and the result must not depend on it.
+    // Wait for the replication watermark to pass the delete, so that the repair delivers rows from below it.
+    // No metric or statistic exposes the watermark. A wait that is too short cannot fail the test.
     std::thread::sleep(Duration::from_secs(4));
     cause_gap(&mut leader, &mut follower);
 

@@ -8,7 +8,7 @@ use tidemark_shell::export_file::ExportFile;
 
 use crate::backup::{stdout_of_success, tidemarkd};
 use crate::foreign_files::{
-    backup, export_commands, node_with_point, path_str, read_tree, run_script, stderr_of_failure,
+    ONE_CORE, backup, export_commands, node_with_point, path_str, read_tree, run_script, stderr_of_failure,
 };
 use crate::move_in::create_weekly_source;
 use crate::shell::{import, shell};
@@ -92,6 +92,29 @@ fn backup_does_not_replace_metadata_that_it_cannot_read() {
     let before = read_tree(&directory);
     assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("new directory"));
     assert_eq!(read_tree(&directory), before);
+}
+
+#[test]
+fn backup_keeps_differing_shards_of_an_unmarked_backup_without_metadata() {
+    let (node, other, empty) = (node_with_point(), node_with_point(), Node::start(ONE_CORE));
+    assert_eq!(other.client().write("db=d", "m v=2 2").status, 204);
+    let check = |name: &str, change: &str, server: &Node| {
+        let directory = node.data_root().join(name);
+        stdout_of_success(&backup(&node, &[], &directory));
+        for file in [".tidemark-backup", "catalogue"] {
+            fs::remove_file(directory.join(file)).expect("failed to remove the file");
+        }
+        node.client().query("d", change);
+        let before = read_tree(&directory.join("data"));
+        for _ in 0..2 {
+            assert!(stderr_of_failure(&backup(server, &[], &directory)).contains("new directory"), "{name}");
+            assert_eq!(read_tree(&directory.join("data")), before, "{name}");
+        }
+    };
+    check("other-files", "SHOW DATABASES", &other);
+    // A later run would overwrite these shards, once the server has created the same ids.
+    check("unknown-shards", "SHOW DATABASES", &empty);
+    check("deleted-points", "DELETE FROM m", &node);
 }
 
 #[test]
@@ -261,10 +284,36 @@ fn finish_and_reruns_report_what_an_earlier_import_missed() {
     fs::copy(node.data_root().join("intact").join(name), source.join(name)).expect("failed to copy the file");
     fs::write(source.join("data/d/autogen/2/000000001-000000001.tombstone"), "m#!~#v\n")
         .expect("failed to write the file");
-    for _ in 0..2 {
-        let (status, out) = import_influxdb(&node, &[]);
-        assert!(status == Some(1) && out.contains("changed after an earlier run"), "{out}");
+    let (status, out) = import_influxdb(&node, &[]);
+    assert!(status == Some(0) && out.contains("are not updated") && !out.contains("drop"), "{out}");
+    assert_eq!(import_influxdb(&node, &["-finish"]).0, Some(0));
+    assert!(node.client().query("d", "SELECT count(v) FROM m").contains(",4]]"));
+}
+
+#[test]
+fn importing_another_source_does_not_complete_an_incomplete_import() {
+    let node = node_with_point();
+    node.client().query("", "CREATE DATABASE e");
+    assert_eq!(node.client().write("db=e", "m v=1 1").status, 204);
+    for name in ["d", "e"] {
+        stdout_of_success(&backup(&node, &["-portable", "-db", name], &node.data_root().join(name)));
+        node.client().query("", &format!("DROP DATABASE {name}"));
     }
+    let check = |args: &[&str], status| {
+        let address = node.client().address;
+        let output = tidemarkd(&node, &[&["import-influxdb", "-host", &address], args].concat());
+        assert_eq!(output.status.code(), Some(status), "{args:?}: {output:?}");
+    };
+    let mut files = read_tree(&node.data_root().join("d")).into_iter();
+    let (archive, bytes) = files.find(|(path, _)| path_str(path).ends_with(".tar.gz")).expect("no archive");
+    fs::remove_file(&archive).expect("failed to remove the file");
+    check(&["d"], 1);
+    check(&["e"], 0);
+    check(&["-finish", "e"], 0);
+    check(&["-finish", "d"], 1);
+    fs::write(&archive, bytes).expect("failed to write the file");
+    check(&["d"], 0);
+    check(&["-finish", "d"], 0);
 }
 
 #[test]
