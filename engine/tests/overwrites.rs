@@ -547,3 +547,34 @@ fn replayed_late_delete_keeps_newer_rows() {
     let store = block_on(open(&disk.crash(), options())).expect("open failed");
     assert_eq!(run(&store, scan(&store, 0, false, 0)).expect("read failed"), expected);
 }
+
+/// A hint can reach a shard with an empty cache at any moment of a delete that covers its rows.
+#[test]
+fn older_write_that_arrives_during_a_delete_is_deleted() {
+    let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(1, 7)] }]);
+    let delete = Event::Delete { tag: Some(0), start: 0, end: 900 };
+    let options = || StoreOptions { watermark: 0, ..options(0, &[0]) };
+    let contents =
+        |store: &Store<SimDisk>| normalized(run(store, scan(store, 0, false, 0)).expect("read failed"));
+    for (seed, polls) in (0..4).flat_map(|seed| (0..60).map(move |polls| (seed, polls))) {
+        let (disk, now) = (SimDisk::new(seed), 7 * SECOND);
+        let store = block_on(open(&disk, options())).expect("open failed");
+        run(&store, async {
+            deliver(&store, &write(1), (10, 1), SECOND).await.expect("delivery failed");
+            run_until_idle(&store, now).await.expect("background work failed");
+            assert_eq!(store.stats().cache_rows_now, 0);
+            disk.set_max_delay_polls(8);
+            let hint = async {
+                for _ in 0..polls {
+                    futures_lite::future::yield_now().await;
+                }
+                deliver(&store, &write(2), (20, 1), now).await
+            };
+            let (deleted, written) = zip(deliver(&store, &delete, (30, 1), now), hint).await;
+            deleted.and(written).expect("delivery failed");
+        });
+        assert_eq!(contents(&store), Model::new(), "seed {seed}, hint after {polls} polls");
+        let store = block_on(open(&disk.crash(), options())).expect("open failed");
+        assert_eq!(contents(&store), Model::new(), "seed {seed}, hint after {polls} polls, restarted");
+    }
+}

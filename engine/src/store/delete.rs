@@ -68,11 +68,6 @@ impl<D: Disk> Store<D> {
             false => inner.shards.borrow().get(&shard.shard).cloned(),
         };
         let shards: Vec<_> = shards.iter().filter_map(find).collect();
-        // Include shards with an empty cache if they still need a snapshot. Such a shard may have been
-        // snapshotted while a WAL record was partly applied. Replay applies that whole record again, so the
-        // WAL must contain the delete after that record.
-        let shards_to_log: Vec<_> =
-            shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
         let mut files = Vec::with_capacity(shards.len());
         for shards in shards.chunks(CONCURRENT_DIR_READS) {
@@ -93,6 +88,14 @@ impl<D: Disk> Store<D> {
                 }
             }
         }
+        // Choose the shards only now. Until the tombstones took effect, a late write could still put matching
+        // rows into a cache that was empty when the delete began.
+        //
+        // Include shards with an empty cache if they still need a snapshot. Such a shard may have been
+        // snapshotted while a WAL record was partly applied. Replay applies that whole record again, so the
+        // WAL must contain the delete after that record.
+        let shards_to_log: Vec<_> =
+            shards.iter().filter(|shard| shard.needs_snapshot()).map(|shard| shard.reference()).collect();
         // Commit even if no shard needs a WAL entry, so that earlier writes are applied before the delete
         // returns.
         if let Err(error) = self.commit_delete(shards_to_log, body, tombstone).await {
