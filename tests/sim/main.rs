@@ -19,6 +19,7 @@ mod overwrites;
 mod owners;
 mod peers;
 mod repair;
+mod replica_safety;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

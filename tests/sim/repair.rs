@@ -52,7 +52,7 @@ pub async fn wait_for_rows(world: &World, field: &str, rows: i64, timeout: Durat
     }
 }
 
-fn data_files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
+pub fn data_files(disk: &SimDisk) -> Vec<(String, Vec<u8>)> {
     disk.files().into_iter().filter(|(path, _)| path.starts_with("data/") && path.ends_with(".tsm")).collect()
 }
 

@@ -4,5 +4,6 @@
 //! [`GapRecorder`](super::replication::gap::GapRecorder).
 
 pub(crate) mod anti_entropy;
+mod backoff;
 pub(crate) mod backup_source;
 pub(crate) mod shard_copy;

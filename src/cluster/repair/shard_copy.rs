@@ -34,7 +34,7 @@
 //!
 //! [`Store::import_replica`]: tidemark_engine::store::Store::import_replica
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -47,9 +47,10 @@ use tidemark_meta::apply::rebalance;
 use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, OwnerState};
 use tidemark_runtime::{Priority, Runtime};
 
+use super::backoff::ShardBackoff;
 use crate::cluster::replication::gap::{Gap, GapRecorder, OPEN_ENDED};
 use crate::cluster::{NodeState, Nodes, RpcError, RpcMethod};
-use crate::cores::{CoreRequest, Cores, FileRequest};
+use crate::cores::{ClusterProgress, CoreRequest, Cores, FileRequest};
 
 /// The size of a chunk, and the pause after each one, which leaves capacity for client traffic.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -73,8 +74,10 @@ const WRITE_DRAIN_TIME: Duration = Duration::from_secs(10);
 /// fail over to another replica.
 const QUERY_DRAIN_TIME: Duration = Duration::from_secs(60);
 
-/// Backoff after a failed copy. It doubles with each failure.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
+/// A move that has not finished after this time no longer delays other moves.
+const MOVE_STALL_TIME: Duration = Duration::from_secs(300);
+
+/// The longest delay before the copy of a shard is retried.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Interval between the leader's placement checks. One check handles many shards.
@@ -227,9 +230,10 @@ pub(crate) async fn run(
     record_gaps: GapRecorder,
 ) {
     let runtime = cores.runtime().clone();
-    let (mut last_check_ns, mut retry_at_ns, mut backoff) = (0, 0, INITIAL_BACKOFF);
+    let (mut last_check_ns, mut backoff) = (0, ShardBackoff::new(BACKOFF_MAX));
     let (mut write_drain, mut query_drain) =
         (DrainTracker::new(WRITE_DRAIN_TIME), DrainTracker::new(QUERY_DRAIN_TIME));
+    let mut move_stall = DrainTracker::new(MOVE_STALL_TIME);
     let mut has_just_copied = false;
     loop {
         if !has_just_copied {
@@ -242,27 +246,31 @@ pub(crate) async fn run(
         }
         let applied_index = cores.cluster_progress().reachable_applied_index;
         let drained_index = query_drain.advance(applied_index, now_ns);
+        let stalled_index = move_stall.advance(applied_index, now_ns);
         if meta_store.leader() == Leader::Local
             && now_ns >= last_check_ns + PLACEMENT_INTERVAL.as_nanos() as u64
         {
             last_check_ns = now_ns;
             // Do not remove owners while any node lags, because it may need to fetch writes from them.
             let drained_index = if cores.cluster_progress().behind.is_empty() { drained_index } else { 0 };
-            if let Some(command) = next_change(&cluster_meta, unreachable(), drained_index, runtime.wall_ns())
+            if let Some(command) =
+                next_change(&cluster_meta, unreachable(), drained_index, stalled_index, runtime.wall_ns())
             {
                 // If there is no quorum, the next check retries.
                 let _ = cores.propose(command).await;
             }
         }
         let write_drained_index = write_drain.advance(applied_index, now_ns);
-        let Some(shard) = next_shard_to_copy(&cluster_meta, NodeId(cores.node()), write_drained_index)
-            .filter(|_| now_ns >= retry_at_ns)
-        else {
-            continue;
-        };
+        let pending = shards_to_copy(&cluster_meta, NodeId(cores.node()), write_drained_index);
+        let pending_ids: BTreeSet<ShardId> = pending.iter().map(|shard| shard.shard).collect();
+        backoff.retain(|shard| pending_ids.contains(&shard));
+        // Shards that have failed go last, because a failing copy can take longer than its backoff.
+        let due = pending.into_iter().filter(|shard| backoff.is_due(shard.shard, now_ns));
+        let Some(shard) = due.min_by_key(|shard| backoff.failure_count(shard.shard)) else { continue };
+        let attempt = backoff.failure_count(shard.shard);
         let fetching = {
             let (cores, nodes, record_gaps) = (cores.clone(), Rc::clone(&nodes), Rc::clone(&record_gaps));
-            async move { copy_shard(&cores, &*nodes, shard, &record_gaps).await }
+            async move { copy_shard(&cores, &*nodes, shard, attempt, &record_gaps).await }
         };
         // Only the copy runs as background work, so that polling does not keep the core from idling.
         let Some(fetched) = runtime.run(Priority::Background, fetching).await else { return };
@@ -273,12 +281,10 @@ pub(crate) async fn run(
                 let committed =
                     cores.propose(Command::FinishCopy { group, shard, node: NodeId(cores.node()) }).await;
                 has_just_copied = committed.is_ok();
-                backoff = INITIAL_BACKOFF;
             }
             Err(reason) => {
                 tracing::warn!(shard = shard.shard.0, reason, "failed to copy a shard; will retry");
-                retry_at_ns = runtime.monotonic_ns() + backoff.as_nanos() as u64;
-                backoff = BACKOFF_MAX.min(2 * backoff);
+                backoff.record_failure(shard.shard, runtime.monotonic_ns());
             }
         }
     }
@@ -290,6 +296,7 @@ fn next_change(
     meta: &ClusterMeta,
     unreachable: Vec<NodeId>,
     drained_index: u64,
+    stalled_index: u64,
     now: i64,
 ) -> Option<Command> {
     let removable_owners = rebalance::removable_owners(meta, drained_index);
@@ -299,17 +306,17 @@ fn next_change(
     if needs_owners(meta, &unreachable) {
         return Some(Command::AddOwners { unreachable });
     }
-    let moves = rebalance::plan_moves(meta, &unreachable, now);
+    let moves = rebalance::plan_moves(meta, &unreachable, stalled_index, now);
     (!moves.is_empty()).then_some(Command::MoveShards { moves })
 }
 
-/// Returns the newest shard that `node` has yet to copy, among those whose owners last changed at or before
-/// metadata index `index`.
-fn next_shard_to_copy(meta: &ClusterMeta, node: NodeId, index: u64) -> Option<ShardRef> {
+/// Returns the shards that `node` has yet to copy, newest first, among those whose owners last changed at or
+/// before metadata index `index`.
+fn shards_to_copy(meta: &ClusterMeta, node: NodeId, index: u64) -> Vec<ShardRef> {
     let joining = meta.shards_on(node).filter(|(.., owner)| owner.state == OwnerState::Joining);
-    let newest = joining.filter(|(_, shard, _)| shard.epoch <= index);
-    let newest = newest.max_by_key(|(group, shard, _)| (group.start, shard.id));
-    newest.map(|(group, shard, _)| ShardRef { shard: shard.id, group: group.id })
+    let mut ready: Vec<_> = joining.filter(|(_, shard, _)| shard.epoch <= index).collect();
+    ready.sort_by_key(|(group, shard, _)| std::cmp::Reverse((group.start, shard.id)));
+    ready.into_iter().map(|(group, shard, _)| ShardRef { shard: shard.id, group: group.id }).collect()
 }
 
 /// Tracks how long all nodes have known each metadata index, to determine when operations that used older
@@ -341,11 +348,13 @@ impl DrainTracker {
     }
 }
 
-/// Copies a shard from another owner and returns the number of bytes fetched.
+/// Copies a shard from another owner and returns the number of bytes fetched. `attempt` counts the earlier
+/// failures.
 async fn copy_shard(
     cores: &Cores,
     nodes: &dyn Nodes,
     shard: ShardRef,
+    attempt: u32,
     record_gaps: &GapRecorder,
 ) -> Result<u64, String> {
     let shard_not_found = || "the shard no longer exists on this node".to_owned();
@@ -362,8 +371,7 @@ async fn copy_shard(
     let earlier_deletes =
         || meta.pending_deletes.iter().filter(|delete| !delete.remaining.contains(&nodes.local_id()));
     let source = source.filter(|node| !earlier_deletes().any(|delete| delete.remaining.contains(node)));
-    let source =
-        source.min_by_key(|node| progress.is_behind(*node)).ok_or("no up-to-date replica is reachable")?;
+    let source = choose_source(source.collect(), &progress, attempt)?;
     let replica = SourceReplica { cores, nodes, node: source, shard, core };
     let manifest = replica.call(ShardFilesOp::ListFiles).await?;
     let fetched_bytes = replica.fetch_files(&manifest).await?;
@@ -378,6 +386,20 @@ async fn copy_shard(
     let gap = Gap { shard, group, since: watermark.0, until };
     record_gaps(nodes.local_id(), vec![gap]).await.map_err(to_message)?;
     Ok(fetched_bytes)
+}
+
+/// Returns the replica to fetch from, preferring those that are not behind. Successive attempts use different
+/// replicas, because one of them may be corrupt.
+pub(super) fn choose_source(
+    mut candidates: Vec<NodeId>,
+    progress: &ClusterProgress,
+    attempt: u32,
+) -> Result<NodeId, String> {
+    if candidates.iter().any(|node| !progress.is_behind(*node)) {
+        candidates.retain(|node| !progress.is_behind(*node));
+    }
+    let at = (attempt as usize).checked_rem(candidates.len()).ok_or("no up-to-date replica is reachable")?;
+    Ok(candidates[at])
 }
 
 /// Fetches the writes in an inclusive range of HLC timestamps from `node`. Returns the timestamp below which

@@ -23,22 +23,30 @@ use crate::shard_group;
 const CONCURRENT_MOVES_MAX: usize = 16;
 
 /// Plans moves that even out the number of historical shards per node. Returns none while earlier moves are
-/// in progress.
-pub fn plan_moves(meta: &ClusterMeta, unreachable: &[NodeId], now: i64) -> Vec<ShardMove> {
+/// in progress, except for those that have not advanced since metadata index `stalled_index`.
+pub fn plan_moves(
+    meta: &ClusterMeta,
+    unreachable: &[NodeId],
+    stalled_index: u64,
+    now: i64,
+) -> Vec<ShardMove> {
     let nodes = meta.nodes.iter().filter(|node| node.is_data && !unreachable.contains(&node.id));
     let mut shard_counts: BTreeMap<NodeId, usize> = nodes.map(|node| (node.id, 0)).collect();
     let historical = || meta.live_shards().filter(|(group, _)| group.is_historical(now));
-    for owner in historical().flat_map(|(_, shard)| &shard.owners) {
+    let owners = historical().flat_map(|(_, shard)| &shard.owners);
+    for owner in owners.filter(|owner| owner.state != OwnerState::Leaving) {
         shard_counts.entry(owner.node).and_modify(|count| *count += 1);
     }
-    if !is_uneven(&shard_counts) || meta.live_shards().any(|(_, shard)| shard.is_moving()) {
+    let is_in_progress = |shard: &ShardInfo| shard.is_moving() && shard.epoch > stalled_index;
+    if !is_uneven(&shard_counts) || meta.live_shards().any(|(_, shard)| is_in_progress(shard)) {
         return Vec::new();
     }
     let mut moves: Vec<ShardMove> = Vec::new();
     while is_uneven(&shard_counts) && moves.len() < CONCURRENT_MOVES_MAX {
         let Some((from, to)) = most_and_least_loaded(&shard_counts) else { break };
         let is_movable = |(group, shard): &(&ShardGroupInfo, &ShardInfo)| {
-            shard.has_replica_on(from)
+            !shard.is_moving()
+                && shard.has_replica_on(from)
                 && !shard.has_replica_on(to)
                 && !moves.iter().any(|candidate| candidate.shard == shard.id && candidate.group == group.id)
         };
@@ -197,16 +205,16 @@ mod tests {
             };
             apply(&mut meta, &group).expect("failed to apply the command");
         }
-        assert_eq!(plan_moves(&meta, &[], FAR_FUTURE), [], "both nodes own every shard");
+        assert_eq!(plan_moves(&meta, &[], 0, FAR_FUTURE), [], "both nodes own every shard");
         add_node(&mut meta, 3);
-        assert_eq!(plan_moves(&meta, &[], 0), [], "no shard is historical yet");
+        assert_eq!(plan_moves(&meta, &[], 0, 0), [], "no shard is historical yet");
         assert_eq!(
-            plan_moves(&meta, &[NodeId(3)], FAR_FUTURE),
+            plan_moves(&meta, &[NodeId(3)], 0, FAR_FUTURE),
             [],
             "the only possible target is unreachable"
         );
         for _ in 0..10 {
-            let moves = plan_moves(&meta, &[], FAR_FUTURE);
+            let moves = plan_moves(&meta, &[], 0, FAR_FUTURE);
             apply(&mut meta, &Command::MoveShards { moves }).expect("failed to apply the command");
             assert!(
                 meta.live_shards().all(|(_, shard)| shard.serving_replicas().count() == 2),
