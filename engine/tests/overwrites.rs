@@ -578,3 +578,45 @@ fn older_write_that_arrives_during_a_delete_is_deleted() {
         assert_eq!(contents(&store), Model::new(), "seed {seed}, hint after {polls} polls, restarted");
     }
 }
+
+/// The replica's files differ from the source's below its watermark. Above it, each has a write that the
+/// other lacks, and the replica has a delete.
+#[test]
+fn replacement_keeps_newer_writes_and_deletes() {
+    let write =
+        |time, seed| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(1, seed)] }]);
+    let delete = Event::Delete { tag: None, start: 2, end: 3 };
+    let shard = shards()[0];
+    let (disk, now) = (SimDisk::new(2), SECOND);
+    let source = block_on(open(&SimDisk::new(1), replica_options())).expect("open failed");
+    let replica = block_on(open(&disk, replica_options())).expect("open failed");
+    let deliver_all = |store: &Store<SimDisk>, events: &[(u64, Event)]| {
+        for (hlc, event) in events {
+            run(store, deliver(store, event, (*hlc, 1), now)).expect("delivery failed");
+        }
+    };
+    let replace = |watermark| {
+        source.set_watermark(watermark);
+        let encoded_manifest = run(&source, source.export_files(shard, now)).expect("export failed");
+        let manifest = transfer_files(&source, &replica, shard, &encoded_manifest, now);
+        run(&replica, replica.replace_replica(shard, &manifest))
+    };
+    deliver_all(&replica, &[(10, write(1, 9)), (11, write(5, 9))]);
+    replica.set_watermark(20);
+    run(&replica, replica.export_files(shard, now)).expect("flush failed");
+    assert!(replace(0).is_err(), "the source has no files");
+    deliver_all(&source, &[(10, write(1, 1)), (12, write(2, 1)), (42, write(4, 1))]);
+    assert!(replace(15).is_err(), "the source's watermark is too low");
+    replica.retain_versions(Some(shard.shard));
+    deliver_all(&replica, &[(25, write(6, 9)), (40, write(3, 1)), (41, delete)]);
+    replica.set_watermark(35);
+    replace(30).expect("replacement failed");
+    let mut expected = Model::new();
+    [1, 3, 4].into_iter().for_each(|time| apply(&mut expected, &write(time, 1)));
+    assert_eq!(normalized(run(&replica, scan(&replica, 0, false, 0)).expect("read failed")), expected);
+    let reopened = block_on(open(&disk.crash(), replica_options())).expect("open failed");
+    assert_eq!(normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("read failed")), expected);
+    // The idle time before a full compaction counts from the first background step.
+    run(&reopened, run_until_idle(&reopened, now)).expect("background work failed");
+    assert_eq!(compact_and_read(&reopened, now), expected);
+}

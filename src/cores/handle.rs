@@ -26,6 +26,7 @@ use super::in_flight::{ClusterProgress, InFlightWrites};
 use super::mesh::{MeshEndpoint, SharedGauges};
 use super::message::Message;
 use super::placement;
+use super::replacements::ReplacementQueue;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
 
@@ -74,6 +75,7 @@ struct Inner {
     /// The greatest HLC timestamp in the WALs that this core replayed.
     replayed_timestamp: Cell<u64>,
     in_flight: InFlightWrites,
+    replacements: ReplacementQueue,
     progress: RefCell<Rc<ClusterProgress>>,
     /// The other cores that took part in the last scan.
     last_scan_cores: RefCell<Vec<usize>>,
@@ -108,6 +110,7 @@ impl Cores {
             replayed_timestamp: Cell::default(),
             in_flight: InFlightWrites::default(),
             progress: RefCell::default(),
+            replacements: ReplacementQueue::default(),
             last_scan_cores: RefCell::default(),
             write_timeout,
             node,
@@ -215,6 +218,11 @@ impl Cores {
 
     pub(crate) fn set_hlc_upper_bound(&self, timestamp: u64) {
         self.0.gauges.hlc_upper_bound.set(0, timestamp);
+    }
+
+    /// Returns this core's replicas that wait for their files to be replaced.
+    pub(crate) fn replacements(&self) -> &ReplacementQueue {
+        &self.0.replacements
     }
 
     /// Returns the tracker of writes and deletes that were versioned on this core and are still being

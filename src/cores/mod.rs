@@ -21,6 +21,7 @@ pub(crate) mod in_flight;
 mod mesh;
 mod message;
 pub(crate) mod placement;
+pub(crate) mod replacements;
 pub(crate) mod request;
 mod scans;
 pub mod serve;

@@ -19,7 +19,7 @@ use tidemark_runtime::Priority;
 
 use crate::auth::credentials::Credentials;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
-use crate::cluster::repair::{anti_entropy, shard_copy};
+use crate::cluster::repair::{anti_entropy, replacement, shard_copy};
 use crate::cluster::replication::watermark;
 use crate::cluster::{Nodes, Peers};
 use crate::cores::Cores;
@@ -201,6 +201,7 @@ pub async fn attach_to_cluster<D: Disk>(
         write_timeout,
         send_credits: RefCell::default(),
     });
+    cores.runtime().spawn(Priority::Control, replacement::run(cores.clone(), Rc::clone(&nodes)));
     if let Some(meta) = meta {
         let (unreachable, copy_nodes) = (backend.clone(), Rc::clone(&nodes));
         let unreachable = move || unreachable.unreachable_nodes();

@@ -29,6 +29,7 @@ mod options;
 mod read_only;
 mod redelivery;
 mod removal;
+mod replacement;
 mod replay;
 mod request;
 mod scrub;

@@ -6,4 +6,5 @@
 pub(crate) mod anti_entropy;
 mod backoff;
 pub(crate) mod backup_source;
+pub(crate) mod replacement;
 pub(crate) mod shard_copy;
