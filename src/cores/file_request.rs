@@ -25,6 +25,8 @@ pub enum FileRequest {
     RetainVersions { shard: Option<ShardId> },
     /// Like [`InstallReplica`](Self::InstallReplica), but atomically replaces the files of a serving replica.
     ReplaceReplica { shard: ShardRef, manifest: Vec<u8> },
+    /// Fails if a reader has found corruption in the shard's files.
+    CheckIntact { shard: ShardRef },
     /// Returns the free disk space in bytes.
     FreeSpace,
     /// Flushes a shard and returns its manifest. The listed files stay readable for a limited time.

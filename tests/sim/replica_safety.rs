@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{ClusterMeta, OwnerState};
 
 use crate::cluster::{NODES, World};
 use crate::repair::{ROWS, data_files, simulate_cluster, start_with_data, wait_for_rows};
@@ -75,6 +75,28 @@ fn corrupt_shard_does_not_block_later_moves() {
         wait_until(&world, "moves have started", is_moving).await;
         world.start(2, 1).await.expect("failed to start the node");
         wait_until(&world, "the third node has a shard", || !data_files(&world.disk(2)).is_empty()).await;
+    });
+}
+
+#[test]
+fn old_owner_keeps_its_files_while_the_new_owner_is_down() {
+    simulate_cluster(async |world| {
+        start_single_node(&world).await;
+        world.start(1, 1).await.expect("failed to start the node");
+        let count = |state| {
+            let meta = meta(&world);
+            let owners = meta.live_shards().flat_map(|(_, shard)| &shard.owners);
+            owners.filter(|owner| owner.state == state).count()
+        };
+        let are_copied = || count(OwnerState::Leaving) > 0 && count(OwnerState::Joining) == 0;
+        wait_until(&world, "the shards are copied", are_copied).await;
+        // The new owner closes its gaps, so that it does not count as behind when it stops.
+        world.simulation.runtime().sleep(Duration::from_secs(30)).await;
+        world.kill(1, false);
+        world.simulation.runtime().sleep(SETTLE_TIME).await;
+        assert_eq!(data_files(&world.disk(0)).len(), WEEKS as usize, "the last live replica was deleted");
+        world.start(1, 1).await.expect("failed to start the node");
+        wait_until(&world, "the moves have finished", || count(OwnerState::Leaving) == 0).await;
     });
 }
 

@@ -9,7 +9,7 @@
 //! 5. Writes that the source may have been missing are recorded as a gap and fetched from all owners
 //!    ([`gaps`](crate::cluster::handoff::gaps)).
 //! 6. The metadata marks the new owner as serving. An owner that it replaces deletes its replica once no
-//!    writes or queries can reach it.
+//!    writes or queries can reach it, and the remaining replicas are healthy ([`departure`]).
 //!
 //! After a network failure, a copy either resumes ([`fetch_chunk`]) or restarts. Gap repair uses the same
 //! mechanism to fetch a file with all writes in a timestamp range ([`fetch_missing_writes`]).
@@ -26,6 +26,7 @@
 //! 3    get the digest                                   u8 0 (being computed), 1 (not fully compacted),
 //!                                                       or 2 with the value count and the checksum
 //! 4    queue a replacement  node to fetch from          empty
+//! 5    confirm health                                   empty
 //! ```
 //!
 //! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
@@ -49,6 +50,7 @@ use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, OwnerState};
 use tidemark_runtime::{Priority, Runtime};
 
 use super::backoff::ShardBackoff;
+use super::departure;
 use crate::cluster::replication::gap::{Gap, GapRecorder, OPEN_ENDED};
 use crate::cluster::{NodeState, Nodes, RpcError, RpcMethod};
 use crate::cores::replacements::Replacement;
@@ -100,6 +102,8 @@ pub(crate) enum ShardFilesOp {
     Digest,
     /// Makes the replica replace its files with those of the given node, in the background.
     ReplaceFrom(NodeId),
+    /// Succeeds if the replica is healthy enough for a leaving owner to delete its own.
+    ConfirmHealthy,
 }
 
 impl BinaryCodec for ShardFilesOp {
@@ -119,6 +123,7 @@ impl BinaryCodec for ShardFilesOp {
                 out.push(4);
                 source.put(out);
             }
+            Self::ConfirmHealthy => out.push(5),
         }
     }
 
@@ -133,6 +138,7 @@ impl BinaryCodec for ShardFilesOp {
             2 => Self::ExportRange(BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?),
             3 => Self::Digest,
             4 => Self::ReplaceFrom(BinaryCodec::take(bytes)?),
+            5 => Self::ConfirmHealthy,
             _ => return Err(Malformed("unknown shard file operation")),
         })
     }
@@ -203,6 +209,7 @@ pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
             match op {
                 ShardFilesOp::ListFiles => cores.run_file_request(core, FileRequest::List { shard }).await,
                 ShardFilesOp::Digest => cores.run_file_request(core, FileRequest::Digest { shard }).await,
+                ShardFilesOp::ConfirmHealthy => departure::confirm_healthy(cores, shard).await,
                 ShardFilesOp::ReplaceFrom(source) => {
                     let request = Replacement { shard, source: Some(source) };
                     cores.run_file_request(core, FileRequest::QueueReplacement(request)).await
@@ -266,8 +273,9 @@ pub(crate) async fn run(
             last_check_ns = now_ns;
             // Do not remove owners while any node lags, because it may need to fetch writes from them.
             let drained_index = if cores.cluster_progress().behind.is_empty() { drained_index } else { 0 };
+            let removable = departure::removable_owners(&cores, &*nodes, &cluster_meta, drained_index).await;
             if let Some(command) =
-                next_change(&cluster_meta, unreachable(), drained_index, stalled_index, runtime.wall_ns())
+                next_change(&cluster_meta, unreachable(), removable, stalled_index, runtime.wall_ns())
             {
                 // If there is no quorum, the next check retries.
                 let _ = cores.propose(command).await;
@@ -303,16 +311,14 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the leader's next change to shard ownership, if any. No running query uses metadata older than
-/// `drained_index`.
+/// Returns the leader's next change to shard ownership, if any.
 fn next_change(
     meta: &ClusterMeta,
     unreachable: Vec<NodeId>,
-    drained_index: u64,
+    removable_owners: Vec<(ShardGroupId, ShardId, NodeId)>,
     stalled_index: u64,
     now: i64,
 ) -> Option<Command> {
-    let removable_owners = rebalance::removable_owners(meta, drained_index);
     if !removable_owners.is_empty() {
         return Some(Command::FinishMoves { owners: removable_owners });
     }
@@ -389,6 +395,11 @@ async fn copy_shard(
     let manifest = replica.call(ShardFilesOp::ListFiles).await?;
     let fetched_bytes = replica.fetch_files(&manifest).await?;
     let to_message = |error: tidemark_engine::Error| error.to_string();
+    // The import is not atomic, so it must not run on a replica that serves. That is the case if an earlier
+    // copy's `FinishCopy` timed out but was committed later.
+    if !shards_to_copy(&cores.view().current(), nodes.local_id(), u64::MAX).contains(&shard) {
+        return Err("this node no longer needs a copy of the shard".to_owned());
+    }
     let watermark = Manifest::from_bytes(&manifest).map_or((0, 0), |manifest| manifest.watermark);
     cores
         .run_file_request(core, FileRequest::InstallReplica { shard, manifest })

@@ -23,6 +23,11 @@ impl<D: Disk> Server<D> {
             FileRequest::QueueReplacement(request) => self.cores.replacements().add(request),
             FileRequest::RetainVersions { shard } => self.store.retain_versions(shard),
             FileRequest::ReplaceReplica { shard, manifest } => self.replace_replica(shard, &manifest).await?,
+            FileRequest::CheckIntact { shard } => {
+                if self.store.corrupt_shards().contains(&shard) {
+                    return Err(Error::Invalid(format!("shard {} has a corrupt file", shard.shard)));
+                }
+            }
             FileRequest::List { shard } => return self.store.export_files(shard, self.now_ns()).await,
             FileRequest::ListNewer { shard, span, token } => {
                 return self.store.export_versions(shard, span, token, self.now_ns()).await;
