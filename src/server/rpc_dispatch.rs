@@ -125,7 +125,7 @@ impl RpcDispatcher {
         kind: RaftRpc,
         body: Vec<u8>,
     ) -> Result<Response, NoResponse> {
-        self.forward(async move |meta| Some(meta.serve_raft(from, kind, body))).await
+        self.forward(async move |meta| Some(meta.serve_raft(from, kind, body).await)).await
     }
 
     /// Runs `handler` on core 0. It runs to completion even if this future is dropped.

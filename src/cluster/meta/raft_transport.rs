@@ -157,8 +157,8 @@ impl MetaService {
     }
 
     /// Passes a request to Raft and returns its response.
-    pub(crate) fn serve_raft(&self, from: NodeId, kind: RaftRpc, body: Vec<u8>) -> Vec<u8> {
-        self.meta_store.handle_rpc(from, kind, body)
+    pub(crate) async fn serve_raft(&self, from: NodeId, kind: RaftRpc, body: Vec<u8>) -> Vec<u8> {
+        self.meta_store.handle_rpc(from, kind, body).await
     }
 
     /// Handles a [`JoinRequest`]. Returns `None` if it cannot be decoded.

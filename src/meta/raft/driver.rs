@@ -23,6 +23,7 @@ use tidemark_runtime::Priority;
 use super::log::Log;
 use super::message::{self, decode_message, encode_message};
 use super::proposals::Proposals;
+use super::reads::Reads;
 use super::state_machine::{MemberRole, Proposal, StateMachine, decode_changes, to_conf_change};
 use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
 use crate::Command;
@@ -59,6 +60,8 @@ pub(crate) enum Input {
         from: NodeId,
         messages: Vec<Vec<u8>>,
     },
+    /// Requests the read index. The sender is dropped if this node cannot provide one.
+    ReadIndex(flume::Sender<u64>),
     Stop(flume::Sender<Result<()>>),
 }
 
@@ -86,6 +89,7 @@ pub(crate) struct Driver<D: Disk> {
     /// A channel on which the tasks that send messages report back to the driver.
     deliveries: (flume::Sender<DeliveryReport>, flume::Receiver<DeliveryReport>),
     proposals: Proposals,
+    reads: Reads,
     /// Node ids learned from incoming messages, for members that the state machine does not list yet.
     routes: HashMap<u64, NodeId>,
     /// Monotonic time of the last message from each member.
@@ -167,6 +171,7 @@ impl<D: Disk> Driver<D> {
             updates,
             deliveries: flume::unbounded(),
             proposals: Proposals::new(shared.runtime.random()),
+            reads: Reads::default(),
             routes: HashMap::new(),
             last_contact_ns: HashMap::new(),
             last_tick_ns: now_ns,
@@ -190,6 +195,7 @@ impl<D: Disk> Driver<D> {
         while self.receive().await {
             self.tick();
             self.send_proposals();
+            self.reads.start_round(&mut self.raw_node);
             while !self.has_failed() && self.raw_node.has_ready() {
                 if let Err(error) = self.process_ready().await {
                     self.handle_error(error);
@@ -197,6 +203,8 @@ impl<D: Disk> Driver<D> {
                 self.send_proposals();
             }
             self.publish_status();
+            let leader_term = self.is_leader().then_some(self.raw_node.raft.term);
+            self.reads.reply(leader_term, self.applied, self.state_machine.meta.index);
             if self.poll_stop() {
                 let result = self.store.close().await;
                 if let Some((reply, _)) = self.stop_request.take() {
@@ -297,6 +305,8 @@ impl<D: Disk> Driver<D> {
                 }
             }
             Input::Messages { from, messages } => messages.iter().for_each(|bytes| self.step(from, bytes)),
+            Input::ReadIndex(_) if self.has_failed() => {}
+            Input::ReadIndex(reply) => self.reads.add(reply),
             Input::Stop(reply) => self.stop_request = Some((reply, self.now_ns())),
         }
     }
@@ -425,7 +435,7 @@ impl<D: Disk> Driver<D> {
     async fn process_ready(&mut self) -> Result<()> {
         let mut ready = self.raw_node.ready();
         let committed = ready.take_committed_entries();
-        self.shared.is_applying.set(!committed.is_empty());
+        self.reads.confirm(ready.read_states());
         let (mut before_persist, mut after_persist) =
             (ready.take_messages(), ready.take_persisted_messages());
         let mut hard_state = ready.hs().unwrap_or(&self.raw_node.store().hard_state).clone();
@@ -463,11 +473,10 @@ impl<D: Disk> Driver<D> {
         self.send(light_ready.take_messages());
         self.apply(committed)?;
         self.apply(light_ready.take_committed_entries())?;
-        self.shared.is_applying.set(false);
         self.raw_node.advance_apply_to(self.applied);
-        if self.is_leader() && self.raw_node.raft.prs().get(self.shared.member).is_none() {
-            // The library lets a removed leader remain leader, but it can then commit nothing and panics on
-            // the next response.
+        if self.is_leader() && !self.raw_node.raft.promotable() {
+            // The library lets a leader that is no longer a voter remain leader. If removed, it panics on the
+            // next response. If demoted, it confirms reads by itself when only one voter is left.
             let term = self.raw_node.raft.term;
             self.raw_node.raft.become_follower(term, 0);
         }

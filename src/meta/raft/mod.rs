@@ -10,6 +10,7 @@ pub(crate) mod log;
 mod members;
 pub mod message;
 mod proposals;
+mod reads;
 pub(crate) mod state_machine;
 
 use std::cell::{Cell, RefCell};
@@ -29,6 +30,9 @@ use driver::{Driver, Input};
 
 /// Delay between attempts to get the read index from the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long the leader waits for a majority to confirm it. It is shorter than the caller's RPC timeout.
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Sends Raft RPCs to other nodes.
 pub trait RaftTransport: 'static {
@@ -111,8 +115,6 @@ struct Shared {
     is_single_node: Cell<bool>,
     /// See [`MetaStore::voters`].
     voters: Cell<usize>,
-    /// Set while committed entries wait to be applied here. Other nodes may have applied them already.
-    is_applying: Cell<bool>,
     fatal_error: RefCell<Option<Error>>,
     member: u64,
     transport: Rc<dyn RaftTransport>,
@@ -135,7 +137,6 @@ impl MetaStore {
             leader: Cell::new(Leader::Unknown),
             is_single_node: Cell::new(false),
             voters: Cell::new(0),
-            is_applying: Cell::new(false),
             fatal_error: RefCell::default(),
             member: state.raft_id,
             transport,
@@ -206,7 +207,8 @@ impl MetaStore {
         self.shared.transport.wait_applied(members, index, applied_index).await;
     }
 
-    /// Returns the index of the leader's current state, or `None` if no leader responds within `timeout`.
+    /// Returns an index that covers every command that was committed before the call, or `None` if no leader
+    /// is confirmed by a majority within `timeout`.
     pub async fn read_index(&self, timeout: Duration) -> Option<u64> {
         let shared = &self.shared;
         if self.is_single_node() {
@@ -216,7 +218,7 @@ impl MetaStore {
             loop {
                 match self.leader() {
                     Leader::Local => {
-                        if let Some(index) = self.local_read_index() {
+                        if let Some(index) = self.local_read_index().await {
                             return index;
                         }
                     }
@@ -234,15 +236,18 @@ impl MetaStore {
         shared.runtime.timeout(timeout, request).await
     }
 
-    /// Returns an index that covers every acknowledged command. Returns `None` if this node is not the leader
-    /// or is still applying entries, in which case the caller retries.
-    fn local_read_index(&self) -> Option<u64> {
-        let is_current = self.leader() == Leader::Local && !self.shared.is_applying.get();
-        is_current.then(|| self.current().index)
+    /// Returns the read index if this node is the leader and a majority confirms it in time.
+    async fn local_read_index(&self) -> Option<u64> {
+        if self.leader() != Leader::Local {
+            return None;
+        }
+        let (reply, index) = flume::bounded(1);
+        let _ = self.inbox.send(Input::ReadIndex(reply));
+        self.shared.runtime.timeout(CONFIRM_TIMEOUT, index.recv_async()).await?.ok()
     }
 
     /// Handles an RPC from another member and returns the response body.
-    pub fn handle_rpc(&self, from: NodeId, rpc: RaftRpc, body: Vec<u8>) -> Vec<u8> {
+    pub async fn handle_rpc(&self, from: NodeId, rpc: RaftRpc, body: Vec<u8>) -> Vec<u8> {
         match rpc {
             RaftRpc::Messages => {
                 if let Ok(messages) = binary::decode_exact(&body) {
@@ -254,7 +259,9 @@ impl MetaStore {
                 let _ = self.inbox.send(Input::Forwarded(body));
                 Vec::new()
             }
-            RaftRpc::ReadIndex => self.local_read_index().map_or(Vec::new(), |index| binary::encode(&index)),
+            RaftRpc::ReadIndex => {
+                self.local_read_index().await.map_or(Vec::new(), |index| binary::encode(&index))
+            }
         }
     }
 

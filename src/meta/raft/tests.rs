@@ -65,10 +65,10 @@ impl RaftTransport for SimTransport {
             }
             net.runtime.sleep(Duration::from_micros(net.random_below(20_000))).await;
             let target = net.nodes.borrow().get(&node).map(|(_, store)| store.clone())?;
-            let response = target.handle_rpc(from, rpc, body.clone());
+            let response = target.handle_rpc(from, rpc, body.clone()).await;
             if net.random_below(100) < net.loss_percent.get() {
                 net.runtime.sleep(Duration::from_micros(net.random_below(200_000))).await;
-                target.handle_rpc(from, rpc, body);
+                target.handle_rpc(from, rpc, body).await;
             }
             if net.should_drop(node, from) {
                 net.runtime.sleep(RPC_TIMEOUT).await;
@@ -459,4 +459,44 @@ fn only_voter_persists_its_term_before_sending_messages() {
         assert!(learner_disk.changes() > before);
         world.net.nodes.borrow_mut().clear();
     });
+}
+
+#[test]
+fn partitioned_leader_returns_no_read_index() {
+    let simulation = Simulation::new(11);
+    let handle = simulation.clone();
+    simulation.block_on(async move {
+        let world = stable_cluster(&handle, 3).await;
+        let leader = world.node(NodeId(1)).expect("the node is down");
+        let timeout = Duration::from_secs(3);
+        assert_eq!(leader.read_index(timeout).await, Some(leader.current().index));
+        let links = [2, 3].into_iter().flat_map(|peer| [(1, peer), (peer, 1)]);
+        world.net.blocked_links.borrow_mut().extend(links.map(|(from, to)| (NodeId(from), NodeId(to))));
+        assert_eq!(leader.leader(), Leader::Local);
+        assert_eq!(leader.read_index(timeout).await, None);
+        world.net.nodes.borrow_mut().clear();
+    });
+}
+
+#[test]
+fn leader_that_commits_its_own_demotion_steps_down() {
+    for seed in 0..8 {
+        let simulation = Simulation::new(seed);
+        let handle = simulation.clone();
+        simulation.block_on(async move {
+            let world = stable_cluster(&handle, 4).await;
+            let [first, second] = [1, 2].map(|node| world.node(NodeId(node)).expect("the node is down"));
+            let node = NodeInfo { is_meta: false, ..first.current().nodes[1].clone() };
+            let join = Command::Join { node, token: 2, member: second.member(), version: String::new() };
+            assert!(first.propose(join).await.outcome.is_ok());
+            // Only node 2 receives the entry that demotes it, so it wins the next election.
+            let links = [(2, 1), (1, 3), (1, 4)].map(|(from, to)| (NodeId(from), NodeId(to)));
+            world.net.blocked_links.borrow_mut().extend(links);
+            world.runtime().sleep(Duration::from_secs(1)).await;
+            world.stop(NodeId(1), true);
+            world.runtime().sleep(RECOVERY_TIMEOUT).await;
+            assert!(matches!(second.leader(), Leader::Remote(_)), "seed {seed}: {:?}", second.leader());
+            world.net.nodes.borrow_mut().clear();
+        });
+    }
 }

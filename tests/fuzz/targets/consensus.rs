@@ -23,8 +23,8 @@ pub fn raft(bytes: &[u8]) {
     let (runtime, handle, bytes) = (simulation.runtime(), simulation.clone(), bytes.to_vec());
     simulation.block_on(async move {
         let store = open(&handle).await;
-        store.handle_rpc(NodeId(2), RaftRpc::Propose, bytes.clone());
-        store.handle_rpc(NodeId(2), RaftRpc::Messages, bytes);
+        store.handle_rpc(NodeId(2), RaftRpc::Propose, bytes.clone()).await;
+        store.handle_rpc(NodeId(2), RaftRpc::Messages, bytes).await;
         runtime.sleep(Duration::from_millis(20)).await;
         // The proposal may fail, but it must return.
         let _ = store.propose(Command::Bootstrap { cluster_id: 7 }).await;
