@@ -222,7 +222,8 @@ impl Cores {
             }
         });
         let core_alerts = join_all(checks.collect()).await.into_iter().flatten();
-        host::descriptor_shortage().into_iter().chain(core_alerts).collect()
+        let fence_reason = self.fence_reason().map(str::to_owned);
+        fence_reason.into_iter().chain(host::descriptor_shortage()).chain(core_alerts).collect()
     }
 
     /// Returns statistics for the given shards of a core.

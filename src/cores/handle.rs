@@ -18,6 +18,7 @@ use tidemark_net::pool::{Pool, Reservation};
 use tidemark_net::socket::uring::AcceptedConnection;
 use tidemark_runtime::{LocalFuture, Runtime, SharedAtomics};
 
+use super::admission::Admission;
 use super::calls::{PendingReply, RunToCompletion};
 use super::cancellation::CancelledWork;
 use super::clock::Clock;
@@ -125,6 +126,10 @@ impl Cores {
 
     pub(super) fn write_timeout(&self) -> Duration {
         self.0.write_timeout
+    }
+
+    pub(super) fn admission(&self) -> &Admission {
+        &self.0.gauges.admission
     }
 
     pub(crate) fn count(&self) -> usize {

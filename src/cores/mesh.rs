@@ -1,7 +1,10 @@
 //! The mailboxes and shared gauges that connect the cores. They are created before the cores start.
 
+use std::sync::Arc;
+
 use tidemark_runtime::SharedAtomics;
 
+use super::admission::Admission;
 use super::clock::SharedClock;
 use super::message::Message;
 
@@ -20,6 +23,8 @@ pub(super) struct SharedGauges {
     pub start_timestamp: SharedAtomics,
     /// The persisted upper bound of the HLC. A single value for the whole node.
     pub hlc_upper_bound: SharedAtomics,
+    /// A single value for the whole node.
+    pub admission: Arc<Admission>,
 }
 
 /// One core's endpoint in the mesh.
@@ -44,6 +49,7 @@ impl MeshEndpoint {
             clock: SharedClock::new(cores),
             start_timestamp: SharedAtomics::new(1),
             hlc_upper_bound: SharedAtomics::new(1),
+            admission: Arc::default(),
         };
         let endpoint =
             |(core, receiver)| Self { core, senders: senders.clone(), receiver, gauges: gauges.clone() };

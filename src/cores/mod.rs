@@ -10,6 +10,7 @@
 //! * Each scan has its own stream. Dropping a scan or a read-only request cancels the remote work at its next
 //!   yield point. Mutating requests always run to completion.
 
+mod admission;
 mod calls;
 mod cancellation;
 mod client;

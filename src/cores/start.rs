@@ -26,8 +26,8 @@ use tidemark_runtime::{Priority, Runtime, SharedAtomics};
 
 use super::placement::type_authority_core;
 use super::serve::{
-    NodeServices, Server, follow_metadata, log_field_corruption, log_file_cleanup_problem,
-    propagate_read_only, run_background_work, run_mailbox_loop,
+    NodeServices, Server, fence_on_meta_failure, follow_metadata, log_field_corruption,
+    log_file_cleanup_problem, propagate_read_only, run_background_work, run_mailbox_loop,
 };
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint};
 
@@ -222,6 +222,7 @@ pub(crate) async fn open<D: Disk>(
     cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta_store) = meta_store {
         runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta_store.updates()));
+        runtime.spawn(Priority::Control, fence_on_meta_failure(cores.clone(), meta_store.failure()));
     }
     let (connection_sender, connections) = flume::unbounded();
     runtime.spawn(

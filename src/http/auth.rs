@@ -44,6 +44,11 @@ impl Claims {
 }
 
 impl Http {
+    /// Fails with 503 if this node is fenced, so that the client retries on another node.
+    pub(crate) fn refuse_if_fenced(&self) -> Result<(), ApiError> {
+        self.cores.fence_reason().map_or(Ok(()), |reason| Err(ApiError::overload(reason)))
+    }
+
     /// Returns the authenticated user, or `None` if authentication is disabled or no administrator exists
     /// yet.
     pub(crate) async fn authenticate(self: &Rc<Self>, head: &Head) -> Result<Option<UserInfo>, ApiError> {
@@ -56,8 +61,12 @@ impl Http {
         head: &Head,
         parameters: &Parameters,
     ) -> Result<Option<UserInfo>, ApiError> {
+        if !self.config.http.auth_enabled {
+            return Ok(None);
+        }
+        self.refuse_if_fenced()?;
         let meta = self.cores.view().current();
-        if !self.config.http.auth_enabled || !meta.has_admin() {
+        if !meta.has_admin() {
             return Ok(None);
         }
         match request_credentials(head, parameters) {

@@ -55,11 +55,12 @@ impl Http {
     }
 
     /// Responds with 200 if the node can serve writes, and otherwise with 503. With `for=read`, it responds
-    /// with 200 even if the node cannot write.
+    /// with 200 even if the node cannot write, unless it is fenced.
     pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
+        self.refuse_if_fenced()?;
         let problems =
             if head.parameters.get("for") == "read" { Vec::new() } else { self.cores.alerts().await };
         let up_seconds = (self.cores.runtime().wall_ns() - self.started_ns) / 1_000_000_000;

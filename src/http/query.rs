@@ -91,6 +91,7 @@ impl Http {
             let _ = head.form.set(form.clone());
             parameters.to_mut().prepend(form);
         }
+        self.refuse_if_fenced()?;
         let user = match self.config.http.auth_enabled {
             false => None,
             true => self.authenticate_with(head, &parameters).await?,

@@ -146,6 +146,9 @@ impl Http {
         if database.is_empty() {
             return Err(WriteError::DatabaseRequired.into());
         }
+        // This comes before the lookups, because clients discard a batch whose database is not found.
+        let consistency = Consistency::from_token(head.parameters.get("consistency"));
+        self.writer.admit(consistency.unwrap_or_default()).await?;
         if self.cores.view().current().retention_policy(database, policy).is_none() {
             // Another node may have just created the database or policy, so wait for the latest metadata.
             self.cores.catch_up().await;
@@ -154,8 +157,7 @@ impl Http {
             return Err(WriteError::DatabaseNotFound(target.database.to_owned()).into());
         }
         self.authorize_write(user, target.database)?;
-        let token = head.parameters.get("consistency");
-        Ok(Consistency::from_token(token).ok_or(WriteError::InvalidConsistency)?)
+        Ok(consistency.ok_or(WriteError::InvalidConsistency)?)
     }
 
     pub(crate) fn write_request<'t>(

@@ -82,6 +82,9 @@ impl RpcDispatcher {
         responder: &mut dyn Responder,
     ) -> Result<(), NoResponse> {
         let data = || self.data.get().ok_or(NoResponse);
+        if self.data.get().is_some_and(|data| is_refused(&data.cores, method)) {
+            return Err(NoResponse);
+        }
         let response = match method {
             // Metadata.
             RpcMethod::Raft => self.forward_to_raft(from, RaftRpc::Messages, body).await?,
@@ -138,6 +141,13 @@ impl RpcDispatcher {
         let _ = self.meta.send(ForwardedRpc { handler, response });
         receiver.recv_async().await.map_err(|_| NoResponse)
     }
+}
+
+/// Returns whether an RPC gets no response. A fenced node is not a usable replica, but it still reports its
+/// status and lets other nodes copy its files.
+fn is_refused(cores: &Cores, method: RpcMethod) -> bool {
+    use RpcMethod::{ImportFiles, RegisterFields, Scan, Schema, Write};
+    cores.fence_reason().is_some() && matches!(method, Write | RegisterFields | ImportFiles | Scan | Schema)
 }
 
 impl Service for Rc<RpcDispatcher> {

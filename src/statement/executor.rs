@@ -274,6 +274,9 @@ impl Executor {
         sink: &mut S,
     ) -> Result<()> {
         let (inner, statement) = (&*self.0, resolved.original());
+        if let Some(reason) = inner.cores.fence_reason() {
+            return Err(QueryError::statement(reason.to_owned()));
+        }
         let runtime = inner.cores.runtime();
         let query_context = QueryContext::new(inner.limits);
         let started_ns = runtime.monotonic_ns();

@@ -78,6 +78,13 @@ impl Backend for LocalCores {
         self.cores.view().current()
     }
 
+    async fn admit(&self, _: Consistency) -> Result<(), WriteError> {
+        if let Some(reason) = self.cores.fence_reason() {
+            return Err(WriteError::Unavailable(reason.to_owned()));
+        }
+        Ok(())
+    }
+
     async fn create_shard_group(
         &self,
         database: &str,

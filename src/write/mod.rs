@@ -77,6 +77,11 @@ pub trait Backend {
     /// Returns this core's view of the cluster metadata.
     fn metadata(&self) -> Arc<ClusterMeta>;
 
+    /// Fails with a retryable error if this node must not coordinate a write at the given level now.
+    async fn admit(&self, _: Consistency) -> Result<(), WriteError> {
+        Ok(())
+    }
+
     /// Creates the shard group that contains `timestamp`. On success, [`metadata`](Self::metadata) includes
     /// it.
     async fn create_shard_group(&self, database: &str, policy: &str, timestamp: i64)
@@ -183,12 +188,18 @@ impl<B: Backend> Writer<B> {
         &self.backend
     }
 
+    /// See [`Backend::admit`].
+    pub(crate) async fn admit(&self, consistency: Consistency) -> Result<(), WriteError> {
+        self.backend.admit(consistency).await
+    }
+
     /// Stores all valid points of `body`. They are durable on success.
     pub async fn write_lines(
         &self,
         request: &WriteRequest<'_>,
         body: &[u8],
     ) -> Result<WriteSummary, WriteError> {
+        self.admit(request.consistency).await?;
         let mut buffers = self.take_buffers();
         let result = self.parse_and_send_lines(request, body, &mut buffers).await;
         self.notify_observers(request, Body::Lines(body), &mut buffers).await;
@@ -211,6 +222,7 @@ impl<B: Backend> Writer<B> {
                 "removed trailing backslashes from a name; this message is logged only once"
             );
         }
+        self.admit(request.consistency).await?;
         let mut buffers = self.take_buffers();
         let result = self.route_and_send_points(request, points, &mut buffers.router).await;
         self.notify_observers(request, Body::Points(points), &mut buffers).await;
@@ -382,8 +394,11 @@ impl<B: Backend> Writer<B> {
 
     /// Sends the router's batches to their owners concurrently.
     async fn send(&self, request: &WriteRequest<'_>, router: &mut Router) -> Result<(), WriteError> {
+        // A long body may outlast its first admission. The router must be emptied either way.
+        let admitted = self.admit(request.consistency).await;
         let WriteVersion { timestamp, issuer } = self.backend.next_write_version();
         let (batches, lines) = router.take_batches(timestamp, issuer);
+        admitted?;
         // With several owners, the batch may be stored even if it fails now, because hinted handoff delivers
         // it later.
         router.may_be_stored |= batches.iter().any(|routed| routed.shard().owners.len() > 1);

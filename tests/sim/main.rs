@@ -8,6 +8,7 @@
 mod cluster;
 mod crash_recovery;
 mod deletes;
+mod fencing;
 mod field_types;
 mod first_start;
 mod lagging;

@@ -15,6 +15,7 @@ mod services;
 
 use std::rc::Rc;
 
+use tidemark_engine::Error;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::Store;
@@ -63,6 +64,17 @@ pub(super) async fn propagate_read_only<D: Disk>(store: Store<D>, cores: Cores) 
     let reason = store.wait_until_read_only().await;
     tracing::error!(%reason, core = cores.this(), "node is read-only; restart it to accept writes again");
     cores.broadcast(|| CoreRequest::SetReadOnly(reason.clone())).await;
+}
+
+/// Fences this node when `failure`, the failure of its meta store, completes. A single node keeps serving,
+/// because no other node can change its metadata.
+pub(super) async fn fence_on_meta_failure(cores: Cores, failure: impl Future<Output = Error>) {
+    let error = failure.await;
+    if cores.view().current().nodes.len() > 1 {
+        cores.fence(format!(
+            "this node cannot update its cluster metadata ({error}); fix the cause and restart it"
+        ));
+    }
 }
 
 /// Installs each committed metadata version on all cores, in order, and removes dropped shards. Runs as its

@@ -658,11 +658,12 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    /// Stops taking part in Raft until the next restart. The current metadata remains readable.
+    /// Stops taking part in Raft until the next restart.
     fn halt(&mut self, error: Error) {
         tracing::error!(%error, "meta store failed; this node cannot change metadata until it restarts");
         self.proposals.fail_all(&error);
         self.shared.fatal_error.borrow_mut().get_or_insert(error);
+        self.shared.failed.raise();
     }
 
     fn publish_status(&self) {

@@ -21,6 +21,7 @@ use std::time::Duration;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::ReplayReport;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, binary};
+use tidemark_engine::task::notify::Signal;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
@@ -116,6 +117,8 @@ struct Shared {
     /// See [`MetaStore::voters`].
     voters: Cell<usize>,
     fatal_error: RefCell<Option<Error>>,
+    /// Raised when `fatal_error` is set.
+    failed: Signal,
     member: u64,
     transport: Rc<dyn RaftTransport>,
     runtime: Runtime,
@@ -138,6 +141,7 @@ impl MetaStore {
             is_single_node: Cell::new(false),
             voters: Cell::new(0),
             fatal_error: RefCell::default(),
+            failed: Signal::new(),
             member: state.raft_id,
             transport,
             runtime: runtime.clone(),
@@ -268,6 +272,16 @@ impl MetaStore {
     /// Returns the error that stopped this node from taking part in Raft, if any.
     pub fn fatal_error(&self) -> Option<Error> {
         self.shared.fatal_error.borrow().clone()
+    }
+
+    /// Returns a future that completes with the [`fatal_error`](Self::fatal_error). It does not keep the
+    /// driver running.
+    pub fn failure(&self) -> impl Future<Output = Error> + use<> {
+        let shared = Rc::clone(&self.shared);
+        async move {
+            shared.failed.until(|| shared.fatal_error.borrow().is_some()).await;
+            shared.fatal_error.borrow().clone().unwrap_or(Error::Closed)
+        }
     }
 
     /// Transfers leadership if this node is the leader, then stops the driver.

@@ -584,6 +584,10 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
         self.local.metadata()
     }
 
+    async fn admit(&self, consistency: Consistency) -> Result<(), WriteError> {
+        self.local.admit(consistency).await
+    }
+
     async fn create_shard_group(
         &self,
         database: &str,
