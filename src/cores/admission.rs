@@ -21,6 +21,11 @@ impl Cores {
         }
     }
 
+    /// Fences this node because its removal from the cluster has been committed.
+    pub(crate) fn fence_as_removed(&self) {
+        self.fence("this node was removed from the cluster; send requests to another node".to_owned());
+    }
+
     /// Returns why this node is fenced, or `None` if it is not.
     pub(crate) fn fence_reason(&self) -> Option<&str> {
         self.admission().fence_reason.get().map(String::as_str)

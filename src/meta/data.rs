@@ -309,6 +309,12 @@ impl ClusterMeta {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns whether this metadata proves that a node was removed. Ids only grow and are never reused, so a
+    /// node that joined after this version has an id above `last_id`.
+    pub fn has_removed(&self, id: NodeId) -> bool {
+        (1..=self.last_id).contains(&id.0) && self.node(id).is_none()
+    }
+
     /// Returns the highest core count of any data node, which is the default number of shards per node.
     pub(crate) fn cores_max(&self) -> u32 {
         self.nodes.iter().filter(|node| node.is_data).map(|node| node.cores).max().unwrap_or(1).max(1)

@@ -14,7 +14,7 @@ use tidemark_meta::RaftRpc;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::cluster::meta::raft_transport::MetaService;
-use crate::cluster::meta::{apply_barrier, clock_sync};
+use crate::cluster::meta::{apply_barrier, clock_sync, membership};
 use crate::cluster::repair::{backup_source, shard_copy};
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::replication::{field_types, status};
@@ -82,7 +82,7 @@ impl RpcDispatcher {
         responder: &mut dyn Responder,
     ) -> Result<(), NoResponse> {
         let data = || self.data.get().ok_or(NoResponse);
-        if self.data.get().is_some_and(|data| is_refused(&data.cores, method)) {
+        if self.data.get().is_some_and(|data| is_refused(&data.cores, from, method)) {
             return Err(NoResponse);
         }
         let response = match method {
@@ -97,6 +97,7 @@ impl RpcDispatcher {
             RpcMethod::WaitApplied => {
                 self.forward(async move |meta| apply_barrier::serve(meta.cores(), &body).await).await?
             }
+            RpcMethod::CheckMembership => Some(membership::serve(&data()?.cores.view().current(), from)),
 
             // Replication and repair.
             RpcMethod::Write => data()?.replica.write(&body).await,
@@ -143,10 +144,13 @@ impl RpcDispatcher {
     }
 }
 
-/// Returns whether an RPC gets no response. A fenced node is not a usable replica, but it still reports its
-/// status and lets other nodes copy its files.
-fn is_refused(cores: &Cores, method: RpcMethod) -> bool {
-    use RpcMethod::{ImportFiles, RegisterFields, Scan, Schema, Write};
+/// Returns whether an RPC gets no response. A removed caller may only learn of its removal. A fenced node is
+/// not a usable replica, but it still reports its status and lets other nodes copy its files.
+fn is_refused(cores: &Cores, from: NodeId, method: RpcMethod) -> bool {
+    use RpcMethod::{CheckMembership, ImportFiles, Join, RegisterFields, Scan, Schema, Write};
+    if cores.view().current().has_removed(from) {
+        return !matches!(method, CheckMembership | Join);
+    }
     cores.fence_reason().is_some() && matches!(method, Write | RegisterFields | ImportFiles | Scan | Schema)
 }
 

@@ -19,6 +19,7 @@ use tidemark_runtime::Priority;
 
 use crate::auth::credentials::Credentials;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
+use crate::cluster::meta::membership;
 use crate::cluster::repair::{anti_entropy, replacement, shard_copy};
 use crate::cluster::replication::watermark;
 use crate::cluster::{Nodes, Peers};
@@ -208,6 +209,7 @@ pub async fn attach_to_cluster<D: Disk>(
         let copies =
             shard_copy::run(cores.clone(), copy_nodes, meta.clone(), unreachable, hints.gap_recorder());
         cores.runtime().spawn(Priority::Control, copies);
+        cores.runtime().spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes)));
         cores.runtime().spawn(Priority::Control, anti_entropy::run(cores.clone(), Rc::clone(&nodes)));
         cores
             .runtime()

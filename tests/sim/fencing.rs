@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_lite::future::zip;
 use tidemark::write::Consistency::{One, Quorum};
 
 use crate::cluster::World;
@@ -33,5 +34,47 @@ fn node_whose_meta_store_fails_stops_serving_until_it_restarts() {
         world.kill(2, true);
         world.start(2, 1).await.expect("failed to start the node");
         node(&world, 2).write_with_consistency(Quorum, 0, "m v=1i 2").await.expect("write failed");
+    });
+}
+
+#[test]
+fn removed_node_stops_serving_and_keeps_its_files() {
+    for removed in [0, 2] {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            let data_files = || {
+                let paths = world.disk(removed).files().into_iter().map(|(path, _)| path);
+                paths.filter(|path| path.starts_with("data/")).collect::<Vec<_>>()
+            };
+            let remove = async {
+                wait(&world, 10).await;
+                let statement = format!("DROP SERVER {}", node(&world, removed).cores().node());
+                node(&world, 1).query(0, &statement).await.expect("DROP SERVER failed");
+            };
+            zip(world.isolate(removed, Duration::from_secs(20)), remove).await;
+            let before = data_files();
+            wait(&world, 5).await;
+            assert_fenced(&world, removed, "was removed from the cluster").await;
+            wait(&world, 30).await;
+            assert!(!before.is_empty() && before.iter().all(|path| data_files().contains(path)));
+        });
+    }
+}
+
+#[test]
+fn peer_that_has_not_seen_a_join_does_not_fence_the_new_node() {
+    simulate_cluster(async |world| {
+        for node_index in 0..2 {
+            world.start(node_index, 1).await.expect("failed to start the node");
+        }
+        let create = "CREATE DATABASE db WITH REPLICATION 3";
+        node(&world, 0).query(0, create).await.expect("DDL statement failed");
+        world.disk(1).pause();
+        world.start(2, 1).await.expect("failed to start the node");
+        world.isolate(0, Duration::from_secs(10)).await;
+        assert_eq!(node(&world, 1).cores().view().current().nodes.len(), 2);
+        world.disk(1).resume();
+        wait(&world, 10).await;
+        node(&world, 2).write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
     });
 }

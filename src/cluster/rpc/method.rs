@@ -18,6 +18,8 @@ pub enum RpcMethod {
     SyncClock,
     /// Waits until all cores of the node have applied the metadata log up to an index.
     WaitApplied,
+    /// Returns whether the caller has been removed from the cluster.
+    CheckMembership,
     /// Writes batches to the node's shards.
     Write,
     /// Assigns the types of new fields in a shard group.
@@ -44,13 +46,14 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 17] = [
+    pub(crate) const ALL: [Self; 18] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
         Self::ReadIndex,
         Self::SyncClock,
         Self::WaitApplied,
+        Self::CheckMembership,
         Self::Write,
         Self::RegisterFields,
         Self::Delete,
@@ -72,6 +75,7 @@ impl RpcMethod {
             Self::ReadIndex => 0x004,
             Self::SyncClock => 0x005,
             Self::WaitApplied => 0x006,
+            Self::CheckMembership => 0x007,
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
@@ -98,6 +102,7 @@ impl RpcMethod {
             | Self::ReadIndex
             | Self::SyncClock
             | Self::WaitApplied
+            | Self::CheckMembership
             | Self::RegisterFields
             | Self::ReplicationStatus
             | Self::KnownFields
@@ -114,6 +119,7 @@ impl RpcMethod {
             self,
             Self::ReadIndex
                 | Self::WaitApplied
+                | Self::CheckMembership
                 | Self::ReplicationStatus
                 | Self::KnownFields
                 | Self::ShardFiles

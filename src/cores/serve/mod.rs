@@ -85,6 +85,10 @@ pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, updates: flu
             meta = newer.meta;
             dropped_shards.extend(newer.dropped_shards);
         }
+        if meta.has_removed(NodeId(server.cores.node())) {
+            // In this version the node owns no shards, so installing it would delete their files.
+            return server.cores.fence_as_removed();
+        }
         let previous_meta = server.cores.view().current();
         if meta.nodes.len() > 1 {
             dropped_shards.extend(previous_meta.shards_moved_away_in(&meta, NodeId(server.cores.node())));
