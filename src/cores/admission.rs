@@ -2,15 +2,58 @@
 //!
 //! A node is *fenced* once its metadata can never be updated again. It then refuses statements, writes and
 //! logins until it restarts, and keeps its files.
+//!
+//! A node without the *metadata lease* may have missed a drop or delete. Its reads carry a warning, and it
+//! refuses writes at `quorum` and `all`, until it renews the lease.
 
 use std::sync::OnceLock;
+use std::time::Duration;
+
+use tidemark_engine::model::NodeId;
+use tidemark_meta::MetaStore;
+use tidemark_runtime::SharedAtomics;
 
 use super::Cores;
 
-/// The node-wide state that decides whether requests are admitted. All cores share it.
-#[derive(Default)]
+/// How long requests wait for a missing lease, which is normal after a start or a pause. It spans a
+/// reconnection and a leader election. Once renewals have been failing for this long, requests do not wait.
+const LEASE_WAIT_MAX: Duration = Duration::from_secs(3);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Delay after a failed renewal.
+const RENEWAL_RETRY: Duration = Duration::from_millis(100);
+
+/// A monotonic time that is never reached.
+const NEVER: u64 = u64::MAX;
+
+/// The node-wide state that decides whether requests are admitted. All cores share it, and once they serve
+/// requests, only core 0 changes it.
 pub(super) struct Admission {
     fence_reason: OnceLock<String>,
+    /// When the lease expires, in monotonic time. `NEVER` on a single node, which needs no lease.
+    lease_expiry_ns: SharedAtomics,
+    /// When requests stop waiting for the lease. `NEVER` unless the last renewal failed.
+    wait_until_ns: SharedAtomics,
+}
+
+impl Default for Admission {
+    fn default() -> Self {
+        let never = || {
+            let time = SharedAtomics::new(1);
+            time.set(0, NEVER);
+            time
+        };
+        Self { fence_reason: OnceLock::new(), lease_expiry_ns: never(), wait_until_ns: never() }
+    }
+}
+
+impl Admission {
+    /// Ends the exemption of a single node from the lease.
+    pub(super) fn require_lease(&self) {
+        if self.lease_expiry_ns.get(0) == NEVER {
+            self.lease_expiry_ns.set(0, 0);
+        }
+    }
 }
 
 impl Cores {
@@ -29,5 +72,48 @@ impl Cores {
     /// Returns why this node is fenced, or `None` if it is not.
     pub(crate) fn fence_reason(&self) -> Option<&str> {
         self.admission().fence_reason.get().map(String::as_str)
+    }
+
+    /// Returns whether this node holds the metadata lease. Waits briefly if a renewal is expected.
+    pub(crate) async fn confirm_lease(&self) -> bool {
+        let (admission, runtime) = (self.admission(), self.runtime());
+        if admission.lease_expiry_ns.get(0) == NEVER {
+            return true;
+        }
+        let deadline_ns = runtime.monotonic_ns() + LEASE_WAIT_MAX.as_nanos() as u64;
+        loop {
+            let now_ns = runtime.monotonic_ns();
+            if now_ns < admission.lease_expiry_ns.get(0) {
+                return true;
+            }
+            if now_ns >= deadline_ns.min(admission.wait_until_ns.get(0)) {
+                return false;
+            }
+            runtime.sleep(LEASE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Renews the metadata lease about once a second. Runs on core 0 until the node is fenced.
+    pub(crate) async fn maintain_lease(self, meta_store: MetaStore) {
+        let (admission, runtime, view) = (self.admission(), self.runtime(), self.view());
+        while self.fence_reason().is_none() {
+            if view.current().nodes.len() < 2 {
+                admission.lease_expiry_ns.set(0, NEVER);
+                admission.wait_until_ns.set(0, NEVER);
+                let next_index = view.current().index + 1;
+                view.wait_for_index(next_index).await;
+                continue;
+            }
+            admission.require_lease();
+            if let Some(expiry_ns) = meta_store.renew_lease(NodeId(self.node()), view).await {
+                admission.lease_expiry_ns.set(0, expiry_ns);
+                admission.wait_until_ns.set(0, NEVER);
+                runtime.housekeeping_tick().await;
+            } else {
+                let wait_until_ns = runtime.monotonic_ns() + LEASE_WAIT_MAX.as_nanos() as u64;
+                admission.wait_until_ns.set(0, wait_until_ns.min(admission.wait_until_ns.get(0)));
+                runtime.sleep(RENEWAL_RETRY).await;
+            }
+        }
     }
 }

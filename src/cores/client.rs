@@ -243,6 +243,16 @@ impl Cores {
         }
     }
 
+    /// Waits until no node can answer without a warning from metadata that is older than this node's.
+    /// `earlier_members` may include nodes that have just been removed.
+    pub(crate) async fn wait_for_leases(&self, earlier_members: Vec<NodeId>) -> Result<(), MetaError> {
+        match self.call(0, CoreRequest::WaitForLeases(earlier_members)).await {
+            Ok(CoreReply::LeasesAwaited(outcome)) => outcome,
+            Ok(_) => Err(MetaError::Unavailable(unexpected_reply().to_string())),
+            Err(error) => Err(MetaError::Unavailable(error.to_string())),
+        }
+    }
+
     /// Returns the metadata leader, if this node knows one. The leader also runs cluster-wide tasks.
     pub(crate) async fn leader(&self) -> Option<NodeId> {
         match self.call(0, CoreRequest::Leader).await {

@@ -53,6 +53,8 @@ pub enum CoreRequest {
     Leader,
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
+    /// Waits until the given nodes have applied the current metadata or lost their leases. Core 0 only.
+    WaitForLeases(Vec<NodeId>),
     /// Installs newer metadata. It is immutable, so cores can share it.
     InstallMetadata(Arc<ClusterMeta>),
     /// Returns the writes that the core still has to deliver to each node.
@@ -246,6 +248,7 @@ pub enum CoreReply {
     Schema(Result<SchemaQueryReply, Error>),
     Proposed(Result<Outcome, MetaError>),
     Leader(Option<NodeId>),
+    LeasesAwaited(Result<(), MetaError>),
     PendingReplication(Option<PendingReplication>),
     ReReplicated(Result<u64, Error>),
     Stats(Box<CoreStats>),
@@ -276,6 +279,7 @@ impl CoreRequest {
             | Self::Propose(_)
             | Self::Leader
             | Self::CatchUp
+            | Self::WaitForLeases(_)
             | Self::InstallMetadata(_)
             | Self::PendingReplication
             | Self::UpdateProgress(_)

@@ -195,6 +195,7 @@ pub(crate) async fn open<D: Disk>(
     let mut options = store_options(&cores, &cluster_meta, store_setup);
     if cluster_meta.nodes.len() > 1 {
         options.watermark = 0;
+        cores.admission().require_lease();
         // Assume that this node is stale until its peers report which writes it missed.
         cores.set_cluster_progress(ClusterProgress {
             behind: vec![node],

@@ -16,6 +16,7 @@ mod command;
 pub mod data;
 pub mod directory_kind;
 mod error;
+mod lease;
 pub mod raft;
 mod shard_group;
 pub mod store;

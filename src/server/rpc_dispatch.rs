@@ -90,6 +90,8 @@ impl RpcDispatcher {
             RpcMethod::Raft => self.forward_to_raft(from, RaftRpc::Messages, body).await?,
             RpcMethod::Propose => self.forward_to_raft(from, RaftRpc::Propose, body).await?,
             RpcMethod::ReadIndex => self.forward_to_raft(from, RaftRpc::ReadIndex, body).await?,
+            RpcMethod::Lease => self.forward_to_raft(from, RaftRpc::Lease, body).await?,
+            RpcMethod::LeaseReport => self.forward_to_raft(from, RaftRpc::LeaseReport, body).await?,
             RpcMethod::Join => self.forward(async move |meta| meta.serve_join(&body).await).await?,
             RpcMethod::SyncClock => {
                 self.forward(async move |meta| clock_sync::serve(meta.cores(), &body)).await?

@@ -209,6 +209,7 @@ pub async fn attach_to_cluster<D: Disk>(
         let copies =
             shard_copy::run(cores.clone(), copy_nodes, meta.clone(), unreachable, hints.gap_recorder());
         cores.runtime().spawn(Priority::Control, copies);
+        cores.runtime().spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
         cores.runtime().spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes)));
         cores.runtime().spawn(Priority::Control, anti_entropy::run(cores.clone(), Rc::clone(&nodes)));
         cores

@@ -40,6 +40,10 @@ const QUERY_POOL_DIVISOR: u64 = 2;
 /// have received the writes from that period yet.
 const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
 
+/// The warning for a read on a node that does not hold the metadata lease.
+const NO_LEASE_WARNING: &str =
+    "results may be outdated: this node cannot confirm that its cluster metadata is current";
+
 /// Maximum length of a statement in query listings and logs.
 const DISPLAY_BYTES_MAX: usize = 16 << 10;
 
@@ -303,8 +307,18 @@ impl Executor {
         }
         let cores = inner.cores.for_statement();
         let source = inner.fan_out.for_statement(cores.clone());
-        let execution =
-            self.run_with_meta_retry(resolved, request.user.as_ref(), query_context.clone(), &source, sink);
+        let mut lacks_lease = false;
+        let execution = async {
+            lacks_lease = reads_cluster_state(statement) && !inner.cores.confirm_lease().await;
+            let members: Option<Vec<_>> = is_drop_or_delete(statement)
+                .then(|| inner.cores.view().current().nodes.iter().map(|node| node.id).collect());
+            let user = request.user.as_ref();
+            self.run_with_meta_retry(resolved, user, query_context.clone(), &source, sink).await?;
+            if let Some(members) = members {
+                inner.cores.wait_for_leases(members).await?;
+            }
+            Ok::<(), QueryError>(())
+        };
         let deadline = async {
             if let Some(timeout) = inner.timeout {
                 runtime.sleep(time_left(timeout, request.received_ns, started_ns)).await;
@@ -316,6 +330,8 @@ impl Executor {
         let mut result = on_first_pending(execution, || tracked.set_text(display_text(statement))).await;
         if result.is_ok() && source.may_be_incomplete() {
             result = sink.message("warning", MISSING_ROWS_WARNING).await;
+        } else if result.is_ok() && lacks_lease {
+            result = sink.message("warning", NO_LEASE_WARNING).await;
         }
         // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
         cores.wait_for_cancelled().await;
@@ -424,6 +440,34 @@ impl Executor {
     fn context(&self, query_context: QueryContext) -> tidemark_query::StatementContext {
         tidemark_query::StatementContext { now: self.0.cores.runtime().wall_ns(), query: query_context }
     }
+}
+
+/// Returns whether a statement's result depends on points or metadata that other nodes can drop.
+fn reads_cluster_state(statement: &Statement) -> bool {
+    use Statement::*;
+    match statement {
+        Select(_) => true,
+        ShowQueries | KillQuery { .. } | ShowStats { .. } | ShowDiagnostics { .. } => false,
+        _ => !is_mutation(statement),
+    }
+}
+
+/// Returns whether a statement is acknowledged only once every node has applied it or lost its lease.
+fn is_drop_or_delete(statement: &Statement) -> bool {
+    use Statement::*;
+    matches!(
+        statement,
+        Delete(_)
+            | DropSeries(_)
+            | DropMeasurement { .. }
+            | DropShard { .. }
+            | DropRetentionPolicy { .. }
+            | DropDatabase { .. }
+            | DropContinuousQuery { .. }
+            | DropSubscription { .. }
+            | DropUser { .. }
+            | DropServer { .. }
+    )
 }
 
 /// Formats a statement for listings and logs, without passwords and truncated if it is long.

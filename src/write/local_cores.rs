@@ -78,9 +78,14 @@ impl Backend for LocalCores {
         self.cores.view().current()
     }
 
-    async fn admit(&self, _: Consistency) -> Result<(), WriteError> {
+    async fn admit(&self, consistency: Consistency) -> Result<(), WriteError> {
         if let Some(reason) = self.cores.fence_reason() {
             return Err(WriteError::Unavailable(reason.to_owned()));
+        }
+        if matches!(consistency, Consistency::Quorum | Consistency::All) && !self.cores.confirm_lease().await
+        {
+            let reason = "write failed: this node cannot confirm that its cluster metadata is current";
+            return Err(WriteError::Busy(reason.to_owned()));
         }
         Ok(())
     }

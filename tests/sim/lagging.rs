@@ -46,16 +46,28 @@ fn lagging_node_rejects_writes_to_dropped_shards() {
         let third = node(&world, 2);
         third.write_with_consistency(All, 0, "m v=1i 1").await.expect("write failed");
         world.disk(2).pause();
-        node(&world, 0).query(0, RECREATE_DATABASE).await.expect("DDL statement failed");
-        let error = third
-            .write_with_consistency(Quorum, 0, "m v=1i 2")
-            .await
-            .expect_err("the write succeeded although its shard was dropped");
+        // The drop waits for the third node's lease, so the write is sent while that lease is still valid.
+        let (first, runtime) = (node(&world, 0), world.simulation.runtime());
+        let write = async {
+            while first.cores().view().current().database("db").is_some() {
+                runtime.sleep(Duration::from_millis(100)).await;
+            }
+            third.write_with_consistency(Quorum, 0, "m v=1i 2").await
+        };
+        let (recreated, written) = zip(first.query(0, RECREATE_DATABASE), write).await;
+        recreated.expect("DDL statement failed");
+        let error = written.expect_err("the write succeeded although its shard was dropped");
         assert_eq!(
             (error.status(), error.to_string().as_str()),
             (503, "write failed: the shard was dropped")
         );
         world.disk(2).resume();
+        let lease_renewed = async {
+            while !third.query(0, "SHOW DATABASES").await.expect("query failed").messages.is_empty() {
+                runtime.sleep(Duration::from_millis(10)).await;
+            }
+        };
+        runtime.timeout(Duration::from_secs(2), lease_renewed).await.expect("the lease was not renewed");
         third.cores().catch_up().await;
         third.write_with_consistency(Quorum, 0, "m v=1i 2").await.expect("write failed");
         assert_replicas_have_rows(&world, "v", 1).await;

@@ -12,6 +12,7 @@ mod fencing;
 mod field_types;
 mod first_start;
 mod lagging;
+mod lease;
 mod node;
 #[path = "../oracle/mod.rs"]
 mod oracle;

@@ -12,7 +12,7 @@ use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, NodeInfo, RaftRp
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::apply_barrier::ApplyBarrier;
-use crate::cluster::{Nodes, RpcMethod};
+use crate::cluster::{Nodes, RpcError, RpcMethod};
 use crate::cores::Cores;
 
 /// Timeout for small requests, which either complete quickly or are retried.
@@ -44,10 +44,22 @@ impl RaftTransport for RpcRaftTransport {
             RaftRpc::Messages => RpcMethod::Raft,
             RaftRpc::Propose => RpcMethod::Propose,
             RaftRpc::ReadIndex => RpcMethod::ReadIndex,
+            RaftRpc::Lease => RpcMethod::Lease,
+            RaftRpc::LeaseReport => RpcMethod::LeaseReport,
         };
         let timeout = if body.len() > LARGE_REQUEST_BYTES { LARGE_REQUEST_TIMEOUT } else { RPC_TIMEOUT };
         let response = self.nodes.call(node, method, body, timeout);
-        Box::pin(async move { response.await.ok() })
+        Box::pin(async move {
+            match response.await {
+                Err(RpcError::Unsupported) if kind == RaftRpc::Lease => Some(Vec::new()),
+                response => response.ok(),
+            }
+        })
+    }
+
+    fn has_applied(&self, node: NodeId, index: u64) -> LocalFuture<bool> {
+        let response = self.nodes.call(node, RpcMethod::WaitApplied, binary::encode(&index), RPC_TIMEOUT);
+        Box::pin(async move { response.await == Ok(binary::encode(&true)) })
     }
 
     fn wait_applied(&self, members: Vec<NodeId>, index: u64, applied_index: u64) -> LocalFuture<()> {

@@ -20,6 +20,10 @@ pub enum RpcMethod {
     WaitApplied,
     /// Returns whether the caller has been removed from the cluster.
     CheckMembership,
+    /// Renews the caller's metadata lease.
+    Lease,
+    /// Returns how long the metadata leases that the node granted may still last.
+    LeaseReport,
     /// Writes batches to the node's shards.
     Write,
     /// Assigns the types of new fields in a shard group.
@@ -46,7 +50,7 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 18] = [
+    pub(crate) const ALL: [Self; 20] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -54,6 +58,8 @@ impl RpcMethod {
         Self::SyncClock,
         Self::WaitApplied,
         Self::CheckMembership,
+        Self::Lease,
+        Self::LeaseReport,
         Self::Write,
         Self::RegisterFields,
         Self::Delete,
@@ -76,6 +82,8 @@ impl RpcMethod {
             Self::SyncClock => 0x005,
             Self::WaitApplied => 0x006,
             Self::CheckMembership => 0x007,
+            Self::Lease => 0x008,
+            Self::LeaseReport => 0x009,
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
@@ -103,6 +111,8 @@ impl RpcMethod {
             | Self::SyncClock
             | Self::WaitApplied
             | Self::CheckMembership
+            | Self::Lease
+            | Self::LeaseReport
             | Self::RegisterFields
             | Self::ReplicationStatus
             | Self::KnownFields
@@ -120,6 +130,7 @@ impl RpcMethod {
             Self::ReadIndex
                 | Self::WaitApplied
                 | Self::CheckMembership
+                | Self::LeaseReport
                 | Self::ReplicationStatus
                 | Self::KnownFields
                 | Self::ShardFiles

@@ -125,6 +125,9 @@ impl<D: Disk> Server<D> {
                 self.catch_up().await;
                 CoreReply::Done(Ok(()))
             }
+            CoreRequest::WaitForLeases(holders) => {
+                CoreReply::LeasesAwaited(self.wait_for_leases(holders).await)
+            }
             CoreRequest::InstallMetadata(meta) => {
                 self.install_metadata_locally(meta);
                 CoreReply::Done(Ok(()))
@@ -272,6 +275,17 @@ impl<D: Disk> Server<D> {
             meta_store.wait_applied(index, self.cores.cluster_progress().reachable_applied_index).await;
         }
         outcome
+    }
+
+    /// Waits for the leases of `holders`, and of any node that has joined since that list was made.
+    async fn wait_for_leases(&self, mut holders: Vec<NodeId>) -> Result<(), MetaError> {
+        let Some(meta_store) = self.meta_store.as_ref().filter(|meta| !meta.is_single_node()) else {
+            return Ok(());
+        };
+        holders.extend(self.cores.view().current().nodes.iter().map(|node| node.id));
+        holders.sort_unstable();
+        holders.dedup();
+        meta_store.wait_for_leases(NodeId(self.cores.node()), self.cores.view(), &holders).await
     }
 
     async fn catch_up(&self) {

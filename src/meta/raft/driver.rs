@@ -549,6 +549,8 @@ impl<D: Disk> Driver<D> {
     fn publish(&self, dropped_shards: Vec<(ShardGroupId, ShardId)>) {
         let meta = Arc::clone(&self.state_machine.meta);
         *self.shared.meta.borrow_mut() = Arc::clone(&meta);
+        // A deposed leader must not report as the leader with metadata from a later term.
+        self.publish_status();
         let _ = self.updates.send(MetaUpdate { meta, dropped_shards });
     }
 
@@ -674,6 +676,9 @@ impl<D: Disk> Driver<D> {
             Some(node) => Leader::Remote(node),
             None => Leader::Unknown,
         };
+        if leader == Leader::Local {
+            self.shared.grants.borrow_mut().observe_leadership(self.raw_node.raft.term, self.now_ns());
+        }
         self.shared.leader.set(leader);
         self.shared.is_single_node.set(self.is_single_node());
         self.shared.voters.set(stable_voters(&self.members));

@@ -6,6 +6,7 @@
 //! the result when it applies the entry from its own log. Duplicate entries are ignored.
 
 mod driver;
+mod leases;
 pub(crate) mod log;
 mod members;
 pub mod message;
@@ -25,6 +26,7 @@ use tidemark_engine::task::notify::Signal;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
+use super::lease::Grants;
 use super::store::{StartMode, Store};
 use super::{ClusterMeta, Command, MetaError, Outcome};
 use driver::{Driver, Input};
@@ -46,6 +48,11 @@ pub trait RaftTransport: 'static {
     fn wait_applied(&self, _members: Vec<NodeId>, _index: u64, _applied_index: u64) -> LocalFuture<()> {
         Box::pin(std::future::ready(()))
     }
+
+    /// Waits briefly for all cores of `node` to apply `index`, and returns whether they have.
+    fn has_applied(&self, _node: NodeId, _index: u64) -> LocalFuture<bool> {
+        Box::pin(std::future::ready(false))
+    }
 }
 
 /// The RPC methods between Raft members.
@@ -57,6 +64,10 @@ pub enum RaftRpc {
     Propose,
     /// Requests the leader's read index. The response is empty if the node cannot provide one.
     ReadIndex,
+    /// Requests a metadata lease. The response is empty if the node does not support leases.
+    Lease,
+    /// Asks how long the leases that the node granted may still last.
+    LeaseReport,
 }
 
 /// A transport that reaches no other node.
@@ -119,6 +130,7 @@ struct Shared {
     fatal_error: RefCell<Option<Error>>,
     /// Raised when `fatal_error` is set.
     failed: Signal,
+    grants: RefCell<Grants>,
     member: u64,
     transport: Rc<dyn RaftTransport>,
     runtime: Runtime,
@@ -142,6 +154,7 @@ impl MetaStore {
             voters: Cell::new(0),
             fatal_error: RefCell::default(),
             failed: Signal::new(),
+            grants: RefCell::new(Grants::new(runtime.monotonic_ns())),
             member: state.raft_id,
             transport,
             runtime: runtime.clone(),
@@ -263,6 +276,11 @@ impl MetaStore {
                 let _ = self.inbox.send(Input::Forwarded(body));
                 Vec::new()
             }
+            RaftRpc::Lease => match binary::decode_exact(&body) {
+                Ok(applied) => binary::encode(&self.grant_lease(from, applied).await),
+                Err(_) => Vec::new(),
+            },
+            RaftRpc::LeaseReport => binary::encode(&self.lease_report()),
             RaftRpc::ReadIndex => {
                 self.local_read_index().await.map_or(Vec::new(), |index| binary::encode(&index))
             }

@@ -1,0 +1,115 @@
+//! Tests of the metadata lease: what a node does without it, and how drops and deletes wait for it.
+
+use std::time::Duration;
+
+use futures_lite::future::zip;
+use tidemark::write::Consistency::{All, One, Quorum};
+
+use crate::cluster::{NODES, World};
+use crate::outages::{node, start_stable_cluster};
+use crate::repair::simulate_cluster;
+
+async fn wait_ms(world: &World, milliseconds: u64) {
+    world.simulation.runtime().sleep(Duration::from_millis(milliseconds)).await;
+}
+
+async fn warns(world: &World, node_index: usize, statement: &str) -> bool {
+    !node(world, node_index).query(0, statement).await.expect("query failed").messages.is_empty()
+}
+
+/// Runs a statement and returns how many milliseconds it took.
+async fn time_ms(world: &World, node_index: usize, statement: &str) -> u64 {
+    let start_ns = world.simulation.now_ns();
+    node(world, node_index).query(0, statement).await.expect("statement failed");
+    (world.simulation.now_ns() - start_ns) / 1_000_000
+}
+
+#[test]
+fn node_that_starts_alone_warns_and_refuses_quorum_writes() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        (0..NODES).for_each(|node_index| world.kill(node_index, false));
+        world.start(2, 1).await.expect("failed to start the node");
+        wait_ms(&world, 10_000).await;
+        assert!(warns(&world, 2, "SELECT count(v) FROM m").await);
+        assert!(warns(&world, 2, "SHOW DATABASES").await);
+        let alone = node(&world, 2);
+        for level in [Quorum, All] {
+            let error = alone.write_with_consistency(level, 0, "m v=1i 1").await.expect_err("it was written");
+            assert_eq!((error.status(), error.retry_after()), (503, Some(1)));
+            assert!(error.to_string().contains("metadata"), "{error}");
+        }
+        alone.write_with_consistency(One, 0, "m v=1i 1").await.expect("write failed");
+        world.start(0, 1).await.expect("failed to start the node");
+        wait_ms(&world, 5_000).await;
+        assert!(!warns(&world, 2, "SHOW DATABASES").await);
+        alone.write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
+    });
+}
+
+#[test]
+fn drop_waits_until_a_partitioned_node_warns() {
+    for (statement, isolated) in [("DROP DATABASE db", 2), ("DELETE FROM m", 2), ("DROP DATABASE db", 0)] {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            let check = async {
+                assert!(time_ms(&world, 1, statement).await < 10_000);
+                assert!(warns(&world, isolated, "SHOW DATABASES").await, "{statement}");
+            };
+            zip(world.isolate(isolated, Duration::from_secs(20)), check).await;
+        });
+    }
+}
+
+#[test]
+fn drop_does_not_wait_for_a_lease_that_expired_long_ago() {
+    let faults: [fn(&World); 2] = [|world| world.kill(2, false), |world| world.disk(2).pause()];
+    for fault in faults {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            fault(&world);
+            time_ms(&world, 0, "CREATE DATABASE a; CREATE DATABASE b").await;
+            wait_ms(&world, 10_000).await;
+            assert!(time_ms(&world, 0, "DROP DATABASE a").await < 1_000);
+            assert!(time_ms(&world, 1, "DROP DATABASE b").await < 1_000);
+        });
+    }
+}
+
+#[test]
+fn startup_and_loss_of_the_leader_cause_no_warning() {
+    simulate_cluster(async |world| {
+        for node_index in 0..NODES {
+            world.start(node_index, 2).await.expect("failed to start the node");
+            for started in 0..=node_index {
+                assert!(!warns(&world, started, "SHOW DATABASES").await);
+            }
+        }
+        wait_ms(&world, 5_000).await;
+        let check = async {
+            for _ in 0..100 {
+                assert!(!warns(&world, 1, "SHOW DATABASES").await);
+                assert!(!warns(&world, 2, "SHOW DATABASES").await);
+                wait_ms(&world, 100).await;
+            }
+        };
+        zip(world.isolate(0, Duration::from_secs(10)), check).await;
+        world.kill(0, false);
+        world.start(0, 1).await.expect("failed to start the node");
+        assert!(!warns(&world, 0, "SHOW DATABASES").await);
+    });
+}
+
+#[test]
+fn lease_renewal_writes_nothing_to_the_meta_store() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let journals = || {
+            let files = (0..NODES).flat_map(|node_index| world.disk(node_index).files());
+            files.filter(|(path, _)| path.starts_with("journal/")).collect::<Vec<_>>()
+        };
+        let before = journals();
+        wait_ms(&world, 30_000).await;
+        assert!(!before.is_empty() && journals() == before);
+    });
+}
