@@ -342,3 +342,21 @@ fn quorum_writes_survive_rolling_kills() {
     clients.iter().for_each(|client| load.check(client, &format!("nodes were killed, seed {seed}")));
     assert!(load.acknowledged() > 10, "only {} batches were acknowledged", load.acknowledged());
 }
+
+#[test]
+fn removed_node_that_resumes_is_not_ready_and_refuses_clients() {
+    let nodes = three_nodes();
+    wait_for_three_voters(&nodes);
+    let [first, _, third] = &nodes;
+    first.client().query("", "CREATE DATABASE d");
+    assert_eq!(write(third, "all", &lines(0)), 204);
+    third.signal(libc::SIGSTOP);
+    wait_until("the node is removed", || !first.client().query("", "DROP SERVER 3").contains("error"));
+    third.signal(libc::SIGCONT);
+    let status = |path: &str| third.client().request("GET", path, &[], b"").status;
+    wait_until("the removed node is not ready", || status("/ready") == 503);
+    for path in ["/ready?for=read", "/health", "/query?q=SHOW+DATABASES"] {
+        assert_eq!(status(path), 503, "{path}");
+    }
+    assert_eq!(write(third, "any", &lines(100)), 503);
+}

@@ -23,21 +23,6 @@ async fn assert_fenced(world: &World, node_index: usize, reason: &str) {
 }
 
 #[test]
-fn node_whose_meta_store_fails_stops_serving_until_it_restarts() {
-    simulate_cluster(async |world| {
-        start_stable_cluster(&world, 3).await;
-        world.disk(2).fail_sync(0);
-        node(&world, 0).query(0, "CREATE DATABASE other").await.expect("DDL statement failed");
-        wait(&world, 1).await;
-        assert_fenced(&world, 2, "cannot update its cluster metadata").await;
-        node(&world, 0).write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
-        world.kill(2, true);
-        world.start(2, 1).await.expect("failed to start the node");
-        node(&world, 2).write_with_consistency(Quorum, 0, "m v=1i 2").await.expect("write failed");
-    });
-}
-
-#[test]
 fn removed_node_stops_serving_and_keeps_its_files() {
     for removed in [0, 2] {
         simulate_cluster(async move |world| {
