@@ -36,6 +36,7 @@ mod query;
 mod refused;
 mod rejects;
 mod released;
+mod released_cluster;
 mod reruns;
 mod restart;
 mod safeguards;
