@@ -14,8 +14,9 @@ use tidemark_query::Reject;
 use tidemark_runtime::host;
 
 use super::{
-    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, LatePointsPoll,
-    LatePointsReport, NodeHistory, PendingReplication, QueryInfo, StatementStats, TaggedStats, placement,
+    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, Lag,
+    LatePointsPoll, LatePointsReport, NodeHistory, PendingReplication, QueryInfo, Replica, StatementStats,
+    TaggedStats, placement,
 };
 
 /// A core that does not respond within this time is reported as unhealthy.
@@ -83,6 +84,19 @@ impl Cores {
             CoreReply::PendingReplication(pending) => Ok(pending),
             _ => Err(unexpected_reply()),
         }
+    }
+
+    /// Returns the replicas that lack a write that any core has acknowledged, possibly with duplicates.
+    /// Ignores in-flight writes with an HLC timestamp after `until`.
+    pub(crate) async fn lagging_replicas(&self, until: u64) -> Result<Vec<(Replica, Lag)>> {
+        let cores = self.lagging().cores_with_records();
+        let calls = cores.map(|core| self.call(core, CoreRequest::LaggingReplicas { until }));
+        let mut replicas = Vec::new();
+        for reply in join_all(calls.collect()).await {
+            let CoreReply::LaggingReplicas(of_core) = reply? else { return Err(unexpected_reply()) };
+            replicas.extend(of_core);
+        }
+        Ok(replicas)
     }
 
     /// Runs a shard file operation on a core. [`FileRequest`] describes the response of each operation.

@@ -24,6 +24,7 @@ use super::cancellation::CancelledWork;
 use super::clock::Clock;
 use super::counters::{self, Counters};
 use super::in_flight::{ClusterProgress, InFlightWrites};
+use super::lagging::LaggingReplicas;
 use super::mesh::{MeshEndpoint, SharedGauges};
 use super::message::Message;
 use super::placement;
@@ -77,6 +78,7 @@ struct Inner {
     replayed_timestamp: Cell<u64>,
     in_flight: InFlightWrites,
     replacements: ReplacementQueue,
+    lagging: LaggingReplicas,
     progress: RefCell<Rc<ClusterProgress>>,
     /// The other cores that took part in the last scan.
     last_scan_cores: RefCell<Vec<usize>>,
@@ -110,6 +112,7 @@ impl Cores {
             clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
             replayed_timestamp: Cell::default(),
             in_flight: InFlightWrites::default(),
+            lagging: LaggingReplicas::new(endpoint.gauges.lagging_replicas.clone(), endpoint.core),
             progress: RefCell::default(),
             replacements: ReplacementQueue::default(),
             last_scan_cores: RefCell::default(),
@@ -234,6 +237,11 @@ impl Cores {
     /// replicated.
     pub(crate) fn in_flight(&self) -> &InFlightWrites {
         &self.0.in_flight
+    }
+
+    /// Returns the tracker of replicas that lack a write that this core has acknowledged.
+    pub(crate) fn lagging(&self) -> &LaggingReplicas {
+        &self.0.lagging
     }
 
     /// Returns the last known replication progress of the cluster.

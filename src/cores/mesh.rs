@@ -17,6 +17,8 @@ pub(super) struct SharedGauges {
     pub schema_changes: SharedAtomics,
     /// Running queries.
     pub queries: SharedAtomics,
+    /// Records of replicas that lack an acknowledged write.
+    pub lagging_replicas: SharedAtomics,
     pub clock: SharedClock,
     /// The hybrid logical clock (HLC) timestamp at which the node became ready. A single value for the whole
     /// node.
@@ -46,6 +48,7 @@ impl MeshEndpoint {
             idle_connections: SharedAtomics::new(cores),
             schema_changes: SharedAtomics::new(cores),
             queries: SharedAtomics::new(cores),
+            lagging_replicas: SharedAtomics::new(cores),
             clock: SharedClock::new(cores),
             start_timestamp: SharedAtomics::new(1),
             hlc_upper_bound: SharedAtomics::new(1),

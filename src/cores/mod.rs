@@ -19,6 +19,7 @@ pub(crate) mod counters;
 mod file_request;
 mod handle;
 pub(crate) mod in_flight;
+pub(crate) mod lagging;
 mod mesh;
 mod message;
 pub(crate) mod placement;
@@ -32,6 +33,7 @@ pub use counters::{CoreStats, CounterValues, Counters};
 pub use file_request::FileRequest;
 pub use handle::Cores;
 pub use in_flight::{ClusterProgress, GapTimestamps, InFlightWrites, PendingReplication};
+pub use lagging::{Lag, LaggingReplicas, Replica};
 pub use mesh::MeshEndpoint;
 pub use request::{
     ClientRequestCount, CoreReply, CoreRequest, KillOutcome, LatePointRanges, LatePointsPoll,

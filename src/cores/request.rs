@@ -15,6 +15,7 @@ use tidemark_runtime::Priority;
 use super::counters::CoreStats;
 use super::file_request::FileRequest;
 use super::in_flight::{ClusterProgress, PendingReplication};
+use super::lagging::{Lag, Replica};
 
 /// Bytes that a request counts against the receiver's mailbox limit in addition to its body, including space
 /// for the reply.
@@ -59,6 +60,11 @@ pub enum CoreRequest {
     InstallMetadata(Arc<ClusterMeta>),
     /// Returns the writes that the core still has to deliver to each node.
     PendingReplication,
+    /// Returns the replicas that lack a write that the core has acknowledged. Ignores in-flight writes with
+    /// an HLC timestamp after `until`.
+    LaggingReplicas {
+        until: u64,
+    },
     /// Stores hints for the other owners of all writes received from `from` since an HLC timestamp. Used when
     /// that node stopped, possibly in the middle of replicating them.
     ReReplicate {
@@ -250,6 +256,7 @@ pub enum CoreReply {
     Leader(Option<NodeId>),
     LeasesAwaited(Result<(), MetaError>),
     PendingReplication(Option<PendingReplication>),
+    LaggingReplicas(Vec<(Replica, Lag)>),
     ReReplicated(Result<u64, Error>),
     Stats(Box<CoreStats>),
     Queries(Vec<QueryInfo>),
@@ -282,6 +289,7 @@ impl CoreRequest {
             | Self::WaitForLeases(_)
             | Self::InstallMetadata(_)
             | Self::PendingReplication
+            | Self::LaggingReplicas { .. }
             | Self::UpdateProgress(_)
             | Self::SetReadOnly(_)
             | Self::AdoptWalEntries(_)

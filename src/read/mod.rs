@@ -10,7 +10,8 @@
 //!
 //! A node that was down reads even its own shards from other replicas until it has caught up. A node's
 //! *staleness* is 0 if it is current, 1 if it is missing recent writes, and 2 if it is recovering from
-//! downtime. If a node's metadata may be missing shards or deletes, its results carry a warning.
+//! downtime. If a node's metadata may be missing shards or deletes, its results carry a warning. A replica
+//! that lacks a write that this node has acknowledged is also stale ([`own_writes`]).
 //!
 //! [`FanOut`] is the query engine's [`DataSource`]. [`replica_selection`] chooses the replica of each shard,
 //! [`remote`] sends the requests defined in [`messages`] to that replica's node, and `remote_service` serves
@@ -21,6 +22,7 @@
 
 pub(crate) mod core_pruning;
 pub(crate) mod messages;
+mod own_writes;
 pub(crate) mod remote;
 mod remote_service;
 pub(crate) mod replica_selection;
@@ -52,6 +54,7 @@ use tidemark_runtime::Priority;
 
 use crate::cores::{ClusterProgress, Cores, ScanStream};
 use core_pruning::{SERIES_MAX, TagCoreIndex};
+use own_writes::OwnWrites;
 use remote::{Peers, SchemaAssumptions};
 use replica_selection::{RemoteShard, ReplicaSelector};
 use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
@@ -75,6 +78,11 @@ const META_WAIT_MAX: Duration = Duration::from_secs(1);
 /// instead of returning incomplete results.
 const HINT_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// The longest that a read waits for any replica of a shard to store this node's acknowledged writes. The
+/// wait normally takes less than one disk sync, so the polling interval is short.
+const OWN_WRITE_WAIT_MAX: Duration = Duration::from_secs(2);
+const OWN_WRITE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
 /// Local shards, grouped by owning core.
 type ShardsByCore = BTreeMap<usize, Vec<ShardRef>>;
 
@@ -83,6 +91,10 @@ type ShardsByCore = BTreeMap<usize, Vec<ShardRef>>;
 struct ShardRouting {
     local: ShardsByCore,
     remote: Vec<RemoteShard>,
+    /// Whether any shard in `local` may be missing writes.
+    is_local_stale: bool,
+    /// Whether some shard will have a current replica only once its in-flight writes are stored.
+    awaits_writes: bool,
 }
 
 /// The server's [`DataSource`]. Each core has one, and clones are cheap.
@@ -102,6 +114,7 @@ pub(crate) struct FanOut {
     /// The cached schemas of remote nodes that the current statement has used, but that those nodes have not
     /// yet confirmed as current.
     assumptions: Rc<SchemaAssumptions>,
+    own_writes: Rc<OwnWrites>,
 }
 
 impl FanOut {
@@ -117,12 +130,14 @@ impl FanOut {
             placements,
             may_be_incomplete,
             assumptions,
+            own_writes: Rc::default(),
         }
     }
 
     /// Returns a copy with fresh per-statement state that reaches the cores through `cores`.
     pub(crate) fn for_statement(&self, cores: Cores) -> Self {
-        Self { cores, may_be_incomplete: Rc::default(), assumptions: Rc::default(), ..self.clone() }
+        let (may_be_incomplete, assumptions, own_writes) = Default::default();
+        Self { cores, may_be_incomplete, assumptions, own_writes, ..self.clone() }
     }
 
     /// Returns whether the statement read from a node that may be missing writes.
@@ -202,9 +217,9 @@ impl FanOut {
         time: TimeRange,
         selector: &ReplicaSelector,
     ) -> ShardRouting {
-        let (meta, local_node, staleness) =
+        let (meta, local_node, node_staleness) =
             (self.cores.view().current(), self.local_node(), self.local_staleness());
-        let is_better = |node| selector.is_candidate(node, Some(staleness)) && self.peers.is_reachable(node);
+        let is_reachable = |node: &NodeId| *node == local_node || self.peers.is_reachable(*node);
         let mut shards = ShardRouting::default();
         // If the policy was dropped after the statement was validated, there is nothing to read.
         let Some(policy) = meta.retention_policy(&policy_name.database, &policy_name.retention_policy) else {
@@ -215,8 +230,16 @@ impl FanOut {
                 let shard = ShardRef { shard: info.id, group: group.id };
                 let others = || info.serving_replicas().filter(|node| *node != local_node);
                 let is_local = info.serving_replicas().any(|node| node == local_node);
+                let staleness = selector.replica_staleness(info.id, local_node, node_staleness);
+                let is_better =
+                    |node| selector.is_candidate(info.id, node, Some(staleness)) && is_reachable(&node);
+                if !is_local || staleness > 0 {
+                    shards.awaits_writes |=
+                        selector.should_wait(info.id, info.serving_replicas().filter(is_reachable));
+                }
                 match self.cores.core_of(info).filter(|_| is_local) {
                     Some(core) if staleness == 0 || !others().any(is_better) => {
+                        shards.is_local_stale |= staleness > 0;
                         shards.local.entry(core).or_default().push(shard);
                     }
                     core => {
@@ -247,10 +270,22 @@ impl FanOut {
         read: impl AsyncFn(ShardRouting, &ReplicaSelector) -> EngineResult<T>,
     ) -> EngineResult<T> {
         self.catch_up().await?;
-        let selector = ReplicaSelector::new(self.cores.cluster_progress());
+        let lags = self.own_writes.lags(&self.cores).await?;
+        let selector = ReplicaSelector::new(self.cores.cluster_progress(), lags);
+        let mut deadline_ns = None;
         loop {
             let shards = self.route_shards(policy, time, &selector);
-            let is_local_stale = !shards.local.is_empty() && self.local_staleness() > 0;
+            // A statement does not wait again once it is marked as possibly incomplete.
+            if shards.awaits_writes && !self.may_be_incomplete() {
+                let now_ns = self.cores.runtime().monotonic_ns();
+                if now_ns < *deadline_ns.get_or_insert(now_ns + OWN_WRITE_WAIT_MAX.as_nanos() as u64) {
+                    self.cores.runtime().sleep(OWN_WRITE_POLL_INTERVAL).await;
+                    self.own_writes.invalidate();
+                    selector.set_lags(self.own_writes.lags(&self.cores).await?);
+                    continue;
+                }
+            }
+            let is_local_stale = shards.is_local_stale;
             if is_local_stale && self.expects_hints() {
                 self.cores.runtime().sleep(POLL_INTERVAL).await;
                 continue;
@@ -453,8 +488,8 @@ impl DataSource for FanOut {
     }
 
     fn shard_count(&self, policy: &PolicyName, time: TimeRange) -> u64 {
-        let ShardRouting { local, remote } =
-            self.route_shards(policy, time, &ReplicaSelector::new(self.cores.cluster_progress()));
+        let selector = ReplicaSelector::new(self.cores.cluster_progress(), Rc::default());
+        let ShardRouting { local, remote, .. } = self.route_shards(policy, time, &selector);
         local.values().map(|shards| shards.len() as u64).sum::<u64>() + remote.len() as u64
     }
 
@@ -471,7 +506,7 @@ impl DataSource for FanOut {
     }
 
     async fn scan(&self, policy: &PolicyName, request: &ScanRequest) -> Result<Vec<ScanStream>> {
-        let read = async |ShardRouting { mut local, remote }, selector: &ReplicaSelector| {
+        let read = async |ShardRouting { mut local, remote, .. }, selector: &ReplicaSelector| {
             self.prune_cores(&mut local, &request.measurement, request.series.as_ref());
             let local =
                 local.into_iter().map(|(core, shards)| (core, ScanRequest { shards, ..request.clone() }));

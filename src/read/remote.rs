@@ -205,7 +205,7 @@ impl Peers {
             {
                 match response {
                     Ok(response) => {
-                        selector.record_response(node);
+                        selector.record_response(node, &node_shards);
                         responses.push(response);
                         continue;
                     }

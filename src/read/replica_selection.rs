@@ -1,14 +1,15 @@
 //! Selects the replica that serves a read. The least stale replicas are preferred, and among those the local
-//! node, then the fastest.
+//! node, then the fastest. A replica that lacks a write that this node has acknowledged counts as stale.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use tidemark_engine::model::{NodeId, ShardRef, TimeRange};
+use tidemark_engine::model::{NodeId, ShardId, ShardRef, TimeRange};
 
+use super::own_writes::Lags;
 use crate::cluster::NodeState;
-use crate::cores::ClusterProgress;
+use crate::cores::{ClusterProgress, Lag};
 
 /// A shard to read from another node.
 #[derive(Debug, Clone)]
@@ -29,6 +30,7 @@ pub(crate) struct ReplicaSelector {
     /// Each node's staleness, as raised by its `Stale` responses: 0 if current, 1 if missing recent writes, 2
     /// if recovering from downtime.
     staleness: RefCell<BTreeMap<NodeId, u64>>,
+    lags: RefCell<Lags>,
     /// The nodes that failed to respond, with the reason.
     failed: RefCell<BTreeMap<NodeId, String>>,
     has_changed: Cell<bool>,
@@ -37,9 +39,30 @@ pub(crate) struct ReplicaSelector {
 }
 
 impl ReplicaSelector {
-    pub(crate) fn new(progress: Rc<ClusterProgress>) -> Self {
+    pub(crate) fn new(progress: Rc<ClusterProgress>, lags: Lags) -> Self {
         let (staleness, failed, has_changed, may_be_incomplete) = Default::default();
-        Self { progress, staleness, failed, has_changed, may_be_incomplete }
+        Self { progress, staleness, lags: RefCell::new(lags), failed, has_changed, may_be_incomplete }
+    }
+
+    pub(crate) fn set_lags(&self, lags: Lags) {
+        self.lags.replace(lags);
+    }
+
+    fn lag_of(&self, shard: ShardId, node: NodeId) -> Option<Lag> {
+        self.lags.borrow().get(&(shard, node)).copied()
+    }
+
+    /// Returns the staleness of one replica: that of its node, but at least 1 if it is lagging.
+    pub(crate) fn replica_staleness(&self, shard: ShardId, node: NodeId, node_staleness: u64) -> u64 {
+        node_staleness.max(u64::from(self.lag_of(shard, node).is_some()))
+    }
+
+    /// Returns whether none of the reachable `owners` is current, but one will be once it has stored the
+    /// writes that are in flight to it.
+    pub(crate) fn should_wait(&self, shard: ShardId, owners: impl Iterator<Item = NodeId>) -> bool {
+        let usable =
+            owners.filter(|node| !self.failed.borrow().contains_key(node) && self.staleness_of(*node) == 0);
+        usable.map(|node| self.lag_of(shard, node)).min() == Some(Some(Lag::InFlight))
     }
 
     pub(crate) fn staleness_of(&self, node: NodeId) -> u64 {
@@ -61,8 +84,9 @@ impl ReplicaSelector {
         self.has_changed.set(true);
     }
 
-    pub(crate) fn record_response(&self, node: NodeId) {
-        self.may_be_incomplete.set(self.may_be_incomplete.get() || self.staleness_of(node) > 0);
+    pub(crate) fn record_response(&self, node: NodeId, shards: &[RemoteShard]) {
+        let is_lagging = shards.iter().any(|remote| self.lag_of(remote.shard.shard, node).is_some());
+        self.may_be_incomplete.set(self.may_be_incomplete.get() || is_lagging || self.staleness_of(node) > 0);
     }
 
     pub(crate) fn may_be_incomplete(&self) -> bool {
@@ -76,21 +100,23 @@ impl ReplicaSelector {
     }
 
     /// Returns whether a node has not failed and is less stale than the local replica, if there is one.
-    pub(crate) fn is_candidate(&self, node: NodeId, local_staleness: Option<u64>) -> bool {
+    pub(crate) fn is_candidate(&self, shard: ShardId, node: NodeId, local_staleness: Option<u64>) -> bool {
         !self.failed.borrow().contains_key(&node)
-            && local_staleness.is_none_or(|local| self.staleness_of(node) < local)
+            && local_staleness
+                .is_none_or(|local| self.replica_staleness(shard, node, self.staleness_of(node)) < local)
     }
 
     /// Selects a replica. Shards are spread over equally fast nodes, and stale or unreachable nodes come
     /// last.
     pub(crate) fn choose(&self, remote: &RemoteShard, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
-        let count = remote.owners.len() as u64;
-        let owners = remote.owners.iter().copied().zip(remote.shard.shard.0 % count.max(1)..);
-        let candidates = owners.filter(|(node, _)| self.is_candidate(*node, remote.local_staleness));
+        let (shard, count) = (remote.shard.shard, remote.owners.len() as u64);
+        let owners = remote.owners.iter().copied().zip(shard.0 % count.max(1)..);
+        let candidates = owners.filter(|(node, _)| self.is_candidate(shard, *node, remote.local_staleness));
         let best = candidates.min_by_key(|(node, rotation)| {
+            let staleness = self.replica_staleness(shard, *node, self.staleness_of(*node));
             let rank = match state(*node) {
                 NodeState::Unreachable => (3, 0),
-                _ if self.staleness_of(*node) > 0 => (2, self.staleness_of(*node) as u32),
+                _ if staleness > 0 => (2, staleness as u32),
                 NodeState::Slow => (1, 0),
                 NodeState::Up { reply_ns } => (0, reply_ns.max(1).ilog2()),
             };
@@ -110,7 +136,7 @@ impl ReplicaSelector {
 
 #[cfg(test)]
 mod tests {
-    use tidemark_engine::model::{ShardGroupId, ShardId};
+    use tidemark_engine::model::ShardGroupId;
 
     use super::*;
 
@@ -130,14 +156,14 @@ mod tests {
                 recovering: vec![NodeId(recovering)],
                 ..ClusterProgress::default()
             };
-            let selector = ReplicaSelector::new(Rc::new(progress));
+            let selector = ReplicaSelector::new(Rc::new(progress), Lags::default());
             assert_eq!([1, 2].map(|shard| chosen(&selector, shard, None)), [Some(expected); 2]);
         }
     }
 
     #[test]
     fn replica_as_stale_as_local_is_not_chosen() {
-        let selector = ReplicaSelector::new(Rc::default());
+        let selector = ReplicaSelector::new(Rc::default(), Lags::default());
         selector.record_failure(NodeId(1), "gone".to_owned());
         assert_eq!(chosen(&selector, 1, Some(1)), Some(2));
         selector.record_stale(NodeId(2));

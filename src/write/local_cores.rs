@@ -14,7 +14,7 @@ use super::replicas::LocalReplica;
 use super::{Backend, Consistency, RoutedBatch, WriteError, WriteVersion};
 use crate::cluster::Nodes;
 use crate::cluster::replication::field_types;
-use crate::cores::{Cores, InFlightWrites};
+use crate::cores::{Cores, InFlightWrites, LaggingReplicas};
 
 #[derive(Clone)]
 pub struct LocalCores {
@@ -32,6 +32,10 @@ impl LocalCores {
 impl LocalReplica for LocalCores {
     fn in_flight(&self) -> &InFlightWrites {
         self.cores.in_flight()
+    }
+
+    fn lagging(&self) -> &LaggingReplicas {
+        self.cores.lagging()
     }
 
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {

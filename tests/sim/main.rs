@@ -20,6 +20,7 @@ mod outages;
 mod overwrites;
 mod owners;
 mod peers;
+mod read_your_writes;
 mod repair;
 mod replica_safety;
 

@@ -133,6 +133,9 @@ impl<D: Disk> Server<D> {
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::PendingReplication => CoreReply::PendingReplication(self.pending_replication()),
+            CoreRequest::LaggingReplicas { until } => {
+                CoreReply::LaggingReplicas(self.cores.lagging().list(until))
+            }
             CoreRequest::ReReplicate { from, since } => {
                 CoreReply::ReReplicated(self.re_replicate(from, since).await)
             }
@@ -332,6 +335,7 @@ impl<D: Disk> Server<D> {
         for (node, timestamp) in self.services.oldest_hints()? {
             pending.add_pending(node, timestamp);
         }
+        self.cores.lagging().remove_delivered(&pending);
         Some(pending)
     }
 

@@ -7,6 +7,7 @@ use tidemark_engine::model::NodeId;
 use tidemark_engine::task::notify::Signal;
 use tidemark_meta::ClusterMeta;
 
+use super::deliveries::Deliveries;
 use super::oversized::OversizedRows;
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
@@ -17,6 +18,7 @@ pub(crate) struct AckTracker {
     pub consistency: Consistency,
     batch_acks: RefCell<Vec<BatchAcks>>,
     pub(super) oversized: OversizedRows,
+    pub(super) deliveries: Deliveries,
     /// Notified on every response.
     pub changed: Signal,
 }
@@ -80,7 +82,8 @@ impl AckTracker {
         });
         let batch_acks = RefCell::new(batch_acks.collect());
         let oversized = OversizedRows::new(&batches);
-        Self { batches, consistency, batch_acks, oversized, changed: Signal::new() }
+        let deliveries = Deliveries::new(&batches);
+        Self { batches, consistency, batch_acks, oversized, deliveries, changed: Signal::new() }
     }
 
     /// Returns the indexes of the batches for each owner.

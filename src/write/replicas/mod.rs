@@ -9,7 +9,7 @@
 //! 3. The batches get a version and are tracked as in flight to each owner (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others.
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
-//!    The tasks keep running.
+//!    The tasks keep running, and local queries avoid the owners that lack the write ([`deliveries`]).
 //! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
 //!    owners that accepted a batch keep it, and the others receive it later.
 //! 7. If the hint cannot be stored, the task records a gap: a range of write timestamps that the owner must
@@ -29,6 +29,7 @@
 //! the client may be writing to a recreated database.
 
 mod acks;
+mod deliveries;
 mod oversized;
 mod retry_filter;
 mod type_authority;
@@ -55,7 +56,7 @@ use crate::cluster::replication::gap::Gap;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::{Cores, CounterValues, GapTimestamps, InFlightWrites, TaggedStats};
+use crate::cores::{Cores, CounterValues, GapTimestamps, InFlightWrites, LaggingReplicas, TaggedStats};
 use acks::AckTracker;
 use oversized::Repair;
 use retry_filter::RetryFilter;
@@ -86,6 +87,9 @@ const REACHABLE_HINT_DELAY: Duration = Duration::from_millis(500);
 pub trait LocalReplica: Backend + Clone + 'static {
     /// Returns the tracker of writes that are being replicated.
     fn in_flight(&self) -> &InFlightWrites;
+
+    /// Returns the tracker of replicas that lack an acknowledged write.
+    fn lagging(&self) -> &LaggingReplicas;
 
     /// Returns this core's field type cache, or `None` during startup and shutdown.
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>>;
@@ -275,6 +279,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
                 if let Some(peers) = coordinator.peers.get() {
                     coordinator.deliver(peers, &acks, node, batches).await;
                 }
+                acks.deliveries.finish(node, &acks.batches, coordinator.local.lagging());
                 drop(in_flight_guard);
             });
         }
@@ -284,7 +289,9 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         if !all_shards_exist || latest_meta.index != meta.index {
             acks.fail_dropped_shards(&latest_meta);
         }
-        for (index, error) in result_indexes.into_iter().zip(acks.errors()) {
+        let errors = acks.errors();
+        acks.deliveries.acknowledge(&acks.batches, |index| errors[index].is_none(), self.local.lagging());
+        for (index, error) in result_indexes.into_iter().zip(errors) {
             if let Some(error) = error {
                 results[index] = Err(error);
             }
@@ -395,7 +402,10 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         let mut rejected = Vec::new();
         for (index, result) in batches.iter().zip(results) {
             match result {
-                Ok(_) => acks.record_ack(*index, node),
+                Ok(_) => {
+                    acks.deliveries.record_stored(*index, node);
+                    acks.record_ack(*index, node);
+                }
                 Err(error) => rejected.push((*index, error)),
             }
         }
@@ -541,7 +551,12 @@ async fn send(
         acks.oversized.record_responses(node, parts, &results, |position| batch_epochs[position].0);
         Ok(results)
     };
-    send_in_parts(batch_epochs.iter().map(|(index, _)| &acks.batches[*index].write.batch), call).await
+    let results =
+        send_in_parts(batch_epochs.iter().map(|(index, _)| &acks.batches[*index].write.batch), call).await?;
+    for ((index, _), _) in batch_epochs.iter().zip(&results).filter(|(_, result)| result.is_stored()) {
+        acks.deliveries.record_stored(*index, node);
+    }
+    Ok(results)
 }
 
 /// Stores batches as hints for a node. They are durable on success.

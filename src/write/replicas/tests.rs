@@ -11,8 +11,8 @@ use tidemark_line_protocol::Precision;
 use tidemark_meta::{
     Command, DatabaseInfo, NodeInfo, OwnerState, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
 };
-use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
+use tidemark_runtime::{LocalFuture, SharedAtomics};
 
 use super::*;
 use crate::cluster::replication::remote_write::decode_batches;
@@ -63,6 +63,7 @@ struct Cluster {
     registered_types: RefCell<FieldTypes>,
     meta: RefCell<Arc<ClusterMeta>>,
     in_flight: InFlightWrites,
+    lagging: LaggingReplicas,
 }
 
 /// The coordinator's mock dependencies: the shared cluster, and its own field type cache.
@@ -250,6 +251,10 @@ impl LocalReplica for Node {
         &self.0.in_flight
     }
 
+    fn lagging(&self) -> &LaggingReplicas {
+        &self.0.lagging
+    }
+
     fn field_types(&self) -> Option<Rc<RefCell<FieldTypes>>> {
         Some(Rc::clone(&self.1))
     }
@@ -349,6 +354,7 @@ fn write_to(
         registered_types: RefCell::default(),
         meta: RefCell::new(meta),
         in_flight: InFlightWrites::default(),
+        lagging: LaggingReplicas::new(SharedAtomics::new(1), 0),
     });
     simulation.block_on(async move {
         let node = Node(Rc::clone(&cluster), Rc::default());
