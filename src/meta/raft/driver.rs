@@ -24,7 +24,7 @@ use super::log::Log;
 use super::message::{self, decode_message, encode_message};
 use super::proposals::Proposals;
 use super::reads::Reads;
-use super::state_machine::{MemberRole, Proposal, StateMachine, decode_changes, to_conf_change};
+use super::state_machine::{Proposal, StateMachine, decode_changes, to_conf_change};
 use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
 use crate::Command;
 use crate::store::{SnapshotState, Store};
@@ -128,13 +128,6 @@ fn is_only_voter(members: &ConfState, member: u64) -> bool {
     members.voters == [member] && members.voters_outgoing.is_empty()
 }
 
-/// Returns whether the entry is a configuration change that adds a voter.
-fn adds_voter(entry: &Entry) -> bool {
-    let changes = decode_changes(&entry.context);
-    entry.get_entry_type() != EntryType::EntryNormal
-        && changes.is_ok_and(|changes| changes.iter().any(|change| change.role == MemberRole::Voter))
-}
-
 fn nanos(time: Duration) -> u64 {
     time.as_nanos() as u64
 }
@@ -155,11 +148,8 @@ impl<D: Disk> Driver<D> {
         inbox: flume::Receiver<Input>,
         updates: flume::Sender<MetaUpdate>,
     ) -> Result<Self> {
+        log.hard_state.commit = state.known_commit_index(&log);
         let SnapshotState { raft_id: member, index, conf_state: members, state_machine, .. } = state;
-        if is_only_voter(&members, member) && !log.all_entries().iter().any(adds_voter) {
-            // Every entry that the only voter has persisted is committed.
-            log.hard_state.commit = log.last();
-        }
         let now_ns = shared.runtime.monotonic_ns();
         let mut driver = Self {
             raw_node: new_raw_node(member, index, log)?,
@@ -468,6 +458,7 @@ impl<D: Disk> Driver<D> {
         self.send(after_persist);
         let mut light_ready = self.raw_node.advance_append(ready);
         if let Some(commit) = light_ready.commit_index() {
+            // Only a sole voter commits here. Startup derives this index from the log, which saves a sync.
             self.raw_node.mut_store().hard_state.commit = commit;
         }
         self.send(light_ready.take_messages());

@@ -500,3 +500,42 @@ fn leader_that_commits_its_own_demotion_steps_down() {
         });
     }
 }
+
+#[test]
+fn cluster_shrunk_to_one_node_keeps_its_last_command() {
+    let simulation = Simulation::new(11);
+    let handle = simulation.clone();
+    simulation.block_on(async move {
+        let world = stable_cluster(&handle, 3).await;
+        let first = world.node(NodeId(1)).expect("the node is down");
+        for id in [NodeId(3), NodeId(2)] {
+            world.stop(id, true);
+            assert!(first.propose(Command::RemoveNode { id }).await.outcome.is_ok());
+            world.runtime().sleep(Duration::from_secs(5)).await;
+        }
+        assert!(first.is_single_node());
+        assert!(first.propose(marked_command("last")).await.outcome.is_ok());
+        world.stop(NodeId(1), true);
+        let disk = world.disks.borrow()[&NodeId(1)].clone();
+        assert_eq!(crate::store::offline::read(disk, "meta").await.meta.index, first.current().index);
+        world.start(NodeId(1)).await;
+        assert_eq!(world.node(NodeId(1)).expect("the node is down").current().index, first.current().index);
+        world.net.nodes.borrow_mut().clear();
+    });
+}
+
+#[test]
+fn offline_read_skips_uncommitted_entries_of_the_first_node() {
+    let simulation = Simulation::new(12);
+    let handle = simulation.clone();
+    simulation.block_on(async move {
+        let world = stable_cluster(&handle, 3).await;
+        let first = world.node(NodeId(1)).expect("the node is down");
+        world.stop(NodeId(2), true);
+        world.stop(NodeId(3), true);
+        assert!(first.propose(marked_command("no quorum")).await.outcome.is_err());
+        world.stop(NodeId(1), true);
+        let disk = world.disks.borrow()[&NodeId(1)].clone();
+        assert_eq!(crate::store::offline::read(disk, "meta").await.meta.index, first.current().index);
+    });
+}

@@ -6,7 +6,7 @@
 
 pub mod offline;
 
-use ::raft::eraftpb::{ConfState, Entry, HardState};
+use ::raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions, ReplayReport};
 use tidemark_engine::model::NodeId;
@@ -21,7 +21,7 @@ use super::raft::message::{
     decode_configuration, decode_entries, decode_hard_state, encode_configuration, encode_entries,
     encode_hard_state,
 };
-use super::raft::state_machine::StateMachine;
+use super::raft::state_machine::{MemberRole, StateMachine, decode_changes};
 
 /// Record kinds from releases without clustering.
 const KIND_COMMAND: u8 = 1;
@@ -60,6 +60,34 @@ pub(crate) struct SnapshotState {
     pub term: u64,
     pub conf_state: ConfState,
     pub state_machine: StateMachine,
+}
+
+impl SnapshotState {
+    /// Returns the highest index of `log`, which follows this snapshot, that is known to be committed.
+    ///
+    /// A sole voter commits an entry by persisting it, so its stored commit index lags behind. Whether this
+    /// node is the sole voter depends on the configuration at each entry, not on that of the snapshot.
+    pub(crate) fn known_commit_index(&self, log: &Log) -> u64 {
+        let mut commit = log.hard_state.commit;
+        let mut voters = self.conf_state.voters.clone();
+        let mut is_joint = !self.conf_state.voters_outgoing.is_empty();
+        for entry in log.all_entries().iter().filter(|entry| entry.index > self.index) {
+            if entry.index > commit && (is_joint || voters != [self.raft_id]) {
+                break;
+            }
+            if entry.get_entry_type() != EntryType::EntryNormal {
+                let Ok(changes) = decode_changes(&entry.context) else { break };
+                // Several changes enter a joint configuration, and an empty list leaves it.
+                is_joint = changes.len() > 1;
+                for change in changes {
+                    voters.retain(|voter| *voter != change.member);
+                    voters.extend((change.role == MemberRole::Voter).then_some(change.member));
+                }
+            }
+            commit = commit.max(entry.index);
+        }
+        commit
+    }
 }
 
 /// The header of a snapshot record.

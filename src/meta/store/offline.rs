@@ -59,10 +59,7 @@ fn apply_committed(
     mut state: SnapshotState,
     replayed: &ReplayState,
 ) -> Result<Arc<ClusterMeta>, (Arc<ClusterMeta>, Malformed)> {
-    // Every entry that the only voter has persisted is committed.
-    let is_only_voter =
-        state.conf_state.voters == [state.raft_id] && state.conf_state.voters_outgoing.is_empty();
-    let commit_index = if is_only_voter { replayed.log.last() } else { replayed.log.hard_state.commit };
+    let commit_index = state.known_commit_index(&replayed.log);
     let entries = replayed
         .log
         .all_entries()
