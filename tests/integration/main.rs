@@ -9,6 +9,7 @@ mod command_line;
 mod console;
 mod continuous_query;
 mod copies;
+mod directories;
 mod field_types;
 mod foreign_files;
 mod full;

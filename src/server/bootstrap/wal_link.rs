@@ -37,17 +37,11 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
     let with_path = |error: io::Error| format!("cannot update the WAL link {}: {error}", link.display());
     let wal = fs::canonicalize(wal)
         .map_err(|error| format!("cannot resolve WAL directory {}: {error}", wal.display()))?;
-    let is_unexpectedly_empty = wal_ids(&wal).is_empty() && !is_new;
     if fs::canonicalize(link).is_ok_and(|target| target == wal) {
-        if is_unexpectedly_empty {
-            return Err(format!(
-                "the WAL directory {} is unexpectedly empty: is its disk mounted? To start anyway \
-                 and lose the writes in the WAL, create a directory named 0 in it",
-                wal.display()
-            ));
-        }
+        // The startup decision table handles a WAL directory that is empty.
         return Ok(());
     }
+    let is_unexpectedly_empty = wal_ids(&wal).is_empty() && !is_new;
     let previous_wal = match fs::symlink_metadata(link) {
         Err(_) => None,
         Ok(metadata) if metadata.is_symlink() => Some(fs::read_link(link).map_err(with_path)?),
@@ -192,8 +186,6 @@ mod tests {
         fs::rename(path("old"), path("unmounted")).unwrap();
         fs::create_dir(path("new")).unwrap();
         assert!(link_wal(&link, &path("new"), false).unwrap_err().contains("move its contents"));
-        fs::create_dir(path("old")).unwrap();
-        assert!(link_wal(&link, &path("old"), false).unwrap_err().contains("is its disk mounted?"));
     }
 
     #[test]

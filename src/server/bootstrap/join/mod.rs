@@ -1,10 +1,10 @@
 //! Obtains the cluster metadata at startup by bootstrapping, joining or rejoining a cluster.
 //!
-//! 1. A standalone node, or a new node with no `join` addresses, forms a single-node cluster.
-//! 2. A joining node tries each address until a member admits it, then waits for the metadata. Its
-//!    directories must be free of databases or belong to this cluster, because startup deletes data that the
-//!    cluster's metadata does not list.
-//! 3. A restarted member serves from its local metadata immediately and announces its current address.
+//! [`observe`] reads the state of the node's directories, [`decision`] maps that state to an action or a
+//! refusal, and this module carries the action out.
+
+mod decision;
+mod observe;
 
 use std::cell::OnceCell;
 use std::rc::Rc;
@@ -17,9 +17,10 @@ use tidemark_meta::{
 };
 use tidemark_runtime::{Priority, Runtime};
 
+use self::decision::{Action, Refusal, decide};
 use super::identity::Identity;
 use crate::cluster::meta::raft_transport::{
-    FOREIGN_DATA, JoinRequest, JoinResponse, JoinResult, MetaService, RpcRaftTransport,
+    JoinRequest, JoinResponse, JoinResult, MetaService, RpcRaftTransport,
 };
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::start;
@@ -29,10 +30,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout of one join RPC. The member forwards it to the leader, which may require an election.
 const JOIN_RPC_TIMEOUT: Duration = Duration::from_secs(12);
-
-/// The error with which a restarted node exits if it is no longer a member.
-const REMOVED_ERROR: &str =
-    "this node was removed from the cluster; to rejoin, start it with empty directories";
 
 /// Delay between passes over the join addresses.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,65 +91,39 @@ pub(crate) async fn open_meta<D: Disk>(
             "ignoring a torn record at the end of the metadata journal; it was never acknowledged"
         );
     }
-    if joins && meta.is_single_node() {
-        if !meta.current().databases.is_empty() {
-            return Err(FOREIGN_DATA.to_owned());
-        }
-        // The node was an empty single-node cluster, so its metadata can be discarded.
+    let (state, mut identity) =
+        observe::directories(runtime, &meta, data_disk, joins).await.map_err(error_text)?;
+    let action = decide(state).map_err(|refusal| refusal.message(identity.node))?;
+    if action == Action::JoinAsNewNode {
+        identity = Identity { cluster: 0, node: NodeId(0), ..identity };
+    }
+    if matches!(action, Action::JoinAsNewNode | Action::JoinAsSameNode) && meta.is_single_node() {
+        // The node was an unused standalone server, so the cluster's metadata replaces its own.
         meta.close().await.map_err(error_text)?;
         let opened = MetaStore::open(meta_disk, "journal", StartMode::Rejoin, transport, runtime).await;
         (meta, _) = opened.map_err(error_text)?;
     }
-    let has_data = !data_disk.list("data").await.map_err(error_text)?.is_empty();
-    let identity =
-        load_or_create_identity(runtime, data_disk, &meta.current(), meta.member(), has_data).await?;
+    observe::create_wal(data_disk, state).await.map_err(error_text)?;
+    if let Some(peers) = &peers {
+        let (nodes, address) = (Rc::clone(&peers.nodes), descriptor.tcp_address.clone());
+        let service = MetaService::new(meta.clone(), nodes, runtime.clone(), address);
+        let _ = peers.meta_service.set(Rc::new(service));
+    }
     let startup = Startup { runtime, meta: &meta, descriptor, identity };
-    let member_identity = match &peers {
-        Some(peers) => {
-            let (nodes, address) = (Rc::clone(&peers.nodes), descriptor.tcp_address.clone());
-            let service = MetaService::new(meta.clone(), nodes, runtime.clone(), address);
-            let _ = peers.meta_service.set(Rc::new(service));
-            match (meta.is_single_node(), meta.current().node(identity.node).is_some()) {
-                (true, _) => startup.bootstrap(data_disk).await?,
-                (false, true) => startup.rejoin(peers),
-                (false, false) => startup.join(peers, data_disk, has_data).await?,
-            }
+    let member_identity = match (action, &peers) {
+        (Action::Bootstrap | Action::ResumeStandalone, _) | (_, None) => startup.bootstrap(data_disk).await?,
+        (Action::ResumeMember, Some(peers)) => startup.rejoin(peers),
+        (Action::JoinAsNewNode | Action::JoinAsSameNode, Some(peers)) => {
+            startup.join(peers, data_disk).await?
         }
-        None => startup.bootstrap(data_disk).await?,
     };
+    // Only warn, because the server must be able to start on a full disk so that the operator can drop data.
+    if let Err(error) = observe::label_wal(data_disk, &member_identity).await {
+        tracing::warn!(%error, "failed to label the WAL directory; the next startup tries again");
+    }
     let is_current = meta.read_index(READ_INDEX_TIMEOUT).await == Some(meta.current().index);
     let cluster_meta = meta.current();
     Ok((meta, start::InitialState { node: member_identity.node, cluster_meta, is_current }))
-}
-
-/// Loads the node's identity, or creates one without saving it. `member` is the Raft member ID of the local
-/// meta store, and `has_data` is whether the data directory contains shards.
-async fn load_or_create_identity<D: Disk>(
-    runtime: &Runtime,
-    disk: &D,
-    metadata: &ClusterMeta,
-    raft_member_id: u64,
-    has_data: bool,
-) -> Result<Identity> {
-    let saved = Identity::load(disk).await.map_err(error_text)?;
-    if let Some(saved) = saved {
-        // If the node has no data and its metadata is not from the saved cluster, forget the saved IDs, so
-        // that the node may join any cluster. Keep the token, so that the original cluster would assign the
-        // same node ID again.
-        let is_unbound = !has_data && metadata.cluster_id != saved.cluster;
-        return Ok(if is_unbound { Identity { cluster: 0, node: NodeId(0), ..saved } } else { saved });
-    }
-    // The first startup may have stopped after registering this node in the metadata but before saving the
-    // identity. Reuse the registered token and ID, so that the node is not registered twice.
-    if let [only] = &metadata.members[..]
-        && only.member == raft_member_id
-    {
-        return Ok(Identity { token: only.token, cluster: 0, node: only.node });
-    }
-    // Metadata that predates cluster support lists exactly one node.
-    let legacy_node = metadata.nodes.first().filter(|_| metadata.members.is_empty());
-    let node = legacy_node.map_or(NodeId(0), |node| node.id);
-    Ok(Identity { token: runtime.random() | 1, cluster: 0, node })
 }
 
 struct Startup<'a> {
@@ -209,10 +180,9 @@ impl Startup<'_> {
     }
 
     /// Joins the cluster and waits for its metadata.
-    async fn join<D: Disk>(&self, peers: &BootstrapPeers, disk: &D, has_data: bool) -> Result<Identity> {
+    async fn join<D: Disk>(&self, peers: &BootstrapPeers, disk: &D) -> Result<Identity> {
         let cluster = match self.meta.current().cluster_id {
             // Without metadata, only the saved identity shows which cluster the data belongs to.
-            0 if has_data && self.identity.cluster == 0 => return Err(FOREIGN_DATA.to_owned()),
             0 => self.identity.cluster,
             cluster_id => cluster_id,
         };
@@ -227,7 +197,13 @@ impl Startup<'_> {
                 for address in &addresses {
                     match send_join(&*peers.nodes, address, &self.request(cluster)).await {
                         Ok(JoinResponse::Joined(joined)) => return Ok(joined),
-                        Ok(JoinResponse::Rejected(reason)) => return Err(reason),
+                        Ok(JoinResponse::Rejected(reason)) if self.identity.node == NodeId(0) => {
+                            return Err(reason);
+                        }
+                        Ok(JoinResponse::Rejected(reason)) => {
+                            tracing::error!(address, reason, "a peer rejected this node as a member");
+                            return Err(Refusal::Removed.message(self.identity.node));
+                        }
                         Ok(JoinResponse::RetryLater(reason)) | Err(reason) => {
                             tracing::warn!(address, reason, "failed to join the cluster; will retry")
                         }
@@ -236,8 +212,12 @@ impl Startup<'_> {
                 self.runtime.sleep(JOIN_RETRY_INTERVAL).await;
             }
         };
-        let timed_out =
-            || format!("failed to join the cluster: no member admitted this node within {JOIN_TIMEOUT:?}");
+        let timed_out = || {
+            format!(
+                "failed to join the cluster: no member admitted this node within {JOIN_TIMEOUT:?}. The \
+                 warnings in the log give the reason for each address; correct it and start the node again"
+            )
+        };
         let joined: JoinResult =
             self.runtime.timeout(JOIN_TIMEOUT, joining).await.ok_or_else(timed_out)??;
         let identity = Identity { cluster: joined.cluster, node: joined.node, ..self.identity };
@@ -284,7 +264,7 @@ impl Startup<'_> {
                         }
                         Ok(JoinResponse::Rejected(reason)) => {
                             tracing::error!(address, reason, "a peer rejected this node as a member");
-                            return on_removed(REMOVED_ERROR.to_owned());
+                            return on_removed(Refusal::Removed.message(local_node));
                         }
                         Ok(JoinResponse::RetryLater(_)) | Err(_) => unreached_addresses.push(address),
                     }

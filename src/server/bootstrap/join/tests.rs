@@ -223,7 +223,7 @@ fn node_with_foreign_data_cannot_join() {
         other.propose(create("db")).await.outcome.unwrap();
         drop(other);
         let error = cluster.start("c", &["a"], &dirs.after_power_cut()).await.err();
-        assert_eq!(error.as_deref(), Some(FOREIGN_DATA));
+        assert_eq!(error.as_deref(), Some(&*Refusal::StandaloneWithJoin.message(NodeId(1))));
     });
 }
 
@@ -251,5 +251,17 @@ fn cluster_recovers_after_all_addresses_change() {
         cluster.runtime.sleep(Duration::from_secs(1)).await;
         let address = second.current().node(NodeId(3)).map(|node| node.tcp_address.clone());
         assert_eq!((second.current().database("new").is_some(), address.as_deref()), (true, Some("z")));
+    });
+}
+
+#[test]
+fn removed_node_without_metadata_cannot_rejoin() {
+    with_cluster(5, |cluster| async move {
+        let (first, _) = cluster.start("a", &[], &Dirs::new(1)).await.unwrap();
+        let dirs = Dirs::new(10);
+        drop(cluster.start("b", &["a"], &dirs).await.unwrap());
+        first.propose(Command::RemoveNode { id: NodeId(2) }).await.outcome.unwrap();
+        let dirs = Dirs { meta: SimDisk::new(20), data: dirs.data.crash() };
+        assert_eq!(cluster.start("b", &["a"], &dirs).await.err(), Some(Refusal::Removed.message(NodeId(2))));
     });
 }

@@ -1,0 +1,115 @@
+//! Reads the state of a node's directories for the decision table, and leaves the evidence that it needs.
+//!
+//! A first startup takes these steps in order, so that an interruption never looks like a lost directory:
+//! 1. Create the first WAL directory. A node that has an identity but no WAL has therefore lost its WAL.
+//! 2. Save the identity.
+//! 3. Label the WAL with the identity's token. WALs of earlier releases have no label until they are opened.
+
+use tidemark_engine::Result;
+use tidemark_engine::disk::{DirEntry, Disk};
+use tidemark_engine::model::NodeId;
+use tidemark_meta::{MemberInfo, MetaStore};
+use tidemark_runtime::Runtime;
+
+use super::decision::{Data, Meta, State, Wal};
+use crate::server::bootstrap::identity::Identity;
+
+/// The label is an empty directory named with this prefix and the token, so that creating it is atomic.
+const LABEL_PREFIX: &str = "tidemark-node-";
+
+/// Returns the state of the directories and the node's identity, which may be new and not saved yet.
+pub(super) async fn directories<D: Disk>(
+    runtime: &Runtime,
+    store: &MetaStore,
+    disk: &D,
+    joins: bool,
+) -> Result<(State, Identity)> {
+    let metadata = store.current();
+    // The node that the meta directory belongs to, if the metadata lists it.
+    let owner = metadata.members.iter().find(|info| info.member == store.member());
+    let is_other_node = |saved: &Identity| owner.is_some_and(|owner| owner.token != saved.token);
+    // An identity that no cluster has confirmed is only the token of an unfinished join.
+    let saved = Identity::load(disk).await?.filter(|saved| saved.cluster != 0 || !is_other_node(saved));
+    let has_shards = disk.list("data").await?.iter().any(is_numbered);
+    let is_other_cluster = |saved: &Identity| metadata.index > 0 && saved.cluster != metadata.cluster_id;
+    let data = match (saved.filter(|saved| saved.cluster != 0 || owner.is_some()), has_shards) {
+        (None, false) => Data::Missing,
+        (None, true) => Data::Unidentified,
+        (Some(saved), _) if is_other_node(&saved) || saved.cluster != 0 && is_other_cluster(&saved) => {
+            Data::Foreign
+        }
+        (Some(_), false) => Data::Empty,
+        (Some(_), true) => Data::Present,
+    };
+    let identity = saved.unwrap_or_else(|| unsaved_identity(runtime, store, owner));
+    let (meta, wal) = (meta_state(store, identity.node, joins), wal_state(disk, &identity).await?);
+    Ok((State { meta, data, wal, joins }, identity))
+}
+
+fn unsaved_identity(runtime: &Runtime, store: &MetaStore, owner: Option<&MemberInfo>) -> Identity {
+    // The first startup may have stopped after registering this node in the metadata but before saving the
+    // identity. Reuse the registered token and ID, so that the node is not registered twice.
+    if let Some(owner) = owner {
+        return Identity { token: owner.token, cluster: 0, node: owner.node };
+    }
+    // Metadata that predates cluster support lists exactly one node.
+    let metadata = store.current();
+    let legacy_node = metadata.nodes.first().filter(|_| metadata.members.is_empty());
+    Identity { token: runtime.random() | 1, cluster: 0, node: legacy_node.map_or(NodeId(0), |node| node.id) }
+}
+
+fn meta_state(store: &MetaStore, node: NodeId, joins: bool) -> Meta {
+    let metadata = store.current();
+    match (metadata.index, store.is_single_node()) {
+        // With `join`, a new journal also opens without a Raft configuration.
+        (0, false) if !joins => Meta::Incomplete,
+        (0, _) => Meta::Missing,
+        (_, false) if metadata.node(node).is_some() => Meta::Member,
+        (_, false) => Meta::Unlisted,
+        (_, true) if metadata.databases.is_empty() && metadata.users.is_empty() => Meta::Unused,
+        (_, true) if metadata.live_shards().next().is_none() => Meta::StandaloneWithoutShards,
+        (_, true) => Meta::Standalone,
+    }
+}
+
+async fn wal_state<D: Disk>(disk: &D, identity: &Identity) -> Result<Wal> {
+    let (entries, own_label) = (disk.list("wal").await?, label(identity));
+    if entries.iter().any(|entry| entry.name.starts_with(LABEL_PREFIX) && entry.name != own_label) {
+        return Ok(Wal::Foreign);
+    }
+    let mut state = Wal::Missing;
+    for entry in entries.iter().filter(|entry| is_wal(entry)) {
+        match disk.list(&format!("wal/{}", entry.name)).await {
+            Ok(files) if files.is_empty() => state = Wal::Empty,
+            Ok(_) => return Ok(Wal::Present),
+            Err(error) if entry.is_dir => return Err(error),
+            // An unrelated file. Only listing it tells it from a symbolic link to a directory.
+            Err(_) => {}
+        }
+    }
+    Ok(state)
+}
+
+/// Returns whether the entry is named after an ID, as the directory of a shard group is.
+fn is_numbered(entry: &DirEntry) -> bool {
+    entry.name.parse::<u64>().is_ok_and(|id| id.to_string() == entry.name)
+}
+
+/// Returns whether the entry is named after a core, unlike a copy that is named after a date, for example.
+fn is_wal(entry: &DirEntry) -> bool {
+    is_numbered(entry) && entry.name.parse::<u16>().is_ok()
+}
+
+fn label(identity: &Identity) -> String {
+    format!("{LABEL_PREFIX}{:016x}", identity.token)
+}
+
+/// Step 1: creates the WAL directory of core 0 if the node has no WAL yet.
+pub(super) async fn create_wal<D: Disk>(disk: &D, state: State) -> Result<()> {
+    if state.wal == Wal::Missing { disk.create_dir_all("wal/0").await } else { Ok(()) }
+}
+
+/// Step 3: records which node the WAL belongs to.
+pub(super) async fn label_wal<D: Disk>(disk: &D, identity: &Identity) -> Result<()> {
+    disk.create_dir_all(&format!("wal/{}", label(identity))).await
+}
