@@ -156,6 +156,23 @@ fn member_that_lost_points_refuses_until_it_is_replaced() {
 }
 
 #[test]
+fn members_keep_running_when_an_empty_node_starts_first() {
+    let [mut first, mut second, mut third] = cluster_with_point();
+    for node in [&mut third, &mut second, &mut first] {
+        node.stop();
+    }
+    move_aside(&third, &ALL);
+    let start = third.log().len();
+    third.spawn();
+    wait_until("the empty node tries to join", || third.log()[start..].contains("will retry"));
+    first.spawn();
+    second.restart();
+    wait_until("the first node is ready", || first.log().matches("tidemarkd is ready").count() == 2);
+    wait_until("the empty node has joined", || third.log()[start..].contains("tidemarkd is ready"));
+    wait_until("the members have the point", || has_point(&first) && has_point(&second));
+}
+
+#[test]
 fn interrupted_first_join_resumes() {
     let (mut node, port) = (Node::start_member(""), free_port());
     node.stop();

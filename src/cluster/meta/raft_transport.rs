@@ -22,10 +22,6 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 const LARGE_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const LARGE_REQUEST_BYTES: usize = 128 * 1024;
 
-/// The error for a joining node whose data directories belong to another cluster.
-pub(crate) const FOREIGN_DATA: &str =
-    "data belongs to another cluster; start without -join or with empty directories";
-
 /// Carries Raft traffic to the other members.
 pub(crate) struct RpcRaftTransport {
     nodes: Rc<dyn Nodes>,
@@ -86,9 +82,9 @@ pub(crate) struct JoinRequest {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum JoinResponse {
     Joined(JoinResult),
-    /// The node may not join.
+    /// The node's own cluster committed the request and rejected it. Only this response makes a node stop.
     Rejected(String),
-    /// The join cannot be committed now, for example because there is no leader.
+    /// The peer cannot decide: it has no leader, no metadata, or the metadata of another cluster.
     RetryLater(String),
 }
 
@@ -129,6 +125,19 @@ impl BinaryCodec for JoinResponse {
             2 => Self::RetryLater(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("unknown join response")),
         })
+    }
+}
+
+/// Returns why a node with this metadata cannot answer for the cluster of the requesting node, if it cannot.
+fn reason_to_defer(meta: &ClusterMeta, request: &JoinRequest) -> Option<&'static str> {
+    if meta.cluster_id == 0 || meta.members.is_empty() {
+        Some("the peer has no cluster metadata yet")
+    } else if request.cluster != 0 && request.cluster != meta.cluster_id {
+        Some("this node's data belongs to another cluster than the peer's")
+    } else if request.node.id.0 > meta.last_id {
+        Some("the peer's metadata is older than this node")
+    } else {
+        None
     }
 }
 
@@ -186,8 +195,8 @@ impl MetaService {
 
     async fn join(&self, request: JoinRequest) -> JoinResponse {
         let meta = self.meta_store.current();
-        if request.cluster != 0 && request.cluster != meta.cluster_id {
-            return JoinResponse::Rejected(FOREIGN_DATA.to_owned());
+        if let Some(reason) = reason_to_defer(&meta, &request) {
+            return JoinResponse::RetryLater(reason.to_owned());
         }
         let JoinRequest { node, token, member, version, .. } = request;
         let existing = meta.members.iter().find(|info| info.token == token).map(|info| info.node);

@@ -255,6 +255,30 @@ fn cluster_recovers_after_all_addresses_change() {
 }
 
 #[test]
+fn members_ignore_peers_without_their_metadata() {
+    with_cluster(4, |cluster| async move {
+        let dirs = [Dirs::new(10), Dirs::new(20)];
+        drop(cluster.start("a", &[], &dirs[0]).await.unwrap());
+        let (before_growth, current) = (dirs[0].after_power_cut(), dirs[0].after_power_cut());
+        let first = cluster.start("a", &[], &current).await.unwrap();
+        let second = cluster.start("b", &["a"], &dirs[1]).await.unwrap();
+        cluster.disconnect_all();
+        drop((first, second));
+
+        // One peer is from another cluster, one was rolled back, and one has no metadata. `start` panics if
+        // the member stops.
+        let _foreign = cluster.start("x", &[], &Dirs::new(30)).await.unwrap();
+        let _older = cluster.start("y", &[], &before_growth).await.unwrap();
+        let (empty, member) = (Dirs::new(40), dirs[1].after_power_cut());
+        let (empty, member) =
+            zip(cluster.start("z", &["nowhere"], &empty), cluster.start("b", &["x", "y", "z"], &member))
+                .await;
+        assert!(empty.is_err());
+        assert_eq!(member.unwrap().1.node, NodeId(2));
+    });
+}
+
+#[test]
 fn removed_node_without_metadata_cannot_rejoin() {
     with_cluster(5, |cluster| async move {
         let (first, _) = cluster.start("a", &[], &Dirs::new(1)).await.unwrap();
