@@ -5,9 +5,8 @@
 //! 2. The gap is reported to that node as soon as it is reachable ([`RpcMethod::ReportGaps`]), and the node
 //!    persists it.
 //! 3. The node fetches all writes in that range from every other owner ([`fetch_missing_writes`]). Higher
-//! versions
-//!    win, so fetching too much or twice is harmless. Meanwhile, all nodes retain row versions from the start
-//!    of the gap.
+//!    versions win, so fetching too much or twice is harmless. Meanwhile, all nodes retain row versions from
+//!    the start of the gap.
 //! 4. The other owner may itself still be waiting for hints. In that case the node fetches again once that
 //!    owner reports that it has received them.
 //!

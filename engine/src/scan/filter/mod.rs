@@ -12,7 +12,7 @@
 //!   value and use unsigned arithmetic. Integer overflow wraps.
 //! * Division by zero and integer modulo by zero return zero. Float modulo by zero returns NaN.
 //! * Dividing two integers is integer division in conditions. The select list uses
-//! [`IntegerDivision::Float`].
+//!   [`IntegerDivision::Float`].
 //! * A comparison of incompatible types or with an absent value is false, even for `!=`.
 //! * `AND` and `OR` treat absent and non-boolean values as false. Arithmetic on an absent value is absent.
 //! * Bitwise operators apply to integers and booleans.
