@@ -16,10 +16,25 @@ async fn wait(world: &World, seconds: u64) {
 /// Asserts that a node refuses statements and writes, with an error that contains `reason`.
 async fn assert_fenced(world: &World, node_index: usize, reason: &str) {
     let fenced = node(world, node_index);
-    let error = fenced.query(0, "SHOW DATABASES").await.err().expect("the node ran a statement");
+    let error = fenced.query(0, "SHOW DATABASES").await.expect_err("the node ran a statement");
     assert!(error.contains(reason), "{error}");
     let error = fenced.write_with_consistency(One, 0, "m v=1i 1").await.expect_err("the node took a write");
     assert!(error.status() == 503 && error.to_string().contains(reason), "{error}");
+}
+
+#[test]
+fn node_whose_meta_store_fails_stops_serving_until_it_restarts() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        world.disk(2).fail_write(0);
+        node(&world, 0).query(0, "CREATE DATABASE other").await.expect("DDL statement failed");
+        wait(&world, 1).await;
+        assert_fenced(&world, 2, "cannot update its cluster metadata").await;
+        node(&world, 0).write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
+        world.kill(2, true);
+        world.start(2, 1).await.expect("failed to start the node");
+        node(&world, 2).write_with_consistency(Quorum, 0, "m v=1i 2").await.expect("write failed");
+    });
 }
 
 #[test]

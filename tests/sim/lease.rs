@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_lite::future::zip;
+use tidemark::write::Consistency::{All, Quorum};
 
 use crate::cluster::{NODES, World};
 use crate::outages::{node, start_stable_cluster};
@@ -21,6 +22,28 @@ async fn time_ms(world: &World, node_index: usize, statement: &str) -> u64 {
     let start_ns = world.simulation.now_ns();
     node(world, node_index).query(0, statement).await.expect("statement failed");
     (world.simulation.now_ns() - start_ns) / 1_000_000
+}
+
+#[test]
+fn node_that_starts_alone_warns_and_refuses_quorum_writes() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        (0..NODES).for_each(|node_index| world.kill(node_index, false));
+        world.start(2, 1).await.expect("failed to start the node");
+        wait_ms(&world, 10_000).await;
+        assert!(warns(&world, 2, "SELECT count(v) FROM m").await);
+        assert!(warns(&world, 2, "SHOW DATABASES").await);
+        let alone = node(&world, 2);
+        for level in [Quorum, All] {
+            let error = alone.write_with_consistency(level, 0, "m v=1i 1").await.expect_err("it was written");
+            assert_eq!((error.status(), error.retry_after()), (503, Some(1)));
+            assert!(error.to_string().contains("metadata"), "{error}");
+        }
+        world.start(0, 1).await.expect("failed to start the node");
+        wait_ms(&world, 5_000).await;
+        assert!(!warns(&world, 2, "SHOW DATABASES").await);
+        alone.write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
+    });
 }
 
 #[test]
