@@ -318,8 +318,8 @@ impl<D: Disk> Driver<D> {
         if is_leader_heartbeat && message.commit > self.raw_node.raft.raft_log.last_index() {
             // This node has lost acknowledged state, so it could vote twice in a term. The library would also
             // panic.
-            let reason = "the local Raft log is missing entries that this node already acknowledged; delete \
-                 the meta directory and rejoin the cluster";
+            let reason = "the local Raft log is missing entries that this node already acknowledged; stop \
+                 the node, move its meta directory aside, and start it with -join";
             return self.halt(Error::Invalid(reason.to_owned()));
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.is_log_persisted() {
