@@ -15,6 +15,10 @@ use std::path::{Path, PathBuf};
 const DATA_STAMP: &str = "wal-stamp";
 const WAL_STAMP: &str = "tidemark-stamp";
 
+/// A WAL directory is labeled with its node. The label is an empty directory, so that creating it is atomic,
+/// and its name is this prefix and the node's token.
+pub(super) const LABEL_PREFIX: &str = "tidemark-node-";
+
 /// Returns the ids of the WALs in a directory, in ascending order.
 pub(crate) fn wal_ids(dir: &Path) -> Vec<u64> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
@@ -66,9 +70,21 @@ pub(crate) fn link_wal(link: &Path, wal: &Path, is_new: bool) -> Result<(), Stri
                 previous_wal.display()
             ));
         }
-        if is_link { fs::remove_file(link) } else { fs::remove_dir(link) }.map_err(with_path)?;
+        if is_link { fs::remove_file(link) } else { remove_vacated_dir(link) }.map_err(with_path)?;
     }
     std::os::unix::fs::symlink(&wal, link).map_err(with_path)
+}
+
+/// Removes a directory whose WALs were moved elsewhere. Fails if it holds anything but the label, which the
+/// server creates again in the new directory.
+fn remove_vacated_dir(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().as_bytes().starts_with(LABEL_PREFIX.as_bytes()) {
+            fs::remove_dir(entry.path())?;
+        }
+    }
+    fs::remove_dir(dir)
 }
 
 /// Returns whether `wal` is a copy of the WAL of the data directory that contains `link`.
@@ -169,7 +185,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let link = path("wal");
-        for name in ["old/0", "new", "wal/0"] {
+        for name in ["old/0", "new", "wal/0", "wal/tidemark-node-01"] {
             fs::create_dir_all(path(name)).unwrap();
         }
         // Move the WAL from the data directory to another disk.

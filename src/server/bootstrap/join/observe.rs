@@ -13,9 +13,7 @@ use tidemark_runtime::Runtime;
 
 use super::decision::{Data, Meta, State, Wal};
 use crate::server::bootstrap::identity::Identity;
-
-/// The label is an empty directory named with this prefix and the token, so that creating it is atomic.
-const LABEL_PREFIX: &str = "tidemark-node-";
+use crate::server::bootstrap::wal_link::LABEL_PREFIX;
 
 /// Returns the state of the directories and the node's identity, which may be new and not saved yet.
 pub(super) async fn directories<D: Disk>(
