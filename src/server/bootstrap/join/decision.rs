@@ -161,7 +161,10 @@ impl Refusal {
                  lost, {start_over}"
             ),
             Self::MemberWalMissing => format!(
-                "the WAL directory of this cluster node is unexpectedly empty: is its disk mounted? {replace}"
+                "the WAL directory of this cluster node is unexpectedly empty: is its disk mounted? \
+                 {replace}. If this node has the only replica of a shard or is the only voter, do not drop \
+                 it. Create a directory named 0 in the WAL directory instead: the node then starts, but \
+                 serves its shards without the lost writes"
             ),
             Self::StandaloneWalMissing => "the WAL directory (data.wal-dir, or wal in data.dir) is \
                  unexpectedly empty: is its disk mounted? To start anyway and lose the writes in the WAL, \

@@ -215,7 +215,9 @@ impl Startup<'_> {
         let timed_out = || {
             format!(
                 "failed to join the cluster: no member admitted this node within {JOIN_TIMEOUT:?}. The \
-                 warnings in the log give the reason for each address; correct it and start the node again"
+                 warnings in the log give the reason for each address; correct it and start the node again. \
+                 To add a node of another cluster to this one, move the contents of meta.dir, data.dir and \
+                 data.wal-dir aside first"
             )
         };
         let joined: JoinResult =
