@@ -5,18 +5,14 @@
 //! have assigned one. It assigns nothing while it knows of no Raft leader, because another node may have
 //! taken over its role. The role can also move during a short restart, so the authority catches up with the
 //! metadata and confirms its role before it assigns a type.
-//!
-//! A node that does not respond may know a type. No new type is assigned while all owners of a replicated
-//! shard are unavailable. Shards with one owner are exempt, or a single failure would block all new fields.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary::{decode_exact, encode};
 use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{ClusterMeta, ShardGroupInfo};
+use tidemark_meta::ClusterMeta;
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::Cores;
@@ -41,47 +37,25 @@ pub(crate) async fn assign_types(
         }
         cores.catch_up().await;
         let latest = cores.view().current();
-        let Some(info) = latest.live_group(group).filter(|info| info.type_authority == NodeId(cores.node()))
-        else {
+        if latest.live_group(group).is_none_or(|info| info.type_authority != NodeId(cores.node())) {
             return Err("another node now assigns field types for this shard group".to_owned());
-        };
+        }
         if has_pending_type_reset(&latest, group, &fields) {
             return Err("a delete of the measurement is in progress".to_owned());
         }
         let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
-        let others: Vec<NodeId> =
-            others.filter(|node| nodes.state(*node) != NodeState::Unreachable).collect();
-        let requests = others.iter().map(|node| fetch_known_fields(nodes, *node, group, &fields)).collect();
-        let (mut responded, mut known) = (vec![nodes.local_id()], Fields::new());
-        for (node, response) in others.iter().zip(join_all(requests).await) {
-            responded.extend(response.is_some().then_some(*node));
-            known.extend(response.into_iter().flatten());
-        }
-        let is_incomplete = has_unavailable_shard(info, |node| !responded.contains(&node));
-        if is_incomplete {
-            known.extend(cores.known_fields(group, fields.clone()).await.map_err(|error| error.to_string())?);
-        }
-        let types: BTreeMap<_, _> = known
-            .iter()
-            .map(|known| ((known.measurement.as_slice(), known.field.as_slice()), known.field_type))
-            .collect();
-        for field in &mut fields {
-            match types.get(&(field.measurement.as_slice(), field.field.as_slice())).copied() {
-                Some(field_type) => field.field_type = field_type,
-                None if is_incomplete => {
-                    return Err("all replicas of a shard that may have the field are unavailable".to_owned());
-                }
-                None => {}
+        let others = others.filter(|node| nodes.state(*node) != NodeState::Unreachable);
+        let requests = others.map(|node| fetch_known_fields(nodes, node, group, &fields)).collect();
+        for known in join_all(requests).await.into_iter().flatten() {
+            let is_same_field = |field: &&mut FieldDefinition| {
+                (&field.measurement, &field.field) == (&known.measurement, &known.field)
+            };
+            if let Some(field) = fields.iter_mut().find(is_same_field) {
+                field.field_type = known.field_type;
             }
         }
     }
     cores.register_fields(group, fields).await.map_err(|error| error.to_string())
-}
-
-/// Returns true if a shard of the group has several owners and all of them are unavailable.
-pub(crate) fn has_unavailable_shard(group: &ShardGroupInfo, is_unavailable: impl Fn(NodeId) -> bool) -> bool {
-    let mut replicated = group.shards.iter().filter(|shard| shard.serving_replicas().count() > 1);
-    replicated.any(|shard| shard.serving_replicas().all(&is_unavailable))
 }
 
 /// Returns true if a running delete resets the field types of one of these measurements. Until it finishes,
@@ -98,15 +72,10 @@ fn has_pending_type_reset(meta: &ClusterMeta, group: ShardGroupId, fields: &Fiel
     })
 }
 
-async fn fetch_known_fields(
-    nodes: &dyn Nodes,
-    node: NodeId,
-    group: ShardGroupId,
-    fields: &Fields,
-) -> Option<Fields> {
+async fn fetch_known_fields(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId, fields: &Fields) -> Fields {
     let body = encode(&(group, fields.clone()));
     let response = nodes.call(node, RpcMethod::KnownFields, body, RPC_TIMEOUT).await;
-    response.ok().and_then(|bytes| decode_exact(&bytes).ok())
+    response.ok().and_then(|bytes| decode_exact(&bytes).ok()).unwrap_or_default()
 }
 
 /// Handles [`RpcMethod::KnownFields`] by returning the requested fields that this node knows. Returns `None`

@@ -8,7 +8,6 @@ use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 
 use super::{LocalReplica, PeerContext, WriteCoordinator};
-use crate::cluster::replication::field_types::has_unavailable_shard;
 use crate::cluster::replication::remote_write::{decode_fields_response, encode_fields_request};
 use crate::cluster::{NodeState, RpcMethod};
 use crate::write::field_types::TypeAuthority;
@@ -41,7 +40,6 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
         // disk.
         let (mut tried_authority, mut tried_since_ns) =
             (self.current_authority(routed), runtime.monotonic_ns());
-        let mut has_failed = false;
         loop {
             if routed.is_dropped_in(&self.coordinator.metadata()) {
                 return Err(WriteError::shard_dropped());
@@ -53,15 +51,7 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
             let failing_authority =
                 (now_ns - tried_since_ns >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64).then_some(authority);
             match self.try_resolve(routed, requested.clone(), failing_authority).await {
-                // No new type is assigned until an owner of that shard returns, so do not keep the client
-                // waiting.
-                Err(error @ WriteError::Busy(_))
-                    if has_failed && has_unavailable_shard(&routed.group, |node| self.is_down(node)) =>
-                {
-                    return Err(error);
-                }
                 Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.deadline_ns => {
-                    has_failed = true;
                     runtime.sleep(RETRY_DELAY).await;
                 }
                 result => return result,
@@ -76,12 +66,6 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         meta.live_group(routed.group.id).map_or(routed.group.type_authority, |group| group.type_authority)
     }
 
-    fn is_down(&self, node: NodeId) -> bool {
-        let nodes = &self.peers.nodes;
-        node != nodes.local_id()
-            && (nodes.has_stopped(node) || nodes.unreachable_for(node) >= AUTHORITY_FAILOVER_DELAY)
-    }
-
     /// Sends one request to the authority. First replaces the authority if it is down or is
     /// `failing_authority`, provided that another owner can take over.
     async fn try_resolve(
@@ -94,7 +78,10 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
         let group = routed.group.id;
         let mut authority = self.current_authority(routed);
         let local_id = peers.nodes.local_id();
-        let mut excluded = coordinator.peers_matching(peers, |node| self.is_down(node));
+        let is_down = |node| {
+            peers.nodes.has_stopped(node) || peers.nodes.unreachable_for(node) >= AUTHORITY_FAILOVER_DELAY
+        };
+        let mut excluded = coordinator.peers_matching(peers, is_down);
         excluded.extend(failing_authority);
         let mut owners = routed.group.shards.iter().flat_map(|shard| &shard.owners);
         if excluded.contains(&authority) && owners.any(|owner| !excluded.contains(&owner.node)) {
