@@ -2,9 +2,7 @@
 
 use std::ops::Range;
 
-use tidemark_engine::model::{ShardId, ShardRef, Version};
-
-use super::replacements::Replacement;
+use tidemark_engine::model::{ShardRef, Version};
 
 /// An operation on shard files. The response is a byte string whose encoding depends on the operation.
 pub enum FileRequest {
@@ -18,15 +16,6 @@ pub enum FileRequest {
     /// Installs the files from another node's [`ListNewer`](Self::ListNewer) response as the newest files of
     /// the shard.
     InstallNewer { shard: ShardRef, manifest: Vec<u8> },
-    /// Queues the replacement of a local replica's files.
-    QueueReplacement(Replacement),
-    /// Makes a shard retain its row versions until the next such request, in preparation for
-    /// [`ReplaceReplica`](Self::ReplaceReplica).
-    RetainVersions { shard: Option<ShardId> },
-    /// Like [`InstallReplica`](Self::InstallReplica), but atomically replaces the files of a serving replica.
-    ReplaceReplica { shard: ShardRef, manifest: Vec<u8> },
-    /// Fails if a reader has found corruption in the shard's files.
-    CheckIntact { shard: ShardRef },
     /// Returns the free disk space in bytes.
     FreeSpace,
     /// Flushes a shard and returns its manifest. The listed files stay readable for a limited time.

@@ -28,7 +28,6 @@ use super::lagging::LaggingReplicas;
 use super::mesh::{MeshEndpoint, SharedGauges};
 use super::message::Message;
 use super::placement;
-use super::replacements::ReplacementQueue;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
 
@@ -77,7 +76,6 @@ struct Inner {
     /// The greatest HLC timestamp in the WALs that this core replayed.
     replayed_timestamp: Cell<u64>,
     in_flight: InFlightWrites,
-    replacements: ReplacementQueue,
     lagging: LaggingReplicas,
     progress: RefCell<Rc<ClusterProgress>>,
     /// The other cores that took part in the last scan.
@@ -114,7 +112,6 @@ impl Cores {
             in_flight: InFlightWrites::default(),
             lagging: LaggingReplicas::new(endpoint.gauges.lagging_replicas.clone(), endpoint.core),
             progress: RefCell::default(),
-            replacements: ReplacementQueue::default(),
             last_scan_cores: RefCell::default(),
             write_timeout,
             node,
@@ -226,11 +223,6 @@ impl Cores {
 
     pub(crate) fn set_hlc_upper_bound(&self, timestamp: u64) {
         self.0.gauges.hlc_upper_bound.set(0, timestamp);
-    }
-
-    /// Returns this core's replicas that wait for their files to be replaced.
-    pub(crate) fn replacements(&self) -> &ReplacementQueue {
-        &self.0.replacements
     }
 
     /// Returns the tracker of writes and deletes that were versioned on this core and are still being

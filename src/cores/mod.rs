@@ -23,7 +23,6 @@ pub(crate) mod lagging;
 mod mesh;
 mod message;
 pub(crate) mod placement;
-pub(crate) mod replacements;
 pub(crate) mod request;
 mod scans;
 pub mod serve;

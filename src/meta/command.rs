@@ -116,7 +116,7 @@ pub enum Command {
         node: NodeId,
     },
     /// Removes an owner whose replica is corrupt or differs from the others, if another owner has a complete
-    /// replica. Only earlier releases propose this, because it deletes files before they have been replaced.
+    /// replica.
     DropReplica {
         group: ShardGroupId,
         shard: ShardId,

@@ -20,7 +20,7 @@ use tidemark_runtime::Priority;
 use crate::auth::credentials::Credentials;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
 use crate::cluster::meta::membership;
-use crate::cluster::repair::{anti_entropy, replacement, shard_copy};
+use crate::cluster::repair::{anti_entropy, shard_copy};
 use crate::cluster::replication::watermark;
 use crate::cluster::{Nodes, Peers};
 use crate::cores::Cores;
@@ -202,7 +202,6 @@ pub async fn attach_to_cluster<D: Disk>(
         write_timeout,
         send_credits: RefCell::default(),
     });
-    cores.runtime().spawn(Priority::Control, replacement::run(cores.clone(), Rc::clone(&nodes)));
     if let Some(meta) = meta {
         let (unreachable, copy_nodes) = (backend.clone(), Rc::clone(&nodes));
         let unreachable = move || unreachable.unreachable_nodes();

@@ -143,9 +143,6 @@ fn anti_entropy_repairs_divergent_replicas() {
         }
         wait_for_rows(&world, "v", ROWS + 1, Duration::from_secs(600)).await;
         wait_for_rows(&world, "w", 1, Duration::from_secs(60)).await;
-        let meta = world.running(0).expect("node is not running").node.cores().view().current();
-        let repaired = meta.live_group(group.id).and_then(|group| group.shard(shard.id));
-        assert_eq!(repaired, Some(shard), "a replica was dropped during the repair");
     });
 }
 

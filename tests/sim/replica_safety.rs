@@ -5,14 +5,11 @@ use std::time::Duration;
 
 use tidemark_meta::{ClusterMeta, OwnerState};
 
-use crate::cluster::{NODES, World};
-use crate::repair::{ROWS, data_files, simulate_cluster, start_with_data, wait_for_rows};
+use crate::cluster::World;
+use crate::repair::{ROWS, data_files, simulate_cluster};
 
 const WEEK_NS: i64 = 7 * 86_400 * 1_000_000_000;
 const WEEKS: i64 = 8;
-
-/// Long enough for any repair or move that can finish to do so.
-const SETTLE_TIME: Duration = Duration::from_secs(200);
 
 fn meta(world: &World) -> Arc<ClusterMeta> {
     world.running(0).expect("node is not running").node.cores().view().current()
@@ -97,55 +94,5 @@ fn old_owner_keeps_its_files_while_the_new_owner_is_down() {
         assert_eq!(data_files(&world.disk(0)).len(), WEEKS as usize, "the last live replica was deleted");
         world.start(1, 1).await.expect("failed to start the node");
         wait_until(&world, "the moves have finished", || count(OwnerState::Leaving) == 0).await;
-    });
-}
-
-/// Restarts a node with a flipped bit in each data file, at the given percentage of its length.
-async fn restart_corrupted(world: &World, node_index: usize, percent: usize) {
-    wait_until(world, "the node has a file", || !data_files(&world.disk(node_index)).is_empty()).await;
-    world.kill(node_index, false);
-    let disk = world.disk(node_index);
-    data_files(&disk).iter().for_each(|(path, bytes)| disk.flip_bits(path, bytes.len() * percent / 100, 4));
-    world.start(node_index, 1).await.expect("failed to start the node");
-}
-
-/// Queries a node once a second, so that it finds its corruption, until `is_done` or for `SETTLE_TIME`.
-async fn query_until(world: &World, node_index: usize, is_done: impl Fn() -> bool) {
-    let node = world.running(node_index).expect("node is not running").node;
-    for _ in (0..SETTLE_TIME.as_secs()).take_while(|_| !is_done()) {
-        let _ = node.query(0, "SELECT sum(v) FROM m WHERE v > 0").await;
-        world.simulation.runtime().sleep(Duration::from_secs(1)).await;
-    }
-}
-
-#[test]
-fn no_replica_is_dropped_if_all_are_corrupt() {
-    simulate_cluster(async |world| {
-        start_with_data(&world, NODES).await;
-        for node_index in 0..NODES {
-            restart_corrupted(&world, node_index, 40 + 5 * node_index).await;
-        }
-        let files: Vec<_> = (0..NODES).map(|node_index| data_files(&world.disk(node_index))).collect();
-        query_until(&world, 1, || false).await;
-        for (node_index, files) in files.iter().enumerate() {
-            let remaining = data_files(&world.disk(node_index));
-            assert!(files.iter().all(|file| remaining.contains(file)), "node {node_index} lost a file");
-        }
-    });
-}
-
-#[test]
-fn corrupt_replica_stays_an_owner_while_it_is_repaired() {
-    simulate_cluster(async |world| {
-        start_with_data(&world, NODES).await;
-        let epochs = || meta(&world).live_shards().map(|(_, shard)| shard.epoch).collect::<Vec<_>>();
-        let epochs_before = epochs();
-        restart_corrupted(&world, 1, 50).await;
-        let corrupt = data_files(&world.disk(1));
-        let is_repaired = || data_files(&world.disk(1)).iter().all(|file| !corrupt.contains(file));
-        query_until(&world, 1, is_repaired).await;
-        assert!(is_repaired(), "corrupt files remain");
-        assert_eq!(epochs(), epochs_before, "the owners changed");
-        wait_for_rows(&world, "v", ROWS, Duration::ZERO).await;
     });
 }

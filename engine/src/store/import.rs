@@ -225,7 +225,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Syncs an incoming file and renames it to a new file ID of the shard. Returns that ID.
-    pub(super) async fn install_incoming(
+    async fn install_incoming(
         &self,
         shard: &Shard<D>,
         manifest: &mut Manifest,

@@ -74,7 +74,6 @@ impl<D: Disk> Store<D> {
             latest_time_ns: Cell::new(0),
             watermark: Cell::new(watermark),
             joining_shards: RefCell::default(),
-            replacing_shard: Cell::new(None),
             hlc_index: RefCell::default(),
             orphan_wal_writes: RefCell::default(),
             max_replayed_hlc: Cell::new(0),

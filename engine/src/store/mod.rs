@@ -29,7 +29,6 @@ mod options;
 mod read_only;
 mod redelivery;
 mod removal;
-mod replacement;
 mod replay;
 mod request;
 mod scrub;

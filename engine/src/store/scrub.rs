@@ -7,6 +7,7 @@ use super::Store;
 use super::state::scrub::ScrubState;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
+use crate::model::ShardRef;
 use crate::tsm::Scrub;
 
 /// At this rate a core scrubs a terabyte in three days, using about 1% of its time.
@@ -114,6 +115,16 @@ impl<D: Disk> Store<D> {
         };
         stats.scrub_bytes += bytes;
         bytes.max(CHUNK_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
+    }
+
+    /// Returns the shards in which any reader has found a corrupt file since the last call.
+    pub fn take_corrupt_shards(&self) -> Vec<ShardRef> {
+        let (files, shards) = (self.0.block_cache.take_corrupt_files(), self.0.shards.borrow());
+        let is_corrupt = |dir: &str| {
+            files.iter().any(|file| file.rsplit_once('/').is_some_and(|(parent, _)| parent == dir))
+        };
+        let corrupt = shards.values().filter(|shard| !files.is_empty() && is_corrupt(&shard.dir));
+        corrupt.map(|shard| ShardRef { shard: shard.id, group: shard.group }).collect()
     }
 
     /// Removes and returns the oldest unread error found by scrubbing.

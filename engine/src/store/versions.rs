@@ -105,9 +105,7 @@ impl<D: Disk> Store<D> {
     /// Returns the shard's settled version. No row with a lower version will be flushed after the file that
     /// is being written now. Set `with_sealed` if the sealed generation will be flushed later than that file.
     pub(super) fn settled_version(&self, shard: &Shard<D>, with_sealed: bool) -> Version {
-        if self.0.joining_shards.borrow().contains(&shard.id)
-            || self.0.replacing_shard.get() == Some(shard.id)
-        {
+        if self.0.joining_shards.borrow().contains(&shard.id) {
             return (0, 0);
         }
         shard.version_min(with_sealed).map_or(self.watermark(), |version| version.min(self.watermark()))

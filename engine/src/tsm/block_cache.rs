@@ -122,9 +122,9 @@ impl BlockCache {
         }
     }
 
-    /// Returns the files in which corruption was detected. The caller removes those that no longer exist.
-    pub(crate) fn corrupt_files(&self) -> std::cell::RefMut<'_, BTreeSet<String>> {
-        self.corrupt_files.borrow_mut()
+    /// Returns the files in which corruption was detected since the last call.
+    pub(crate) fn take_corrupt_files(&self) -> BTreeSet<String> {
+        self.corrupt_files.take()
     }
 
     /// Allocates a cache file ID. IDs are never reused.

@@ -4,8 +4,8 @@
 //! Shards are checked one at a time, and only if they are historical (their time range is in the past) and
 //! fully compacted. The shard's first owner collects a digest from every replica, including its own. If two
 //! consecutive rounds show the same mismatch, it merges each differing replica's data into its own without
-//! overwriting existing points, so no point is lost. The owners of the differing replicas then replace their
-//! files with the merged replica's ([`replacement`](super::replacement)).
+//! overwriting existing points, so no point is lost. The owners of the differing replicas then drop them and
+//! copy the merged replica.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::model::binary::decode_exact;
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::store::ShardDigest;
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{ClusterMeta, Command};
 
 use super::shard_copy::{ShardFilesOp, SourceReplica, call_owner, local_core};
 use crate::cluster::{NodeState, Nodes};
@@ -100,7 +100,7 @@ fn next_comparison(
 
 enum ComparisonStatus {
     InProgress,
-    /// A replica is still compacting or is unavailable, or a repair failed or has yet to be confirmed.
+    /// A replica is still compacting or is unavailable, or the repair failed.
     Postponed,
     Done,
 }
@@ -157,12 +157,11 @@ impl Comparison {
                 return ComparisonStatus::Postponed;
             }
         }
-        // The replacements run in the background, and a restart cancels them.
-        ComparisonStatus::Postponed
+        ComparisonStatus::Done
     }
 
-    /// Merges `node`'s replica into the local one without overwriting existing points, then makes `node`
-    /// replace its files with the result.
+    /// Merges `node`'s replica into the local one without overwriting existing points, then makes `node` drop
+    /// its replica and copy the result.
     async fn repair(&self, cores: &Cores, nodes: &dyn Nodes, node: NodeId) -> Result<(), String> {
         let ShardRef { shard, group } = self.shard;
         let core = local_core(cores, shard, group).ok_or("the shard no longer exists on this node")?;
@@ -179,7 +178,8 @@ impl Comparison {
                 cores.run_file_request(core, FileRequest::Install { shard: self.shard, name: file.id }).await;
             imported.map_err(|error| error.to_string())?;
         }
-        source.call(ShardFilesOp::ReplaceFrom(nodes.local_id())).await.map(drop)
+        let dropped = cores.propose(Command::DropReplica { group, shard, node }).await;
+        dropped.map(drop).map_err(|error| error.to_string())
     }
 }
 

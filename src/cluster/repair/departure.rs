@@ -15,7 +15,7 @@ use tidemark_meta::apply::rebalance;
 use super::shard_copy::{FileResult, ShardFilesOp, call_owner, local_core};
 use crate::cluster::replication::status::local_status;
 use crate::cluster::{NodeState, Nodes};
-use crate::cores::{CoreRequest, Cores, FileRequest};
+use crate::cores::{CoreRequest, Cores};
 
 /// Short, because the confirmations must still be true when the leader proposes the removal.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,13 +53,13 @@ async fn is_confirmed(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, node: N
     cores.runtime().timeout(CONFIRM_TIMEOUT, request).await == Some(true)
 }
 
-/// Succeeds if the local replica accepts writes and is not known to be corrupt, and this node has no gaps. It
-/// may need the leaving owner to repair a gap.
+/// Succeeds if the local replica accepts writes and this node has no gaps. It may need the leaving owner to
+/// repair a gap.
 pub(super) async fn confirm_healthy(cores: &Cores, shard: ShardRef) -> FileResult {
     let core = local_core(cores, shard.shard, shard.group).ok_or(Error::Closed)?;
     if local_status(cores).await.is_none_or(|status| status.gaps.retain_versions_since.is_some()) {
         return Err(Error::Invalid("the node may be missing writes".to_owned()));
     }
     cores.execute(core, CoreRequest::CheckWritable).await?;
-    cores.run_file_request(core, FileRequest::CheckIntact { shard }).await
+    Ok(Vec::new())
 }

@@ -7,5 +7,4 @@ pub(crate) mod anti_entropy;
 mod backoff;
 pub(crate) mod backup_source;
 mod departure;
-pub(crate) mod replacement;
 pub(crate) mod shard_copy;

@@ -25,8 +25,7 @@
 //!                           unique request token        all pushed writes; manifest
 //! 3    get the digest                                   u8 0 (being computed), 1 (not fully compacted),
 //!                                                       or 2 with the value count and the checksum
-//! 4    queue a replacement  node to fetch from          empty
-//! 5    confirm health                                   empty
+//! 4    confirm health                                   empty
 //! ```
 //!
 //! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
@@ -53,7 +52,6 @@ use super::backoff::ShardBackoff;
 use super::departure;
 use crate::cluster::replication::gap::{Gap, GapRecorder, OPEN_ENDED};
 use crate::cluster::{NodeState, Nodes, RpcError, RpcMethod};
-use crate::cores::replacements::Replacement;
 use crate::cores::{ClusterProgress, CoreRequest, Cores, FileRequest};
 
 /// The size of a chunk, and the pause after each one, which leaves capacity for client traffic.
@@ -100,8 +98,6 @@ pub(crate) enum ShardFilesOp {
     ExportRange((u64, u64), u64),
     /// Returns the replica's value count and checksum, for comparison with other replicas.
     Digest,
-    /// Makes the replica replace its files with those of the given node, in the background.
-    ReplaceFrom(NodeId),
     /// Succeeds if the replica is healthy enough for a leaving owner to delete its own.
     ConfirmHealthy,
 }
@@ -119,11 +115,7 @@ impl BinaryCodec for ShardFilesOp {
                 (*timestamp_range, *token).put(out);
             }
             Self::Digest => out.push(3),
-            Self::ReplaceFrom(source) => {
-                out.push(4);
-                source.put(out);
-            }
-            Self::ConfirmHealthy => out.push(5),
+            Self::ConfirmHealthy => out.push(4),
         }
     }
 
@@ -137,8 +129,7 @@ impl BinaryCodec for ShardFilesOp {
             ),
             2 => Self::ExportRange(BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?),
             3 => Self::Digest,
-            4 => Self::ReplaceFrom(BinaryCodec::take(bytes)?),
-            5 => Self::ConfirmHealthy,
+            4 => Self::ConfirmHealthy,
             _ => return Err(Malformed("unknown shard file operation")),
         })
     }
@@ -210,10 +201,6 @@ pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
                 ShardFilesOp::ListFiles => cores.run_file_request(core, FileRequest::List { shard }).await,
                 ShardFilesOp::Digest => cores.run_file_request(core, FileRequest::Digest { shard }).await,
                 ShardFilesOp::ConfirmHealthy => departure::confirm_healthy(cores, shard).await,
-                ShardFilesOp::ReplaceFrom(source) => {
-                    let request = Replacement { shard, source: Some(source) };
-                    cores.run_file_request(core, FileRequest::QueueReplacement(request)).await
-                }
                 ShardFilesOp::ReadChunk(file, offset, length) => {
                     cores.run_file_request(core, FileRequest::Read { shard, file, offset, length }).await
                 }

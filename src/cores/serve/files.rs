@@ -20,14 +20,6 @@ impl<D: Disk> Server<D> {
             FileRequest::Install { shard, name } => self.install_file(shard, name).await?,
             FileRequest::InstallReplica { shard, manifest } => self.install_replica(shard, &manifest).await?,
             FileRequest::InstallNewer { shard, manifest } => self.install_newer(shard, &manifest).await?,
-            FileRequest::QueueReplacement(request) => self.cores.replacements().add(request),
-            FileRequest::RetainVersions { shard } => self.store.retain_versions(shard),
-            FileRequest::ReplaceReplica { shard, manifest } => self.replace_replica(shard, &manifest).await?,
-            FileRequest::CheckIntact { shard } => {
-                if self.store.corrupt_shards().contains(&shard) {
-                    return Err(Error::Invalid(format!("shard {} has a corrupt file", shard.shard)));
-                }
-            }
             FileRequest::List { shard } => return self.store.export_files(shard, self.now_ns()).await,
             FileRequest::ListNewer { shard, span, token } => {
                 return self.store.export_versions(shard, span, token, self.now_ns()).await;
@@ -78,14 +70,6 @@ impl<D: Disk> Server<D> {
             wal_positions.extend(binary::decode_exact::<(u64, u64)>(&response));
         }
         self.store.import_replica(shard, &manifest, &wal_positions, self.now_ns()).await
-    }
-
-    async fn replace_replica(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {
-        let manifest = parse_manifest(manifest)?;
-        for file in &manifest.files {
-            self.verify_and_register_fields(shard, file.id).await?;
-        }
-        self.store.replace_replica(shard, &manifest).await
     }
 
     async fn install_file(&self, shard: ShardRef, name: u64) -> Result<()> {

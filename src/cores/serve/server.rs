@@ -23,8 +23,7 @@ use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
 use crate::cores::clock::node_of;
 use crate::cores::handle::RequestHandler;
-use crate::cores::in_flight::PendingReplication;
-use crate::cores::replacements::Replacement;
+use crate::cores::in_flight::{ClusterProgress, PendingReplication};
 use crate::cores::scans::next_batch;
 use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch};
 
@@ -142,7 +141,7 @@ impl<D: Disk> Server<D> {
             CoreRequest::UpdateProgress(progress) => {
                 self.store.set_watermark(progress.watermark);
                 self.store.retain_wal_since(self.cores.next_version().0, progress.replicated_until);
-                self.queue_corrupt_replicas();
+                self.drop_corrupt_replicas(&progress);
                 self.cores.set_cluster_progress(progress);
                 CoreReply::Done(Ok(()))
             }
@@ -360,10 +359,28 @@ impl<D: Disk> Server<D> {
         self.store.set_joining(joining);
     }
 
-    /// Queues the replacement of each corrupt replica on this core.
-    fn queue_corrupt_replicas(&self) {
-        for shard in self.store.corrupt_shards() {
-            self.cores.replacements().add(Replacement { shard, source: None });
+    /// Drops this node's replica of each corrupt shard that has a reachable, up-to-date replica elsewhere, so
+    /// that the shard is copied again.
+    fn drop_corrupt_replicas(&self, progress: &ClusterProgress) {
+        let (meta, local_node) = (self.cores.view().current(), NodeId(self.cores.node()));
+        let is_unreachable =
+            |node: NodeId| progress.unreachable.iter().any(|(unreachable, _)| *unreachable == node);
+        for ShardRef { shard, group } in self.store.take_corrupt_shards() {
+            let info = meta.live_group(group).and_then(|group| group.shard(shard));
+            let mut others =
+                info.into_iter().flat_map(|info| info.serving_replicas()).filter(|node| *node != local_node);
+            if !others.any(|node| !progress.is_behind(node) && !is_unreachable(node)) {
+                continue;
+            }
+            tracing::warn!(
+                shard = shard.0,
+                "shard has corrupt files; dropping the local replica and copying it from another node"
+            );
+            let cores = self.cores.clone();
+            self.cores.runtime().spawn(Priority::Background, async move {
+                // If this fails, the next read of the corrupt data triggers a retry.
+                let _ = cores.propose(Command::DropReplica { group, shard, node: local_node }).await;
+            });
         }
     }
 

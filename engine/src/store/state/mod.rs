@@ -128,8 +128,6 @@ pub(super) struct Inner<D: Disk> {
     pub watermark: Cell<u64>,
     /// Shards that are still waiting for older rows from another replica; see [`Store::set_joining`].
     pub joining_shards: RefCell<HashSet<ShardId>>,
-    /// The shard whose files are about to be replaced; see [`Store::retain_versions`].
-    pub replacing_shard: Cell<Option<ShardId>>,
     /// Maps hybrid logical clock (HLC) timestamps to WAL sequence numbers, to find recent writes.
     pub hlc_index: RefCell<HlcIndex>,
     /// The last writes of `orphan_wals`, kept in case they must be replicated again.
