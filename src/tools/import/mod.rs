@@ -120,7 +120,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     if is_complete && (!args.meta_only || incomplete_groups.is_empty()) {
         work.remove()?;
         if !args.meta_only && !args.finish {
-            outln!("import complete: everything was imported");
+            outln!("import complete: everything was imported, and existing values were kept");
         }
     }
     Ok(is_complete)
