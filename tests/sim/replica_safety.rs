@@ -11,6 +11,9 @@ use crate::repair::{ROWS, data_files, simulate_cluster};
 const WEEK_NS: i64 = 7 * 86_400 * 1_000_000_000;
 const WEEKS: i64 = 8;
 
+/// Long enough for any repair or move that can finish to do so.
+const SETTLE_TIME: Duration = Duration::from_secs(200);
+
 fn meta(world: &World) -> Arc<ClusterMeta> {
     world.running(0).expect("node is not running").node.cores().view().current()
 }
