@@ -176,6 +176,11 @@ impl ClusterProgress {
         self.behind.contains(&node)
     }
 
+    /// Ranks how stale `node`'s replica of a shard may be, like [`staleness_of`](Self::staleness_of).
+    pub(crate) fn replica_staleness(&self, node: NodeId, _: &tidemark_meta::ShardInfo) -> u64 {
+        self.staleness_of(node)
+    }
+
     /// Ranks how stale a node may be: 0 if it is up to date, 1 if it may miss a few recent writes, and 2 if
     /// it may miss all writes from its downtime.
     pub(crate) fn staleness_of(&self, node: NodeId) -> u64 {

@@ -147,7 +147,7 @@ pub(crate) async fn flush_and_list_files(
         // Always prefer the same owner for a given shard, so that the next backup can be incremental.
         let first = shard.shard.0 as usize % owners.len();
         owners.rotate_left(first);
-        owners.sort_by_key(|node| progress.staleness_of(*node));
+        owners.sort_by_key(|node| progress.replica_staleness(*node, info));
         for owner in owners {
             let result =
                 match (local_core(cores, shard.shard, shard.group).filter(|_| owner == local_node), nodes) {
