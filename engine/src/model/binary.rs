@@ -30,6 +30,12 @@ pub fn decode_exact<T: BinaryCodec>(mut bytes: &[u8]) -> Result<T, Malformed> {
     if bytes.is_empty() { Ok(value) } else { Err(Malformed("unexpected trailing bytes")) }
 }
 
+/// Decodes one value and ignores any bytes after it. Use it for the body of an RPC, to which a later release
+/// may have appended fields.
+pub fn decode_prefix<T: BinaryCodec>(mut bytes: &[u8]) -> Result<T, Malformed> {
+    T::take(&mut bytes)
+}
+
 /// Encodes one value into a new buffer.
 pub fn encode<T: BinaryCodec>(value: &T) -> Vec<u8> {
     let mut out = Vec::new();
