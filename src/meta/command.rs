@@ -1,9 +1,13 @@
 //! Commands that change the cluster metadata. Times, random numbers and password hashes are passed as
 //! arguments to keep the state machine deterministic.
+//!
+//! Logs of earlier releases are replayed, so the effect of a released command must never change. Add a new
+//! command instead.
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
-use super::data::{ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, SubscriptionMode};
+use super::data::{ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, ShardOwner, SubscriptionMode};
+use super::loss::LossCause;
 
 /// The options of a new retention policy. Omitted options get their defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -51,6 +55,18 @@ pub enum Command {
         member: u64,
         version: String,
     },
+    /// Like `Join`, and also records the node's process and the state of its directories.
+    Register {
+        registration: Registration,
+        /// The node's incarnation and Raft member id in the proposer's metadata, or zeros for a new node. If
+        /// they have changed to other values than the registration's, the command fails.
+        replaces: (u64, u64),
+        now: i64,
+    },
+    /// Raises the cluster's feature level, unless a node does not support `level`.
+    RaiseFeatureLevel {
+        level: u32,
+    },
     /// Creates a database. `spec` comes from the statement's `WITH` clause. Without one, the default
     /// retention policy is created if `autocreate` is set.
     CreateDatabase {
@@ -94,6 +110,14 @@ pub enum Command {
         time: TimeRange,
         shards_per_node: u32,
     },
+    /// Creates a planned shard group, unless a live one contains `timestamp`. The meta store logs this in
+    /// place of the two commands above. `plan` is `None` if the proposer did not know the retention policy.
+    PlaceShardGroup {
+        database: String,
+        retention_policy: String,
+        timestamp: i64,
+        plan: Option<GroupPlan>,
+    },
     /// Makes another owner the group's field type authority (the node that assigns field types) if the
     /// current one is unreachable.
     MoveTypeAuthority {
@@ -104,10 +128,20 @@ pub enum Command {
     RemoveNode {
         id: NodeId,
     },
+    /// Like `RemoveNode`, and reports the loss of the node's replicas.
+    RemoveUnreachableNode {
+        id: NodeId,
+        now: i64,
+    },
     /// Adds owners to under-replicated shards. The new owners start in the `Joining` state and copy the
     /// existing data. Nodes in `unreachable` are not chosen.
     AddOwners {
         unreachable: Vec<NodeId>,
+    },
+    /// Adds planned owners, skipping shards whose owners have changed since. The meta store logs this in
+    /// place of `AddOwners`.
+    PlaceOwners {
+        owners: Vec<NewOwner>,
     },
     /// Records that a joining owner has copied the whole shard.
     FinishCopy {
@@ -191,8 +225,15 @@ pub enum Command {
         name: String,
     },
     /// Records a pending delete and the nodes that it may affect. Only rows with a write version below
-    /// `version` are deleted. `coordinator` is the node that received the statement.
+    /// `version` are deleted. `coordinator` is the node that received the statement. Fails if it was removed.
     StartDelete {
+        version: Version,
+        coordinator: NodeId,
+        target: DeleteTarget,
+    },
+    /// `StartDelete` as logged by release 7031218 and earlier. It accepts any coordinator, and does not raise
+    /// `last_delete`.
+    LegacyStartDelete {
         version: Version,
         coordinator: NodeId,
         target: DeleteTarget,
@@ -207,6 +248,66 @@ pub enum Command {
     FinishDelete {
         id: u64,
     },
+    /// Reports that `node`'s replicas of `shards` may have lost writes. Ignores dropped shards, and those
+    /// that an unacknowledged report lists for the same node and cause.
+    ReportLoss {
+        node: NodeId,
+        cause: LossCause,
+        shards: Vec<ShardId>,
+        now: i64,
+    },
+    /// Removes the loss report with this id, or all of them.
+    AcknowledgeLoss {
+        id: Option<u64>,
+    },
+}
+
+/// What a process tells the cluster about itself. See [`MemberInfo`](crate::MemberInfo) for the fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Registration {
+    /// The node id is 0 until the cluster assigns one.
+    pub node: NodeInfo,
+    pub token: u64,
+    pub member: u64,
+    pub version: String,
+    pub incarnation: u64,
+    pub feature_level: u32,
+    pub data: DataDirectory,
+    /// The recent incarnations that ran on the data directory. If the registered one is not among them, the
+    /// directory was rolled back.
+    pub predecessors: Vec<u64>,
+}
+
+/// The state in which a process found its data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DataDirectory {
+    Present,
+    /// Lost or not mounted. The registration fails if the node has the only replica of a shard.
+    Missing,
+    /// Lost, as the operator has confirmed.
+    Abandoned,
+}
+
+/// The placement of a new shard group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GroupPlan {
+    /// The data nodes, replication factor and shard group duration that the plan assumes.
+    pub basis: (Vec<NodeId>, u32, i64),
+    /// The group's range, before it is clipped to the gap between existing groups.
+    pub time: TimeRange,
+    /// The owners of each shard.
+    pub shards: Vec<Vec<ShardOwner>>,
+    pub type_authority: NodeId,
+}
+
+/// A joining owner to add to a shard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NewOwner {
+    pub shard: ShardId,
+    /// The shard's epoch when the owner was chosen.
+    pub epoch: u64,
+    pub node: NodeId,
+    pub slot: u64,
 }
 
 /// A move of one shard replica to another node.

@@ -6,6 +6,11 @@ use tidemark_engine::model::{
     DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TagFilter, TimeRange, Version,
 };
 
+use crate::loss::Losses;
+
+/// The highest feature level that this release supports. Release 7031218 has level 0.
+pub const FEATURE_LEVEL: u32 = 1;
+
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ClusterMeta {
@@ -26,6 +31,10 @@ pub struct ClusterMeta {
     pub last_shard_id: u64,
     /// The Raft identity of each node.
     pub members: Vec<MemberInfo>,
+    /// The feature level that all members support. It never decreases.
+    pub feature_level: u32,
+    /// Reports of possible data loss that no administrator has acknowledged.
+    pub losses: Arc<Losses>,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.
@@ -37,10 +46,16 @@ pub struct MemberInfo {
     pub node: NodeId,
     /// Random value, stored in the node's data directory, that identifies the node.
     pub token: u64,
-    /// The node's Raft member id. It is stored in the meta directory and changes if that directory is lost.
+    /// The node's Raft member id. It is stored in the meta directory, and changes if that directory is lost
+    /// or rolled back.
     pub member: u64,
     /// The Tidemark version that the node runs.
     pub version: String,
+    /// The random id of the process that registered last, or 0 if none has. A node without peers does not
+    /// register its processes.
+    pub incarnation: u64,
+    /// The highest feature level that the node supports.
+    pub feature_level: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,6 +110,9 @@ pub struct ShardGroupInfo {
     /// The field type authority: the data node that assigns field types in this group.
     pub type_authority: NodeId,
     pub shards: Vec<ShardInfo>,
+    /// The highest version of a delete that may have removed rows from this group while the cluster had
+    /// several nodes, or `(0, 0)` if there was none.
+    pub last_delete: Version,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -215,6 +233,11 @@ impl DeleteTarget {
     /// the fields can be written with different types.
     pub const NO_SERIES: Option<TagFilter> = Some(TagFilter::Constant(false));
 
+    /// Returns whether the delete can remove any rows.
+    pub fn removes_rows(&self) -> bool {
+        self.series != Self::NO_SERIES && self.measurements.as_ref().is_none_or(|names| !names.is_empty())
+    }
+
     /// Returns whether the delete is certain to remove every series of its named measurements from `group`.
     /// The fields of those measurements can then be written with different types. The delete must overlap
     /// `group`.
@@ -307,6 +330,32 @@ impl ClusterMeta {
     #[inline]
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
         self.nodes.iter().find(|node| node.id == id)
+    }
+
+    pub fn member(&self, id: NodeId) -> Option<&MemberInfo> {
+        self.members.iter().find(|info| info.node == id)
+    }
+
+    /// Returns the highest feature level that every node supports.
+    pub fn supported_feature_level(&self) -> u32 {
+        let levels = self.nodes.iter().map(|node| self.member(node.id).map_or(0, |info| info.feature_level));
+        levels.min().unwrap_or(0)
+    }
+
+    /// Returns the live shards that `node` owns and that no other node serves.
+    pub(crate) fn only_replicas_on(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
+        let shards = self.shards_on(node).map(|(_, shard, _)| shard);
+        shards.filter(move |shard| shard.serving_replicas().all(|owner| owner == node)).map(|shard| shard.id)
+    }
+
+    /// Like `only_replicas_on`, but without the server's own statistics. Those have
+    /// one replica by default, and are no reason to keep a node from starting.
+    pub fn irreplaceable_shards_on(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
+        let policies =
+            self.database("_internal").into_iter().flat_map(|database| &database.retention_policies);
+        let shards = policies.flat_map(|policy| policy.live_groups()).flat_map(|group| &group.shards);
+        let statistics: hashbrown::HashSet<ShardId> = shards.map(|shard| shard.id).collect();
+        self.only_replicas_on(node).filter(move |shard| !statistics.contains(shard))
     }
 
     /// Returns whether this metadata proves that a node was removed. Ids only grow and are never reused, so a

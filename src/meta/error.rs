@@ -32,6 +32,13 @@ pub enum MetaError {
         shards: usize,
         first_shard: ShardId,
     },
+    /// The node supports only a feature level below the cluster's.
+    FeatureLevel {
+        supported: u32,
+        required: u32,
+    },
+    /// The command was prepared from metadata that has changed since.
+    Conflict,
     /// The meta store could not commit the command. Contains the reason.
     Unavailable(String),
 }
@@ -68,6 +75,12 @@ impl fmt::Display for MetaError {
                 "node {node} has the only replica of {shards} shards, including shard {first}; list \
                  them with SHOW SHARDS, or use DROP SHARD to discard their data"
             ),
+            Self::FeatureLevel { supported, required } => write!(
+                f,
+                "the cluster uses feature level {required}, but this node's release supports only level \
+                 {supported}; upgrade the node"
+            ),
+            Self::Conflict => f.write_str("the cluster metadata changed concurrently; try again"),
             Self::Unavailable(reason) => write!(f, "meta store unavailable: {reason}"),
         }
     }

@@ -17,6 +17,7 @@ pub mod data;
 pub mod directory_kind;
 mod error;
 mod lease;
+mod loss;
 pub mod raft;
 mod shard_group;
 pub mod store;
@@ -24,12 +25,16 @@ mod view;
 
 pub use self::raft::{Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftTransport};
 pub use backup_point::BackupPoint;
-pub use command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec, ShardMove};
+pub use command::{
+    Command, DataDirectory, GroupPlan, NewOwner, Outcome, Registration, RetentionPolicyChange,
+    RetentionPolicySpec, ShardMove,
+};
 pub use data::{
-    ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, MemberInfo, NodeInfo,
-    OwnerState, PendingDelete, Privilege, RetentionPolicyInfo, ShardGroupInfo, ShardInfo, ShardOwner,
-    SubscriptionInfo, SubscriptionMode, UserInfo,
+    ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
+    MemberInfo, NodeInfo, OwnerState, PendingDelete, Privilege, RetentionPolicyInfo, ShardGroupInfo,
+    ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
+pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use store::StartMode;
 pub use view::View;

@@ -150,6 +150,7 @@ mod tests {
                 end: 1,
                 deleted_at: (!is_live).then_some(1),
                 type_authority: NodeId(1),
+                last_delete: (0, 0),
                 shards: shards.iter().map(shard).collect(),
             })
         };

@@ -93,6 +93,7 @@ impl Backend for FakeBackend {
             end: start + HOUR,
             deleted_at: None,
             type_authority: NodeId(1),
+            last_delete: (0, 0),
             shards: (0..4).map(shard).collect(),
         }));
         updated_policy.shard_groups.sort_by_key(|group| group.start);

@@ -3,21 +3,23 @@
 //!
 //! A rejected command may leave the state partly modified, so the caller must apply it to a copy.
 
+mod access;
+mod membership;
 pub mod owners;
+pub(crate) mod placement;
 pub mod rebalance;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tidemark_engine::model::{
-    DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, TimeRange, Version,
-};
+use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId, Version};
 use tidemark_influxql::NAME_BYTES_MAX;
 
+use self::access::{database_mut, for_each_live_group, live_group_mut, next_id, policy_mut, user_mut};
 use super::command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec};
 use super::data::*;
 use super::error::MetaError;
-use super::shard_group;
+use super::{loss, shard_group};
 
 /// Name of the retention policy that is created with a new database.
 pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
@@ -51,7 +53,18 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             meta.last_id = meta.last_id.max(id.0);
             Ok(Outcome { id: id.0, ..Outcome::default() })
         }
-        Command::Join { node, token, member, version } => join(meta, node, *token, *member, version),
+        Command::Join { node, token, member, version } => {
+            membership::join(meta, node, *token, *member, version)
+        }
+        Command::Register { registration, replaces, now } => {
+            membership::register(meta, registration, *replaces, *now)
+        }
+        Command::RaiseFeatureLevel { level } => {
+            if *level <= meta.supported_feature_level() {
+                meta.feature_level = meta.feature_level.max(*level);
+            }
+            Ok(Outcome::default())
+        }
         Command::CreateDatabase { name, spec, autocreate } => {
             create_database(meta, name, spec.as_ref(), *autocreate)
         }
@@ -63,14 +76,13 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             alter_retention_policy(meta, database, name, change)
         }
         Command::DropRetentionPolicy { database, name } => drop_retention_policy(meta, database, name),
-        Command::CreateShardGroup { database, retention_policy, timestamp, shards_per_node, unreachable } => {
-            let range = GroupRange::Containing(*timestamp);
-            create_shard_group(meta, database, retention_policy, range, *shards_per_node, unreachable)
+        Command::CreateShardGroup { .. }
+        | Command::CreateShardGroupWithRange { .. }
+        | Command::AddOwners { .. } => placement::plan_and_apply(meta, command),
+        Command::PlaceShardGroup { database, retention_policy, timestamp, plan } => {
+            placement::place_shard_group(meta, database, retention_policy, *timestamp, plan.as_ref())
         }
-        Command::CreateShardGroupWithRange { database, retention_policy, time, shards_per_node } => {
-            let range = GroupRange::Explicit(*time);
-            create_shard_group(meta, database, retention_policy, range, *shards_per_node, &[])
-        }
+        Command::PlaceOwners { owners } => Ok(owners::place_owners(meta, owners)),
         Command::MoveTypeAuthority { group, unreachable } => {
             if let Some(group) = live_group_mut(meta, |candidate| {
                 candidate.id == *group && unreachable.contains(&candidate.type_authority)
@@ -81,7 +93,10 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             Ok(Outcome::default())
         }
         Command::RemoveNode { id } => owners::remove_node(meta, *id),
-        Command::AddOwners { unreachable } => Ok(owners::add_owners(meta, unreachable)),
+        Command::RemoveUnreachableNode { id, now } => {
+            loss::report_node(meta, *id, loss::LossCause::RemovedNode, *now);
+            owners::remove_node(meta, *id)
+        }
         Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(meta, *group, *shard, *node)),
         Command::DropReplica { group, shard, node } => {
             Ok(rebalance::drop_replica(meta, *group, *shard, *node))
@@ -163,7 +178,14 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             }
             Ok(Outcome::default())
         }
+        Command::StartDelete { coordinator, .. } if meta.has_removed(*coordinator) => {
+            Err(MetaError::NodeNotFound)
+        }
         Command::StartDelete { version, coordinator, target } => {
+            raise_last_delete(meta, *version, target);
+            Ok(start_delete(meta, *version, *coordinator, target))
+        }
+        Command::LegacyStartDelete { version, coordinator, target } => {
             Ok(start_delete(meta, *version, *coordinator, target))
         }
         Command::AcknowledgeDelete { id, applied_by } => {
@@ -178,38 +200,11 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             meta.pending_deletes.retain(|delete| delete.id != *id);
             Ok(Outcome::default())
         }
+        Command::ReportLoss { node, cause, shards, now } => {
+            Ok(loss::report(meta, *node, *cause, shards, *now))
+        }
+        Command::AcknowledgeLoss { id } => Ok(loss::acknowledge(meta, *id)),
     }
-}
-
-/// Adds a node or updates an existing one, and returns its id. `token` identifies the node across retries and
-/// restarts, `member` is its Raft member id, and `version` is the release that it runs.
-fn join(
-    meta: &mut ClusterMeta,
-    node: &NodeInfo,
-    token: u64,
-    member: u64,
-    version: &str,
-) -> Result<Outcome, MetaError> {
-    let existing = meta.members.iter().find(|info| info.token == token).map(|info| info.node);
-    let is_id_in_use = meta.members.iter().any(|info| info.node == node.id);
-    let id = match existing {
-        Some(id) => id,
-        None if node.id == NodeId(0) && meta.nodes.len() >= NODES_MAX => return Err(MetaError::TooManyNodes),
-        None if node.id == NodeId(0) => NodeId(next_id(meta)),
-        // The first node may keep its id, because its shard data may refer to that id from before the
-        // metadata was recreated.
-        None if meta.nodes.is_empty() => node.id,
-        None if is_id_in_use || meta.node(node.id).is_none() => return Err(MetaError::NodeNotFound),
-        None => node.id,
-    };
-    meta.last_id = meta.last_id.max(id.0);
-    meta.nodes.retain(|existing| existing.id != id);
-    meta.nodes.push(NodeInfo { id, ..node.clone() });
-    meta.nodes.sort_by_key(|node| node.id);
-    meta.members.retain(|info| info.node != id);
-    meta.members.push(MemberInfo { node: id, token, member, version: version.to_owned() });
-    meta.members.sort_by_key(|info| info.node);
-    Ok(Outcome { id: id.0, ..Outcome::default() })
 }
 
 fn create_database(
@@ -384,68 +379,6 @@ fn drop_retention_policy(meta: &mut ClusterMeta, database: &str, name: &str) -> 
     Ok(Outcome { id: policy.id.0, dropped_shards: live_shard_ids(&policy) })
 }
 
-/// How the time range of a new shard group is chosen.
-#[derive(Clone, Copy)]
-enum GroupRange {
-    /// The range that contains this timestamp, with the policy's shard duration.
-    Containing(i64),
-    Explicit(TimeRange),
-}
-
-fn create_shard_group(
-    meta: &mut ClusterMeta,
-    database: &str,
-    retention_policy: &str,
-    range: GroupRange,
-    shards_per_node: u32,
-    unreachable: &[NodeId],
-) -> Result<Outcome, MetaError> {
-    let epoch = meta.index;
-    let nodes: Vec<_> = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
-    let shards_per_node = if shards_per_node == 0 { meta.cores_max() } else { shards_per_node };
-    let group_id = ShardGroupId(meta.last_shard_group_id + 1);
-    let first_shard = meta.last_shard_id + 1;
-    let policy = policy_mut(meta, database, retention_policy)?;
-    let timestamp = match range {
-        GroupRange::Containing(timestamp) => timestamp,
-        GroupRange::Explicit(time) => time.start,
-    };
-    if let Some(group) = policy.group_at(timestamp) {
-        return Ok(Outcome { id: group.id.0, ..Outcome::default() });
-    }
-    if nodes.is_empty() {
-        return Err(MetaError::NodeNotFound);
-    }
-    let (mut start, mut end) = match range {
-        GroupRange::Containing(timestamp) => shard_group::bounds(timestamp, policy.shard_group_duration),
-        GroupRange::Explicit(time) => (time.start, time.end.max(time.start + 1)),
-    };
-    // The shard duration may have been altered, so clip the range to the gap between existing groups.
-    for group in policy.live_groups() {
-        if group.end <= timestamp {
-            start = start.max(group.end);
-        } else if group.start > timestamp {
-            end = end.min(group.start);
-        }
-    }
-    let nodes = shard_group::candidate_nodes(&nodes, unreachable, policy.replica_n);
-    let placement = shard_group::place_shards(&nodes, policy.replica_n, shards_per_node);
-    let shards: Vec<ShardInfo> = shard_group::assign_slots(group_id, placement)
-        .into_iter()
-        .zip(first_shard..)
-        .map(|(owners, id)| ShardInfo { id: ShardId(id), epoch, owners })
-        .collect();
-    let type_authority =
-        shard_group::choose_type_authority(group_id, &shards, unreachable).ok_or(MetaError::NodeNotFound)?;
-    let last_shard = first_shard + shards.len() as u64 - 1;
-    let group = ShardGroupInfo { id: group_id, start, end, deleted_at: None, type_authority, shards };
-    policy.shard_groups.push(Arc::new(group));
-    policy.shard_groups.sort_by_key(|group| (group.start, group.end));
-    meta.last_shard_group_id = group_id.0;
-    meta.last_shard_id = last_shard;
-    Ok(Outcome { id: group_id.0, ..Outcome::default() })
-}
-
 fn delete_shard_group(meta: &mut ClusterMeta, id: ShardGroupId, now: i64) -> Outcome {
     let mut dropped_shards = Vec::new();
     if let Some(group) = live_group_mut(meta, |group| group.id == id) {
@@ -519,6 +452,18 @@ fn start_delete(
     Outcome { id, ..Outcome::default() }
 }
 
+fn raise_last_delete(meta: &mut ClusterMeta, version: Version, target: &DeleteTarget) {
+    if meta.nodes.len() < 2 || !target.removes_rows() {
+        return;
+    }
+    let overlapped: BTreeSet<ShardGroupId> = target.groups(meta).map(|(_, group)| group.id).collect();
+    for_each_live_group(meta, |_, group| {
+        if overlapped.contains(&group.id) && group.last_delete < version {
+            Arc::make_mut(group).last_delete = version;
+        }
+    });
+}
+
 /// Returns the nodes that own a shard that the delete may affect.
 fn affected_nodes(meta: &ClusterMeta, target: &DeleteTarget) -> Vec<NodeId> {
     let shards = target.groups(meta).flat_map(|(_, group)| &group.shards);
@@ -584,56 +529,6 @@ fn check_name_or_empty(name: &str) -> Result<(), MetaError> {
         return Err(MetaError::InvalidName);
     }
     Ok(())
-}
-
-fn next_id(meta: &mut ClusterMeta) -> u64 {
-    meta.last_id += 1;
-    meta.last_id
-}
-
-fn database_mut<'a>(meta: &'a mut ClusterMeta, name: &str) -> Result<&'a mut DatabaseInfo, MetaError> {
-    meta.databases
-        .iter_mut()
-        .find(|database| database.name == name)
-        .map(Arc::make_mut)
-        .ok_or_else(|| MetaError::DatabaseNotFound(name.to_owned()))
-}
-
-fn policy_mut<'a>(
-    meta: &'a mut ClusterMeta,
-    database: &str,
-    name: &str,
-) -> Result<&'a mut RetentionPolicyInfo, MetaError> {
-    let database = database_mut(meta, database)?;
-    let name = if name.is_empty() { database.default_retention_policy.clone() } else { name.to_owned() };
-    database
-        .retention_policies
-        .iter_mut()
-        .find(|policy| policy.name == name)
-        .map(Arc::make_mut)
-        .ok_or(MetaError::RetentionPolicyNotFound(name))
-}
-
-fn user_mut<'a>(meta: &'a mut ClusterMeta, name: &str) -> Result<&'a mut UserInfo, MetaError> {
-    meta.users.iter_mut().find(|user| user.name == name).ok_or(MetaError::UserNotFound)
-}
-
-/// Returns the first live shard group that matches, copying only the group, its policy and its database.
-fn live_group_mut(
-    meta: &mut ClusterMeta,
-    predicate: impl Fn(&ShardGroupInfo) -> bool,
-) -> Option<&mut ShardGroupInfo> {
-    for database in &mut meta.databases {
-        for at in 0..database.retention_policies.len() {
-            let groups = &database.retention_policies[at].shard_groups;
-            let is_match = |group: &Arc<ShardGroupInfo>| group.deleted_at.is_none() && predicate(group);
-            if let Some(group) = groups.iter().position(is_match) {
-                let policy = Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]);
-                return Some(Arc::make_mut(&mut policy.shard_groups[group]));
-            }
-        }
-    }
-    None
 }
 
 fn live_shard_ids(policy: &RetentionPolicyInfo) -> Vec<(ShardGroupId, ShardId)> {

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
-use crate::command::Outcome;
+use super::access::{data_nodes, for_each_live_group};
+use crate::command::{NewOwner, Outcome};
 use crate::data::*;
 use crate::error::MetaError;
 use crate::shard_group;
@@ -20,13 +21,7 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome,
     if meta.node(id).is_none() {
         return Err(MetaError::NodeNotFound);
     }
-    let is_only_replica =
-        |shard: &&ShardInfo| shard.has_replica_on(id) && !shard.serving_replicas().any(|owner| owner != id);
-    let sole_replicas = meta.live_shards().map(|(_, shard)| shard).filter(is_only_replica);
-    let sole_replicas: Vec<ShardId> = sole_replicas.map(|shard| shard.id).collect();
-    if let Some(first) = sole_replicas.first() {
-        return Err(MetaError::OnlyReplica { node: id, shards: sole_replicas.len(), first_shard: *first });
-    }
+    refuse_only_replicas(id, meta.only_replicas_on(id))?;
     let epoch = meta.index;
     for_each_live_group(meta, |_, group| {
         if !group.shards.iter().any(|shard| shard.has_replica_on(id)) {
@@ -56,45 +51,109 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome,
     Ok(Outcome::default())
 }
 
-/// Adds owners to under-replicated shards. Picks the node with the fewest shards of the group, then the
-/// lowest id.
-pub(crate) fn add_owners(meta: &mut ClusterMeta, unreachable: &[NodeId]) -> Outcome {
-    let nodes: Vec<NodeId> = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+/// Fails if there are any `shards`, of which `node` has the only replica.
+pub(super) fn refuse_only_replicas(
+    node: NodeId,
+    mut shards: impl Iterator<Item = ShardId>,
+) -> Result<(), MetaError> {
+    let Some(first_shard) = shards.next() else { return Ok(()) };
+    Err(MetaError::OnlyReplica { node, shards: 1 + shards.count(), first_shard })
+}
+
+/// Makes `node`, which has lost its files, a joining owner of each of its shards that another node serves.
+pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
     let epoch = meta.index;
-    for_each_live_group(meta, |replicas, group| {
-        let replicas = (replicas.max(1) as usize).min(nodes.len());
-        if !is_under_replicated(group, replicas) {
+    let can_copy =
+        |shard: &ShardInfo| shard.has_replica_on(node) && shard.serving_replicas().any(|id| id != node);
+    for_each_live_group(meta, |_, group| {
+        if !group.shards.iter().any(can_copy) {
             return;
         }
         let group = Arc::make_mut(group);
-        let mut count_and_next_slot: BTreeMap<NodeId, (usize, u64)> =
-            nodes.iter().map(|node| (*node, (0, group.id.0))).collect();
-        for owner in group.shards.iter().flat_map(|shard| &shard.owners) {
-            let (count, next_slot) = count_and_next_slot.entry(owner.node).or_default();
-            *count += 1;
-            *next_slot = owner.slot.wrapping_add(1).max(*next_slot);
-        }
-        for shard in &mut group.shards {
-            while shard.owners.len() < replicas {
-                let candidates = count_and_next_slot
-                    .iter_mut()
-                    .filter(|(node, _)| !unreachable.contains(node) && !shard.has_replica_on(**node));
-                let Some((node, (count, next_slot))) = candidates.min_by_key(|(_, (count, _))| *count) else {
-                    break;
-                };
-                shard.owners.push(ShardOwner { node: *node, slot: *next_slot, state: OwnerState::Joining });
-                shard.owners.sort_by_key(|owner| owner.node);
-                shard.epoch = epoch;
-                (*count, *next_slot) = (*count + 1, next_slot.wrapping_add(1));
+        for shard in group.shards.iter_mut().filter(|shard| can_copy(shard)) {
+            // A leaving owner has no reason to copy the shard again. Any other leaving owner keeps serving
+            // only if it still does, because it misses writes afterwards.
+            let has_left = |owner: &&ShardOwner| {
+                owner.state == OwnerState::Leaving && (owner.node == node || !shard.serves(owner))
+            };
+            let left: Vec<NodeId> = shard.owners.iter().filter(has_left).map(|owner| owner.node).collect();
+            shard.owners.retain(|owner| !left.contains(&owner.node));
+            for owner in shard.owners.iter_mut().filter(|owner| owner.node == node) {
+                owner.state = OwnerState::Joining;
             }
+            shard.epoch = epoch;
+        }
+        // The node has lost the group's field types too.
+        let is_owner = |id| group.shards.iter().any(|shard| shard.has_replica_on(id));
+        if (group.type_authority == node || !is_owner(group.type_authority))
+            && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[node])
+        {
+            group.type_authority = next;
+        }
+    });
+}
+
+/// Chooses new owners for under-replicated shards: the node with the fewest shards of the group, then the
+/// lowest id.
+pub(super) fn plan_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> Vec<NewOwner> {
+    let (nodes, mut planned) = (data_nodes(meta), Vec::new());
+    for policy in meta.databases.iter().flat_map(|database| &database.retention_policies) {
+        let replicas = (policy.replica_n.max(1) as usize).min(nodes.len());
+        for group in policy.live_groups().filter(|group| is_under_replicated(group, replicas)) {
+            let mut count_and_next_slot: BTreeMap<NodeId, (usize, u64)> =
+                nodes.iter().map(|node| (*node, (0, group.id.0))).collect();
+            for owner in group.shards.iter().flat_map(|shard| &shard.owners) {
+                let (count, next_slot) = count_and_next_slot.entry(owner.node).or_default();
+                *count += 1;
+                *next_slot = owner.slot.wrapping_add(1).max(*next_slot);
+            }
+            for shard in &group.shards {
+                let mut owners: Vec<NodeId> = shard.owners.iter().map(|owner| owner.node).collect();
+                while owners.len() < replicas {
+                    let candidates = count_and_next_slot
+                        .iter_mut()
+                        .filter(|(node, _)| !unreachable.contains(node) && !owners.contains(node));
+                    let Some((node, (count, next_slot))) = candidates.min_by_key(|(_, (count, _))| *count)
+                    else {
+                        break;
+                    };
+                    owners.push(*node);
+                    planned.push(NewOwner {
+                        shard: shard.id,
+                        epoch: shard.epoch,
+                        node: *node,
+                        slot: *next_slot,
+                    });
+                    (*count, *next_slot) = (*count + 1, next_slot.wrapping_add(1));
+                }
+            }
+        }
+    }
+    planned
+}
+
+/// Adds the planned owners whose nodes are still members and whose shards have not changed.
+pub(super) fn place_owners(meta: &mut ClusterMeta, planned: &[NewOwner]) -> Outcome {
+    let (epoch, mut by_shard) = (meta.index, BTreeMap::<(ShardId, u64), Vec<NewOwner>>::new());
+    for owner in planned.iter().filter(|owner| meta.node(owner.node).is_some()) {
+        by_shard.entry((owner.shard, owner.epoch)).or_default().push(*owner);
+    }
+    for_each_live_group(meta, |_, group| {
+        for at in 0..group.shards.len() {
+            let Some(added) = by_shard.get(&(group.shards[at].id, group.shards[at].epoch)) else { continue };
+            let shard = &mut Arc::make_mut(group).shards[at];
+            let state = OwnerState::Joining;
+            shard.owners.extend(added.iter().map(|new| ShardOwner { node: new.node, slot: new.slot, state }));
+            shard.owners.sort_by_key(|owner| owner.node);
+            shard.epoch = epoch;
         }
     });
     Outcome::default()
 }
 
-/// Returns whether [`add_owners`] would change anything.
+/// Returns whether any shard can be given another owner that it needs.
 pub fn needs_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> bool {
-    let nodes: Vec<NodeId> = meta.nodes.iter().filter(|node| node.is_data).map(|node| node.id).collect();
+    let nodes = data_nodes(meta);
     let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
     policies.into_iter().any(|policy| {
         let replicas = (policy.replica_n.max(1) as usize).min(nodes.len());
@@ -132,26 +191,8 @@ fn is_under_replicated(group: &ShardGroupInfo, replicas: usize) -> bool {
     group.shards.iter().any(|shard| shard.owners.len() < replicas)
 }
 
-/// Calls `visit` with each live shard group and its replication factor. Copies only the policies that change.
-fn for_each_live_group(meta: &mut ClusterMeta, mut visit: impl FnMut(u32, &mut Arc<ShardGroupInfo>)) {
-    for database in &mut meta.databases {
-        for at in 0..database.retention_policies.len() {
-            let policy = &database.retention_policies[at];
-            let mut groups = policy.shard_groups.clone();
-            let before = groups.clone();
-            let replicas = policy.replica_n;
-            for group in groups.iter_mut().filter(|group| group.deleted_at.is_none()) {
-                visit(replicas, group);
-            }
-            if !groups.iter().zip(&before).all(|(after, before)| Arc::ptr_eq(after, before)) {
-                Arc::make_mut(&mut Arc::make_mut(database).retention_policies[at]).shard_groups = groups;
-            }
-        }
-    }
-}
-
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::Command;
     use crate::apply::apply;
@@ -225,6 +266,44 @@ pub(super) mod tests {
             slots.sort_unstable();
             slots.dedup();
             assert_eq!(slots.len(), meta.shards_on(node).count());
+        }
+    }
+
+    #[test]
+    fn only_new_deletes_of_rows_raise_last_delete() {
+        use tidemark_engine::model::TimeRange;
+
+        let meta = cluster(2);
+        let all = DeleteTarget {
+            database: meta.databases[0].id,
+            retention_policy: None,
+            measurements: None,
+            series: None,
+            time: TimeRange::ALL,
+            drops_measurements: false,
+        };
+        let (version, coordinator) = ((9, 1), NodeId(1));
+        let last_delete = |meta: &ClusterMeta, command| {
+            let mut meta = meta.clone();
+            apply(&mut meta, &command).ok()?;
+            meta.live_shards().next().map(|(group, _)| group.last_delete)
+        };
+        let start = |target| Command::StartDelete { version, coordinator, target };
+        let legacy = Command::LegacyStartDelete { version, coordinator, target: all.clone() };
+        assert_eq!(last_delete(&meta, start(all.clone())), Some(version));
+        for command in [
+            legacy.clone(),
+            start(DeleteTarget { series: DeleteTarget::NO_SERIES, ..all.clone() }),
+            start(DeleteTarget { measurements: Some(Vec::new()), ..all.clone() }),
+            start(DeleteTarget { time: TimeRange::new(1 << 60, 1 << 61), ..all.clone() }),
+        ] {
+            assert_eq!(last_delete(&meta, command), Some((0, 0)));
+        }
+        for (removed, expected) in [(2, Some((0, 0))), (1, None)] {
+            let mut meta = meta.clone();
+            assert!(apply(&mut meta, &Command::RemoveNode { id: NodeId(removed) }).is_ok());
+            assert_eq!(last_delete(&meta, start(all.clone())), expected);
+            assert_eq!(last_delete(&meta, legacy.clone()), Some((0, 0)));
         }
     }
 

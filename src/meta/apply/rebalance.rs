@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
-use super::live_group_mut;
+use super::access::live_group_mut;
 use crate::command::{Outcome, ShardMove};
 use crate::data::*;
 use crate::shard_group;

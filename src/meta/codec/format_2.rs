@@ -91,7 +91,7 @@ impl From<State> for ClusterMeta {
             last_id: state.last_id,
             last_shard_group_id: state.last_shard_group_id,
             last_shard_id: state.last_shard_id,
-            members: Vec::new(),
+            ..Self::default()
         }
     }
 }
@@ -154,6 +154,7 @@ impl From<Group> for ShardGroupInfo {
             deleted_at: group.deleted_at,
             type_authority,
             shards: shards.collect(),
+            last_delete: (0, 0),
         }
     }
 }
@@ -223,6 +224,16 @@ mod tests {
     }
 
     #[test]
+    fn format_3_has_no_feature_level_or_losses() {
+        // Index, cluster id, eight empty lists and counters, and one member.
+        let meta = decode_meta(&[3, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 5, 6, 0]).expect("failed to decode");
+        let (node, version) = (NodeId(1), String::new());
+        let members =
+            vec![MemberInfo { node, token: 5, member: 6, version, incarnation: 0, feature_level: 0 }];
+        assert_eq!(meta, ClusterMeta { index: 1, cluster_id: 7, members, ..ClusterMeta::default() });
+    }
+
+    #[test]
     fn format_1_has_no_continuous_query_runs() {
         let mut meta = ClusterMeta::default();
         apply(&mut meta, &Command::Bootstrap { cluster_id: 7 }).expect("failed to apply the command");
@@ -255,7 +266,7 @@ mod tests {
             time: TimeRange::new(0, 5),
             drops_measurements: true,
         };
-        let expected = Command::StartDelete { version: (0, 0), coordinator: NodeId(1), target };
+        let expected = Command::LegacyStartDelete { version: (0, 0), coordinator: NodeId(1), target };
         assert_eq!(decode_command(&[20, 2, 0, 0, 0, 0, 10, 1]), Ok(expected));
     }
 

@@ -4,19 +4,22 @@
 //! version.
 
 mod format_2;
+mod format_4;
 
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec, take_byte};
 use tidemark_engine::{binary_enum, binary_struct};
 
+use self::format_4::Additions;
 use super::command::*;
 use super::data::*;
 
 pub use tidemark_engine::model::binary::Malformed;
 
 /// Current format version. Format 1 has no continuous query runs. Formats 1 and 2 have no Raft members and no
-/// `ShardOwner::slot`, which selects the core that holds a replica.
-const FORMAT: u8 = 3;
+/// `ShardOwner::slot`, which selects the core that holds a replica. Format 3 has no [`Additions`].
+const FORMAT: u8 = 4;
+const FORMAT_WITHOUT_ADDITIONS: u8 = 3;
 const FORMAT_WITHOUT_SLOTS: u8 = 2;
 const FORMAT_WITHOUT_RUNS: u8 = 1;
 
@@ -32,13 +35,17 @@ pub fn decode_command(mut bytes: &[u8]) -> Result<Command, Malformed> {
 pub fn encode_meta(meta: &ClusterMeta) -> Vec<u8> {
     let mut out = vec![FORMAT];
     meta.put(&mut out);
+    Additions::of(meta).put(&mut out);
     out
 }
 
 pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
     let (format, rest) = bytes.split_first().ok_or(Malformed("empty metadata"))?;
     match *format {
-        FORMAT => binary::decode_exact(rest),
+        FORMAT => {
+            binary::decode_exact::<(ClusterMeta, Additions)>(rest).map(|(meta, added)| added.add_to(meta))
+        }
+        FORMAT_WITHOUT_ADDITIONS => binary::decode_exact(rest),
         FORMAT_WITHOUT_SLOTS => binary::decode_exact::<format_2::State>(rest).map(ClusterMeta::from),
         FORMAT_WITHOUT_RUNS => {
             // Append an empty list of runs to get format 2.
@@ -46,6 +53,21 @@ pub fn decode_meta(bytes: &[u8]) -> Result<ClusterMeta, Malformed> {
         }
         _ => Err(Malformed("unknown metadata format")),
     }
+}
+
+/// Like `binary_struct`, but leaves out the fields after the semicolon, which are encoded in [`Additions`].
+macro_rules! format_3_struct {
+    ($type:ty { $($field:ident),*; $($added:ident),* }) => {
+        impl BinaryCodec for $type {
+            fn put(&self, out: &mut Vec<u8>) {
+                $(self.$field.put(out);)*
+            }
+
+            fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+                Ok(Self { $($field: BinaryCodec::take(bytes)?,)* $($added: Default::default()),* })
+            }
+        }
+    };
 }
 
 binary_enum!(Privilege { 0 => None, 1 => Read, 2 => Write, 3 => All });
@@ -61,7 +83,7 @@ binary_struct!(RetentionPolicyInfo {
     shard_groups,
     subscriptions
 });
-binary_struct!(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards });
+format_3_struct!(ShardGroupInfo { id, start, end, deleted_at, type_authority, shards; last_delete });
 binary_struct!(ShardInfo { id, epoch, owners });
 binary_struct!(ShardOwner { node, slot, state });
 binary_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
@@ -73,7 +95,7 @@ binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_a
 binary_struct!(DeleteTarget { database, retention_policy, measurements, series, time, drops_measurements });
 binary_struct!(RetentionPolicySpec { name, duration, replica_n, shard_group_duration });
 binary_struct!(RetentionPolicyChange { duration, replica_n, shard_group_duration, make_default });
-binary_struct!(ClusterMeta {
+format_3_struct!(ClusterMeta {
     index,
     cluster_id,
     nodes,
@@ -84,9 +106,15 @@ binary_struct!(ClusterMeta {
     last_shard_group_id,
     last_shard_id,
     continuous_query_runs,
-    members
+    members;
+    feature_level,
+    losses
 });
-binary_struct!(MemberInfo { node, token, member, version });
+format_3_struct!(MemberInfo { node, token, member, version; incarnation, feature_level });
+binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });
+binary_enum!(DataDirectory { 0 => Present, 1 => Missing, 2 => Abandoned });
+binary_struct!(GroupPlan { basis, time, shards, type_authority });
+binary_struct!(NewOwner { shard, epoch, node, slot });
 binary_struct!(ShardMove { group, shard, from, to });
 
 /// Implements the encoding of `Command` from a table of command numbers. A number must never be reused.
@@ -109,7 +137,7 @@ macro_rules! binary_command {
                         Command::$variant { $($field),* }
                     })*
                     // Legacy encodings from releases without clustering.
-                    20 => Command::StartDelete {
+                    20 => Command::LegacyStartDelete {
                         version: (0, 0),
                         coordinator: NodeId(1),
                         target: BinaryCodec::take(bytes)?,
@@ -153,7 +181,7 @@ binary_command! {
     24 => Join { node, token, member, version },
     25 => CreateShardGroup { database, retention_policy, timestamp, shards_per_node, unreachable },
     26 => MoveTypeAuthority { group, unreachable },
-    27 => StartDelete { version, coordinator, target },
+    27 => LegacyStartDelete { version, coordinator, target },
     28 => AcknowledgeDelete { id, applied_by },
     29 => RemoveNode { id },
     30 => AddOwners { unreachable },
@@ -162,12 +190,20 @@ binary_command! {
     33 => FinishMoves { owners },
     34 => DropReplica { group, shard, node },
     40 => CreateShardGroupWithRange { database, retention_policy, time, shards_per_node },
+    41 => StartDelete { version, coordinator, target },
+    42 => Register { registration, replaces, now },
+    43 => RaiseFeatureLevel { level },
+    44 => ReportLoss { node, cause, shards, now },
+    45 => AcknowledgeLoss { id },
+    46 => RemoveUnreachableNode { id, now },
+    47 => PlaceShardGroup { database, retention_policy, timestamp, plan },
+    48 => PlaceOwners { owners },
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use proptest::prelude::*;
-    use tidemark_engine::model::{DatabaseId, ShardGroupId, TagFilter, TimeRange};
+    use tidemark_engine::model::{DatabaseId, ShardGroupId, ShardId, TagFilter, TimeRange};
 
     use super::super::apply::apply;
     use super::*;
@@ -274,6 +310,27 @@ pub(super) mod tests {
             assert_eq!(decode_command(&encode_command(&command)), Ok(command.clone()));
             apply(&mut meta, &command).expect("failed to apply the command");
         }
+        assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta));
+    }
+
+    #[test]
+    fn additions_of_format_4_round_trip() {
+        let mut meta = ClusterMeta::default();
+        let delete = commands().into_iter().find(|command| matches!(command, Command::StartDelete { .. }));
+        let Some(Command::StartDelete { coordinator, target, .. }) = delete else { panic!("no delete") };
+        let (node, cause, shards) = (coordinator, crate::LossCause::LostWal, vec![ShardId(3)]);
+        let added = [
+            // Create the deleted shard group again.
+            commands()[4].clone(),
+            Command::StartDelete { version: (8, 1), coordinator, target },
+            Command::ReportLoss { node, cause, shards, now: 9 },
+        ];
+        for command in commands().iter().chain(&added) {
+            assert_eq!(decode_command(&encode_command(command)).as_ref(), Ok(command));
+            apply(&mut meta, command).expect("failed to apply the command");
+        }
+        (meta.feature_level, meta.members[0].incarnation, meta.members[0].feature_level) = (1, 2, 3);
+        assert!(meta.losses.count() == 1 && meta.live_shards().all(|(group, _)| group.last_delete == (8, 1)));
         assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta));
     }
 

@@ -26,6 +26,7 @@ use tidemark_engine::task::notify::Signal;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
+use super::apply::placement;
 use super::lease::Grants;
 use super::store::{StartMode, Store};
 use super::{ClusterMeta, Command, MetaError, Outcome};
@@ -36,6 +37,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long the leader waits for a majority to confirm it. It is shorter than the caller's RPC timeout.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(750);
+
+/// How often shards are placed again because the nodes or the retention policy changed in the meantime.
+const REPLANS_MAX: usize = 8;
 
 /// Sends Raft RPCs to other nodes.
 pub trait RaftTransport: 'static {
@@ -131,6 +135,8 @@ struct Shared {
     /// Raised when `fatal_error` is set.
     failed: Signal,
     grants: RefCell<Grants>,
+    /// Has one reference for each placement that is being proposed, besides this one.
+    placements: Rc<()>,
     member: u64,
     transport: Rc<dyn RaftTransport>,
     runtime: Runtime,
@@ -155,6 +161,7 @@ impl MetaStore {
             fatal_error: RefCell::default(),
             failed: Signal::new(),
             grants: RefCell::new(Grants::new(runtime.monotonic_ns())),
+            placements: Rc::default(),
             member: state.raft_id,
             transport,
             runtime: runtime.clone(),
@@ -209,8 +216,24 @@ impl MetaStore {
         self.shared.voters.get()
     }
 
-    /// Proposes a command through the current leader and waits until this node has applied it.
+    /// Proposes a command through the current leader and waits until this node has applied it. A command
+    /// that places shards is planned here, and logged with its result.
     pub async fn propose(&self, command: Command) -> ProposalResult {
+        for _ in 0..=REPLANS_MAX {
+            let groups_ahead = Rc::strong_count(&self.shared.placements) as u64 - 1;
+            let Some(planned) = placement::plan(&self.current(), &command, groups_ahead) else {
+                return self.commit(command).await;
+            };
+            let _placement = Rc::clone(&self.shared.placements);
+            let result = self.commit(planned).await;
+            if result.outcome != Err(MetaError::Conflict) {
+                return result;
+            }
+        }
+        ProposalResult::unavailable(MetaError::Conflict)
+    }
+
+    async fn commit(&self, command: Command) -> ProposalResult {
         let (reply, result) = flume::bounded(1);
         let _ = self.inbox.send(Input::Propose { command, reply });
         // The driver always replies unless it has stopped.

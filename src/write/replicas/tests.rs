@@ -295,6 +295,7 @@ fn metadata_with(owners: &[(u64, OwnerState)], authority: u64) -> Arc<ClusterMet
         end: i64::MAX,
         deleted_at: None,
         type_authority: NodeId(authority),
+        last_delete: (0, 0),
         shards: vec![ShardInfo {
             id: Default::default(),
             epoch: 1,
