@@ -35,6 +35,8 @@ pub struct ClusterMeta {
     pub feature_level: u32,
     /// Reports of possible data loss that no administrator has acknowledged.
     pub losses: Arc<Losses>,
+    /// Past deletes and drops in the databases that continuous queries read, sorted by version.
+    pub removals: Vec<crate::Removal>,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.

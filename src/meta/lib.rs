@@ -19,6 +19,7 @@ mod error;
 mod lease;
 mod loss;
 pub mod raft;
+mod removals;
 mod shard_group;
 pub mod store;
 mod view;
@@ -36,5 +37,6 @@ pub use data::{
 };
 pub use error::MetaError;
 pub use loss::{LossCause, LossReport, Losses, LostShard};
+pub use removals::Removal;
 pub use store::StartMode;
 pub use view::View;

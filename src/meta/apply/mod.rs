@@ -19,7 +19,7 @@ use self::access::{database_mut, for_each_live_group, live_group_mut, next_id, p
 use super::command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec};
 use super::data::*;
 use super::error::MetaError;
-use super::{loss, shard_group};
+use super::{loss, removals, shard_group};
 
 /// Name of the retention policy that is created with a new database.
 pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
@@ -29,6 +29,7 @@ const DEFAULT_REPLICAS_MAX: u32 = 3;
 /// Applies one command.
 pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
     meta.index += 1;
+    removals::record(meta, command);
     match command {
         Command::Bootstrap { cluster_id } => {
             if meta.cluster_id == 0 {

@@ -8,6 +8,7 @@ use tidemark_engine::{binary_enum, binary_struct};
 
 use crate::data::ClusterMeta;
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
+use crate::removals::Removal;
 
 pub(super) struct Additions {
     feature_level: u32,
@@ -16,9 +17,10 @@ pub(super) struct Additions {
     /// The groups that have a `last_delete`.
     last_deletes: Vec<(ShardGroupId, Version)>,
     losses: Arc<Losses>,
+    removals: Vec<Removal>,
 }
 
-binary_struct!(Additions { feature_level, members, last_deletes, losses });
+binary_struct!(Additions { feature_level, members, last_deletes, losses, removals });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
 binary_struct!(LossReport { id, node, cause, detected_at, shards });
 binary_struct!(LostShard { id, database, retention_policy, time });
@@ -42,11 +44,12 @@ impl Additions {
             members: meta.members.iter().map(|info| (info.incarnation, info.feature_level)).collect(),
             last_deletes: last_deletes.filter(|(_, version)| *version != (0, 0)).collect(),
             losses: Arc::clone(&meta.losses),
+            removals: meta.removals.clone(),
         }
     }
 
     pub(super) fn add_to(self, mut meta: ClusterMeta) -> ClusterMeta {
-        (meta.feature_level, meta.losses) = (self.feature_level, self.losses);
+        (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             (info.incarnation, info.feature_level) = added;
         }

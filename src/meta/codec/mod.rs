@@ -108,7 +108,8 @@ format_3_struct!(ClusterMeta {
     continuous_query_runs,
     members;
     feature_level,
-    losses
+    losses,
+    removals
 });
 format_3_struct!(MemberInfo { node, token, member, version; incarnation, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });
