@@ -159,7 +159,10 @@ pub struct LatePointsReport {
 pub struct LatePointRanges {
     /// The id of the watch.
     pub watch_id: u32,
+    /// The ranges of new writes, recorded by their coordinator.
     pub ranges: Vec<TimeRange>,
+    /// The ranges of rows that a replica stored, perhaps not for the first time, with the rows' versions.
+    pub replica_ranges: Vec<(TimeRange, Version)>,
 }
 
 /// The number of writes and queries from one client.

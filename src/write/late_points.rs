@@ -11,8 +11,8 @@
 //! A query reads one replica of each shard, which may get a point long after it was acknowledged. In a
 //! cluster, every replica therefore also checks the rows that it stores, whether they come from a write, a
 //! hint or a repair ([`ReplicaRecorder`]). The last replica to get a point causes the final recomputation.
-//! A replica skips rows that are below the watermark or older than a delete. It may have received them
-//! before, and a recomputation would then only remove the deleted points from the result.
+//! A replica may have received a row before, so it reports the row's version, which the leader compares with
+//! past deletes.
 //!
 //! A node that the leader cannot reach keeps outdated watches while the leader computes more windows. A point
 //! therefore also counts as late if its window had already ended when it was received. The leader ignores
@@ -26,13 +26,14 @@ use tidemark_engine::model::{Batch, ShardGroupId, TimeRange, Version};
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 use tidemark_meta::ClusterMeta;
 
+use super::versioned_ranges::VersionedRanges;
 use crate::cores::Cores;
 use crate::cores::request::{LatePointRanges, LatePointsPoll, LatePointsReport, LatePointsWatch};
 use crate::cores::serve::observer::WriteObserver;
 
 /// Beyond this many ranges, the two closest are merged. This bounds memory at the cost of extra
 /// recomputation.
-const RANGES_MAX: usize = 256;
+pub(super) const RANGES_MAX: usize = 256;
 
 /// A sorted set of at most [`RANGES_MAX`] disjoint time ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -79,11 +80,6 @@ impl TimeRangeSet {
         self.0 = remaining.flatten().filter(|range| !range.is_empty()).collect();
     }
 
-    /// Removes everything before `time`.
-    pub(crate) fn remove_before(&mut self, time: i64) {
-        self.remove(TimeRange::new(i64::MIN, time));
-    }
-
     fn merge_closest(&mut self) {
         let gap = |pair: &[TimeRange]| i128::from(pair[1].start) - i128::from(pair[0].end);
         let nearest = (0..self.0.len() - 1).min_by_key(|&at| gap(&self.0[at..at + 2]));
@@ -95,7 +91,7 @@ impl TimeRangeSet {
 }
 
 binary_struct!(LatePointsWatch { id, database, retention_policy, measurement, before, granularity_ns });
-binary_struct!(LatePointRanges { watch_id, ranges });
+binary_struct!(LatePointRanges { watch_id, ranges, replica_ranges });
 binary_struct!(LatePointsPoll { watches, acknowledged });
 binary_struct!(LatePointsReport { id, by_watch });
 
@@ -136,17 +132,31 @@ pub(crate) async fn exchange_on_all_cores(cores: &Cores, request: &LatePointsPol
     reports
 }
 
+/// The late ranges of one watch. See [`LatePointRanges`].
+#[derive(Default)]
+struct Recorded {
+    ranges: TimeRangeSet,
+    replica_ranges: VersionedRanges,
+}
+
+impl Recorded {
+    fn into_report(self, watch_id: u32) -> LatePointRanges {
+        let replica_ranges = self.replica_ranges.as_slice().to_vec();
+        LatePointRanges { watch_id, ranges: self.ranges.0, replica_ranges }
+    }
+}
+
 /// One core's watches, and the late ranges that the leader has not acknowledged.
 #[derive(Default)]
 pub struct LateTracker {
     /// Each watch with the ranges recorded since it was installed.
-    watches: RefCell<Vec<(LatePointsWatch, TimeRangeSet)>>,
+    watches: RefCell<Vec<(LatePointsWatch, Recorded)>>,
     /// Incremented whenever the watches are replaced, which invalidates indexes into `watches`.
     generation: Cell<u64>,
     /// The report that awaits the leader's acknowledgment.
     report: RefCell<Option<LatePointsReport>>,
     /// The ranges of replaced watches that wait for the next report, by watch id.
-    unreported: RefCell<BTreeMap<u32, TimeRangeSet>>,
+    unreported: RefCell<BTreeMap<u32, Recorded>>,
 }
 
 impl LateTracker {
@@ -159,14 +169,16 @@ impl LateTracker {
     ) -> Option<LatePointsReport> {
         let (mut report, mut unreported) = (self.report.borrow_mut(), self.unreported.borrow_mut());
         report.take_if(|report| request.acknowledged.contains(&report.id));
-        for LatePointRanges { watch_id, ranges } in self.replace_watches(request.watches) {
+        for LatePointRanges { watch_id, ranges, replica_ranges } in self.replace_watches(request.watches) {
             let waiting = unreported.entry(watch_id).or_default();
-            ranges.into_iter().for_each(|range| waiting.add(range));
+            ranges.into_iter().for_each(|range| waiting.ranges.add(range));
+            replica_ranges
+                .into_iter()
+                .for_each(|(range, version)| waiting.replica_ranges.add(range, version));
         }
         if report.is_none() && !unreported.is_empty() {
             let by_watch = std::mem::take(&mut *unreported).into_iter();
-            let by_watch =
-                by_watch.map(|(watch_id, set)| LatePointRanges { watch_id, ranges: set.0 }).collect();
+            let by_watch = by_watch.map(|(watch_id, recorded)| recorded.into_report(watch_id)).collect();
             *report = Some(LatePointsReport { id: new_report_id, by_watch });
         }
         // Forget the ranges of dropped queries, so that memory stays bounded without acknowledgments.
@@ -177,11 +189,11 @@ impl LateTracker {
     /// Replaces the watches and returns the late ranges recorded for the previous ones.
     pub(super) fn replace_watches(&self, watches: Vec<LatePointsWatch>) -> Vec<LatePointRanges> {
         self.generation.set(self.generation.get() + 1);
-        let watches = watches.into_iter().map(|watch| (watch, TimeRangeSet::default())).collect();
+        let watches = watches.into_iter().map(|watch| (watch, Recorded::default())).collect();
         let previous = self.watches.replace(watches).into_iter();
         previous
-            .filter(|(_, recorded)| !recorded.is_empty())
-            .map(|(watch, recorded)| LatePointRanges { watch_id: watch.id, ranges: recorded.0 })
+            .filter(|(_, recorded)| !recorded.ranges.is_empty() || !recorded.replica_ranges.is_empty())
+            .map(|(watch, recorded)| recorded.into_report(watch.id))
             .collect()
     }
 
@@ -240,7 +252,7 @@ impl LateTracker {
         };
         let watched = self.watches.borrow();
         let watches = watched.iter().map(|(watch, _)| watch).filter(|watch| reads_group(watch));
-        let written: Vec<_> = watches.map(|watch| (watch.clone(), TimeRangeSet::default())).collect();
+        let written: Vec<_> = watches.map(|watch| (watch.clone(), VersionedRanges::default())).collect();
         (!written.is_empty()).then_some(ReplicaRecorder { tracker: self, written })
     }
 }
@@ -250,23 +262,27 @@ pub struct ReplicaRecorder<'a> {
     tracker: &'a LateTracker,
     /// Each watch with all the time buckets that the write touches. Which of them are late is decided once
     /// the rows are stored, because the watch may advance in the meantime.
-    written: Vec<(LatePointsWatch, TimeRangeSet)>,
+    written: Vec<(LatePointsWatch, VersionedRanges)>,
 }
 
-/// Adds the time bucket of each of `times` to `buckets`.
-fn add_buckets(buckets: &mut TimeRangeSet, watch: &LatePointsWatch, times: impl Iterator<Item = i64>) {
-    let mut last = TimeRange::new(0, 0);
-    for time in times {
-        if !last.contains(time) {
-            last = watch.bucket(time);
-            buckets.add(last);
+/// Adds the time bucket and version of each of `rows` to `buckets`.
+fn add_buckets(
+    buckets: &mut VersionedRanges,
+    watch: &LatePointsWatch,
+    rows: impl Iterator<Item = (i64, Version)>,
+) {
+    let (mut last, mut last_version) = (TimeRange::new(0, 0), (0, 0));
+    for (time, version) in rows {
+        if !last.contains(time) || version > last_version {
+            (last, last_version) = (watch.bucket(time), version);
+            buckets.add(last, version);
         }
     }
 }
 
 impl WriteObserver for ReplicaRecorder<'_> {
     fn add_batch(&mut self, batch: &Batch) {
-        let (earliest, latest) = batch.times();
+        let ((earliest, latest), version) = (batch.times(), batch.version());
         for (watch, buckets) in &mut self.written {
             let is_watched = |layout: u32| watch.matches_measurement(batch.layout(layout).measurement());
             let mut layouts = 0..batch.layout_count() as u32;
@@ -276,18 +292,18 @@ impl WriteObserver for ReplicaRecorder<'_> {
             // Most batches fall into one bucket, so their rows need not be read.
             let first = watch.bucket(earliest);
             if first.contains(latest) {
-                buckets.add(first);
+                buckets.add(first, version);
             } else {
                 let rows = batch.rows().filter(|row| is_watched(row.layout));
-                add_buckets(buckets, watch, rows.map(|row| row.timestamp));
+                add_buckets(buckets, watch, rows.map(|row| (row.timestamp, version)));
             }
         }
     }
 
-    fn add_rows(&mut self, measurement: &[u8], times: &[i64]) {
+    fn add_rows(&mut self, measurement: &[u8], rows: &[(i64, Version)]) {
         for (watch, buckets) in &mut self.written {
             if watch.matches_measurement(measurement) {
-                add_buckets(buckets, watch, times.iter().copied());
+                add_buckets(buckets, watch, rows.iter().copied());
             }
         }
     }
@@ -299,7 +315,9 @@ impl WriteObserver for ReplicaRecorder<'_> {
             let current = watched.iter_mut().find(|(watch, _)| watch.id == initial_watch.id);
             let Some((watch, recorded)) = current else { continue };
             let late = TimeRange::new(i64::MIN, watch.late_before(now));
-            buckets.as_slice().iter().for_each(|range| recorded.add(range.intersect(&late)));
+            for (range, version) in buckets.as_slice() {
+                recorded.replica_ranges.add(range.intersect(&late), *version);
+            }
         }
     }
 }
@@ -344,7 +362,7 @@ impl LateRecorder<'_> {
             }
             *last_bucket = watch.bucket(point.timestamp);
             if point.timestamp < watch.late_before(self.now) {
-                recorded.add(*last_bucket);
+                recorded.ranges.add(*last_bucket);
             }
         }
     }
@@ -369,6 +387,11 @@ pub(crate) mod tests {
         pairs.iter().map(|(start, end)| TimeRange::new(*start, *end)).collect()
     }
 
+    /// Returns a report of late points that their coordinator recorded.
+    fn written(watch_id: u32, pairs: &[(i64, i64)]) -> LatePointRanges {
+        LatePointRanges { watch_id, ranges: ranges(pairs), replica_ranges: Vec::new() }
+    }
+
     #[test]
     fn adjacent_ranges_are_merged() {
         let mut set = TimeRangeSet::default();
@@ -378,7 +401,7 @@ pub(crate) mod tests {
         assert_eq!(set.0, ranges(&[(0, 5), (10, 30), (40, 60)]));
         set.remove(TimeRange::new(15, 45));
         assert_eq!(set.0, ranges(&[(0, 5), (10, 15), (45, 60)]));
-        set.remove_before(12);
+        set.remove(TimeRange::new(i64::MIN, 12));
         assert_eq!(set.0, ranges(&[(12, 15), (45, 60)]));
     }
 
@@ -430,10 +453,7 @@ pub(crate) mod tests {
         late_ranges.sort_by_key(|late| late.watch_id);
         assert_eq!(
             late_ranges,
-            vec![
-                LatePointRanges { watch_id: 0, ranges: ranges(&[(0, 10), (40, 50)]) },
-                LatePointRanges { watch_id: 1, ranges: ranges(&[(0, 10), (40, 50), (60, 70)]) },
-            ]
+            vec![written(0, &[(0, 10), (40, 50)]), written(1, &[(0, 10), (40, 50), (60, 70)]),]
         );
         write(&tracker, "m v=1 5\n", 0);
         assert_eq!(tracker.replace_watches(vec![]), vec![]);
@@ -444,14 +464,15 @@ pub(crate) mod tests {
         let tracker = LateTracker::default();
         tracker.replace_watches(vec![watch(100)]);
         let mut recorder =
-            ReplicaRecorder { tracker: &tracker, written: vec![(watch(100), TimeRangeSet::default())] };
-        recorder.add_rows(b"m", &[5, 7, 105, 115]);
-        recorder.add_rows(b"other", &[50]);
+            ReplicaRecorder { tracker: &tracker, written: vec![(watch(100), VersionedRanges::default())] };
+        recorder.add_rows(b"m", &[(5, (1, 0)), (7, (3, 0)), (105, (2, 0)), (115, (4, 0))]);
+        recorder.add_rows(b"other", &[(50, (1, 0))]);
         assert_eq!(tracker.replace_watches(vec![watch(110)]), []);
         recorder.on_stored(0);
+        let replica_ranges = vec![(TimeRange::new(0, 10), (3, 0)), (TimeRange::new(100, 110), (2, 0))];
         assert_eq!(
             tracker.replace_watches(vec![]),
-            [LatePointRanges { watch_id: 0, ranges: ranges(&[(0, 10), (100, 110)]) }]
+            [LatePointRanges { watch_id: 0, ranges: Vec::new(), replica_ranges }]
         );
     }
 
@@ -469,9 +490,6 @@ pub(crate) mod tests {
         }]);
         assert!(tracker.may_be_late("db", "rp", 152, 155) && !tracker.may_be_late("db", "rp", 153, 155));
         write(&tracker, "m v=1 125\nm v=1 152\nm v=1 154\n", 155);
-        assert_eq!(
-            tracker.replace_watches(vec![]),
-            [LatePointRanges { watch_id: 0, ranges: ranges(&[(123, 133), (143, 153)]) }]
-        );
+        assert_eq!(tracker.replace_watches(vec![]), [written(0, &[(123, 133), (143, 153)])]);
     }
 }

@@ -27,6 +27,7 @@ pub mod router;
 mod stream_queue;
 pub(crate) mod streaming;
 pub(crate) mod subscription_tap;
+pub(crate) mod versioned_ranges;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -204,7 +204,11 @@ const MANUAL_RUNS: &str = "[engine]\ncores = 1\n[continuous_queries]\nrun-interv
 
 /// Creates a query that sums `m` into `n`, and waits for its first run.
 fn create_sum(client: &Client, dimensions: &str) {
-    let select = format!("SELECT sum(v) INTO n FROM m GROUP BY {dimensions}");
+    create_query(client, &format!("SELECT sum(v) INTO n FROM m GROUP BY {dimensions}"));
+}
+
+/// Creates the query `cq`, and waits for its first run.
+fn create_query(client: &Client, select: &str) {
     client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END"));
     wait_until("the first run has finished", || {
         client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'").contains("\"cq\"")
@@ -300,6 +304,96 @@ fn restart_of_both_replicas_does_not_recompute_unchanged_windows() {
             leader.client().request("POST", &path, &[], b"").status == 204
         });
         follower.restart();
+    });
+}
+
+/// Starts two nodes with a query that sums two sources in windows of two hours: `m`, which both nodes store,
+/// and `source`, which only the leader stores. `source` has a point of 10 at minute 190.
+fn start_with_second_source(source: &str) -> (Node, Node) {
+    let start = |join_address: &str| {
+        Node::start_member_at("127.0.0.1", free_port(), join_address, MANUAL_RUNS, |_| {})
+    };
+    let leader = start("");
+    let client = leader.client();
+    for database in ["db", "other"] {
+        client
+            .query("", &format!("CREATE DATABASE {database} WITH REPLICATION 1 SHARD DURATION 1h NAME one"));
+        assert_eq!(client.write(&format!("db={database}"), &format!("m v=10 {}", 190 * MINUTE)).status, 204);
+    }
+    let follower = start(&leader.bind_address);
+    client
+        .query("", "CREATE RETENTION POLICY two ON db DURATION INF REPLICATION 2 SHARD DURATION 1h DEFAULT");
+    create_query(
+        &client,
+        &format!("SELECT sum(v) INTO n FROM (SELECT v FROM m, {source}) GROUP BY time(2h)"),
+    );
+    write_late_point(&leader, &follower, 0, 120);
+    (leader, follower)
+}
+
+/// Computes a window from two sources while the follower is paused, so that it receives one of the points
+/// late. `resume` must remove the other point and resume the follower. The result must not change.
+fn check_delayed_row(source: &str, resume: impl Fn(&Client, &dyn Fn())) {
+    let (leader, follower) = start_with_second_source(source);
+    let client = leader.client();
+    let write_to_both = || {
+        wait_until("both replicas accept a write", || {
+            client.write("db=db&consistency=all", &format!("unread v=1 {}", 130 * MINUTE)).status == 204
+        });
+    };
+    write_to_both();
+    follower.signal(libc::SIGSTOP);
+    assert_eq!(client.write("db=db&consistency=one", &format!("m v=1 {}", 130 * MINUTE)).status, 204);
+    run_query_at(&client, "cq", 240 * MINUTE);
+    assert_eq!(windows(&client, "n"), [(0, 7.0), (120, 11.0)]);
+    resume(&client, &|| {
+        follower.signal(libc::SIGCONT);
+        write_to_both();
+        wait_until("the point is delivered", || has_finished_handoff(&leader));
+    });
+    write_late_point(&leader, &follower, 240, 480);
+    assert_eq!(windows(&client, "n"), [(0, 7.0), (120, 11.0), (240, 7.0)]);
+}
+
+const DELETE_SECOND_SOURCE: &str = "DELETE FROM m WHERE time = 190m";
+
+#[test]
+fn redelivery_keeps_a_window_with_a_delete_in_another_database() {
+    let (leader, mut follower) = start_with_second_source("other.one.m");
+    let point = format!("m v=1 {}", 130 * MINUTE);
+    assert_eq!(follower.client().write("db=db&consistency=all", &point).status, 204);
+    follower.stop();
+    run_query_at(&leader.client(), "cq", 240 * MINUTE);
+    leader.client().query("other", DELETE_SECOND_SOURCE);
+
+    follower.restart();
+    wait_until("the follower re-replicates", || follower.log().contains("queued hints to re-replicate"));
+    wait_until("the point is delivered again", || has_finished_handoff(&follower));
+    write_late_point(&leader, &follower, 240, 480);
+    assert_eq!(windows(&leader.client(), "n"), [(0, 7.0), (120, 11.0), (240, 7.0)]);
+}
+
+#[test]
+fn delayed_row_keeps_a_window_with_a_delete_that_its_replica_never_saw() {
+    check_delayed_row("db.one.m", |client, resume| {
+        client.query("db", DELETE_SECOND_SOURCE);
+        resume();
+    });
+}
+
+#[test]
+fn delayed_row_keeps_a_window_with_a_delete_that_follows_its_delivery() {
+    check_delayed_row("db.one.m", |client, resume| {
+        resume();
+        client.query("db", DELETE_SECOND_SOURCE);
+    });
+}
+
+#[test]
+fn delayed_row_keeps_a_window_whose_other_source_was_dropped() {
+    check_delayed_row("other.one.m", |client, resume| {
+        client.query("", "DROP DATABASE other; CREATE DATABASE other WITH NAME one");
+        resume();
     });
 }
 

@@ -48,8 +48,8 @@ impl<D: Disk> Server<D> {
             if let Some(mut observer) = self.services.observe_write(shard.group, file.time_min) {
                 // Rows whose versions the source has discarded arrive with a version just below its
                 // watermark, or with (0, 0). Their real versions may be older than any delete.
-                let version_min = self.late_version_min(shard).await?.max(manifest.watermark).max((0, 1));
-                let visit = |measurement: &[u8], times: &[i64]| observer.add_rows(measurement, times);
+                let version_min = manifest.watermark.max((0, 1));
+                let visit = |measurement: &[u8], rows: &[_]| observer.add_rows(measurement, rows);
                 self.store.visit_uploaded_rows(shard, file.id, version_min, visit).await?;
                 observers.push(observer);
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, fetch_types};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef, Version};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::store::{ShardWrite, Store, WriteOutcome};
@@ -211,10 +211,7 @@ impl<D: Disk> Server<D> {
         self.cores.runtime().timeout(self.cores.write_timeout(), self.store.wait_for_capacity(&writes)).await;
         let mut observers = Vec::new();
         for write in &writes {
-            let shard = ShardRef { shard: write.shard, group: write.group };
-            if let Some(mut observer) = self.services.observe_write(write.group, write.batch.times().0)
-                && write.batch.version() >= self.late_version_min(shard).await?
-            {
+            if let Some(mut observer) = self.services.observe_write(write.group, write.batch.times().0) {
                 observer.add_batch(&write.batch);
                 observers.push(observer);
             }
@@ -222,20 +219,6 @@ impl<D: Disk> Server<D> {
         let outcomes = self.store.write(writes, self.now_ns()).await?;
         observers.iter_mut().for_each(|observer| observer.on_stored(self.cores.runtime().wall_ns()));
         Ok(outcomes)
-    }
-
-    /// Returns the lowest version of a row that may count as a late point in `shard`. An older row may have
-    /// been received before, and recomputing its window could omit points that were deleted since.
-    pub(super) async fn late_version_min(&self, shard: ShardRef) -> Result<Version> {
-        // A node that was down may receive rows before it applies the deletes that it missed.
-        let meta = self.cores.view().current();
-        let pending = meta.pending_deletes.iter().filter(|delete| {
-            let database = meta.database_by_id(delete.target.database);
-            let mut policies = database.into_iter().flat_map(|database| &database.retention_policies);
-            policies.any(|policy| policy.live_groups().any(|group| group.id == shard.group))
-        });
-        let stored = self.store.late_version_min(shard).await?;
-        Ok(pending.map(|delete| delete.version).fold(stored, Version::max))
     }
 
     /// Registers fields with the core that decides the shard group's field types (its type authority core).

@@ -16,7 +16,8 @@
 //! Recomputing a window overwrites its result using only the source points that still exist. A window is
 //! therefore recomputed outside the schedule only if a late point affects it
 //! ([`crate::statement::window_history`]), and never if part of its source data may have expired or was in a
-//! deleted shard group.
+//! deleted shard group. A row that reaches a replica late, or again, must also be newer than every delete
+//! that affects the window ([`progress`]).
 //!
 //! A leader that shuts down cleanly persists its own ranges first. Otherwise, a node that stops loses the
 //! ranges that the leader has not collected. It records none until its first round after startup. A scheduled
@@ -24,6 +25,7 @@
 
 mod cycles;
 mod late_reports;
+mod progress;
 pub(crate) mod schedule;
 
 use std::collections::BTreeMap;
@@ -40,6 +42,7 @@ use crate::statement::executor::{Executor, RequestContext};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
 use late_reports::ReportCollector;
+use progress::Progress;
 use schedule::Definition;
 
 /// Limit on the windows per statement, so that a long catch-up neither exhausts query memory nor delays other
@@ -54,9 +57,6 @@ const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
 
 /// Stored error messages are truncated to this length.
 const ERROR_BYTES_MAX: usize = 512;
-
-/// The `last_run` value in the metadata for a query that has never run.
-const NEVER: i64 = i64::MIN;
 
 /// A request to the service.
 pub(crate) enum Request {
@@ -97,23 +97,6 @@ pub(crate) async fn reject_requests(requests: flume::Receiver<Request>) {
 /// A continuous query's database and name.
 type QueryKey = (DatabaseId, String);
 
-/// The progress of one continuous query.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Progress {
-    /// The scheduled time of the most recent run, in nanoseconds.
-    last_run: Option<i64>,
-    /// The windows still to compute: those that are due, received late points or failed earlier.
-    pending_ranges: TimeRangeSet,
-    /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
-    /// data has expired, because otherwise a window as long as the retention period would never be computed.
-    /// Not persisted.
-    scheduled_ranges: TimeRangeSet,
-    /// The error of the last statement, or empty if it succeeded.
-    error: String,
-    /// Whether the last round left work unfinished.
-    has_backlog: bool,
-}
-
 /// One continuous query within a round.
 struct Job {
     key: QueryKey,
@@ -131,7 +114,7 @@ pub(crate) struct Service {
     pub settings: Settings,
     progress: BTreeMap<QueryKey, Progress>,
     /// The value of `progress` when it was last persisted.
-    persisted_progress: BTreeMap<QueryKey, Progress>,
+    persisted_runs: BTreeMap<QueryKey, ContinuousQueryRun>,
     /// Each query's text and its parsed definition.
     definitions: BTreeMap<QueryKey, (String, Definition)>,
     /// Whether any core may have watches installed, including those of a former leader.
@@ -149,19 +132,13 @@ impl Service {
         settings: Settings,
     ) -> Self {
         let meta = cores.view().current();
-        let progress = meta.continuous_query_runs.iter().map(|run| {
-            let progress = Progress {
-                last_run: (run.last_run != NEVER).then_some(run.last_run),
-                pending_ranges: TimeRangeSet::new(&run.recompute),
-                scheduled_ranges: TimeRangeSet::default(),
-                error: run.error.clone(),
-                has_backlog: false,
-            };
-            ((run.database, run.name.clone()), progress)
-        });
-        let progress: BTreeMap<_, _> = progress.collect();
+        let runs = meta.continuous_query_runs.iter();
+        let persisted_runs: BTreeMap<_, _> =
+            runs.map(|run| ((run.database, run.name.clone()), run.clone())).collect();
+        let progress = persisted_runs.iter().map(|(key, run)| (key.clone(), Progress::restore(run, &meta)));
+        let progress = progress.collect();
         Self {
-            persisted_progress: progress.clone(),
+            persisted_runs,
             progress,
             definitions: BTreeMap::new(),
             cores,
@@ -364,14 +341,14 @@ impl Service {
             late_ranges
                 .extend(self.late_reports.collect_from_peers(&**nodes, runtime, members, &watches).await);
         }
+        let meta = self.cores.view().current();
         for job in jobs {
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
-            let Some(last_run) = progress.last_run else { continue };
             let id = watch_id(&job.key);
-            let ranges = late_ranges.iter().filter(|late| late.watch_id == id).flat_map(|late| &late.ranges);
-            ranges.for_each(|late| {
-                progress.pending_ranges.add(job.definition.recompute_range(*late, last_run))
-            });
+            for late in late_ranges.iter().filter(|late| late.watch_id == id) {
+                progress.add_late(late, &job.definition);
+            }
+            progress.remove_deleted(&job.definition, &meta);
         }
     }
 
@@ -394,25 +371,23 @@ impl Service {
                 return self.record_failure(&job.key, &job.database, error);
             }
             if let Some(progress) = self.progress.get_mut(&job.key) {
-                progress.pending_ranges.remove(part);
-                progress.scheduled_ranges.remove(part);
+                progress.remove_computed(part);
                 progress.error.clear();
             }
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
-            progress.has_backlog = !progress.pending_ranges.is_empty();
+            progress.has_backlog = !progress.all_ranges().is_empty();
         }
     }
 
-    /// Removes the expired windows from the pending ranges, and returns the newest range that remains. Expiry
-    /// is checked before each statement, because a late point may have waited long for its run.
+    /// Returns the newest range to compute. Expiry and deletes are checked before each statement, because a
+    /// late point may have waited long for its run.
     fn prune_and_pick_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
-        let progress = self.progress.get_mut(&job.key)?;
+        let (progress, meta) = (self.progress.get_mut(&job.key)?, self.cores.view().current());
         // Retention uses the wall clock, even if a run request specifies an earlier time.
-        let now = now.max(self.cores.runtime().wall_ns());
-        remove_expired(&mut progress.pending_ranges, &job.definition, &self.cores.view().current(), now);
-        progress.scheduled_ranges.as_slice().iter().for_each(|range| progress.pending_ranges.add(*range));
-        progress.pending_ranges.as_slice().last().copied()
+        progress.remove_expired(&job.definition, &meta, now.max(self.cores.runtime().wall_ns()));
+        progress.remove_deleted(&job.definition, &meta);
+        progress.all_ranges().as_slice().last().map(|range| job.definition.widen(*range))
     }
 
     /// Runs the query's `SELECT INTO` over `range`.
@@ -486,26 +461,17 @@ impl Service {
 
     /// Persists the progress that has changed (step 4). Returns false on failure; the next round retries.
     async fn persist_progress(&mut self) -> bool {
-        let changed = self
-            .progress
-            .iter()
-            .filter(|(key, progress)| self.persisted_progress.get(*key) != Some(progress));
-        let runs: Vec<_> = changed
-            .map(|(key, progress)| ContinuousQueryRun {
-                database: key.0,
-                name: key.1.clone(),
-                last_run: progress.last_run.unwrap_or(NEVER),
-                recompute: progress.pending_ranges.as_slice().to_vec(),
-                error: progress.error.clone(),
-            })
-            .collect();
+        let current: BTreeMap<_, _> =
+            self.progress.iter().map(|(key, progress)| (key.clone(), progress.to_run(key))).collect();
+        let changed = current.iter().filter(|(key, run)| self.persisted_runs.get(*key) != Some(run));
+        let runs: Vec<_> = changed.map(|(_, run)| run.clone()).collect();
         if !runs.is_empty()
             && let Err(error) = self.cores.propose(Command::RecordContinuousQueryRuns { runs }).await
         {
             tracing::warn!(%error, "failed to persist continuous query progress");
             return false;
         }
-        self.persisted_progress.clone_from(&self.progress);
+        self.persisted_runs = current;
         true
     }
 }
@@ -514,26 +480,6 @@ impl Service {
 /// responses can still be matched to the query. A collision only causes unnecessary recomputation.
 fn watch_id((database, name): &QueryKey) -> u32 {
     xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
-}
-
-/// Removes from `ranges` every window whose source data may be incomplete because of retention.
-fn remove_expired(ranges: &mut TimeRangeSet, definition: &Definition, meta: &ClusterMeta, now: i64) {
-    for source in definition.sources() {
-        let Some(policy) = meta.retention_policy(&source.database, &source.retention_policy) else {
-            continue;
-        };
-        let cutoff = policy.retention_cutoff(now);
-        if cutoff > i64::MIN {
-            ranges.remove_before(definition.windows_reading(TimeRange::new(cutoff - 1, cutoff)).end);
-        }
-        // Also exclude shard groups that were dropped, or that expired under a shorter retention duration.
-        // The stored results include their points, and a recomputation would not.
-        for group in
-            policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > cutoff)
-        {
-            ranges.remove(definition.windows_reading(group.range()));
-        }
-    }
 }
 
 /// Returns whether a query uses `now()`, so that its parsed definition cannot be cached.
@@ -562,29 +508,5 @@ fn points_written(result: &CollectingSink) -> u64 {
     match written.map(|cells| cells.get(0)) {
         Some(Cell::Integer(points)) => points as u64,
         _ => 0,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tidemark_meta::ContinuousQueryInfo;
-    use tidemark_meta::apply::apply;
-
-    use super::super::precreate::tests::{HOUR, meta_with_group};
-    use super::*;
-
-    #[test]
-    fn deleted_group_stays_expired_under_a_longer_policy() {
-        let (mut meta, group) = meta_with_group(0, 1_000 * HOUR);
-        apply(&mut meta, &Command::DeleteShardGroup { id: group.id, now: group.end })
-            .expect("failed to apply the command");
-        let policy = &meta.retention_policy("db", "").expect("retention policy not found").name;
-        let select = format!("SELECT sum(v) INTO db.{policy}.n FROM db.{policy}.m GROUP BY time(2h, 1h)");
-        let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
-        let definition = Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
-            .expect("failed to parse the continuous query");
-        let mut ranges = TimeRangeSet::new(&[TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR)]);
-        remove_expired(&mut ranges, &definition, &meta, group.end);
-        assert_eq!(ranges.as_slice(), [TimeRange::new(group.end + HOUR, group.end + 3 * HOUR)]);
     }
 }

@@ -149,6 +149,18 @@ impl Definition {
         )
     }
 
+    /// Returns the windows that read points in `range` or whose results depend on them. `range` may be
+    /// unbounded, and the result is exact only within `span`. Returns `None` if `range` is far from `span`.
+    pub(crate) fn windows_depending_on(&self, range: TimeRange, span: TimeRange) -> Option<TimeRange> {
+        let history = self.history.map_or(0, |history| history.windows);
+        let count = history.max(earlier_windows_read(&self.select) as u64);
+        // The extra window allows for daylight saving time.
+        let reach = self.interval.saturating_mul(count as i64 + 1);
+        let near = range.intersect(&TimeRange::new(span.start.saturating_sub(reach), span.end));
+        let windows = (!near.is_empty()).then(|| self.widen(near))?;
+        Some(TimeRange::new(windows.start, self.windows_after(windows.end, count)))
+    }
+
     /// Returns the time range to recompute after late points were written in `late`. It covers the windows
     /// whose results depend on those points, except for windows that the schedule will compute anyway. The
     /// range may be empty.

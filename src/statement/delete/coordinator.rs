@@ -36,7 +36,7 @@ use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, PendingDelete
 use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
 
-use super::{emptied, windows};
+use super::emptied;
 use crate::cluster::replication::status::local_status;
 use crate::cluster::{Responder, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores};
@@ -346,13 +346,7 @@ async fn delete_rows(
     // A single node cannot have rows that are newer than the delete.
     let version = (meta.nodes.len() > 1).then_some(version);
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];
-    // A continuous query's window may span shard groups. Record the delete in all of them, so that a row that
-    // is delivered again to any of them does not recompute the window.
-    let database = meta.database_by_id(target.database).filter(|_| version.is_some());
-    let now = cores.runtime().wall_ns();
-    let near = database.map(|database| windows::range_near(meta, &database.name, target.time, now));
-    let widened = DeleteTarget { time: near.unwrap_or(target.time), ..target.clone() };
-    for (_, group) in widened.groups(meta) {
+    for (_, group) in target.groups(meta) {
         for shard in &group.shards {
             if let Some(core) = cores.core_of(shard) {
                 shards[core].push(ShardRef { shard: shard.id, group: group.id });

@@ -4,7 +4,6 @@
 
 pub(crate) mod coordinator;
 pub(crate) mod emptied;
-mod windows;
 
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{BinaryOp, DeleteStatement, DropSeriesStatement, Expr, MeasurementName, Source};

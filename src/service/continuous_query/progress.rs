@@ -1,0 +1,228 @@
+//! The windows that a continuous query has yet to compute, and the rules that cancel a recomputation.
+//!
+//! A replica cannot tell whether the leader has already computed a window with a row that it receives. The
+//! row may be a repeat, or the query may have read it from another replica. Recomputing the window is then
+//! harmless, unless a delete or drop has removed points since. Such a row therefore causes a recomputation
+//! only if it is newer than every [`Removal`] that affects the window, in any source of the query. Removals
+//! are part of the cluster metadata, so the rule depends neither on how the row was delivered nor on what its
+//! replica knew.
+
+use tidemark_engine::model::TimeRange;
+use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal};
+
+use super::QueryKey;
+use super::schedule::{Definition, QualifiedMeasurement};
+use crate::cores::LatePointRanges;
+use crate::write::late_points::TimeRangeSet;
+use crate::write::versioned_ranges::VersionedRanges;
+
+/// The `last_run` value in the metadata for a query that has never run.
+const NEVER: i64 = i64::MIN;
+
+/// The progress of one continuous query.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// The scheduled time of the most recent run, in nanoseconds.
+    pub last_run: Option<i64>,
+    /// The windows that are due, received a late write or failed earlier.
+    pub pending_ranges: TimeRangeSet,
+    /// The part of `pending_ranges` that the schedule requested. It is computed even if some of its source
+    /// data has expired, because otherwise a window as long as the retention period would never be computed.
+    /// Not persisted.
+    pub scheduled_ranges: TimeRangeSet,
+    /// The windows to recompute because a replica stored a late row, with the row's version.
+    replica_ranges: VersionedRanges,
+    /// The error of the last statement, or empty if it succeeded.
+    pub error: String,
+    /// Whether the last round left work unfinished.
+    pub has_backlog: bool,
+}
+
+impl Progress {
+    /// Returns the progress that an earlier leader persisted.
+    pub(super) fn restore(run: &ContinuousQueryRun, meta: &ClusterMeta) -> Self {
+        let last_run = (run.last_run != NEVER).then_some(run.last_run);
+        let mut progress = Self { last_run, error: run.error.clone(), ..Self::default() };
+        // The ranges of a failed run include scheduled windows, which must not be lost.
+        if meta.nodes.len() < 2 || !run.error.is_empty() {
+            progress.pending_ranges = TimeRangeSet::new(&run.recompute);
+        } else {
+            // Versions are not persisted, but the ranges were checked against the deletes before `last_run`.
+            let version = (run.last_run.max(0) as u64, 0);
+            run.recompute.iter().for_each(|range| progress.replica_ranges.add(*range, version));
+        }
+        progress
+    }
+
+    /// Returns the record to persist.
+    pub(super) fn to_run(&self, (database, name): &QueryKey) -> ContinuousQueryRun {
+        ContinuousQueryRun {
+            database: *database,
+            name: name.clone(),
+            last_run: self.last_run.unwrap_or(NEVER),
+            recompute: self.all_ranges().as_slice().to_vec(),
+            error: self.error.clone(),
+        }
+    }
+
+    /// Returns all windows that are still to compute.
+    pub(super) fn all_ranges(&self) -> TimeRangeSet {
+        let mut ranges = self.pending_ranges.clone();
+        self.replica_ranges.as_slice().iter().for_each(|(range, _)| ranges.add(*range));
+        ranges
+    }
+
+    /// Adds the windows whose results depend on the reported points.
+    pub(super) fn add_late(&mut self, late: &LatePointRanges, definition: &Definition) {
+        let Some(last_run) = self.last_run else { return };
+        for range in &late.ranges {
+            self.pending_ranges.add(definition.recompute_range(*range, last_run));
+        }
+        for (range, version) in &late.replica_ranges {
+            self.replica_ranges.add(definition.recompute_range(*range, last_run), *version);
+        }
+    }
+
+    pub(super) fn remove_computed(&mut self, range: TimeRange) {
+        self.scheduled_ranges.remove(range);
+        self.remove(range);
+    }
+
+    fn remove(&mut self, range: TimeRange) {
+        self.pending_ranges.remove(range);
+        self.replica_ranges.remove(range, |_| true);
+    }
+
+    /// Cancels the recomputations for rows that are older than a delete or drop that affects their window.
+    pub(super) fn remove_deleted(&mut self, definition: &Definition, meta: &ClusterMeta) {
+        let ranges = self.replica_ranges.as_slice().iter().map(|(range, _)| *range);
+        let Some(span) = ranges.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))) else {
+            return;
+        };
+        let sources = definition.sources();
+        for removal in &meta.removals {
+            if sources.iter().any(|source| affects(removal, source))
+                && let Some(windows) = definition.windows_depending_on(removal.time, span)
+            {
+                self.replica_ranges.remove(windows, |version| version < removal.version);
+            }
+        }
+    }
+
+    /// Cancels the recomputation of every window whose source data may be incomplete because of retention.
+    pub(super) fn remove_expired(&mut self, definition: &Definition, meta: &ClusterMeta, now: i64) {
+        for source in definition.sources() {
+            let Some(policy) = meta.retention_policy(&source.database, &source.retention_policy) else {
+                continue;
+            };
+            let cutoff = policy.retention_cutoff(now);
+            if cutoff > i64::MIN {
+                let end = definition.windows_reading(TimeRange::new(cutoff - 1, cutoff)).end;
+                self.remove(TimeRange::new(i64::MIN, end));
+            }
+            // Also exclude shard groups that were dropped, or that expired under a shorter retention
+            // duration. The stored results include their points, and a recomputation would not.
+            for group in
+                policy.shard_groups.iter().filter(|group| group.deleted_at.is_some() && group.end > cutoff)
+            {
+                self.remove(definition.windows_reading(group.range()));
+            }
+        }
+        self.scheduled_ranges.as_slice().iter().for_each(|range| self.pending_ranges.add(*range));
+    }
+}
+
+/// Returns whether `removal` may have removed points of `source`.
+fn affects(removal: &Removal, source: &QualifiedMeasurement) -> bool {
+    removal.database == source.database
+        && removal.retention_policy.as_ref().is_none_or(|name| *name == source.retention_policy)
+        && removal.measurement.as_ref().zip(source.measurement.as_ref()).is_none_or(|(a, b)| a == b)
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_engine::model::{DatabaseId, NodeId};
+    use tidemark_meta::apply::apply;
+    use tidemark_meta::{Command, ContinuousQueryInfo};
+
+    use super::*;
+    use crate::service::precreate::tests::{HOUR, meta_with_group};
+
+    fn definition(select: &str) -> Definition {
+        let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
+        Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+            .expect("failed to parse the continuous query")
+    }
+
+    fn hours(start: i64, end: i64) -> TimeRange {
+        TimeRange::new(start * HOUR, end * HOUR)
+    }
+
+    /// Returns a cluster in which `time` was deleted from a measurement of `db` at hour `at`.
+    fn meta_with_delete(measurement: &str, time: TimeRange, at: i64) -> ClusterMeta {
+        let mut meta = ClusterMeta::default();
+        for id in [1, 2].map(NodeId) {
+            let (http_address, tcp_address) = Default::default();
+            let node =
+                Command::SetNode { id, http_address, tcp_address, is_meta: true, is_data: true, cores: 1 };
+            apply(&mut meta, &node).expect("failed to apply the command");
+        }
+        let (database, measurement, version) =
+            ("db".into(), Some(measurement.into()), ((at * HOUR) as u64, 1));
+        meta.removals.push(Removal { database, retention_policy: None, measurement, time, version });
+        meta
+    }
+
+    #[test]
+    fn replica_rows_do_not_recompute_the_windows_of_a_newer_delete() {
+        // A replica reports rows from hour 50 in the first ten windows.
+        let check = |field: &str, meta: ClusterMeta, expected: &[TimeRange]| {
+            let query = definition(&format!("SELECT {field} INTO db.rp.n FROM db.rp.m GROUP BY time(1h)"));
+            let mut progress = Progress::default();
+            progress.replica_ranges.add(hours(0, 10), (50 * HOUR as u64, 1));
+            progress.remove_deleted(&query, &meta);
+            assert_eq!(progress.all_ranges().as_slice(), expected, "{field} {:?}", meta.removals);
+        };
+        let point = TimeRange::new(4 * HOUR + 1, 4 * HOUR + 2);
+        check("sum(v)", meta_with_delete("m", point, 51), &[hours(0, 4), hours(5, 10)]);
+        check("sum(v)", meta_with_delete("m", point, 49), &[hours(0, 10)]);
+        check("sum(v)", meta_with_delete("other", point, 51), &[hours(0, 10)]);
+        check("sum(v)", meta_with_delete("m", TimeRange::ALL, 51), &[]);
+        check("moving_average(sum(v), 4)", meta_with_delete("m", point, 51), &[hours(0, 4), hours(8, 10)]);
+        check("difference(sum(v))", meta_with_delete("m", hours(-1, 0), 51), &[hours(1, 10)]);
+    }
+
+    #[test]
+    fn new_leader_checks_persisted_ranges_against_deletes_since_the_last_run() {
+        let query = definition("SELECT sum(v) INTO db.rp.n FROM db.rp.m GROUP BY time(1h)");
+        for (deleted_at, error, is_kept) in [(49, "", true), (51, "", false), (51, "timeout", true)] {
+            let run = ContinuousQueryRun {
+                database: DatabaseId(1),
+                name: "cq".into(),
+                last_run: 50 * HOUR,
+                recompute: vec![hours(0, 1)],
+                error: error.into(),
+            };
+            let meta = meta_with_delete("m", TimeRange::ALL, deleted_at);
+            let mut progress = Progress::restore(&run, &meta);
+            progress.remove_deleted(&query, &meta);
+            assert_eq!(!progress.all_ranges().is_empty(), is_kept, "{deleted_at} {error}");
+        }
+    }
+
+    #[test]
+    fn deleted_group_stays_expired_under_a_longer_policy() {
+        let (mut meta, group) = meta_with_group(0, 1_000 * HOUR);
+        apply(&mut meta, &Command::DeleteShardGroup { id: group.id, now: group.end })
+            .expect("failed to apply the command");
+        let policy = &meta.retention_policy("db", "").expect("retention policy not found").name;
+        let select = format!("SELECT sum(v) INTO db.{policy}.n FROM db.{policy}.m GROUP BY time(2h, 1h)");
+        let mut progress = Progress::default();
+        progress.pending_ranges.add(TimeRange::new(group.end - 3 * HOUR, group.end + 3 * HOUR));
+        progress.remove_expired(&definition(&select), &meta, group.end);
+        assert_eq!(
+            progress.all_ranges().as_slice(),
+            [TimeRange::new(group.end + HOUR, group.end + 3 * HOUR)]
+        );
+    }
+}
