@@ -12,7 +12,7 @@ use crate::foreign_files::{
 };
 use crate::move_in::create_weekly_source;
 use crate::shell::{import, shell};
-use crate::support::Node;
+use crate::support::{Node, wait_until};
 
 #[test]
 fn redirection_keeps_a_copy_of_anything_but_its_unchanged_output() {
@@ -115,6 +115,25 @@ fn backup_keeps_differing_shards_of_an_unmarked_backup_without_metadata() {
     // A later run would overwrite these shards, once the server has created the same ids.
     check("unknown-shards", "SHOW DATABASES", &empty);
     check("deleted-points", "DELETE FROM m", &node);
+}
+
+#[test]
+fn an_unmarked_backup_resumes_after_its_shards_were_unavailable() {
+    let first = Node::start_member("");
+    let mut second = Node::start_member(&first.bind_address);
+    first.client().query("", "CREATE DATABASE d WITH REPLICATION 1");
+    let lines: String = (0..100).map(|id| format!("m,id={id} v=1 1\n")).collect();
+    wait_until("the points are stored", || first.client().write("db=d", &lines).status == 204);
+    let directory = first.data_root().join("backup");
+    stdout_of_success(&backup(&first, &[], &directory));
+    for file in [".tidemark-backup", "catalogue"] {
+        fs::remove_file(directory.join(file)).expect("failed to remove the file");
+    }
+    second.stop();
+    assert!(stderr_of_failure(&backup(&first, &[], &directory)).contains("failed to check the shards"));
+    second.restart();
+    first.client().query_until("d", "SELECT count(v) FROM m", ",100]");
+    assert!(stdout_of_success(&backup(&first, &[], &directory)).contains("\n0 bytes in "));
 }
 
 #[test]

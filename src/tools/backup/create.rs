@@ -22,7 +22,7 @@ use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::codec::encode_meta;
-use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
+use tidemark_meta::{BackupPoint, ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::portable;
 use crate::common::admin_client::{AdminClient, RetryPolicy, ShardReplica};
@@ -165,7 +165,7 @@ fn reject_foreign_shards(path: &Path) -> Result<()> {
 }
 
 struct Backup<'a> {
-    server: AdminClient,
+    server: &'a AdminClient,
     directory: &'a OwnedDirectory,
     /// Rate limit in bytes per second, or 0 for no limit.
     bytes_per_second: u64,
@@ -241,7 +241,11 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         }
     }
     reject_foreign_shards(&native_dir)?;
-    let directory = OwnedDirectory::claim(&native_dir, &layout)?;
+    let is_first_run = previous.is_none() && !is_portable;
+    let directory = OwnedDirectory::claim_if(&native_dir, &layout, |directory| match is_first_run {
+        true => Backup::new(&server, directory, rate, &backup_point).adopt_shards(&meta),
+        false => Ok(()),
+    })?;
     let _lock = directory.lock()?;
     let shards = native_dir.join("data");
     if !create_private_directory(&shards).map_err(failed_to("create directory", &shards))?
@@ -252,20 +256,10 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         // target may be shared.
         let _ = fs::set_permissions(&shards, Permissions::from_mode(0o700));
     }
-    let (hlc_timestamp, unreachable, started) =
-        (backup_point.timestamp, backup_point.unreachable.into_iter().collect(), Instant::now());
-    let mut backup = Backup {
-        server,
-        directory: &directory,
-        bytes_per_second: rate,
-        hlc_timestamp,
-        unreachable,
-        started,
-        downloaded_bytes: 0,
-    };
-    if previous.is_none() && !is_portable {
-        backup.begin_first_run(was_marked, &meta)?;
+    if is_first_run && !has_first_run_record(dir, &meta)? {
+        begin_first_run(dir, &shard_files(&directory)?, &meta)?;
     }
+    let mut backup = Backup::new(&server, &directory, rate, &backup_point);
     let is_complete = backup.fetch_all(&meta, previous.as_ref())?;
     if !is_portable {
         directory.delete("", |name| name == FIRST_RUN_FILE)?;
@@ -391,42 +385,68 @@ fn reject_other_cluster(dir: &Path, cluster_id: u64, meta: &ClusterMeta) -> Resu
     }
 }
 
-impl Backup<'_> {
-    /// Records the cluster of a backup that has no metadata yet, or checks the record of an interrupted run.
-    /// Fails if the directory has shards but no record, which means that a finished backup has lost its
-    /// metadata. Earlier releases wrote neither a marker nor a record, so their shards are accepted if the
-    /// server has the same ones.
-    fn begin_first_run(&mut self, was_marked: bool, meta: &ClusterMeta) -> Result<()> {
-        let dir = self.directory.path();
-        let record = fs::read_to_string(dir.join(FIRST_RUN_FILE));
-        if let Some(cluster_id) = record.ok().and_then(|text| text.parse().ok()) {
-            return reject_other_cluster(dir, cluster_id, meta);
+/// Returns whether an interrupted first run has recorded its cluster. Fails if that is another cluster.
+fn has_first_run_record(dir: &Path, meta: &ClusterMeta) -> Result<bool> {
+    match fs::read_to_string(dir.join(FIRST_RUN_FILE)).ok().and_then(|text| text.parse().ok()) {
+        Some(cluster_id) => reject_other_cluster(dir, cluster_id, meta).map(|()| true),
+        None => Ok(false),
+    }
+}
+
+/// Records the cluster of a backup that has no metadata yet. Fails if there are shard files of unknown
+/// origin, which may belong to a finished backup that has lost its metadata.
+fn begin_first_run(dir: &Path, unknown_files: &HashSet<String>, meta: &ClusterMeta) -> Result<()> {
+    match unknown_files.iter().min() {
+        None => save(dir, FIRST_RUN_FILE, meta.cluster_id.to_string().as_bytes()),
+        Some(name) => Err(format!(
+            "the backup in {} has no `{METADATA_FILE}` file, and this run could overwrite {name}; back up to \
+             a new directory",
+            dir.display()
+        )),
+    }
+}
+
+/// Returns the relative paths of the backup's shard files.
+fn shard_files(directory: &OwnedDirectory) -> Result<HashSet<String>> {
+    Ok(directory.list("")?.files.into_iter().filter(|name| name.starts_with("data/")).collect())
+}
+
+impl<'a> Backup<'a> {
+    fn new(
+        server: &'a AdminClient,
+        directory: &'a OwnedDirectory,
+        bytes_per_second: u64,
+        point: &BackupPoint,
+    ) -> Self {
+        let (hlc_timestamp, unreachable) = (point.timestamp, point.unreachable.iter().copied().collect());
+        let started = Instant::now();
+        Self { server, directory, bytes_per_second, hlc_timestamp, unreachable, started, downloaded_bytes: 0 }
+    }
+
+    /// Accepts the shards of an interrupted first run by an earlier release, which wrote neither a marker nor
+    /// a record, if the server has the same ones. The record is written before the marker, because shards
+    /// with a marker and no record are rejected.
+    fn adopt_shards(&mut self, meta: &ClusterMeta) -> Result<()> {
+        let (dir, mut files) = (self.directory.path(), shard_files(self.directory)?);
+        if files.is_empty() || has_first_run_record(dir, meta)? {
+            return Ok(());
         }
-        let mut files: HashSet<String> = self.directory.list("data")?.files.into_iter().collect();
-        if !was_marked {
-            files.retain(|name| !name.ends_with(".part") && !name.ends_with(".new"));
-            for (_, _, group) in live_groups(meta) {
-                for shard in &group.shards {
-                    let matching = self.matching_files(group, shard);
-                    let matching =
-                        matching.map_err(|(ShardError::Unavailable(error) | ShardError::Local(error))| {
-                            format!(
-                                "failed to check the shards in {}: {error}; back up to a new directory",
-                                dir.display()
-                            )
-                        })?;
-                    matching.iter().for_each(|name| _ = files.remove(name));
-                }
+        files.retain(|name| !name.ends_with(".part") && !name.ends_with(".new"));
+        for (_, _, group) in live_groups(meta) {
+            for shard in &group.shards {
+                let matching = self.matching_files(group, shard);
+                let matching =
+                    matching.map_err(|(ShardError::Unavailable(error) | ShardError::Local(error))| {
+                        format!(
+                            "failed to check the shards in {}: {error}; run the same command again when they \
+                             are available",
+                            dir.display()
+                        )
+                    })?;
+                matching.iter().for_each(|name| _ = files.remove(name));
             }
         }
-        match files.iter().min() {
-            None => save(dir, FIRST_RUN_FILE, meta.cluster_id.to_string().as_bytes()),
-            Some(name) => Err(format!(
-                "the backup in {} has no `{METADATA_FILE}` file, and this run could overwrite {name}; back \
-                 up to a new directory",
-                dir.display()
-            )),
-        }
+        begin_first_run(dir, &files, meta)
     }
 
     /// Returns the relative paths of a shard's files that are the same in the backup and on the server.

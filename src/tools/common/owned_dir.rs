@@ -65,6 +65,16 @@ impl OwnedDirectory {
     /// Opens the directory, creating and marking it if necessary. Fails without changing anything if it
     /// belongs to something else.
     pub(crate) fn claim(path: &Path, layout: &Layout) -> Result<Self> {
+        Self::claim_if(path, layout, |_| Ok(()))
+    }
+
+    /// Like [`Self::claim`], but marks an unmarked directory only after `check` has accepted it. If `check`
+    /// fails or is interrupted, the next run repeats it.
+    pub(crate) fn claim_if(
+        path: &Path,
+        layout: &Layout,
+        check: impl FnOnce(&Self) -> Result<()>,
+    ) -> Result<Self> {
         let anchored =
             |pattern| Regex::new(&format!("^(?:{pattern})$")).expect("BUG: invalid layout pattern");
         let directory = Self {
@@ -88,6 +98,7 @@ impl OwnedDirectory {
                 layout.description
             ));
         }
+        check(&directory)?;
         let content = if is_new { CREATED } else { ADOPTED };
         let mut file = File::create_new(&marker).map_err(failed_to("create", &marker))?;
         file.write_all(content.as_bytes())
