@@ -4,10 +4,13 @@ use std::fmt::Write as _;
 
 use http::Response;
 use http::header::{self, HeaderName};
-use tidemark_influxql::{REDACTED, has_secret_clause, is_secret_parameter, redact_passwords, redact_url};
+use tidemark_influxql::{
+    REDACTED, has_secret_clause, is_secret_parameter, parse_query, redact_query, redact_url,
+};
 use tidemark_net::http1::{ResponseBody, response_length};
 
 use super::parameters::decode;
+use super::query::{INLINE_PARSE_BYTES_MAX, trim_query};
 use super::{Head, Parameters};
 
 /// Queues lines for the thread that writes the access log. If the queue is full, lines are dropped so that
@@ -63,18 +66,15 @@ fn format_line(head: &Head, reply: &Response<ResponseBody>, now_ns: i64, elapsed
         user => user.to_owned(),
     };
     let time = chrono::DateTime::from_timestamp_nanos(now_ns).format("%d/%b/%Y:%H:%M:%S +0000");
-    // If the statement takes a password, its bound parameters (`params`) may hold that password and must be
-    // redacted. Search both the URL and the form, because `q` may be in one and `params` in the other.
-    let mut fields = head.parameters.iter().chain(head.form.get().into_iter().flat_map(Parameters::iter));
-    let redact_params = fields.any(|(name, value)| name == "q" && has_secret_clause(value));
+    let redactor = Redactor::for_request(head);
     let mut line = format!(
         "{} - {} [{time}] \"{} {} {:?}{}\" {} {} \"{}\" \"{}\" {} {}",
         client_addresses(head),
         or_dash(&user),
         head.parts.method,
-        format_target(head.parts.uri.path(), &head.parameters, redact_params),
+        format_target(head.parts.uri.path(), &head.parameters, &redactor),
         head.parts.version,
-        head.form.get().map(|fields| format_form(fields, redact_params)).unwrap_or_default(),
+        head.form.get().map(|fields| format_form(fields, &redactor)).unwrap_or_default(),
         reply.status().as_u16(),
         response_length(reply.body()).map_or("-".to_owned(), |length| length.to_string()),
         or_dash(&referer(head.header(header::REFERER))),
@@ -95,29 +95,75 @@ fn client_addresses(head: &Head) -> String {
 }
 
 /// Formats the fields of a form with passwords redacted.
-fn format_form(parameters: &Parameters, redact_params: bool) -> String {
+fn format_form(parameters: &Parameters, redactor: &Redactor) -> String {
     let fields = parameters.iter().map(|(name, value)| {
-        format!("'{}': '{}'", sanitize(name), sanitize(&loggable_value(name, value, redact_params)))
+        format!("'{}': '{}'", sanitize(name), sanitize(&redactor.loggable_value(name, value)))
     });
     format!(" {{{}}}", fields.collect::<Vec<_>>().join(", "))
 }
 
-/// Returns a parameter's value, redacted and truncated for logging.
-fn loggable_value(name: &str, value: &str, redact_params: bool) -> String {
-    let mut logged = match name {
-        _ if is_secret_parameter(name) => REDACTED.to_owned(),
-        "params" if redact_params => REDACTED.to_owned(),
-        "q" => redact_passwords(value),
-        // A client may have written `?` in place of `&`.
-        _ if value.contains('?') => redact_url(value),
-        _ => value.to_owned(),
-    };
-    truncate(&mut logged);
-    logged
+/// Redacts the parameters of one request or URL.
+#[derive(Default)]
+struct Redactor<'a> {
+    /// The `q` parameter that the server parsed, and how many bytes of its trimmed text are valid.
+    parsed: Option<(&'a str, usize)>,
+    /// Whether the bound parameters (`params`) may hold a password.
+    redact_params: bool,
+}
+
+impl<'a> Redactor<'a> {
+    fn for_request(head: &'a Head) -> Self {
+        // The form takes precedence. `q` may be in one list and `params` in the other.
+        let fields = || head.form.get().into_iter().flat_map(Parameters::iter).chain(head.parameters.iter());
+        let queries = || fields().filter(|(name, _)| *name == "q").map(|(_, value)| value);
+        let parsed = queries().next().zip(head.valid_query_bytes.get().copied());
+        let mut redactor = Self { parsed, redact_params: false };
+        redactor.redact_params = fields().any(|(name, _)| name == "params")
+            && queries().any(|query| has_secret_clause(query) || !redactor.is_valid(query));
+        redactor
+    }
+
+    fn is_valid(&self, query: &str) -> bool {
+        self.valid_bytes(query) == query.len()
+    }
+
+    /// Returns the length of the prefix of a `q` parameter that is known to parse.
+    fn valid_bytes(&self, query: &str) -> usize {
+        let text = trim_query(query);
+        let valid_bytes = match self.parsed {
+            Some((parsed, valid_bytes)) if parsed == query => valid_bytes,
+            // The client may be unauthenticated, so limit the work. A slash may start a regular expression,
+            // which can take milliseconds to compile.
+            _ => {
+                let start = &text[..text.floor_char_boundary(INLINE_PARSE_BYTES_MAX)];
+                let start = start.split('/').next().unwrap_or_default();
+                parse_query(start, &Default::default())
+                    .map_or_else(|error| error.valid_bytes(), |_| start.len())
+            }
+        };
+        match text.len() - valid_bytes {
+            0 => query.len(),
+            invalid_bytes => query.trim_end().len() - invalid_bytes,
+        }
+    }
+
+    /// Returns a parameter's value, redacted and truncated for logging.
+    fn loggable_value(&self, name: &str, value: &str) -> String {
+        let mut logged = match name {
+            _ if is_secret_parameter(name) => REDACTED.to_owned(),
+            "params" if self.redact_params => REDACTED.to_owned(),
+            "q" => redact_query(value, self.valid_bytes(value)),
+            // A client may have written `?` in place of `&`.
+            _ if value.contains('?') => redact_url(value),
+            _ => value.to_owned(),
+        };
+        truncate(&mut logged);
+        logged
+    }
 }
 
 /// Formats the path and parameters with passwords redacted.
-fn format_target(path: &str, parameters: &Parameters, redact_params: bool) -> String {
+fn format_target(path: &str, parameters: &Parameters, redactor: &Redactor) -> String {
     let mut text = path.to_owned();
     let mut separator = '?';
     for (name, value) in parameters.iter() {
@@ -125,7 +171,7 @@ fn format_target(path: &str, parameters: &Parameters, redact_params: bool) -> St
             text,
             "{separator}{}={}",
             url_encode(name),
-            url_encode(&loggable_value(name, value, redact_params))
+            url_encode(&redactor.loggable_value(name, value))
         );
         separator = '&';
     }
@@ -137,14 +183,17 @@ fn format_target(path: &str, parameters: &Parameters, redact_params: bool) -> St
 /// of a request, or another URL.
 fn referer(url: &str) -> String {
     const SEPARATORS: [char; 3] = ['?', '&', '#'];
-    let redact_params = has_secret_clause(&decode(url));
+    let mut redactor = Redactor::default();
+    let mut queries = url.split(SEPARATORS).filter_map(|pair| pair.strip_prefix("q="));
+    redactor.redact_params =
+        has_secret_clause(&decode(url)) || queries.any(|query| !redactor.is_valid(&decode(query)));
     let mut text = String::new();
     for part in redact_url(url).split_inclusive(SEPARATORS) {
         let pair = part.trim_end_matches(SEPARATORS);
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let value = decode(value);
         let is_public =
-            loggable_value(&decode(name), &value, redact_params) == value && redact_url(&value) == value;
+            redactor.loggable_value(&decode(name), &value) == value && redact_url(&value) == value;
         if is_public || value.is_empty() {
             text.push_str(part);
         } else {
@@ -189,10 +238,13 @@ mod tests {
     #[test]
     fn passwords_never_reach_the_log() {
         let parameters = Parameters::parse("u=me&p=secret&db=x y");
-        assert_eq!(format_target("/query", &parameters, false), "/query?u=me&p=%5BREDACTED%5D&db=x+y");
+        assert_eq!(
+            format_target("/query", &parameters, &Redactor::default()),
+            "/query?u=me&p=%5BREDACTED%5D&db=x+y"
+        );
         let parameters = Parameters::parse("p=secret&q=SET+PASSWORD+FOR+a+%3D+'x'");
         assert_eq!(
-            format_form(&parameters, false),
+            format_form(&parameters, &Redactor::default()),
             " {'p': '[REDACTED]', 'q': 'SET PASSWORD FOR a = [REDACTED]'}"
         );
     }

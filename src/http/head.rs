@@ -18,6 +18,8 @@ pub(crate) struct Head {
     pub request_id: HeaderValue,
     /// The form fields from the body, once it has been read.
     pub form: OnceCell<Parameters>,
+    /// How many bytes of the query are valid, once it has been parsed. The access log shows only those.
+    pub valid_query_bytes: OnceCell<usize>,
 }
 
 impl Head {

@@ -63,6 +63,12 @@ enum ResponseChunk {
     Last(Bytes),
 }
 
+/// Returns the text to parse. A query sent from a file may start with a byte order mark. Whitespace is
+/// trimmed so that error positions match InfluxDB's.
+pub(super) fn trim_query(value: &str) -> &str {
+    value.trim_start_matches('\u{feff}').trim()
+}
+
 impl Http {
     pub(crate) async fn query(
         self: &Rc<Self>,
@@ -96,16 +102,14 @@ impl Http {
             false => None,
             true => self.authenticate_with(head, &parameters).await?,
         };
-        // A query sent from a file may start with a byte order mark. Trim whitespace so that error positions
-        // match InfluxDB's.
-        let text = parameters.get("q").trim_start_matches('\u{feff}').trim();
+        let text = trim_query(parameters.get("q"));
         if text.is_empty() {
             return Err(ApiError::bad_request("missing required parameter \"q\""));
         }
         let bound = parse_bound_parameters(parameters.get("params"))
             .map_err(|error| ApiError::bad_request(format!("error parsing query parameters: {error}")))?;
         let is_large = text.len() > INLINE_PARSE_BYTES_MAX;
-        let query = self.parse_statements(text, bound).await?;
+        let query = self.parse_statements(head, text, bound).await?;
         let database = parameters.get("db").to_owned();
         self.authorize_changes(head, &parameters, user.as_ref(), &query.statements)?;
         let context = RequestContext {
@@ -132,7 +136,12 @@ impl Http {
 
     /// Parses a query. A large query is parsed on the helper thread, because it would delay this core's
     /// writes by milliseconds.
-    async fn parse_statements(&self, text: &str, bound: BoundParameters) -> Result<Query, ApiError> {
+    async fn parse_statements(
+        &self,
+        head: &Head,
+        text: &str,
+        bound: BoundParameters,
+    ) -> Result<Query, ApiError> {
         let parsed = if text.len() <= INLINE_PARSE_BYTES_MAX {
             parse_query(text, &bound)
         } else {
@@ -140,6 +149,9 @@ impl Http {
             let parsed = self.cores.runtime().offload(move || parse_query(&text, &bound)).await;
             parsed.ok_or_else(|| ApiError::overload(TOO_MANY_LARGE_QUERIES))?
         };
+        let _ = head
+            .valid_query_bytes
+            .set(parsed.as_ref().map_or_else(|error| error.valid_bytes(), |_| text.len()));
         parsed.map_err(|error| ApiError::bad_request(format!("error parsing query: {error}")))
     }
 

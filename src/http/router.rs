@@ -141,7 +141,14 @@ impl Http {
             Ok(parameters) => (parameters, None),
             Err(error) => (Parameters::default(), Some(error)),
         };
-        let head = Head { parts, parameters, peer, request_id, form: OnceCell::new() };
+        let head = Head {
+            parts,
+            parameters,
+            peer,
+            request_id,
+            form: OnceCell::new(),
+            valid_query_bytes: OnceCell::new(),
+        };
 
         if let path @ ("/write" | "/query" | "/api/v2/write" | "/api/v1/prom/write" | "/api/v1/prom/read") =
             head.parts.uri.path()

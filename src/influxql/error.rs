@@ -24,6 +24,8 @@ pub struct ParseError {
     /// The position of the token quoted in `found X, expected …`, and the length of `X` in bytes. `None` for
     /// other messages, and if `X` is punctuation or EOF, which cannot reveal a secret.
     quoted_token: Option<(Position, usize)>,
+    /// See [`ParseError::valid_bytes`].
+    pub(super) valid_bytes: usize,
 }
 
 impl ParseError {
@@ -52,11 +54,22 @@ impl ParseError {
         Self {
             message: format!("{message} at line {}, char {}", position.line + 1, position.char + 1),
             quoted_token: None,
+            valid_bytes: 0,
         }
     }
 
     pub(super) fn new(message: impl Into<String>) -> Self {
-        Self { message: truncate_for_error(message.into()), quoted_token: None }
+        Self { message: truncate_for_error(message.into()), quoted_token: None, valid_bytes: 0 }
+    }
+
+    /// Returns whether the message quotes the token at `position`.
+    pub(super) fn quotes(&self, position: Position) -> bool {
+        self.quoted_token.is_some_and(|(quoted, _)| quoted == position)
+    }
+
+    /// Returns the length of the prefix of a query that the parser accepted before this error.
+    pub fn valid_bytes(&self) -> usize {
+        self.valid_bytes
     }
 
     pub fn message(&self) -> &str {

@@ -31,7 +31,9 @@ pub use error::{ParseError, truncate_for_error};
 pub use literals::without_literals;
 pub use parameter::{Parameter, Parameters};
 pub use parser::{parse_expr, parse_query, parse_statement};
-pub use redact::{REDACTED, has_secret_clause, is_secret_parameter, redact_passwords, redact_url};
+pub use redact::{
+    REDACTED, has_secret_clause, is_secret_parameter, redact_passwords, redact_query, redact_url,
+};
 pub use resolve::{NAME_BYTES_MAX, ResolvedStatement, bounded_name};
 
 /// The InfluxDB version whose API Tidemark implements. Clients use it to decide which features they may use.

@@ -20,6 +20,21 @@ const SCANNED_BYTES_MAX: usize = 32 << 10;
 
 /// Returns the text with [`REDACTED`] in place of the passwords of users and URLs.
 pub fn redact_passwords(text: &str) -> String {
+    redact_ranges(text, find_secrets(text))
+}
+
+/// Like [`redact_passwords`], for a query of which only the first `valid_bytes` parse. The rest has no known
+/// meaning, so any of it could be a password. It is redacted from the start of the word that has the error.
+pub fn redact_query(text: &str, valid_bytes: usize) -> String {
+    let mut secrets = find_secrets(text);
+    if valid_bytes < text.len() {
+        let valid = text.get(..valid_bytes).unwrap_or_default();
+        secrets.push(valid.trim_end_matches(|char: char| !char.is_whitespace()).len()..text.len());
+    }
+    redact_ranges(text, secrets)
+}
+
+fn find_secrets(text: &str) -> Vec<Range<usize>> {
     let mut secrets = all_url_secrets(text);
     let lower = text.to_ascii_lowercase();
     let clause = first_secret_clause(&lower);
@@ -33,7 +48,7 @@ pub fn redact_passwords(text: &str) -> String {
         secrets.extend(user_statement_secrets(&lower, &spans));
         secrets.extend(destination_secrets(&lower, &spans));
     }
-    redact_ranges(text, secrets)
+    secrets
 }
 
 /// Returns the URL with [`REDACTED`] in place of its password and of its secret parameters. The URL may be
@@ -425,6 +440,9 @@ mod tests {
         ) {
             redact_passwords(&text);
             redact_url(&text);
+            if let Err(error) = crate::parse_statement(&text) {
+                redact_query(&text, error.valid_bytes());
+            }
         }
     }
 }

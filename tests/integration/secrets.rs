@@ -10,7 +10,7 @@ use std::process::Command;
 use crate::backup::{stdout_of_success, tidemarkd};
 use crate::foreign_files::{ONE_CORE, node_with_point, path_str, read_tree};
 use crate::shell::shell;
-use crate::support::{Node, wait_until};
+use crate::support::{Node, encode, wait_until};
 
 fn mode(path: &Path) -> u32 {
     fs::metadata(path).expect("failed to stat the path").permissions().mode() & 0o777
@@ -116,6 +116,33 @@ fn the_access_log_hides_the_secrets_of_a_referer() {
         wait_until("the request is logged", || line().is_some());
         assert!(line().is_some_and(|line| line.contains(&format!("\"{expected}\""))), "{:?}", line());
     }
+}
+
+#[test]
+fn the_access_log_shows_a_query_only_as_far_as_it_parses() {
+    let node = Node::start(&format!("log-enabled = true\n{ONE_CORE}"));
+    let headers = [("Content-Type", "application/x-www-form-urlencoded")];
+    let cases = [
+        ("create usr a with password 'hunter2'", "create [REDACTED]"),
+        ("create usr a hunter2", "create [REDACTED]"),
+        ("hunter2", "[REDACTED]"),
+        ("SHOW USERS; alter user a from hunter2", "SHOW USERS; alter [REDACTED]"),
+        ("SELECT v FROM /m/ WERE a = 'hunter2'", "SELECT v FROM /m/ [REDACTED]"),
+        ("SELECT v / 2 FROM /m/ WHERE a = $p", "SELECT v / 2 FROM /m/ WHERE a = $p"),
+    ];
+    for (at, (query, expected)) in cases.into_iter().enumerate() {
+        let value = if query == expected { "x" } else { "hunter2" };
+        let form = format!("q={}&params={}", encode(query), encode(&format!(r#"{{"p":"{value}"}}"#)));
+        node.client().request("POST", &format!("/query?case={at}"), &headers, form.as_bytes());
+        // The server does not parse the query of these requests.
+        node.client().request("GET", &format!("/ping?{form}"), &[("Referer", &format!("/?{form}"))], b"");
+        let line =
+            || node.log().lines().find(|line| line.contains(&format!("?case={at} "))).map(str::to_owned);
+        wait_until("the request is logged", || line().is_some());
+        assert!(line().is_some_and(|line| line.contains(&format!("{{'q': '{expected}', "))), "{:?}", line());
+    }
+    wait_until("all requests are logged", || node.log().matches("GET /ping?q=").count() == cases.len());
+    assert!(!node.log().contains("hunter2"), "{}", node.log());
 }
 
 #[test]

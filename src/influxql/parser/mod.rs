@@ -24,7 +24,8 @@ type Result<T> = std::result::Result<T, ParseError>;
 /// Parses statements separated by semicolons. `parameters` are the values of `$name`.
 pub fn parse_query(text: &str, parameters: &Parameters) -> Result<Query> {
     let mut parser = Parser::new(text, parameters);
-    parser.parse_query().map_err(|error| {
+    parser.parse_query().map_err(|mut error| {
+        error.valid_bytes = parser.offset_of(&error);
         error.without_secrets(|position| parser.is_after_user_name || parser.secrets.contains(&position))
     })
 }
@@ -48,6 +49,8 @@ struct Parser<'a> {
     parameters: &'a Parameters,
     /// The last tokens, newest last.
     recent: Vec<Lexeme>,
+    /// The byte offset of each token in `recent`.
+    recent_offsets: Vec<usize>,
     /// Number of tokens in `recent` that have been unread.
     unread_count: usize,
     /// The current nesting depth, limited to `DEPTH_MAX`.
@@ -78,6 +81,7 @@ impl<'a> Parser<'a> {
             scanner,
             parameters,
             recent: Vec::with_capacity(RECENT_MAX + 1),
+            recent_offsets: Vec::with_capacity(RECENT_MAX + 1),
             unread_count: 0,
             depth: 0,
             nodes: 0,
@@ -99,7 +103,7 @@ impl<'a> Parser<'a> {
             self.unread_count -= 1;
             return self.recent[self.recent.len() - 1 - self.unread_count].clone();
         }
-        let first_char = self.scanner.peek();
+        let (first_char, offset) = (self.scanner.peek(), self.scanner.offset());
         let mut lexeme = scan(&mut self.scanner);
         if lexeme.token == Token::BoundParameter
             && let Some(parameter) = self.parameters.get(&lexeme.text[1..])
@@ -113,9 +117,19 @@ impl<'a> Parser<'a> {
         self.track_secrets(&lexeme, first_char);
         if self.recent.len() == RECENT_MAX {
             self.recent.remove(0);
+            self.recent_offsets.remove(0);
         }
         self.recent.push(lexeme.clone());
+        self.recent_offsets.push(offset);
         lexeme
+    }
+
+    /// Returns the byte offset of the token that caused `error`, or of an earlier one.
+    fn offset_of(&self, error: &ParseError) -> usize {
+        let consumed = &self.recent[..self.recent.len().saturating_sub(self.unread_count)];
+        let quoted = consumed.iter().position(|lexeme| error.quotes(lexeme.position));
+        let last = consumed.iter().rposition(|lexeme| !matches!(lexeme.token, Token::Space | Token::Comment));
+        self.recent_offsets.get(quoted.or(last).unwrap_or(0)).copied().unwrap_or(0)
     }
 
     /// Records the positions of quoted values and bound parameters in a clause that takes a secret, so that
