@@ -1,15 +1,19 @@
-//! The journal writer: appends, segment rollover, snapshots and the release of old segments.
+//! The journal writer: appends and segment rollover. [`snapshot`] replaces all records, and [`maintenance`]
+//! releases old segments.
 //!
 //! Each segment has a unique, increasing *epoch*. A *spare* is a preallocated file that is ready to become
 //! the next segment. A *snapshot* is a segment that replaces all earlier records. A *marker* is an empty
 //! record which proves that the records before it are durable.
+
+mod maintenance;
+mod snapshot;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
 use super::record::{EncodedRecord, RecordEncoder, RecordPosition};
-use super::segment::{Segment, SegmentId, quarantine, spare_name, write_zeros};
+use super::segment::{Segment, SegmentId, spare_name, write_zeros};
 use super::{JournalOptions, Record, Replay, ReplayReport};
 use crate::disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, ignore_failed_removal};
 use crate::error::{Error, Result};
@@ -157,52 +161,6 @@ impl<D: Disk> Journal<D> {
         self.append_encoded(encoded).await
     }
 
-    /// Atomically replaces all records with `bodies`. A crash leaves either the old records or the new ones.
-    pub async fn rewrite(&self, bodies: &[&[u8]]) -> Result<()> {
-        let mut encoded = Vec::with_capacity(bodies.len());
-        for body in bodies {
-            let mut record = Record::with_capacity(body.len());
-            record.extend_from_slice(body);
-            encoded.push(self.encoder.borrow_mut().encode(record)?);
-        }
-        if encoded.is_empty() {
-            encoded.push(EncodedRecord::marker());
-        }
-        let _maintenance_guard = self.maintenance_lock.lock().await;
-        {
-            let _guard = self.write_lock.lock().await;
-            self.check_writable()?;
-            self.write_snapshot(encoded).await?;
-        }
-        // The next rewrite or release retries a failed removal.
-        ignore_failed_removal(self.remove_superseded().await)
-    }
-
-    /// Releases the segments whose records all have sequence numbers less than `below`, oldest first. If a
-    /// removal fails, the journal remains writable and the next call retries it.
-    pub async fn release(&self, below: u64) -> Result<()> {
-        let _guard = self.maintenance_lock.lock().await;
-        self.remove_superseded().await?;
-        while let Some(segment) = self.releasable(below) {
-            self.check_writable()?;
-            let is_recycled = segment.is_recyclable
-                && !segment.is_corrupt
-                && self.state.borrow().spares.len() < self.options.spare_segments_max;
-            let release_result = match is_recycled {
-                true => self.recycle(&segment).await,
-                false => self.remove(&segment).await,
-            };
-            release_result.map_err(|error| self.handle_io_error(error))?;
-            let mut state = self.state.borrow_mut();
-            state.sealed.pop_front();
-            state.live_bytes -= segment.used_bytes;
-            if is_recycled {
-                state.spares.push(segment.id.epoch);
-            }
-        }
-        Ok(())
-    }
-
     /// Seals the active segment so that its records can be released. Does nothing if it is empty.
     pub async fn roll(&self) -> Result<()> {
         let _guard = self.write_lock.lock().await;
@@ -247,51 +205,6 @@ impl<D: Disk> Journal<D> {
     /// each block is written only once.
     pub(crate) fn set_preallocating(&self, is_enabled: bool) {
         self.state.borrow_mut().is_preallocating = is_enabled && self.options.is_preallocated;
-    }
-
-    /// Returns whether a spare should be created now, before the active segment fills up.
-    pub(crate) fn needs_spare(&self) -> bool {
-        let state = self.state.borrow();
-        let is_half_full =
-            state.active.as_ref().is_some_and(|active| active.offset * 2 > self.options.segment_bytes);
-        state.is_preallocating && is_half_full && state.spares.is_empty() && state.write_error.is_none()
-    }
-
-    /// Zeroes a spare segment if one is needed. This takes about 10 ms of disk time and does not block the
-    /// core.
-    pub(crate) async fn make_spare(&self) -> Result<()> {
-        let _guard = self.maintenance_lock.lock().await;
-        if !self.needs_spare() {
-            return Ok(());
-        }
-        self.check_free_space(self.options.segment_bytes).await?;
-        let epoch = self.allocate_epoch();
-        let temporary = self.path("spare.tmp");
-        if let Err(error) = write_zeros(&self.disk, &temporary, self.options.segment_bytes).await {
-            // Free the partial file. If that fails too, the next startup removes it.
-            let _ = self.disk.remove_file(&temporary).await;
-            return Err(error);
-        }
-        self.disk.rename(&temporary, &self.path(&spare_name(epoch))).await?;
-        self.state.borrow_mut().spares.push(epoch);
-        Ok(())
-    }
-
-    /// Removes the spare segments. Called when the core is idle.
-    pub(crate) async fn drop_spares(&self) -> Result<()> {
-        let _guard = self.maintenance_lock.lock().await;
-        let mut spares = std::mem::take(&mut self.state.borrow_mut().spares);
-        if spares.is_empty() {
-            return Ok(());
-        }
-        while let Some(&epoch) = spares.last() {
-            if let Err(error) = self.disk.remove_file(&self.path(&spare_name(epoch))).await {
-                self.state.borrow_mut().spares.extend(spares);
-                return Err(error);
-            }
-            spares.pop();
-        }
-        self.disk.sync_dir(&self.dir).await
     }
 
     /// Closes the journal, after which writes are rejected. First writes a marker, so that later corruption
@@ -502,120 +415,6 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    async fn write_snapshot(&self, encoded: Vec<EncodedRecord>) -> Result<()> {
-        let first = self.next_sequence();
-        let count = encoded.len() as u64;
-        let id = SegmentId { epoch: self.allocate_epoch(), first_sequence: first };
-        let used_bytes: u64 = encoded.iter().map(|encoded| encoded.padded_len() as u64).sum();
-        self.check_free_space(used_bytes).await?;
-        let segment = Segment {
-            id,
-            is_snapshot: true,
-            used_bytes,
-            file_bytes: used_bytes,
-            is_corrupt: false,
-            is_recyclable: false,
-        };
-        let temporary = self.path("snapshot.tmp");
-        if let Err(error) = self.write_snapshot_file(&temporary, id, encoded).await {
-            let _ = self.disk.remove_file(&temporary).await;
-            // Nothing depends on the file yet, so the journal remains writable.
-            return Err(error);
-        }
-        let path = self.path(&segment.name());
-        let opened = async {
-            self.disk.rename(&temporary, &path).await?;
-            self.disk.sync_dir(&self.dir).await?;
-            self.disk.open(&path, OpenMode::WriteDurable).await
-        };
-        let read_only_guard = ReadOnlyGuard { journal: self };
-        let file = opened.await.map_err(|error| self.handle_io_error(error))?;
-        std::mem::forget(read_only_guard);
-        let active = ActiveSegment {
-            segment,
-            file: Rc::new(file),
-            offset: used_bytes,
-            is_growing: true,
-            is_space_checked: true,
-            is_abandoned: false,
-        };
-        {
-            let mut state = self.state.borrow_mut();
-            state.next_sequence = first + count;
-            let sealed: Vec<Segment> = state.sealed.drain(..).collect();
-            state.superseded.extend(sealed);
-            state.live_bytes = used_bytes;
-        }
-        self.activate(active).await?;
-        let mut state = self.state.borrow_mut();
-        // The snapshot also supersedes the segment that `activate` just sealed.
-        let sealed: Vec<Segment> = state.sealed.drain(..).collect();
-        state.superseded.extend(sealed);
-        Ok(())
-    }
-
-    async fn write_snapshot_file(
-        &self,
-        path: &str,
-        id: SegmentId,
-        encoded: Vec<EncodedRecord>,
-    ) -> Result<()> {
-        let durable = id.first_sequence + encoded.len() as u64 - 1;
-        // A leftover file with this name could be longer than the new snapshot.
-        self.disk.remove_file(path).await?;
-        let file = self.disk.open(path, OpenMode::Write).await?;
-        let mut offset = 0;
-        for (position, encoded) in encoded.into_iter().enumerate() {
-            // The file gets its final name only after all its records are durable.
-            let record_position = RecordPosition {
-                sequence: id.first_sequence + position as u64,
-                epoch: id.epoch,
-                durable_sequence: durable,
-            };
-            let length = encoded.padded_len() as u64;
-            file.write_at(offset, encoded.seal(record_position)).await?;
-            offset += length;
-        }
-        file.sync().await?;
-        file.close().await
-    }
-
-    // The following methods require `maintenance_lock`.
-
-    /// Returns the oldest segment if all of its records have sequence numbers less than `below`.
-    fn releasable(&self, below: u64) -> Option<Segment> {
-        let state = self.state.borrow();
-        let oldest = state.sealed.front()?;
-        // Never release the newest segment, because replay derives the next sequence number from its name.
-        let next = state.sealed.get(1).or(state.active.as_ref().map(|active| &active.segment))?;
-        (next.id.first_sequence <= below).then_some(*oldest)
-    }
-
-    async fn recycle(&self, segment: &Segment) -> Result<()> {
-        let spare = self.path(&spare_name(segment.id.epoch));
-        self.disk.rename(&self.path(&segment.name()), &spare).await?;
-        self.disk.sync_dir(&self.dir).await
-    }
-
-    async fn remove(&self, segment: &Segment) -> Result<()> {
-        match segment.is_corrupt {
-            true => quarantine(&self.disk, &self.dir, &segment.name()).await?,
-            false => self.disk.remove_file(&self.path(&segment.name())).await?,
-        }
-        self.disk.sync_dir(&self.dir).await
-    }
-
-    async fn remove_superseded(&self) -> Result<()> {
-        loop {
-            let Some(segment) = self.state.borrow().superseded.last().copied() else {
-                return Ok(());
-            };
-            self.check_writable()?;
-            self.remove(&segment).await.map_err(|error| self.handle_io_error(error))?;
-            self.state.borrow_mut().superseded.pop();
-        }
-    }
-
     // The following methods require no lock.
 
     fn allocate_epoch(&self) -> u64 {
@@ -667,21 +466,6 @@ impl<D: Disk> Journal<D> {
 /// number, so replay would ignore later records in the current segment.
 struct AbandonSegmentGuard<'a, D: Disk> {
     journal: &'a Journal<D>,
-}
-
-/// Makes the journal read-only when dropped. Call `mem::forget` on success.
-///
-/// An interrupted snapshot may already have its final name. Replay would then ignore any records appended to
-/// the previous segment.
-struct ReadOnlyGuard<'a, D: Disk> {
-    journal: &'a Journal<D>,
-}
-
-impl<D: Disk> Drop for ReadOnlyGuard<'_, D> {
-    fn drop(&mut self) {
-        let reason = format!("journal {}: a snapshot was interrupted", self.journal.dir);
-        self.journal.state.borrow_mut().write_error.get_or_insert(Error::ReadOnly { reason });
-    }
 }
 
 impl<D: Disk> Drop for AbandonSegmentGuard<'_, D> {
