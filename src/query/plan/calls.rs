@@ -71,7 +71,8 @@ impl Planner<'_> {
         };
         if let Some(transform) = transform {
             let mut widened = windows;
-            if let Some(every) = every
+            // A transformation of raw values has an interval only if it inherits one from an outer query.
+            if let Some(every) = every.filter(|_| matches!(argument, Expr::Call(_)))
                 && !matches!(transform, Transform::CumulativeSum | Transform::Integral { .. })
             {
                 // The first window's result depends on the previous window. InfluxDB reads exactly one extra

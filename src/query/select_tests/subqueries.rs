@@ -52,3 +52,11 @@ fn adjacent_filled_subquery_rows_merge_into_one_window() {
         assert_eq!(values(&source, &query), expected, "{query}");
     }
 }
+
+#[test]
+fn transformation_of_raw_values_reads_no_window_before_the_range() {
+    let source = source("m,h=a v=1 0\nm,h=a v=2 10\nm,h=a v=4 20\nm,h=a v=8 30\nm,h=a v=16 40", "");
+    let inner = "SELECT difference(v) AS d FROM m GROUP BY h";
+    let query = format!("SELECT sum(d) FROM ({inner}) WHERE time >= 20s AND time < 60s GROUP BY time(20s)");
+    assert_eq!(values(&source, &query), "[[20,4],[40,8");
+}
