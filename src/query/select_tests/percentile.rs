@@ -83,3 +83,13 @@ fn windows_without_a_percentile_delay_only_that_column() {
          [40,1,null],[50,1,null],[60,1,null],[70,1,0"
     );
 }
+
+#[test]
+fn delayed_percentile_adds_no_rows_to_a_page() {
+    // Only the last window has enough points for the percentile.
+    let seconds = (0..20).map(|window| window * 10).chain(200..210);
+    let lines: String = seconds.map(|second| format!("m v={} {second}\n", second / 10)).collect();
+    let clauses = "FROM m WHERE time >= 0s AND time < 300s GROUP BY time(10s) LIMIT 2 OFFSET 2";
+    let query = format!("SELECT max(v), percentile(v, 10) {clauses}");
+    assert_eq!(values(&source(&lines, ""), &query), "[[20,2,null],[30,3,null");
+}

@@ -1,25 +1,25 @@
 //! Combines the results of a SELECT's function calls for one series into rows.
 
 use tidemark_engine::model::Column;
-use tidemark_influxql::ast::Fill;
 
 use super::{EarlyTermination, POINT_NS, POINTS_PER_YIELD};
 use crate::context::QueryContext;
 use crate::error::Result;
 use crate::functions::{Points, fill};
+use crate::plan::Plan;
 use crate::rows;
 
 /// Joins the results of several calls on time, producing a row for each timestamp that any of them has. A
-/// call without a result at that time gets null, or the number in `fill_with`. `terminations` has one entry
+/// call without a result at that time gets null, or the number in `fill()`. `terminations` has one entry
 /// per call. It reproduces an InfluxDB quirk: after windows with too few points for a percentile, that call's
 /// results appear in later rows (are delayed).
 pub(crate) async fn join(
     mut calls: Vec<Points>,
     terminations: &mut [EarlyTermination],
-    ascending: bool,
-    fill_with: Fill,
+    plan: &Plan,
     context: &QueryContext,
 ) -> Result<(Vec<i64>, Vec<Column>)> {
+    let (ascending, fill_with) = (plan.ascending, plan.fill);
     let same_times =
         calls.split_first().is_none_or(|(first, rest)| rest.iter().all(|other| other.times == first.times));
     let has_duplicates =
@@ -51,6 +51,10 @@ pub(crate) async fn join(
             // Every call with remaining points is delayed. InfluxDB would stop here if no other series
             // follows, and lose those points. Return them instead.
             terminations.iter_mut().for_each(|termination| termination.empty_polls = 0);
+            if plan.limit > 0 {
+                // More rows would exceed the limit, so join the series again without the delay.
+                return Box::pin(join(calls, terminations, plan, context)).await;
+            }
             continue;
         };
         times.push(time);
