@@ -1,4 +1,5 @@
-// A Spin model of the coverage protocol for one shard on three nodes. The protocol is described in
+// A Spin model of the replication protocol for one shard on three nodes. The protocol is described in
+// docs/internals/replication.md, and the model's results and limits in
 // docs/internals/decisions/014-replicas-prove-their-coverage.md. Run it with scripts/test-model.
 //
 //   state.pml     bounds and variables
@@ -10,18 +11,17 @@
 // itself. All others are optional, so a batch can be lost, and a node can be down or partitioned for any
 // length of time.
 //
-// Switches named BUG_* break a rule on purpose. ORIGINAL_* restore a rule of the first draft that the model
-// refuted. TODAY uses the server's current rule for reads. Each must violate a property.
+// Switches named BUG_* break a rule on purpose. Each must violate a property.
 
 #include "state.pml"
 #include "replica.pml"
 
 // ---- Coordinators. Each issues its versions in order, but their clocks can differ by any amount.
 
-#ifdef ORIGINAL_CLOCK_FROM_DISK
-// A node that loses its saved clock bound can issue a version below a promise that it made.
+#ifdef BUG_CLOCK_FROM_DISK
+// A node that loses its saved clock ceiling can issue a version below a promise that it made.
 byte lost_clock;
-#define CLOCK_ALLOWS(v) (IN(COORDINATOR(v), lost_clock) || (FENCE(0) <= v && FENCE(1) <= v && FENCE(2) <= v))
+#define CLOCK_ALLOWS(v) (IN(COORDINATOR(v), lost_clock) || highest_fence <= v)
 #else
 #define CLOCK_ALLOWS(v) true
 #endif
@@ -29,77 +29,81 @@ byte lost_clock;
     && CLOCK_ALLOWS(v))
 
 inline issue(v) {
-    earlier[v] = live & WRITES & ISSUED_BY(COORDINATOR(v));
     issued = issued | BIT(v);
     pending = pending | BIT(v);
-    live = live | BIT(v);
     if
     :: v == ANY && IN(COORDINATOR(v), members) -> acknowledge(v)
     :: else
     fi
 }
 
-#ifdef ORIGINAL_LATE_DELETE
-// A proposal can commit after its coordinator has restarted and forgotten it.
-#define CAN_COMMIT (!committed && (DELETES & issued & (pending | ~live)))
-#else
-#define CAN_COMMIT (!committed && (DELETES & pending) && IN(COORDINATOR(DELETE), members))
-#endif
+// A delete can commit after its coordinator has given up, but then no client sees it succeed.
+#define CAN_COMMIT (DELETES & issued & ~committed)
+
+inline commit() {
+    acknowledged = acknowledged | (DELETES & pending & OF_MEMBERS);
+    has_late_operation = has_late_operation || !(DELETES & acknowledged);
+    committed = DELETES;
+    pending = pending | DELETES
+}
 
 // A coordinator can give up a delete, or lose the hint of a write at `any`, at any time. Other writes stay
-// pending until a fence passes them, because finishing earlier would only rule out acknowledgments.
-#ifdef TODAY
-// Today it keeps a hint or a gap record until all owners have the write.
-#define CAN_FINISH(v) IN(v, pending & COVERAGE(0) & COVERAGE(1) & COVERAGE(2))
-#else
-#define CAN_FINISH(v) IN(v, pending & (DELETES | BIT(ANY)))
-#endif
+// pending until a fence passes them, because finishing earlier would only rule out acknowledgments. A
+// committed delete is pending until every owner has applied or skipped it.
+#define IS_DONE(r, s, v) HAS_DELETES(s)
+#define CAN_FINISH(v) \
+    (IN(v, pending & (DELETES | BIT(ANY))) && (!IN(v, committed) || ALL_OWNERS(IS_DONE, 0, v)))
 
 // ---- Faults.
 
-// An owner that is known to be gone may have held the only copy of anything that no survivor has closed.
-#define OPEN_ON(s, n) (s != n && IS_OWNER(s) -> FROM(CLOSED(s)) : ALL)
-#ifdef ORIGINAL_REPORT_ONLY_WITHOUT_SOURCE
-#define AT_RISK(n) 0
-#else
-#define AT_RISK(n) (OPEN_ON(0, n) & OPEN_ON(1, n) & OPEN_ON(2, n))
-#endif
-
-// Updates the history after a fault on node `n`. Unless the fault is silent, SHOW LOSS reports it.
-inline record_loss(n, is_silent) {
-    set = REQUIRED & ~SURVIVING;
-    lost = lost | set;
-    unreported = unreported | (is_silent -> set : set & ~AT_RISK(n));
-    silent = silent | (is_silent -> set : 0)
+inline record_loss() {
+    lost = lost | (DURABLE & ~SURVIVING)
 }
 
 inline end_fetch() {
     fetch_receiver = NONE;
     fetch_from = 0;
-    copy(IN_FLIGHT, EMPTY)
+    load(IN_FLIGHT, EMPTY)
 }
 
-inline end_round() {
-    round_owner = NONE;
-    round_limit = 0;
-    round_coverage = 0;
-    round_waiting = 0
+inline finish_fetch(r) {
+#ifndef BUG_NO_ANTI_ENTROPY
+    // The copy may be from before the owners settled a divergence.
+    needs_anti_entropy = (needs_anti_entropy
+        || (!fetch_from && rebuilds && MAX(BASE(0), MAX(BASE(1), BASE(2))) > BASE(IN_FLIGHT)));
+#endif
+    from = fetch_from;
+    install(r, IN_FLIGHT);
+    end_fetch()
 }
 
-// Ends the node's incarnation. Its hints survive.
-inline restart(n) {
-    backup_is_superseded = backup_is_superseded || backup_node == n;
-    live = live & ~ISSUED_BY(n);
-    pending = pending & ~(DELETES & ISSUED_BY(n));
+inline end_read() {
+    reader = NONE;
+    polled_coverage = 0;
+    polled_base = 0;
+    polled_writes = 0
+}
+
+// Starts a new incarnation of the node from the disk `image`. Its hints survive.
+inline restart(n, image) {
+    load(n, image);
+#if HAS_STREAM
+    is_one_stream = is_one_stream && !(n == 0 && (issued & ISSUED_BY(0)) == BIT(1));
+#endif
+    pending = pending & ~(DELETES & ~committed & ISSUED_BY(n));
     if
-    :: fetch_receiver == n -> end_fetch()
+    :: fetch_receiver == n -> end_fetch(); record_loss()
+    :: else
+    fi;
+    if
+    :: reader == n -> end_read()
     :: else
     fi;
     if
     :: round_owner == n -> end_round()
-#ifndef ORIGINAL_ANY_REPORTS
-    // The node's report will not carry the incarnation that answered the fence request.
-    :: IN(n, round_waiting) -> end_round()
+#ifndef BUG_ANY_SNAPSHOTS
+    // The node's snapshot will show the new incarnation. If it was taken already, the restart goes unnoticed.
+    :: IN(n, unsampled) -> end_round()
 #endif
     :: else
     fi
@@ -107,103 +111,87 @@ inline restart(n) {
 
 // Hints that a rollback brings back need no state, because old batches can always arrive.
 inline replace_disk(n, image) {
-    restart(n);
-    pending = pending & ~ISSUED_BY(n);
-#ifdef ORIGINAL_CLOCK_FROM_DISK
+#ifdef BUG_COVERAGE_APART_FROM_DATA
+    before = COVERAGE(n);
+    restart(n, image);
+    COVERAGE(n) = before;
+#else
+    restart(n, image);
+#endif
+    pending = pending & ~(WRITES & ISSUED_BY(n));
+#ifdef BUG_CLOCK_FROM_DISK
     lost_clock = lost_clock | BIT(n);
 #endif
-    before = COVERAGE(n);
-    copy(n, image);
-#ifdef BUG_COVERAGE_APART_FROM_DATA
-    COVERAGE(n) = before
-#endif
+    record_loss()
 }
 
 inline roll_back(n) {
+#ifndef BUG_NO_ANTI_ENTROPY
+    // After an earlier fault, the disk may be from before the owners settled a divergence.
+    needs_anti_entropy = needs_anti_entropy || (SAVED(BACKUP) > 1 && (!DISKS_INTACT || has_late_operation));
+#endif
+    rollbacks--;
     backup_node = NONE;
     replace_disk(n, BACKUP);
-#ifndef ORIGINAL_TRUST_RESTORED_DISK
-    // The disk names an old incarnation. A later one may have agreed to close the same range differently.
-    CLOSED(n) = (backup_is_superseded -> WATERMARK(n) : CLOSED(n));
-#endif
-    record_loss(n, !backup_is_superseded);
-    copy(BACKUP, EMPTY);
-    backup_is_superseded = false
+    load(BACKUP, EMPTY)
 }
 
 // The removed node's promise no longer counts, but it keeps running and sending.
 inline remove(n) {
-    restart(n);
-#ifndef ORIGINAL_ANY_REPORTS
-    end_round();
-#endif
+    restart(n, EMPTY);
     members = members & ~BIT(n);
-    copy(n, EMPTY);
-    closed_report[n] = 1;
+    unconfirmed = unconfirmed & members;
     pending = pending & ~(BIT(ANY) & ISSUED_BY(n));
-    record_loss(n, false);
-#ifdef BUG_REMOVAL_NOT_REPORTED
-    unreported = lost
-#endif
+    record_loss()
 }
 
-// ---- Properties. G8 is checked in `close`, and G6 in `step`.
-
-#ifdef ORIGINAL_CACHED_SUMMARIES
-// The last status messages, and the writes that were acknowledged before they were sent.
-byte summary[3], due;
-#define SUMMARY(s) summary[s]
-#define DUE        due
-#else
-#define SUMMARY(s) COVERAGE(s)
-#define DUE        ALL
-#endif
+// ---- Properties. G6 is checked in `step` and `rebuild`.
 
 #ifdef BUG_READ_WITHOUT_DELETE
 #define SERVES(r) true
 #else
-#define SERVES(r) SUBSET(committed, COVERAGE(r))
+#define SERVES(r) HAS_DELETES(r)
 #endif
 
-// Whether a read from `r` warns while the owner `s` is reachable. With three owners, a read also warns
-// unless two are reachable, so pairs cover every response without a warning.
-#ifdef TODAY
-#define WARNS(r, s) (!SERVES(r) || (pending & ~COVERAGE(r)))
-#else
-#define WARNS(r, s) (!SERVES(r) || IS_STALE(r, s) || LACKS(r, SUMMARY(s)))
-#endif
+// Whether a read from `r` warns, given an owner's state at the previous poll. With three owners, a read also
+// warns unless two were compared, so pairs cover every response without a warning.
+#define WARNS(r, ranges, base) \
+    (!SERVES(r) || IS_BELOW_BASE(r, ranges, base) || LACKS(r, ranges, WATERMARK(r)))
 
 inline check_safety() {
-    CHECK(G1, SUBSET(REQUIRED, SURVIVING));
+    CHECK(G1, SUBSET(DURABLE & WRITES, SURVIVING));
+    CHECK(G3, reader == NONE || SUBSET(DURABLE & polled_writes, REFLECTS(reader))
+        || WARNS(reader, polled_coverage, polled_base));
     for (i : 0 .. 2) {
         if
         :: IS_OWNER(i) ->
-            set = REFLECTS(i);
-            // A read that relies on the replica's own record, without asking its peers.
-            CHECK(G3, SUBSET(REQUIRED & (COVERAGE(i) | BELOW(CLOSED(i))), set));
-            CHECK(G4, !committed || !SERVES(i) || !IN(replica[i].row[0], BELOW(DELETE)));
+            set = DURABLE & WRITES & ~REFLECTS(i);
+            CHECK(G3, !(set & (COVERAGE(i) | BELOW(WATERMARK(i)))));
+            CHECK(G4, !(DURABLE & DELETES) || !SERVES(i) || !IN(ROW(i, 0), BELOW(DELETE)));
             for (j : 0 .. 2) {
-                CHECK(G3, i == j || SUBSET(REQUIRED & DUE & HOLDS(j), set) || WARNS(i, j))
+                CHECK(G3, !(set & OF_OWNER(j, HOLDS(j))) || WARNS(i, COVERAGE(j), BASE(j)))
             }
         :: else
         fi
     }
 }
 
+#ifdef CUT
+#define IS_COLLAPSED(r) (!(COVERAGE(r) & BELOW(CUT)) || BASE(r) == CUT)
+#else
+#define IS_COLLAPSED(r) (!COVERAGE(r))
+#endif
+
 // G5, first half: when no repair step is possible, replicas are equal and reads do not warn. If all
-// operations have been issued, no versions or tombstones remain either.
+// operations have been issued, no versions, tombstones or ranges remain either.
 inline check_convergence() {
     for (i : 0 .. 2) {
         for (j : 0 .. 2) {
             if
-            :: IS_OWNER(i) && IS_OWNER(j) ->
-                CHECK(G5, replica[i].row[0] == replica[j].row[0] && replica[i].row[1] == replica[j].row[1]);
-#ifdef CUT
-                CHECK(G5, issued != ALL || WATERMARK(i) == CUT);
-#else
-                CHECK(G5, issued != ALL || SUBSET(COVERAGE(j), BELOW(WATERMARK(i))));
-#endif
-                CHECK(G5, !WARNS(i, j))
+            :: IS_OWNER(i) && IS_OWNER(j) && fetch_receiver == NONE ->
+                CHECK(G5, needs_anti_entropy || (ROW(i, 0) == ROW(j, 0) && ROW(i, 1) == ROW(j, 1)));
+                CHECK(G5, issued != ALL || IS_COLLAPSED(i));
+                CHECK(G5, !WARNS(i, COVERAGE(j), BASE(j)))
             :: else
             fi
         }
@@ -211,14 +199,14 @@ inline check_convergence() {
 }
 
 // G5, second half: every repair step raises this bounded number, so repair ends once faults stop.
-#define RANK(r) (128 * CLOSED(r) + FENCE(r) + WATERMARK(r) + COVERAGE(r) - pending)
+#define RANK(r) (256 * rebuilds + 32 * BASE(r) + WATERMARK(r) + SAVED(r) + FENCE(r) + COVERAGE(r) - pending)
 
 // ---- Steps.
 
 mtype = {
-    Finish, ApplyDelete, Fetch, Fence, Close, Advance,
-    Issue, Receive, Commit, Export, Import, StartRound, Report, EndRound, Poll,
-    Crash, TakeBackup, RollBack, LoseDisk, Remove, CheckSafety, CheckConvergence
+    Finish, ApplyDelete, Fetch, Fence, Raise, Save, RaiseBase,
+    Issue, Receive, Commit, Export, Import, StartRound, Sample, Confirm, EndRound, Poll,
+    Crash, TakeBackup, RollBack, LoseDisk, Remove, ForceRebuild, CheckSafety, CheckConvergence
 };
 
 // The chosen step and its arguments. All are zero between steps.
@@ -229,82 +217,65 @@ byte node, peer, version;
 inline step() {
     printf("step %e: node %d, peer %d, version %d\n", action, node, peer, version);
     rank = RANK(node);
-    before = REFLECTS(node);
+    before = REFLECTS(node) & HOLDS(node);
     if
     :: action == CheckSafety -> check_safety()
     :: action == CheckConvergence -> check_convergence()
 
     :: action == Issue -> issue(version)
     :: action == Receive -> receive(node, version)
-    :: action == Commit -> committed = DELETES; pending = pending & ~DELETES
+    :: action == Commit -> commit()
     :: action == Finish ->
         pending = pending & ~BIT(version);
         if
-        :: version == ANY -> record_loss(node, true)
+        :: version == ANY -> record_loss()
         :: else
         fi
     :: action == ApplyDelete -> apply_delete(node)
 
     :: action == Fetch -> request(node, peer); install(node, peer)
+    :: action == ForceRebuild -> forced_rebuilds--; rebuild(node, peer)
     :: action == Export ->
         slow_fetches--;
         request(node, peer);
         fetch_receiver = node;
         fetch_from = from;
-        copy(IN_FLIGHT, peer);
-        FENCE(IN_FLIGHT) = 1;
-#ifdef BUG_DELETE_FILES_BEFORE_COPY
-        if
-        :: from == 0 -> copy(node, EMPTY)
-        :: else
-        fi
-#endif
-    :: action == Import -> from = fetch_from; install(node, IN_FLIGHT); end_fetch()
+        load(IN_FLIGHT, peer)
+    :: action == Import -> finish_fetch(node)
 
     :: action == Fence -> raise_fence(node, version)
-    :: action == Close -> close(node, version)
-    :: action == StartRound ->
-        slow_rounds--;
-        round_owner = node;
-        round_limit = version;
-        round_coverage = COVERAGE(node) & BELOW(version);
-        round_waiting = members & OWNERS & ~BIT(node)
-    :: action == Report -> round_waiting = round_waiting & ~BIT(peer)
-    :: action == EndRound -> close(node, round_limit)
-    :: action == Advance -> advance_watermark(node, version)
-#ifdef ORIGINAL_CACHED_SUMMARIES
-    :: action == Poll -> due = acknowledged; for (i : 0 .. 2) { summary[i] = COVERAGE(i) }
-#endif
+    :: action == Raise -> set = STORED; raise_watermark(node, version, set)
+    :: action == StartRound -> slow_rounds--; round_owner = node; round_limit = version; unsampled = OWNER_SET
+    :: action == Sample -> sample(peer)
+    :: action == Confirm -> unconfirmed = unconfirmed & ~BIT(peer)
+    :: action == EndRound -> raise_watermark(node, round_limit, round_union)
+    :: action == Save -> save(node, version)
+    :: action == RaiseBase -> raise_base(node, version)
+    :: action == Poll ->
+        slow_reads--;
+        reader = node;
+        polled_coverage = COVERAGE(peer);
+        polled_base = BASE(peer);
+        polled_writes = DURABLE & WRITES & HOLDS(peer)
 
-    :: action == Crash -> crashes--; restart(node)
-    :: action == TakeBackup -> backup_node = node; copy(BACKUP, node)
-    :: action == RollBack -> rollbacks--; roll_back(node)
-    :: action == LoseDisk -> disk_losses--; replace_disk(node, EMPTY); record_loss(node, false)
+    :: action == Crash -> crashes--; restart(node, node)
+    :: action == TakeBackup -> backup_node = node; load(BACKUP, node)
+    :: action == RollBack -> roll_back(node)
+    :: action == LoseDisk -> disk_losses--; replace_disk(node, EMPTY)
     :: action == Remove -> removals--; remove(node)
     fi;
 
-#ifndef ORIGINAL_REPORT_DURING_REBUILD
-    // An owner abandons its rebuild before it takes part in a round.
     if
-    :: fetch_from == 0 && (action == Close || (action == Report && fetch_receiver == peer)
-            || (action == EndRound && fetch_receiver == node)) -> end_fetch()
+    :: round_owner == node && WATERMARK(node) >= round_limit -> end_round()
     :: else
     fi;
-#endif
-    // A round is abandoned if its own replica changes below the limit.
-    if
-    :: round_owner == node && (CLOSED(node) >= round_limit
-            || (COVERAGE(node) & BELOW(round_limit)) != round_coverage) -> end_round()
-    :: else
-    fi;
-    closed_report[node] = MAX(closed_report[node], CLOSED(node));
 
     CHECK(G5, !is_repair || RANK(node) > rank);
     // Only a fault takes an acknowledged write from a replica.
     CHECK(G6, action == RollBack || action == LoseDisk || action == Remove
-        || SUBSET(REQUIRED & before, REFLECTS(node)));
+        || SUBSET(DURABLE & before, REFLECTS(node)));
     action = 0; is_repair = false; node = 0; peer = 0; version = 0;
-    i = 0; j = 0; set = 0; from = 0; before = 0; visible = 0; rank = 0
+    i = 0; j = 0; set = 0; from = 0; before = 0; rank = 0
 }
 
 // Each of these expands to one option per combination of arguments that satisfies `guard`.
@@ -314,24 +285,27 @@ inline step() {
 #define PAIR(name, guard, n, p) OPTION(name, guard(n, p), n, p, 0)
 #define EACH_PAIR(name, guard) PAIR(name, guard, 0, 1) PAIR(name, guard, 0, 2) PAIR(name, guard, 1, 0) \
                                PAIR(name, guard, 1, 2) PAIR(name, guard, 2, 0) PAIR(name, guard, 2, 1)
+#define EACH_ROUND_PEER(name, guard) OPTION(name, guard(0), round_owner, 0, 0) \
+    OPTION(name, guard(1), round_owner, 1, 0) OPTION(name, guard(2), round_owner, 2, 0)
 #define EACH_VERSION(name, guard) \
     OPTION(name, guard(1), 0, 0, 1) OPTION(name, guard(2), 0, 0, 2) \
-    OPTION(name, LAST >= 3 && guard(3), 0, 0, 3) OPTION(name, LAST >= 4 && guard(4), 0, 0, 4)
+    OPTION(name, LAST >= 3 && guard(3), 0, 0, 3)
 #define AT(name, guard, v) OPTION(name, v <= LAST + 1 && guard(0, v), 0, 0, v) \
     OPTION(name, v <= LAST + 1 && guard(1, v), 1, 0, v) OPTION(name, v <= LAST + 1 && guard(2, v), 2, 0, v)
-#define EACH_NODE_AND_VERSION(name, guard) \
-    AT(name, guard, 1) AT(name, guard, 2) AT(name, guard, 3) AT(name, guard, 4) AT(name, guard, 5)
+#define EACH_NODE_AND_LIMIT(name, guard) AT(name, guard, 2) AT(name, guard, 3) AT(name, guard, 4)
 
-#define CAN_APPLY_DELETE(r)   (IS_OWNER(r) && !SUBSET(committed, COVERAGE(r)))
-#define CAN_CLOSE(r, v)       (CAN_START_ROUND(r, v) && AGREES(r, 0, v) && AGREES(r, 1, v) && AGREES(r, 2, v))
-#define CAN_RECEIVE(r, v)     (IS_OWNER(r) && IN(v, issued & WRITES))
+#define CAN_APPLY_DELETE(r)   (IS_OWNER(r) && (pending & committed) && !HAS_DELETES(r))
 #define CAN_EXPORT(r, s)      (slow_fetches && fetch_receiver == NONE && CAN_FETCH(r, s))
 #define CAN_IMPORT(r)         (fetch_receiver == r)
-#define CAN_START_SLOW(r, v)  (slow_rounds && round_owner == NONE && CAN_START_ROUND(r, v))
-#define CAN_REPORT(r, s)      (round_owner == r && IN(s, round_waiting) && AGREES(r, s, round_limit))
-#define CAN_END_ROUND(r)      (round_owner == r && !round_waiting)
+#define CAN_FORCE(r, s)       (forced_rebuilds && CAN_REPAIR(r, s) && CAN_COPY(r, s))
+#define CAN_START_ROUND(r, v) (slow_rounds && round_owner == NONE && CAN_TARGET(r, v))
+#define CAN_SAMPLE(s)         (IN(s, unsampled) && IS_USABLE(round_owner, s, round_limit))
+#define CAN_CONFIRM(s)        (IN(s, unconfirmed) && CONTAINS(s, round_union))
+#define CAN_END_ROUND(r)      (round_owner == r && !unsampled && !unconfirmed && fetch_receiver != r \
+                               && IS_NEEDED(round_union, round_limit))
+#define CAN_POLL(r, s)        (slow_reads && reader == NONE && IS_OWNER(r) && IS_OWNER(s))
 #define CAN_CRASH(n)          (crashes && IN(n, members))
-#define CAN_TAKE_BACKUP(n)    (rollbacks && backup_node == NONE && IN(n, members & ROLLBACK_NODES))
+#define CAN_TAKE_BACKUP(n)    (rollbacks && backup_node == NONE && IN(n, members))
 #define CAN_ROLL_BACK(n)      (backup_node == n && IN(n, members))
 #define CAN_LOSE_DISK(n)      (disk_losses && IN(n, members))
 #define CAN_REMOVE(n)         (removals && IN(n, members))
@@ -345,28 +319,33 @@ active proctype cluster() {
             EACH_VERSION(Finish, CAN_FINISH)
             EACH_NODE(ApplyDelete, CAN_APPLY_DELETE)
             EACH_PAIR(Fetch, CAN_FETCH)
-            EACH_NODE_AND_VERSION(Fence, CAN_FENCE)
-            EACH_NODE_AND_VERSION(Close, CAN_CLOSE)
-            EACH_NODE_AND_VERSION(Advance, CAN_ADVANCE)
+            EACH_NODE_AND_LIMIT(Fence, CAN_FENCE)
+            EACH_NODE_AND_LIMIT(Raise, CAN_RAISE)
+            EACH_NODE_AND_LIMIT(Save, CAN_SAVE)
+            EACH_NODE_AND_LIMIT(RaiseBase, CAN_RAISE_BASE)
             :: else -> action = CheckConvergence
             fi;
             is_repair = (action != CheckConvergence)
 
         :: action = CheckSafety
         EACH_VERSION(Issue, CAN_ISSUE)
-        EACH_NODE_AND_VERSION(Receive, CAN_RECEIVE)
+        AT(Receive, CAN_RECEIVE, 1) AT(Receive, CAN_RECEIVE, 2) AT(Receive, CAN_RECEIVE, 3)
         :: CAN_COMMIT -> action = Commit
 #if SLOW_FETCHES
         EACH_PAIR(Export, CAN_EXPORT)
         EACH_NODE(Import, CAN_IMPORT)
 #endif
 #if SLOW_ROUNDS
-        EACH_NODE_AND_VERSION(StartRound, CAN_START_SLOW)
-        EACH_PAIR(Report, CAN_REPORT)
+        EACH_NODE_AND_LIMIT(StartRound, CAN_START_ROUND)
+        EACH_ROUND_PEER(Sample, CAN_SAMPLE)
+        EACH_ROUND_PEER(Confirm, CAN_CONFIRM)
         EACH_NODE(EndRound, CAN_END_ROUND)
 #endif
-#ifdef ORIGINAL_CACHED_SUMMARIES
-        :: action = Poll
+#if SLOW_READS
+        EACH_PAIR(Poll, CAN_POLL)
+#endif
+#if FORCED_REBUILDS
+        EACH_PAIR(ForceRebuild, CAN_FORCE)
 #endif
         EACH_NODE(Crash, CAN_CRASH)
         EACH_NODE(TakeBackup, CAN_TAKE_BACKUP)

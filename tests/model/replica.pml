@@ -1,227 +1,337 @@
-// What one replica does: store batches and deletes, fetch, close holes and advance its watermark.
+// What one replica does: store batches and deletes, catch up, rebuild, and raise its watermark and base.
 // See coverage.pml.
 
-// ---- The engine (engine/src/store/versions.rs).
+// ---- The engine.
 
-// A row below the watermark has no version, so it loses to every row and delete that arrives later.
-#define ROW_VERSION(r, point) (replica[r].row[point] < WATERMARK(r) -> 0 : replica[r].row[point])
+// A row below the saved watermark has no version, so it loses to every row and delete that arrives later.
+#define ROW_VERSION(r, point) (ROW(r, point) < SAVED(r) -> 0 : ROW(r, point))
 
 #ifdef BUG_NO_TOMBSTONE
 #define HAS_TOMBSTONE(r) false
 #else
-#define HAS_TOMBSTONE(r) ((COVERAGE(r) & DELETES) && DELETE >= WATERMARK(r))
+#define HAS_TOMBSTONE(r) (COVERAGE(r) & DELETES & FROM(SAVED(r)))
 #endif
 
 inline put_row(r, v) {
     if
     :: v > ROW_VERSION(r, POINT(v)) && !(POINT(v) == 0 && v < DELETE && HAS_TOMBSTONE(r)) ->
-        replica[r].row[POINT(v)] = v
+        ROW(r, POINT(v)) = v
     :: else
     fi
 }
 
 inline apply_delete(r) {
-    replica[r].row[0] = (ROW_VERSION(r, 0) < DELETE -> 0 : replica[r].row[0]);
+    ROW(r, 0) = (ROW_VERSION(r, 0) < DELETE -> 0 : ROW(r, 0));
     COVERAGE(r) = COVERAGE(r) | DELETES
+}
+
+#define HAS_DELETES(r) SUBSET(committed, COVERAGE(r) | BELOW(WATERMARK(r)))
+
+// A manifest can have a lower watermark than the one in memory.
+#define CAN_SAVE(r, v) (IS_OWNER(r) && v > SAVED(r) && v <= WATERMARK(r) && IS_LIMIT(v))
+
+inline save(r, v) {
+    SAVED(r) = v;
+    SAVED_REQUIRED(r) = REQUIRED(r)
 }
 
 // ---- Batches.
 
-#ifdef ORIGINAL_NO_FENCE
-#define REFUSES(r, v) (v < CLOSED(r))
+#ifdef BUG_NO_FENCE
+#define REFUSES(r, v) (v < WATERMARK(r))
 #else
-#define REFUSES(r, v) (v < FENCE(r))
+#define REFUSES(r, v) (v < FENCE(r) || v < WATERMARK(r))
 #endif
 
-// While all disks are intact, every stored batch counts as acknowledged, even a late one or one from a
+#ifdef BUG_DUPLICATE_BELOW_WATERMARK
+#define IS_DUPLICATE(r, v) (IN(v, COVERAGE(r)) || v < WATERMARK(r))
+#else
+#define IS_DUPLICATE(r, v) IN(v, COVERAGE(r))
+#endif
+
+// Until a restart loses a fence, every stored batch counts as acknowledged, even a late one or one from a
 // removed node. After that, only one that a member is still waiting for does.
-#define IS_AWAITED(v) (DISKS_INTACT || IN(v, pending & OF_MEMBERS))
+#ifdef BUG_NO_MEMBERSHIP_CHECK
+#define IS_AWAITED(v) (NO_RESTARTS || IN(v, pending))
+#else
+#define IS_AWAITED(v) (NO_RESTARTS || IN(v, pending & OF_MEMBERS))
+#endif
 
 inline acknowledge(v) {
     if
-    :: IS_AWAITED(v) ->
-        acknowledged = acknowledged | BIT(v);
-        lost = lost & ~BIT(v);
-        unreported = unreported & lost;
-        silent = silent & lost
+    :: IS_AWAITED(v) -> acknowledged = acknowledged | BIT(v); lost = lost & ~BIT(v)
     :: else
     fi
 }
 
+#define CAN_RECEIVE(r, v) (IS_OWNER(r) && IN(v, issued & WRITES) && (IS_DUPLICATE(r, v) || !REFUSES(r, v)))
+
 inline receive(r, v) {
     if
-    :: REFUSES(r, v) ->
-#ifdef ORIGINAL_COVERED_IS_DUPLICATE
-        if
-        :: IN(v, COVERAGE(r)) -> acknowledge(v)
-        :: else
-        fi;
-#endif
-        skip
-    :: else ->
+    :: !IS_DUPLICATE(r, v) ->
         put_row(r, v);
-#ifdef BUG_NO_CHAIN
-        COVERAGE(r) = COVERAGE(r) | earlier[v];
-#endif
         COVERAGE(r) = COVERAGE(r) | BIT(v);
-        acknowledge(v)
-    fi
+        has_late_operation = has_late_operation || (DISKS_INTACT && !IS_AWAITED(v))
+    :: else
+    fi;
+    acknowledge(v)
 }
 
-// ---- Catching up and rebuilding. `r` is the replica, and `s` is a peer or a snapshot of one.
+// ---- Comparing replicas. `r` is the replica, and `s` is a peer or a snapshot of one.
 
-// The batches that `r` stored although `s` closed them as holes.
-#define EXTRA(r, s) (COVERAGE(r) & ~COVERAGE(s) & WRITES & FROM(CLOSED(r)) & BELOW(CLOSED(s)))
+// The parts of `ranges` that `r` lacks and that end at or above `v`. Subtraction comes first.
+#define LACKS(r, ranges, v) ENDING_FROM((ranges) & ~COVERAGE(r), v)
 
-#ifdef ORIGINAL_STALE_ONLY_IF_BEHIND
-#define IS_STALE(r, s) (CLOSED(r) < WATERMARK(s))
+#ifdef BUG_BASE_ONLY_IF_LACKING
+#define IS_BELOW_BASE(r, ranges, base) (WATERMARK(r) < base && LACKS(r, ranges, WATERMARK(r)))
 #else
-#define IS_STALE(r, s) (CLOSED(r) < WATERMARK(s) || EXTRA(r, s))
+#define IS_BELOW_BASE(r, ranges, base) (WATERMARK(r) < base)
 #endif
 
-// The batches among `summary` that `r` can still add.
-#define LACKS(r, summary) ((summary) & ~COVERAGE(r) & WRITES & FROM(CLOSED(r)))
-
-// The batches that the previous versions in the coverage of `r` prove to exist.
-#define PREDECESSORS(r, v) (v <= LAST && IN(v, COVERAGE(r) & FROM(WATERMARK(r))) -> earlier[MIN(v, LAST)] : 0)
-#define CHAINED(r)         (PREDECESSORS(r, 3) | PREDECESSORS(r, 4))
-
-#ifdef BUG_FETCH_ONLY_CHAINED
-#define WANTS(r, s) LACKS(r, COVERAGE(s) & CHAINED(r))
+#ifdef BUG_NO_REQUIRED
+#define LACKS_REQUIRED(r, s) false
 #else
-#define WANTS(r, s) LACKS(r, COVERAGE(s))
+#define LACKS_REQUIRED(r, s) LACKS(r, REQUIRED(s), WATERMARK(r))
 #endif
 
-#define CAN_FETCH(r, s) (IS_OWNER(r) && IS_OWNER(s) && (IS_STALE(r, s) || (WANTS(r, s) && !IS_STALE(s, r))))
+// Whether `r` lacks a range that ends between its watermark and the higher one of `s`.
+#ifdef BUG_STALE_ONLY_BY_REQUIRED
+#define LACKS_FINAL(r, s) false
+#else
+#define LACKS_FINAL(r, s) (LACKS(r, COVERAGE(s), WATERMARK(r)) & ~LACKS(r, COVERAGE(s), WATERMARK(s)))
+#endif
 
-inline lowest(result, versions) {
-    result = 1;
-    do
-    :: result <= LAST && !IN(result, versions) -> result++
-    :: else -> break
-    od
-}
+#define IS_STALE(r, s) (IS_BELOW_BASE(r, COVERAGE(s), BASE(s)) || LACKS_REQUIRED(r, s) || LACKS_FINAL(r, s))
+
+// Whether `s` has a range that `r` lacks and that ends between the base and the watermark of `r`.
+#define HAS_EXTRA(s, r) (LACKS(r, COVERAGE(s), BASE(r)) != LACKS(r, COVERAGE(s), WATERMARK(r)))
+#ifdef BUG_NO_DIVERGENCE_RULE
+#define DIVERGE(r, s) false
+#else
+#define DIVERGE(r, s) (HAS_EXTRA(r, s) || HAS_EXTRA(s, r))
+#endif
+
+// Of two replicas that diverge, the one with the lower watermark and node ID is rebuilt.
+#define OUTRANKS(s, r) (WATERMARK(r) < WATERMARK(s) || (WATERMARK(r) == WATERMARK(s) && r < s))
+#define LOSES_TO(r, s) (OUTRANKS(s, r) && DIVERGE(r, s))
+#ifdef BUG_REBUILD_FROM_LOSER
+#define IS_LOSER(s) false
+#else
+#define IS_LOSER(s) \
+    (OF_OWNER(0, LOSES_TO(s, 0)) || OF_OWNER(1, LOSES_TO(s, 1)) || OF_OWNER(2, LOSES_TO(s, 2)))
+#endif
+
+// ---- Catching up and rebuilding.
+
+#ifdef BUG_REBUILD_BELOW_BASE
+#define COVERS_REQUIRED(s, r) (!LACKS(s, REQUIRED(r), WATERMARK(s)))
+#else
+#define COVERS_REQUIRED(s, r) (!LACKS(s, REQUIRED(r), WATERMARK(s)) && WATERMARK(s) >= BASE(r))
+#endif
+#define MAY_REBUILD(r, s)   (WATERMARK(s) >= WATERMARK(r) || COVERS_REQUIRED(s, r))
+#define NEEDS_REBUILD(r, s) (IS_STALE(r, s) || (LOSES_TO(r, s) && !IS_LOSER(s)))
+
+#define CAN_REPAIR(r, s) (IS_OWNER(r) && IS_OWNER(s) && fetch_receiver != r)
+// The source of a rebuild writes a manifest first.
+#define CAN_COPY(r, s)   (SAVED(s) == WATERMARK(s) && MAY_REBUILD(r, s))
+#define CAN_FETCH(r, s) \
+    (CAN_REPAIR(r, s) && (NEEDS_REBUILD(r, s) -> CAN_COPY(r, s) : LACKS(r, COVERAGE(s), WATERMARK(r))))
 
 // Sets `from` to the lowest version to fetch, or to 0 for a rebuild.
 inline request(r, s) {
     if
-    :: IS_STALE(r, s) -> from = 0
-    :: else -> set = WANTS(r, s); lowest(from, set)
+    :: NEEDS_REBUILD(r, s) -> from = 0
+    :: else ->
+        set = LACKS(r, COVERAGE(s), WATERMARK(r));
+        // The first range of a stream starts at 1, and any other just after the previous batch.
+#if HAS_STREAM
+        from = (set == BIT(3) && is_one_stream -> 2 : 1);
+#else
+        from = 1;
+#endif
+        from = MAX(from, WATERMARK(r))
     fi
 }
 
-// Adds the rows and the coverage of `s` with versions in `set`, and its deletes.
-inline merge(r, s) {
+// Adds the rows of `s` from version `lowest` on, and its tombstones and ranges from the watermark of `r` on.
+inline merge(r, s, lowest) {
+#ifdef BUG_ADOPT_ALL_RANGES
+    set = LACKS(r, COVERAGE(s), BASE(r));
+#else
+    set = LACKS(r, COVERAGE(s), WATERMARK(r));
+#endif
+    if
+#ifdef BUG_APPLY_ALL_TOMBSTONES
+    :: HAS_TOMBSTONE(s) -> apply_delete(r)
+#else
+    :: HAS_TOMBSTONE(s) && DELETE >= WATERMARK(r) -> apply_delete(r)
+#endif
+    :: else
+    fi;
     for (i : 0 .. 1) {
-        j = replica[s].row[i];
+        j = ROW_VERSION(s, i);
         if
-        :: IN(j, set) -> put_row(r, j)
+        :: j >= lowest -> put_row(r, j)
         :: else
         fi
     }
-    COVERAGE(r) = COVERAGE(r) | (COVERAGE(s) & WRITES & set);
-    if
-    :: COVERAGE(s) & ~COVERAGE(r) & DELETES -> apply_delete(r)
-    :: else
-    fi
+    COVERAGE(r) = COVERAGE(r) | set;
+#ifndef BUG_NO_ANTI_ENTROPY
+    // An adopted range may contain a batch whose rows were not sent.
+    j = MAX(WATERMARK(r), SAVED(s));
+    needs_anti_entropy = needs_anti_entropy || (ENDING_FROM(set, j) & BELOW(j))
+#endif
 }
 
-inline catch_up(r, s) {
-#if defined(BUG_FETCH_ONLY_THE_HOLE)
-    set = BIT(from);
-#elif defined(ORIGINAL_IMPORT_EVERYTHING)
-    set = FROM(from);
-#else
-    set = FROM(from) & FROM(CLOSED(r));
-#endif
-    merge(r, s)
+inline drop_ranges(r, v) {
+    BASE(r) = v;
+    COVERAGE(r) = ENDING_FROM(COVERAGE(r), v);
+    REQUIRED(r) = ENDING_FROM(REQUIRED(r), v);
+    SAVED_REQUIRED(r) = ENDING_FROM(SAVED_REQUIRED(r), v)
 }
+
+// More rebuilds than this in one run count as a loop.
+#define MAX_REBUILDS 8
 
 inline rebuild(r, s) {
-    CHECK(G6, !DISKS_INTACT || members != 7); // A healthy replica is never replaced.
-    copy(SET_ASIDE, r);
-    copy(r, s);
-    FENCE(r) = MAX(FENCE(SET_ASIDE), CLOSED(s));
+    // A healthy replica is never replaced.
+    CHECK(G6, !DISKS_INTACT || has_late_operation || forced_rebuilds < FORCED_REBUILDS);
+    rebuilds++;
+    CHECK(G5, rebuilds <= MAX_REBUILDS);
+    load(SET_ASIDE, r);
+    WATERMARK(SET_ASIDE) = WATERMARK(r);
+    REQUIRED(SET_ASIDE) = REQUIRED(r);
+    FENCE(SET_ASIDE) = FENCE(r);
+    load(r, s);
 #ifndef BUG_REBUILD_DROPS_NEW_WRITES
-    set = FROM(CLOSED(s));
-    merge(r, SET_ASIDE);
+    merge(r, SET_ASIDE, WATERMARK(r));
 #endif
-    copy(SET_ASIDE, EMPTY)
+    FENCE(r) = FENCE(SET_ASIDE);
+    WATERMARK(r) = MAX(WATERMARK(r), WATERMARK(SET_ASIDE));
+    REQUIRED(r) = (REQUIRED(r) | REQUIRED(SET_ASIDE)) & COVERAGE(r);
+    from = MAX(SAVED(r), SAVED(SET_ASIDE));
+    save(r, from);
+    from = MAX(BASE(r), BASE(SET_ASIDE));
+    drop_ranges(r, from);
+    load(SET_ASIDE, EMPTY)
 }
 
-// Installs the response to `request`, unless the replica now needs the other kind of fetch.
+// Installs the response to `request`.
 inline install(r, s) {
     if
-    :: from == 0 && IS_STALE(r, s) -> rebuild(r, s)
-    :: from != 0 && !IS_STALE(r, s) -> catch_up(r, s)
+    :: from == 0 && MAY_REBUILD(r, s) -> rebuild(r, s)
+    :: from != 0 -> merge(r, s, from)
     :: else
     fi
 }
 
-// ---- Closing holes.
+// ---- The fence.
 
-// The operations that the members may still send. The lowest one is the lowest promise.
+// The operations that hold back a promise. A clock is below every version that is not yet issued.
 #if defined(BUG_PROMISE_IGNORES_HINTS)
 #define UNSENT (~issued | (pending & DELETES))
-#elif defined(ORIGINAL_CLOCK_FROM_DISK)
+#elif defined(BUG_CLOCK_FROM_DISK)
 #define UNSENT (pending & (DELETES | BIT(ANY)))
-#elif defined(TODAY)
-#define UNSENT (~issued | pending)
+byte highest_fence;
 #else
 #define UNSENT (~issued | (pending & (DELETES | BIT(ANY))))
 #endif
-#define OUTSTANDING (UNSENT & OF_MEMBERS)
+#define OUTSTANDING ((UNSENT & OF_MEMBERS) | (pending & committed))
 
-#define OF_OWNER(n, value, otherwise) (IS_OWNER(n) -> value : otherwise)
-#define STORED (OF_OWNER(0, COVERAGE(0), 0) | OF_OWNER(1, COVERAGE(1), 0) | OF_OWNER(2, COVERAGE(2), 0))
-
-// A fence passes no promise, and stops just above the shard's newest change.
 #ifdef CUT
 #define IS_LIMIT(v) (v == CUT)
 #else
-#define IS_LIMIT(v) (STORED & FROM(v - 1))
+#define IS_LIMIT(v) true
 #endif
 #define CAN_FENCE(r, v) (IS_OWNER(r) && v > FENCE(r) && !(OUTSTANDING & BELOW(v)) && IS_LIMIT(v))
 
 inline raise_fence(r, v) {
+#ifdef BUG_CLOCK_FROM_DISK
+    highest_fence = MAX(highest_fence, v);
+#endif
     pending = pending & ~(OF_MEMBERS & BELOW(v) & ~BIT(ANY));
     FENCE(r) = v
 }
 
-// Whether the report of `s` lets `r` close everything below `v`.
-#define AGREES(r, s, v) (!IS_OWNER(s) || (FENCE(s) >= v && !IS_STALE(r, s) && !IS_STALE(s, r) \
-    && !((COVERAGE(r) ^ COVERAGE(s)) & FROM(WATERMARK(r)) & FROM(WATERMARK(s)) & BELOW(v))))
+// ---- Raising the watermark of `r` to `v`, in a round of two stages.
 
-#define ALL_FENCED(v) (OF_OWNER(0, FENCE(0), v) >= v && OF_OWNER(1, FENCE(1), v) >= v \
-                    && OF_OWNER(2, FENCE(2), v) >= v)
-#define CAN_START_ROUND(r, v) (IS_OWNER(r) && v > CLOSED(r) && ALL_FENCED(v) && !ALL_FENCED(v + 1) \
-    && SUBSET(committed & BELOW(v), COVERAGE(r)))
+#define STORED (OF_OWNER(0, COVERAGE(0)) | OF_OWNER(1, COVERAGE(1)) | OF_OWNER(2, COVERAGE(2)))
 
-inline close(r, v) {
-    // The holes that a later batch or a running coordinator reveals are reported as possible loss.
-    visible = (CHAINED(r) | live) & BELOW(v);
-#ifndef ORIGINAL_CLOSE_SILENTLY
-    unreported = unreported & ~(visible & ~COVERAGE(r));
-#endif
-#ifdef ORIGINAL_DETECTS_EVERY_ROLLBACK
-    CHECK(G8, SUBSET(unreported & BELOW(v), REFLECTS(r)));
+// Stage 1: whether the snapshot of `s` can be used.
+#ifdef BUG_SAMPLE_WHILE_REPAIRING
+#define IS_SETTLED(s) true
 #else
-    CHECK(G8, SUBSET(unreported & BELOW(v), REFLECTS(r) | (silent & ~visible)));
+#define IS_SETTLED(s) (fetch_receiver != s)
 #endif
-    CLOSED(r) = v
+#ifdef BUG_RAISE_BELOW_BASE
+#define IS_USABLE(r, s, v) (FENCE(s) >= v && IS_SETTLED(s))
+#else
+#define IS_USABLE(r, s, v) (FENCE(s) >= v && IS_SETTLED(s) && !IS_BELOW_BASE(r, COVERAGE(s), BASE(s)))
+#endif
+
+// Stage 2: whether the snapshot of `s` contains the union of those of stage 1.
+#define CONTAINS(s, ranges) (!LACKS(s, ranges, BASE(s)))
+
+#define AGREES(r, s, v) (IS_USABLE(r, s, v) && CONTAINS(s, STORED))
+#define CAN_TARGET(r, v) (IS_OWNER(r) && v > WATERMARK(r) && IS_LIMIT(v))
+#ifdef CUT
+#define IS_NEEDED(ranges, v) (ranges)
+#else
+#define IS_NEEDED(ranges, v) ((ranges) & FROM(v - 1))
+#endif
+#define CAN_RAISE(r, v) \
+    (CAN_TARGET(r, v) && fetch_receiver != r && IS_NEEDED(STORED, v) && ALL_OWNERS(AGREES, r, v))
+
+inline raise_watermark(r, v, ranges) {
+    WATERMARK(r) = v;
+    REQUIRED(r) = ENDING_FROM(REQUIRED(r) | ranges, BASE(r)) & COVERAGE(r)
 }
 
-// ---- The watermark. Reports can be old, so it can pass an owner that has been rolled back since.
+inline end_round() {
+    round_owner = NONE;
+    unsampled = 0;
+    unconfirmed = 0;
+    round_limit = 0;
+    round_union = 0;
+    for (i : 0 .. 2) { sampled_coverage[i] = 0; sampled_base[i] = 0 }
+}
 
-#ifdef BUG_WATERMARK_IGNORES_PEERS
-#define ALL_CLOSED(v) true
+// Takes the snapshot of `s` for stage 1. After the last one, stage 2 tries the same snapshots first.
+inline sample(s) {
+    unsampled = unsampled & ~BIT(s);
+    round_union = round_union | COVERAGE(s);
+    sampled_coverage[s] = COVERAGE(s);
+    sampled_base[s] = BASE(s);
+    for (i : 0 .. 2) {
+        if
+        :: !unsampled ->
+            set = ENDING_FROM(round_union & ~sampled_coverage[i], sampled_base[i]);
+            unconfirmed = unconfirmed | (set && IS_OWNER(i) -> BIT(i) : 0);
+            sampled_coverage[i] = 0;
+            sampled_base[i] = 0
+        :: else
+        fi
+    }
+}
+
+// ---- Raising the base of `r` to `v`.
+
+#ifdef BUG_BASE_IGNORES_DIVERGENCE
+#define HAS_SAVED(r, s, v) (SAVED(s) >= v)
 #else
-#define ALL_CLOSED(v) (OF_OWNER(0, closed_report[0], v) >= v && OF_OWNER(1, closed_report[1], v) >= v \
-                    && OF_OWNER(2, closed_report[2], v) >= v)
+#define HAS_SAVED(r, s, v) (SAVED(s) >= v && !DIVERGE(r, s))
 #endif
-#define CAN_ADVANCE(r, v) (IS_OWNER(r) && v > WATERMARK(r) && v <= CLOSED(r) && ALL_CLOSED(v))
+#define CAN_RAISE_BASE(r, v) \
+    (IS_OWNER(r) && fetch_receiver != r && v > BASE(r) && IS_LIMIT(v) && ALL_OWNERS(HAS_SAVED, r, v))
 
-inline advance_watermark(r, v) {
-    WATERMARK(r) = v;
-    COVERAGE(r) = COVERAGE(r) | (WRITES & BELOW(v))
+// The batches below `v` that `r` lacks in ranges of `s` that end too high to show a divergence.
+#define HIDDEN(r, s, v) (LACKS(r, COVERAGE(s), WATERMARK(r)) & FROM(BASE(r)) & BELOW(v))
+
+inline raise_base(r, v) {
+#ifndef BUG_NO_ANTI_ENTROPY
+    for (i : 0 .. 2) {
+        needs_anti_entropy = needs_anti_entropy || OF_OWNER(i, HIDDEN(r, i, v) | HIDDEN(i, r, v))
+    }
+#endif
+    drop_ranges(r, v)
 }
