@@ -78,6 +78,7 @@ struct Inner {
     in_flight: InFlightWrites,
     lagging: LaggingReplicas,
     progress: RefCell<Rc<ClusterProgress>>,
+    progress_resumed_ns: Cell<Option<u64>>,
     /// The other cores that took part in the last scan.
     last_scan_cores: RefCell<Vec<usize>>,
     write_timeout: Duration,
@@ -112,6 +113,7 @@ impl Cores {
             in_flight: InFlightWrites::default(),
             lagging: LaggingReplicas::new(endpoint.gauges.lagging_replicas.clone(), endpoint.core),
             progress: RefCell::default(),
+            progress_resumed_ns: Cell::new(None),
             last_scan_cores: RefCell::default(),
             write_timeout,
             node,
@@ -241,7 +243,16 @@ impl Cores {
         Rc::clone(&self.0.progress.borrow())
     }
 
+    /// Returns the monotonic time at which expired progress was last replaced, as after a start or a pause.
+    pub(crate) fn progress_resumed_ns(&self) -> Option<u64> {
+        self.0.progress_resumed_ns.get()
+    }
+
     pub(super) fn set_cluster_progress(&self, progress: ClusterProgress) {
+        let now_ns = self.runtime().monotonic_ns();
+        if self.cluster_progress().valid_until_ns.is_some_and(|until_ns| until_ns <= now_ns) {
+            self.0.progress_resumed_ns.set(Some(now_ns));
+        }
         *self.0.progress.borrow_mut() = Rc::new(progress);
     }
 

@@ -1,15 +1,17 @@
 //! The request and response messages for remote reads, specified in docs/internals/protocol/queries.md.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::time::Duration;
 
-use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed, encode, take_byte};
+use tidemark_engine::model::{ShardId, ShardRef};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::{Error, binary_struct};
 use tidemark_runtime::Runtime;
 
 use crate::cluster::{Responder, RpcError};
+use crate::cores::ClusterProgress;
 
 /// The interval between keepalives while a node computes a response.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -17,15 +19,66 @@ pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum size of one fragment ([`ReadMessage::Part`]) of a schema response.
 pub(crate) const PART_BYTES: usize = 256 << 10;
 
+/// The staleness that a node reports for a shard that it must not serve at all: it is not an owner, is still
+/// copying the shard, has been replaced, or has yet to apply a delete.
+pub(crate) const NOT_SERVING: u64 = ClusterProgress::MAX_STALENESS + 1;
+
+/// A staleness for each shard. Only those above 0 are stored, so it is empty in a healthy cluster.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct ShardStaleness(BTreeMap<ShardId, u64>);
+
+impl ShardStaleness {
+    pub(crate) fn of(&self, shard: ShardId) -> u64 {
+        self.0.get(&shard).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn is_within(&self, limits: &Self) -> bool {
+        self.iter().all(|(shard, staleness)| staleness <= limits.of(shard))
+    }
+
+    /// Returns the shards whose staleness is above 0.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (ShardId, u64)> {
+        self.0.iter().map(|(shard, staleness)| (*shard, *staleness))
+    }
+}
+
+impl FromIterator<(ShardId, u64)> for ShardStaleness {
+    fn from_iter<T: IntoIterator<Item = (ShardId, u64)>>(shards: T) -> Self {
+        Self(shards.into_iter().filter(|(_, staleness)| *staleness > 0).collect())
+    }
+}
+
+impl BinaryCodec for ShardStaleness {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.iter().collect::<Vec<_>>().put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(Vec::<(ShardId, u64)>::take(bytes)?.into_iter().collect())
+    }
+}
+
+/// The conditions under which a node may serve a read.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ReadLimits {
+    /// The index of the metadata from which the coordinator took the shards and their owners. It is at least
+    /// the epoch of each shard.
+    pub meta_index: u64,
+    /// The highest staleness at which the node may serve each shard.
+    pub staleness_max: ShardStaleness,
+}
+
 /// The body of [`RpcMethod::Scan`](crate::cluster::RpcMethod::Scan).
 #[derive(Debug, PartialEq)]
 pub(crate) struct RemoteScanRequest {
     /// Whether the coordinator has classified the query as long-running, which lowers its scheduling
     /// priority.
     pub is_long: bool,
-    /// The highest staleness at which the node may serve the request: 0 if current, 1 if missing recent
-    /// writes, 2 if recovering from downtime. The coordinator raises it after trying better replicas.
-    pub staleness_max: u64,
+    pub limits: ReadLimits,
     pub request: ScanRequest,
 }
 
@@ -34,8 +87,7 @@ pub(crate) struct RemoteScanRequest {
 pub(crate) struct RemoteSchemaRequest {
     /// The schema version of the coordinator's cached reply to the same query.
     pub cached_version: Option<u64>,
-    /// See [`RemoteScanRequest::staleness_max`].
-    pub staleness_max: u64,
+    pub limits: ReadLimits,
     pub request: SchemaQuery,
 }
 
@@ -47,11 +99,14 @@ pub(crate) struct RemoteSchemaResponse {
     pub schema_version: u64,
     /// One reply per core, or `None` if the cached version is still current.
     pub replies: Option<Vec<SchemaQueryReply>>,
+    /// The requested shards whose replicas are stale.
+    pub stale: ShardStaleness,
 }
 
-binary_struct!(RemoteScanRequest { is_long, staleness_max, request });
-binary_struct!(RemoteSchemaRequest { cached_version, staleness_max, request });
-binary_struct!(RemoteSchemaResponse { schema_version, replies });
+binary_struct!(ReadLimits { meta_index, staleness_max });
+binary_struct!(RemoteScanRequest { is_long, limits, request });
+binary_struct!(RemoteSchemaRequest { cached_version, limits, request });
+binary_struct!(RemoteSchemaResponse { schema_version, replies, stale });
 
 /// One message in a response stream.
 #[derive(Debug, PartialEq)]
@@ -73,8 +128,10 @@ pub(crate) enum ReadMessage {
         is_last: bool,
     },
     Failed(Error),
-    /// The node is missing writes, so the coordinator should try other replicas first.
-    Stale,
+    /// The request is refused, because some shards exceed their staleness limits. Lists the stale shards.
+    TooStale(ShardStaleness),
+    /// Precedes the response to a scan if the node serves stale shards, and lists them.
+    ServingStale(ShardStaleness),
 }
 
 impl BinaryCodec for ReadMessage {
@@ -100,7 +157,14 @@ impl BinaryCodec for ReadMessage {
                 out.push(4);
                 error.put(out);
             }
-            Self::Stale => out.push(5),
+            Self::TooStale(stale) => {
+                out.push(5);
+                stale.put(out);
+            }
+            Self::ServingStale(stale) => {
+                out.push(6);
+                stale.put(out);
+            }
         }
     }
 
@@ -117,7 +181,8 @@ impl BinaryCodec for ReadMessage {
                 Self::Part { bytes: BinaryCodec::take(bytes)?, is_last }
             }
             4 => Self::Failed(BinaryCodec::take(bytes)?),
-            5 => Self::Stale,
+            5 => Self::TooStale(BinaryCodec::take(bytes)?),
+            6 => Self::ServingStale(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("unknown read response message")),
         })
     }
@@ -145,31 +210,33 @@ pub(crate) async fn with_keepalive<T>(
 
 #[cfg(test)]
 mod tests {
+    use tidemark_engine::model::ShardGroupId;
     use tidemark_engine::model::binary::decode_exact;
-    use tidemark_engine::model::{ShardGroupId, ShardId};
 
     use super::*;
 
     #[test]
     fn messages_round_trip() {
         let shard = ShardRef { shard: ShardId(3), group: ShardGroupId(2) };
+        let stale: ShardStaleness = [(ShardId(3), 2), (ShardId(4), 0)].into_iter().collect();
         for message in [
             ReadMessage::Keepalive,
             ReadMessage::Chunks { chunks: Vec::new(), is_last: true, peak_bytes: 300 },
             ReadMessage::SplitByCore(vec![vec![shard], Vec::new()]),
             ReadMessage::Part { bytes: vec![1, 2], is_last: false },
             ReadMessage::Failed(Error::Closed),
-            ReadMessage::Stale,
+            ReadMessage::TooStale(stale.clone()),
+            ReadMessage::ServingStale(stale.clone()),
         ] {
             assert_eq!(decode_exact(&encode(&message)), Ok(message));
         }
         let replies = Some(vec![SchemaQueryReply::Series(vec![b"m".to_vec()])]);
         for response in [
-            RemoteSchemaResponse { schema_version: 5, replies },
-            RemoteSchemaResponse { schema_version: 5, replies: None },
+            RemoteSchemaResponse { schema_version: 5, replies, stale },
+            RemoteSchemaResponse { schema_version: 5, replies: None, stale: ShardStaleness::default() },
         ] {
             assert_eq!(decode_exact(&encode(&response)), Ok(response));
         }
-        assert!(decode_exact::<ReadMessage>(&[6]).is_err());
+        assert!(decode_exact::<ReadMessage>(&[7]).is_err());
     }
 }

@@ -8,10 +8,11 @@
 //! Replies are cached in a [`SchemaCache`], which also lets a query skip cores that have no matching series.
 //! Each node prunes only its own cores, because only that node learns of its new series immediately.
 //!
-//! A node that was down reads even its own shards from other replicas until it has caught up. A node's
-//! *staleness* is 0 if it is current, 1 if it is missing recent writes, and 2 if it is recovering from
-//! downtime. If a node's metadata may be missing shards or deletes, its results carry a warning. A replica
-//! that lacks a write that this node has acknowledged is also stale ([`own_writes`]).
+//! A replica's *staleness* is 0 if it is current, 1 if it is missing recent writes, and 2 if it may be
+//! missing any, for example just after a start. A replica that lacks a write that this node has acknowledged
+//! is also stale ([`own_writes`]). A node reads even its own shards from other replicas if those are less
+//! stale. A statement that has read a stale replica carries a warning with the time range of the shard. If
+//! the node's metadata may be missing shards or deletes, the warning covers all time ([`freshness`]).
 //!
 //! [`FanOut`] is the query engine's [`DataSource`]. [`replica_selection`] chooses the replica of each shard,
 //! [`remote`] sends the requests defined in [`messages`] to that replica's node, and `remote_service` serves
@@ -21,6 +22,7 @@
 //! path.
 
 pub(crate) mod core_pruning;
+mod freshness;
 pub(crate) mod messages;
 mod own_writes;
 pub(crate) mod remote;
@@ -38,7 +40,7 @@ use std::time::Duration;
 
 use futures_lite::future::{poll_once, zip};
 use hashbrown::HashMap;
-use tidemark_engine::model::{NodeId, ShardId, ShardRef, TagFilter, TimeRange};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef, TagFilter, TimeRange};
 use tidemark_engine::scan::request::{
     ScanChunk, ScanRequest, SchemaQuery, SchemaQueryKind, SchemaQueryReply,
 };
@@ -46,17 +48,17 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::sort::drop_gradually;
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_engine::{Error, Result as EngineResult};
-use tidemark_meta::{ClusterMeta, RetentionPolicyInfo};
+use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::source::merge_schema::merge_schema_replies;
 use tidemark_query::source::{ChunkStream, DataSource, PolicyName};
 use tidemark_runtime::Priority;
 
-use crate::cores::{ClusterProgress, Cores, ScanStream};
+use crate::cores::{Cores, ScanStream};
 use core_pruning::{SERIES_MAX, TagCoreIndex};
 use own_writes::OwnWrites;
-use remote::{Peers, SchemaAssumptions};
-use replica_selection::{RemoteShard, ReplicaSelector};
+use remote::{Peers, RemoteShards, SchemaAssumptions};
+use replica_selection::{RemoteShard, ReplicaSelector, covering_range};
 use schema_cache::{CachedValue, LookupKind, SchemaCache, SchemaCacheKey};
 
 /// The memory limit per core for building a [`TagCoreIndex`].
@@ -66,18 +68,6 @@ const INDEX_BUILD_BYTES_MAX: u64 = 4 << 20;
 /// Any new series invalidates the index, so rebuilding could otherwise take most of the core's time.
 const INDEX_BUILD_BACKOFF_FACTOR: u64 = 20;
 
-/// The longest that a query waits for this node to apply missed deletes, and the polling interval for all
-/// waits.
-const DELETE_WAIT_MAX: Duration = Duration::from_secs(4);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The longest that a query waits for newer cluster metadata or for the status of other nodes.
-const META_WAIT_MAX: Duration = Duration::from_secs(1);
-
-/// For this long after startup, queries wait for hinted handoff to deliver the writes that this node missed,
-/// instead of returning incomplete results.
-const HINT_WAIT_MAX: Duration = Duration::from_secs(2);
-
 /// The longest that a read waits for any replica of a shard to store this node's acknowledged writes. The
 /// wait normally takes less than one disk sync, so the polling interval is short.
 const OWN_WRITE_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -86,13 +76,17 @@ const OWN_WRITE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Local shards, grouped by owning core.
 type ShardsByCore = BTreeMap<usize, Vec<ShardRef>>;
 
+type GroupsById = HashMap<ShardGroupId, Arc<ShardGroupInfo>>;
+
 /// The shards of a query, split into local and remote.
 #[derive(Default)]
 struct ShardRouting {
     local: ShardsByCore,
-    remote: Vec<RemoteShard>,
-    /// Whether any shard in `local` may be missing writes.
-    is_local_stale: bool,
+    remote: RemoteShards,
+    /// The time range that covers the stale shards in `local`.
+    stale_range: Option<TimeRange>,
+    /// The shards in `local` that this node is about to compare with their other replicas.
+    uncompared: Vec<ShardRef>,
     /// Whether some shard will have a current replica only once its in-flight writes are stored.
     awaits_writes: bool,
 }
@@ -102,15 +96,14 @@ struct ShardRouting {
 pub(crate) struct FanOut {
     cores: Cores,
     peers: Peers,
-    started_ns: u64,
     cache: Rc<RefCell<SchemaCache>>,
     /// The earliest time for the next [`TagCoreIndex`] build, or `u64::MAX` while one is running.
     next_index_build_ns: Rc<Cell<u64>>,
-    /// A metadata index and the core of each local shard at that index. Needed because requests from other
-    /// nodes specify shards but not cores.
-    placements: Rc<RefCell<(u64, Rc<HashMap<ShardId, usize>>)>>,
-    /// Whether the current statement read from a node that has not caught up.
-    may_be_incomplete: Rc<Cell<bool>>,
+    /// A metadata index and the live shard groups at that index, for looking up the shards that other nodes
+    /// request.
+    groups: Rc<RefCell<(u64, GroupsById)>>,
+    /// The time range in which the current statement's results may be missing writes.
+    stale_range: Rc<Cell<Option<TimeRange>>>,
     /// The cached schemas of remote nodes that the current statement has used, but that those nodes have not
     /// yet confirmed as current.
     assumptions: Rc<SchemaAssumptions>,
@@ -119,16 +112,14 @@ pub(crate) struct FanOut {
 
 impl FanOut {
     pub(crate) fn new(cores: Cores, peers: Peers) -> Self {
-        let (cache, next_index_build_ns, placements, may_be_incomplete, assumptions) = Default::default();
-        let started_ns = cores.runtime().monotonic_ns();
+        let (cache, next_index_build_ns, groups, stale_range, assumptions) = Default::default();
         Self {
             cores,
             peers,
-            started_ns,
             cache,
             next_index_build_ns,
-            placements,
-            may_be_incomplete,
+            groups,
+            stale_range,
             assumptions,
             own_writes: Rc::default(),
         }
@@ -136,26 +127,29 @@ impl FanOut {
 
     /// Returns a copy with fresh per-statement state that reaches the cores through `cores`.
     pub(crate) fn for_statement(&self, cores: Cores) -> Self {
-        let (may_be_incomplete, assumptions, own_writes) = Default::default();
-        Self { cores, may_be_incomplete, assumptions, own_writes, ..self.clone() }
+        let (stale_range, assumptions, own_writes) = Default::default();
+        Self { cores, stale_range, assumptions, own_writes, ..self.clone() }
     }
 
-    /// Returns whether the statement read from a node that may be missing writes.
-    pub(crate) fn may_be_incomplete(&self) -> bool {
-        self.may_be_incomplete.get()
+    /// Returns the time range in which the statement's results may be missing writes, if there is one.
+    pub(crate) fn stale_range(&self) -> Option<TimeRange> {
+        self.stale_range.get()
     }
 
     fn local_node(&self) -> NodeId {
         NodeId(self.cores.node())
     }
 
-    fn placements(&self) -> Rc<HashMap<ShardId, usize>> {
+    /// Calls `inspect` with the current metadata of a shard. Returns `None` if there is no such live shard.
+    fn with_shard<T>(&self, shard: ShardRef, inspect: impl FnOnce(&ShardInfo) -> T) -> Option<T> {
         let meta = self.cores.view().current();
-        let mut placements = self.placements.borrow_mut();
-        if placements.0 != meta.index {
-            *placements = (meta.index, Rc::new(self.cores.placements(&meta)));
+        let mut groups = self.groups.borrow_mut();
+        if groups.0 != meta.index {
+            let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
+            let live_groups = policies.flat_map(|policy| policy.live_groups());
+            *groups = (meta.index, live_groups.map(|group| (group.id, Arc::clone(group))).collect());
         }
-        Rc::clone(&placements.1)
+        groups.1.get(&shard.group)?.shard(shard.shard).map(inspect)
     }
 
     /// Removes the cores that are known to have no series matching `filter`.
@@ -209,18 +203,20 @@ impl FanOut {
         Ok(index)
     }
 
-    /// Routes the shards that overlap `time`. If this node may be missing writes, it prefers a less stale
-    /// remote replica even for its own shards.
+    /// Routes the shards that overlap `time`. A stale local replica is read only if no remote one can be less
+    /// stale. If `may_wait` is set, a replica that is about to be compared gives way only to a current one.
     fn route_shards(
         &self,
         policy_name: &PolicyName,
         time: TimeRange,
         selector: &ReplicaSelector,
+        may_wait: bool,
     ) -> ShardRouting {
-        let (meta, local_node, node_staleness) =
-            (self.cores.view().current(), self.local_node(), self.local_staleness());
-        let is_reachable = |node: &NodeId| *node == local_node || self.peers.is_reachable(*node);
+        let (meta, progress) = (self.cores.view().current(), self.cores.cluster_progress());
+        let local_node = self.local_node();
+        let is_reachable = |node: NodeId| node == local_node || self.peers.is_reachable(node);
         let mut shards = ShardRouting::default();
+        shards.remote.meta_index = meta.index;
         // If the policy was dropped after the statement was validated, there is nothing to read.
         let Some(policy) = meta.retention_policy(&policy_name.database, &policy_name.retention_policy) else {
             return shards;
@@ -228,37 +224,40 @@ impl FanOut {
         for group in policy.groups_in(time) {
             for info in &group.shards {
                 let shard = ShardRef { shard: info.id, group: group.id };
-                let others = || info.serving_replicas().filter(|node| *node != local_node);
-                let is_local = info.serving_replicas().any(|node| node == local_node);
-                let staleness = selector.replica_staleness(info.id, local_node, node_staleness);
-                let is_better =
-                    |node| selector.is_candidate(info.id, node, Some(staleness)) && is_reachable(&node);
-                if !is_local || staleness > 0 {
+                let owners =
+                    || info.serving_replicas().map(|node| (node, progress.replica_staleness(node, info)));
+                let others = || owners().filter(|(node, _)| *node != local_node);
+                let core = self.cores.core_of(info).filter(|_| freshness::serves(info, local_node));
+                let staleness = core.map(|_| {
+                    progress
+                        .replica_staleness(local_node, info)
+                        .max(selector.staleness_min(info.id, local_node))
+                });
+                let is_uncompared =
+                    may_wait && staleness.is_some_and(|staleness| staleness > 0) && self.expects_comparison();
+                let local_staleness = if is_uncompared { Some(1) } else { staleness };
+                if staleness != Some(0) {
                     shards.awaits_writes |=
-                        selector.should_wait(info.id, info.serving_replicas().filter(is_reachable));
+                        selector.should_wait(info.id, owners().filter(|(node, _)| is_reachable(*node)));
                 }
-                match self.cores.core_of(info).filter(|_| is_local) {
-                    Some(core) if staleness == 0 || !others().any(is_better) => {
-                        shards.is_local_stale |= staleness > 0;
+                let may_be_better =
+                    |(node, _)| selector.is_candidate(info.id, node, local_staleness) && is_reachable(node);
+                match core {
+                    Some(core) if staleness == Some(0) => shards.local.entry(core).or_default().push(shard),
+                    Some(core) if !others().any(may_be_better) => {
                         shards.local.entry(core).or_default().push(shard);
+                        shards.uncompared.extend(is_uncompared.then_some(shard));
+                        shards.stale_range =
+                            covering_range(shards.stale_range.into_iter().chain([group.range()]));
                     }
-                    core => {
-                        let (owners, local_staleness) = (others().collect(), core.map(|_| staleness));
-                        shards.remote.push(RemoteShard {
-                            shard,
-                            owners,
-                            local_staleness,
-                            time: group.range(),
-                        });
+                    _ => {
+                        let (owners, time) = (others().collect(), group.range());
+                        shards.remote.shards.push(RemoteShard { shard, owners, local_staleness, time });
                     }
                 }
             }
         }
         shards
-    }
-
-    fn local_staleness(&self) -> u64 {
-        self.cores.cluster_progress().staleness_of(self.local_node())
     }
 
     /// Runs `read` against the best replicas. Falls back to the local replica if the remote ones turn out to
@@ -270,13 +269,14 @@ impl FanOut {
         read: impl AsyncFn(ShardRouting, &ReplicaSelector) -> EngineResult<T>,
     ) -> EngineResult<T> {
         self.catch_up().await?;
-        let lags = self.own_writes.lags(&self.cores).await?;
-        let selector = ReplicaSelector::new(self.cores.cluster_progress(), lags);
-        let mut deadline_ns = None;
+        let selector = ReplicaSelector::default();
+        selector.set_lags(self.own_writes.lags(&self.cores).await?);
+        // A statement does not wait once it is certain to carry a warning.
+        let may_wait = self.stale_range().is_none();
+        let (mut deadline_ns, mut may_wait_for_comparison, mut may_wait_for_owners) = (None, may_wait, true);
         loop {
-            let shards = self.route_shards(policy, time, &selector);
-            // A statement does not wait again once it is marked as possibly incomplete.
-            if shards.awaits_writes && !self.may_be_incomplete() {
+            let shards = self.route_shards(policy, time, &selector, may_wait_for_comparison);
+            if shards.awaits_writes && may_wait {
                 let now_ns = self.cores.runtime().monotonic_ns();
                 if now_ns < *deadline_ns.get_or_insert(now_ns + OWN_WRITE_WAIT_MAX.as_nanos() as u64) {
                     self.cores.runtime().sleep(OWN_WRITE_POLL_INTERVAL).await;
@@ -285,77 +285,35 @@ impl FanOut {
                     continue;
                 }
             }
-            let is_local_stale = shards.is_local_stale;
-            if is_local_stale && self.expects_hints() {
-                self.cores.runtime().sleep(POLL_INTERVAL).await;
+            if !shards.uncompared.is_empty() {
+                self.wait_for_comparison(&shards.uncompared).await;
+                may_wait_for_comparison = false;
+                selector.forget_refusals();
                 continue;
             }
-            let has_local_fallback = shards.remote.iter().any(|remote| remote.local_staleness.is_some());
-            match read(shards, &selector).await {
+            let (local_stale_range, meta_index) = (shards.stale_range, shards.remote.meta_index);
+            let has_local_fallback =
+                shards.remote.shards.iter().any(|remote| remote.local_staleness.is_some());
+            let result = read(shards, &selector).await;
+            let stale_ranges = [self.stale_range(), local_stale_range, selector.take_stale_range()];
+            match result {
+                Ok(result) => {
+                    self.stale_range.set(covering_range(stale_ranges.into_iter().flatten()));
+                    return Ok(result);
+                }
                 Err(error @ (Error::Budget { .. } | Error::Limit { .. })) => return Err(error),
                 Err(_) if has_local_fallback && selector.take_changed() => {}
-                result => {
-                    self.may_be_incomplete
-                        .set(self.may_be_incomplete() || is_local_stale || selector.may_be_incomplete());
-                    return result;
+                // The shard may have moved, in a metadata change that has yet to arrive here.
+                Err(error) if may_wait_for_owners && selector.has_met_non_serving_owner() => {
+                    if !self.wait_for_meta_index(meta_index + 1).await {
+                        return Err(error);
+                    }
+                    may_wait_for_owners = false;
+                    selector.forget_refusals();
                 }
+                Err(error) => return Err(error),
             }
         }
-    }
-
-    /// Returns whether this node has just started and expects to receive its missed writes shortly.
-    fn expects_hints(&self) -> bool {
-        self.local_staleness() == ClusterProgress::MAX_STALENESS
-            && self.cores.runtime().monotonic_ns() < self.started_ns + HINT_WAIT_MAX.as_nanos() as u64
-    }
-
-    /// Waits until this node has applied the deletes that it missed, so that queries never return deleted
-    /// rows. Returns `false` on timeout.
-    async fn wait_for_deletes(&self) -> bool {
-        self.wait_until(DELETE_WAIT_MAX, || {
-            self.cores.view().current().missed_delete(self.local_node()).is_none()
-        })
-        .await
-    }
-
-    /// Polls until `condition` is true. Returns `false` on timeout.
-    async fn wait_until(&self, timeout: Duration, condition: impl Fn() -> bool) -> bool {
-        let runtime = self.cores.runtime();
-        let polling = async {
-            while !condition() {
-                runtime.sleep(POLL_INTERVAL).await;
-            }
-        };
-        condition() || runtime.timeout(timeout, polling).await.is_some()
-    }
-
-    /// Returns whether this node has recently polled the other nodes and has metadata at least as new as
-    /// theirs.
-    fn is_meta_current(&self) -> bool {
-        let progress = self.cores.cluster_progress();
-        progress.valid_until_ns.is_none_or(|until_ns| {
-            self.cores.runtime().monotonic_ns() < until_ns
-                && self.cores.view().current().index >= progress.newest_index
-        })
-    }
-
-    /// Waits for missed metadata changes and deletes. Marks the statement as possibly incomplete if the
-    /// metadata remains outdated or this node is in a minority partition. Fails if the deletes are not
-    /// applied in time.
-    async fn catch_up(&self) -> EngineResult<()> {
-        // A statement does not wait again once it is marked as possibly incomplete.
-        let is_current =
-            !self.may_be_incomplete() && self.wait_until(META_WAIT_MAX, || self.is_meta_current()).await;
-        if !is_current || self.cores.cluster_progress().is_in_minority {
-            self.may_be_incomplete.set(true);
-        }
-        let timeout_error = || {
-            Error::Invalid(
-                "this node is still applying deletes that it missed while it was down; retry later"
-                    .to_owned(),
-            )
-        };
-        self.wait_for_deletes().await.then_some(()).ok_or_else(timeout_error)
     }
 
     /// Runs a schema query on the local cores. Returns one reply per core, or one merged reply if it is
@@ -415,7 +373,7 @@ impl FanOut {
     async fn scan_cluster(
         &self,
         local: Vec<(usize, ScanRequest)>,
-        remote: Vec<RemoteShard>,
+        remote: RemoteShards,
         request: &ScanRequest,
         selector: &ReplicaSelector,
     ) -> EngineResult<Vec<ScanStream>> {
@@ -488,9 +446,13 @@ impl DataSource for FanOut {
     }
 
     fn shard_count(&self, policy: &PolicyName, time: TimeRange) -> u64 {
-        let selector = ReplicaSelector::new(self.cores.cluster_progress(), Rc::default());
-        let ShardRouting { local, remote, .. } = self.route_shards(policy, time, &selector);
-        local.values().map(|shards| shards.len() as u64).sum::<u64>() + remote.len() as u64
+        let meta = self.cores.view().current();
+        let policy = meta.retention_policy(&policy.database, &policy.retention_policy);
+        policy
+            .into_iter()
+            .flat_map(|policy| policy.groups_in(time))
+            .map(|group| group.shards.len() as u64)
+            .sum()
     }
 
     async fn query_schema(
@@ -498,10 +460,11 @@ impl DataSource for FanOut {
         policy: &PolicyName,
         request: &SchemaQuery,
     ) -> Result<Vec<SchemaQueryReply>> {
-        let read = async |shards: ShardRouting, selector: &ReplicaSelector| match shards.remote.is_empty() {
-            true => self.query_local_schema(shards.local, request).await,
-            false => Box::pin(self.query_cluster_schema(shards, request, selector)).await,
-        };
+        let read =
+            async |shards: ShardRouting, selector: &ReplicaSelector| match shards.remote.shards.is_empty() {
+                true => self.query_local_schema(shards.local, request).await,
+                false => Box::pin(self.query_cluster_schema(shards, request, selector)).await,
+            };
         Ok(self.read_from_replicas(policy, request.time, read).await?)
     }
 
@@ -511,7 +474,7 @@ impl DataSource for FanOut {
             let local =
                 local.into_iter().map(|(core, shards)| (core, ScanRequest { shards, ..request.clone() }));
             let local = local.collect();
-            match remote.is_empty() {
+            match remote.shards.is_empty() {
                 true => self.cores.scan(local, true).await,
                 false => Box::pin(self.scan_cluster(local, remote, request, selector)).await,
             }

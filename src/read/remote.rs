@@ -5,10 +5,10 @@
 //! fails after returning rows, or if no replica of a shard responds, so a partial result is never presented
 //! as complete.
 //!
-//! A replica that was down is tried last. Each request carries `staleness_max`, the staleness that the
-//! coordinator accepts from the node: 0 if current, 1 if missing recent writes, 2 if recovering from
-//! downtime. A node that is more stale rejects the request. If there is no better replica, it is tried again
-//! with a higher limit, returns the data that it has, and the statement carries a warning.
+//! Each request carries the highest staleness that the coordinator accepts for each shard. A node that
+//! exceeds a limit refuses the request and lists its stale shards. Only those move to other replicas. If
+//! there is no better replica, the node is asked again with a higher limit. It then serves the data that it
+//! has and reports the stale shards, and the statement carries a warning.
 //!
 //! A cached remote schema is usually still valid. A statement may use it optimistically
 //! ([`SchemaAssumptions`]) while the validation runs concurrently with the scan.
@@ -30,9 +30,10 @@ use tidemark_influxql::display::rfc3339;
 use tidemark_runtime::LocalFuture;
 
 use super::messages::{
-    KEEPALIVE_INTERVAL, ReadMessage, RemoteScanRequest, RemoteSchemaRequest, RemoteSchemaResponse,
+    KEEPALIVE_INTERVAL, ReadLimits, ReadMessage, RemoteScanRequest, RemoteSchemaRequest,
+    RemoteSchemaResponse, ShardStaleness,
 };
-use super::replica_selection::{RemoteShard, ReplicaSelector};
+use super::replica_selection::{AssignedShard, RemoteShard, ReplicaSelector, covering_range};
 use super::schema_cache::{CachedValue, SchemaCache, SchemaCacheKey};
 use crate::cluster::{NodeState, Nodes, ResponseStream, RpcError, RpcMethod};
 use crate::cores::{OnDemandScan, ScanStream};
@@ -81,8 +82,8 @@ impl SchemaAssumptions {
 pub(crate) enum RemoteError {
     /// The node gave no usable response. Another replica may succeed.
     Unavailable(String),
-    /// The node is missing writes and has not caught up.
-    Stale,
+    /// The node refused a read because some of these shards are too stale.
+    Stale(ShardStaleness),
     /// The request would fail on any replica.
     Fatal(Error),
 }
@@ -107,6 +108,17 @@ impl From<Error> for RemoteError {
         }
     }
 }
+
+/// The shards to read from other nodes.
+#[derive(Default)]
+pub(crate) struct RemoteShards {
+    pub shards: Vec<RemoteShard>,
+    /// See [`ReadLimits::meta_index`].
+    pub meta_index: u64,
+}
+
+/// A node's response, and the stale shards that it is based on.
+type Served<T> = Result<(T, ShardStaleness), RemoteError>;
 
 /// A core's client for reading from other nodes. It has no peers until [`attach`](Self::attach) is called.
 /// Clones are cheap.
@@ -146,30 +158,27 @@ impl Peers {
     /// Scans remote shards. Returns one stream per remote core, after each has delivered its first chunks.
     pub(crate) async fn scan(
         &self,
-        shards: Vec<RemoteShard>,
+        shards: RemoteShards,
         request: &ScanRequest,
         is_long: bool,
         selector: &ReplicaSelector,
     ) -> Result<Vec<ScanStream>> {
         let request = Rc::new(ScanRequest { shards: Vec::new(), ..request.clone() });
-        let send = |node, shards, staleness_max| {
-            self.scan_node(node, shards, Rc::clone(&request), is_long, staleness_max)
-        };
+        let send = |node, shards, limits| self.scan_node(node, shards, Rc::clone(&request), is_long, limits);
         Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
 
     /// Runs a schema query on remote shards. Reuses a node's cached reply if its schema has not changed.
     pub(crate) async fn query_schema(
         &self,
-        shards: Vec<RemoteShard>,
+        shards: RemoteShards,
         request: &SchemaQuery,
         cache: &Rc<RefCell<SchemaCache>>,
         assumptions: &SchemaAssumptions,
         selector: &ReplicaSelector,
     ) -> Result<Vec<SchemaQueryReply>> {
-        let send = |node, shards, staleness_max| {
-            self.query_node_schema(node, shards, request, staleness_max, cache, assumptions)
-        };
+        let send =
+            |node, shards, limits| self.query_node_schema(node, shards, request, limits, cache, assumptions);
         Ok(self.send_with_failover(shards, selector, send).await?.into_iter().flatten().collect())
     }
 
@@ -185,35 +194,37 @@ impl Peers {
     }
 
     /// Sends a request to each selected node, failing over until every shard is covered. `send` receives the
-    /// node, its shards and `staleness_max`. Returns one response per successful request.
+    /// node, its shards and their limits. Returns one response per successful request.
     async fn send_with_failover<T, F>(
         &self,
-        mut shards: Vec<RemoteShard>,
+        RemoteShards { mut shards, meta_index }: RemoteShards,
         selector: &ReplicaSelector,
-        send: impl Fn(NodeId, Vec<RemoteShard>, u64) -> F,
+        send: impl Fn(NodeId, Vec<RemoteShard>, ReadLimits) -> F,
     ) -> Result<Vec<T>>
     where
-        F: Future<Output = Result<T, RemoteError>>,
+        F: Future<Output = Served<T>>,
     {
         let mut responses = Vec::new();
         while !shards.is_empty() {
             let by_node = self.assign_replicas(std::mem::take(&mut shards), selector)?;
-            let requests = by_node
-                .iter()
-                .map(|(node, shards)| send(*node, shards.clone(), selector.staleness_of(*node)));
+            let requests = by_node.iter().map(|(node, assigned)| {
+                let limits = assigned.iter().map(|shard| (shard.remote.shard.shard, shard.staleness_max));
+                let limits = ReadLimits { meta_index, staleness_max: limits.collect() };
+                send(*node, assigned.iter().map(|shard| shard.remote.clone()).collect(), limits)
+            });
             for (response, (node, node_shards)) in join_all(requests.collect()).await.into_iter().zip(by_node)
             {
                 match response {
-                    Ok(response) => {
-                        selector.record_response(node, &node_shards);
+                    Ok((response, stale)) => {
+                        selector.record_response(node, &node_shards, &stale);
                         responses.push(response);
                         continue;
                     }
                     Err(RemoteError::Fatal(error)) => return Err(error),
-                    Err(RemoteError::Stale) => selector.record_stale(node),
+                    Err(RemoteError::Stale(stale)) => selector.record_refusal(node, &node_shards, &stale),
                     Err(RemoteError::Unavailable(reason)) => selector.record_failure(node, reason),
                 }
-                shards.extend(node_shards);
+                shards.extend(node_shards.into_iter().map(|assigned| assigned.remote));
             }
         }
         Ok(responses)
@@ -223,11 +234,13 @@ impl Peers {
         &self,
         shards: Vec<RemoteShard>,
         selector: &ReplicaSelector,
-    ) -> Result<BTreeMap<NodeId, Vec<RemoteShard>>> {
+    ) -> Result<BTreeMap<NodeId, Vec<AssignedShard>>> {
         let (mut by_node, mut unassigned) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for shard in shards {
             match selector.choose(&shard, |node| self.state(node)) {
-                Some(node) => by_node.entry(node).or_default().push(shard),
+                Some((node, staleness_max)) => {
+                    by_node.entry(node).or_default().push(AssignedShard { remote: shard, staleness_max })
+                }
                 None => unassigned.push(shard),
             }
         }
@@ -246,25 +259,27 @@ impl Peers {
         shards: Vec<RemoteShard>,
         request: Rc<ScanRequest>,
         is_long: bool,
-        staleness_max: u64,
-    ) -> Result<Vec<ScanStream>, RemoteError> {
+        limits: ReadLimits,
+    ) -> Served<Vec<ScanStream>> {
         let time = covering_time_range(&shards);
         let mut shard_lists = vec![shards.iter().map(|remote| remote.shard).collect()];
-        let mut streams = Vec::new();
+        let (mut streams, mut stale) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS_MAX {
             let requests = shard_lists.drain(..).map(|shards| {
                 let core_request = ScanRequest { shards, ..(*request).clone() };
-                let rpc = RemoteScanRequest { is_long, staleness_max, request: core_request };
+                let rpc = RemoteScanRequest { is_long, limits: limits.clone(), request: core_request };
                 self.begin_scan(node, time, rpc, Rc::clone(&request))
             });
             for started in join_all(requests.collect()).await {
-                match started? {
+                let (started, stale_shards) = started?;
+                stale.extend(stale_shards.iter());
+                match started {
                     ScanStart::Scan(scan) => streams.push(ScanStream::on_demand(Box::new(scan))),
                     ScanStart::SplitByCore(lists_by_core) => shard_lists.extend(lists_by_core),
                 }
             }
             if shard_lists.is_empty() {
-                return Ok(streams);
+                return Ok((streams, stale.into_iter().collect()));
             }
         }
         Err(RemoteError::Unavailable("shards kept moving between cores".to_owned()))
@@ -277,7 +292,7 @@ impl Peers {
         time: TimeRange,
         rpc: RemoteScanRequest,
         request: Rc<ScanRequest>,
-    ) -> Result<ScanStart, RemoteError> {
+    ) -> Served<ScanStart> {
         let stream = self.stream(node, RpcMethod::Scan, encode(&rpc)).await?;
         let mut scan = PeerScan {
             node,
@@ -288,13 +303,15 @@ impl Peers {
             is_last: false,
             peak_bytes: 0,
         };
-        Ok(match next_message(&mut *scan.stream).await? {
-            ReadMessage::SplitByCore(lists) => ScanStart::SplitByCore(lists),
-            message => {
-                scan.accept(message)?;
-                ScanStart::Scan(scan)
-            }
-        })
+        let (message, stale) = match next_message(&mut *scan.stream).await? {
+            ReadMessage::ServingStale(stale) => (next_message(&mut *scan.stream).await?, stale),
+            message => (message, ShardStaleness::default()),
+        };
+        if let ReadMessage::SplitByCore(lists) = message {
+            return Ok((ScanStart::SplitByCore(lists), stale));
+        }
+        scan.accept(message)?;
+        Ok((ScanStart::Scan(scan), stale))
     }
 
     async fn query_node_schema(
@@ -302,10 +319,10 @@ impl Peers {
         node: NodeId,
         shards: Vec<RemoteShard>,
         request: &SchemaQuery,
-        staleness_max: u64,
+        limits: ReadLimits,
         cache: &Rc<RefCell<SchemaCache>>,
         assumptions: &SchemaAssumptions,
-    ) -> Result<Vec<SchemaQueryReply>, RemoteError> {
+    ) -> Served<Vec<SchemaQueryReply>> {
         let shards: Vec<ShardRef> = shards.iter().map(|remote| remote.shard).collect();
         let cache_key =
             SchemaCacheKey::for_remote_request(request, node, shards.iter().map(|shard| shard.shard));
@@ -315,21 +332,25 @@ impl Peers {
             _ => (None, None),
         };
         let request = SchemaQuery { shards, ..request.clone() };
-        let rpc = RemoteSchemaRequest { cached_version, staleness_max, request };
+        let rpc = RemoteSchemaRequest { cached_version, limits, request };
         let update = self.clone().fetch_schema_if_changed(node, rpc, cache_key, Rc::clone(cache));
         let Some(cached) = cached else {
-            return update
-                .await?
-                .ok_or_else(|| RemoteError::Unavailable("unexpected response type".to_owned()));
+            let (replies, stale) = update.await?;
+            let unexpected = || RemoteError::Unavailable("unexpected response type".to_owned());
+            return Ok((replies.ok_or_else(unexpected)?, stale));
         };
         if assumptions.is_enabled.get() {
             let assumed = cached.clone();
+            // The statement records no warning here, so it also assumes that the replicas are current.
             assumptions.add(Box::pin(async move {
-                update.await.is_ok_and(|update| update.is_none_or(|replies| replies == [assumed]))
+                update.await.is_ok_and(|(replies, stale)| {
+                    stale.is_empty() && replies.is_none_or(|replies| replies == [assumed])
+                })
             }));
-            return Ok(vec![cached]);
+            return Ok((vec![cached], ShardStaleness::default()));
         }
-        Ok(update.await?.unwrap_or_else(|| vec![cached]))
+        let (replies, stale) = update.await?;
+        Ok((replies.unwrap_or_else(|| vec![cached]), stale))
     }
 
     /// Fetches and caches a node's schema reply. Returns `None` if the cached reply is still valid.
@@ -339,21 +360,20 @@ impl Peers {
         rpc: RemoteSchemaRequest,
         cache_key: Option<SchemaCacheKey>,
         cache: Rc<RefCell<SchemaCache>>,
-    ) -> Result<Option<Vec<SchemaQueryReply>>, RemoteError> {
+    ) -> Served<Option<Vec<SchemaQueryReply>>> {
         let bytes_max = rpc.request.budget_bytes;
         let mut stream = self.stream(node, RpcMethod::Schema, encode(&rpc)).await?;
         let response: RemoteSchemaResponse = decode_exact(&read_parts(&mut *stream, bytes_max).await?)?;
         if let (Some(cache_key), Some([reply])) = (cache_key, response.replies.as_deref()) {
             cache.borrow_mut().insert(cache_key, response.schema_version, CachedValue::Reply(reply.clone()));
         }
-        Ok(response.replies)
+        Ok((response.replies, response.stale))
     }
 }
 
 /// Returns the time range that covers all `shards`.
 fn covering_time_range(shards: &[RemoteShard]) -> TimeRange {
-    let start = shards.iter().map(|remote| remote.time.start).min().unwrap_or_default();
-    TimeRange::new(start, shards.iter().map(|remote| remote.time.end).max().unwrap_or_default())
+    covering_range(shards.iter().map(|remote| remote.time)).unwrap_or(TimeRange::ALL)
 }
 
 fn unavailable_error(time: TimeRange, reason: &str) -> Error {
@@ -372,7 +392,7 @@ async fn next_message(stream: &mut dyn ResponseStream) -> Result<ReadMessage, Re
         match decode_exact(&bytes)? {
             ReadMessage::Keepalive => {}
             ReadMessage::Failed(error) => return Err(error.into()),
-            ReadMessage::Stale => return Err(RemoteError::Stale),
+            ReadMessage::TooStale(stale) => return Err(RemoteError::Stale(stale)),
             message => return Ok(message),
         }
     }
@@ -449,7 +469,7 @@ impl PeerScan {
             accepted.map_err(|error| match error {
                 RemoteError::Fatal(error) => error,
                 // Earlier chunks have already been consumed, so another replica cannot take over.
-                RemoteError::Stale => {
+                RemoteError::Stale(_) => {
                     unavailable_error(self.time, &format!("node {}: replica has not caught up", self.node))
                 }
                 RemoteError::Unavailable(reason) => {

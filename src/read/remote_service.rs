@@ -7,9 +7,8 @@ use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::binary::{BinaryCodec, decode_exact, encode};
 use tidemark_engine::{Error, Result as EngineResult};
 
-use super::{FanOut, HINT_WAIT_MAX, META_WAIT_MAX, ShardsByCore};
+use super::{FanOut, ShardsByCore};
 use crate::cluster::{Responder, RpcError};
-use crate::cores::ClusterProgress;
 use crate::read::messages::{
     PART_BYTES, ReadMessage, RemoteScanRequest, RemoteSchemaRequest, RemoteSchemaResponse, send,
     with_keepalive,
@@ -20,12 +19,16 @@ type SendResult = Result<(), RpcError>;
 impl FanOut {
     /// Handles a scan RPC. Fails only if the caller has disconnected.
     pub(crate) async fn serve_scan(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
-        let Some(RemoteScanRequest { is_long, staleness_max, mut request }) = decode_request(body, responder)
-        else {
+        let Some(RemoteScanRequest { is_long, limits, mut request }) = decode_request(body, responder) else {
             return Ok(());
         };
-        if !self.wait_until_fresh_enough(staleness_max).await {
-            return send(responder, &ReadMessage::Stale).await;
+        let admission = self.admit_read(&request.shards, &limits);
+        let stale = match with_keepalive(self.cores.runtime(), admission, responder).await? {
+            Ok(stale) => stale,
+            Err(stale) => return send(responder, &ReadMessage::TooStale(stale)).await,
+        };
+        if !stale.is_empty() {
+            send(responder, &ReadMessage::ServingStale(stale)).await?;
         }
         if is_long {
             self.cores.runtime().mark_long_query().await;
@@ -73,14 +76,15 @@ impl FanOut {
 
     /// Handles a schema RPC. Fails only if the caller has disconnected.
     pub(crate) async fn serve_schema_query(&self, body: &[u8], responder: &mut dyn Responder) -> SendResult {
-        let Some(RemoteSchemaRequest { cached_version, staleness_max, request }) =
-            decode_request(body, responder)
+        let Some(RemoteSchemaRequest { cached_version, limits, request }) = decode_request(body, responder)
         else {
             return Ok(());
         };
-        if !self.wait_until_fresh_enough(staleness_max).await {
-            return send(responder, &ReadMessage::Stale).await;
-        }
+        let admission = self.admit_read(&request.shards, &limits);
+        let stale = match with_keepalive(self.cores.runtime(), admission, responder).await? {
+            Ok(stale) => stale,
+            Err(stale) => return send(responder, &ReadMessage::TooStale(stale)).await,
+        };
         let schema_version = self.cores.schema_changes();
         let replies = if cached_version == Some(schema_version) {
             None
@@ -92,7 +96,7 @@ impl FanOut {
                 Err(error) => return send(responder, &ReadMessage::Failed(error)).await,
             }
         };
-        let bytes = encode(&RemoteSchemaResponse { schema_version, replies });
+        let bytes = encode(&RemoteSchemaResponse { schema_version, replies, stale });
         let mut parts = bytes.chunks(PART_BYTES).peekable();
         while let Some(part) = parts.next() {
             let message = ReadMessage::Part { bytes: part.to_vec(), is_last: parts.peek().is_none() };
@@ -101,34 +105,13 @@ impl FanOut {
         Ok(())
     }
 
-    /// Returns whether this node may serve a request that accepts `staleness_max` (0 if current, 1 if missing
-    /// recent writes, 2 if recovering from downtime). May first wait briefly for the node to catch up.
-    async fn wait_until_fresh_enough(&self, staleness_max: u64) -> bool {
-        if staleness_max == ClusterProgress::MAX_STALENESS {
-            // The coordinator has no better replica.
-            self.wait_until(HINT_WAIT_MAX, || !self.expects_hints()).await;
-        }
-        // With stale metadata, this node could be unaware of a delete.
-        let is_current = staleness_max > 0 || self.wait_until(META_WAIT_MAX, || self.is_meta_current()).await;
-        is_current && self.local_staleness() <= staleness_max && self.wait_for_deletes().await
-    }
-
     /// Groups shards by local core and skips dropped shards. Fails if a shard has moved to another node, so
     /// that the coordinator tries another replica.
     fn group_by_core(&self, shards: &[ShardRef]) -> EngineResult<ShardsByCore> {
-        let placements = self.placements();
         let mut by_core = ShardsByCore::new();
         for shard in shards {
-            if let Some(core) = placements.get(&shard.shard) {
-                by_core.entry(*core).or_default().push(*shard);
-            } else if self
-                .cores
-                .view()
-                .current()
-                .live_group(shard.group)
-                .is_some_and(|group| group.shard(shard.shard).is_some())
-            {
-                return Err(Error::Closed);
+            if let Some(core) = self.with_shard(*shard, |info| self.cores.core_of(info)) {
+                by_core.entry(core.ok_or(Error::Closed)?).or_default().push(*shard);
             }
         }
         Ok(by_core)

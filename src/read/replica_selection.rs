@@ -1,49 +1,62 @@
-//! Selects the replica that serves a read. The least stale replicas are preferred, and among those the local
-//! node, then the fastest. A replica that lacks a write that this node has acknowledged counts as stale.
+//! Selects the replica that serves each shard of a read, without I/O.
+//!
+//! The least stale replica is preferred, and among equals the local one, then the fastest. What this node
+//! knows about a remote replica can be a second old, so it only decides which replica is asked first. A
+//! remote replica is ruled out by its own response, or because it lacks a write that this node has
+//! acknowledged.
+//!
+//! A replica is asked to serve only if it is no more stale than the best alternative can be. Each refusal
+//! raises the lowest staleness that the replica can have, so the selection terminates.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use tidemark_engine::model::{NodeId, ShardId, ShardRef, TimeRange};
 
+use super::messages::{NOT_SERVING, ShardStaleness};
 use super::own_writes::Lags;
 use crate::cluster::NodeState;
-use crate::cores::{ClusterProgress, Lag};
+use crate::cores::{ClusterProgress, Lag, Replica};
 
 /// A shard to read from another node.
 #[derive(Debug, Clone)]
 pub(crate) struct RemoteShard {
     pub shard: ShardRef,
-    /// The other nodes that have a full replica.
-    pub owners: Vec<NodeId>,
+    /// The other nodes that serve the shard, each with the staleness that this node expects of it.
+    pub owners: Vec<(NodeId, u64)>,
     /// The staleness of the local replica, if there is one.
     pub local_staleness: Option<u64>,
     /// The time range of the shard group.
     pub time: TimeRange,
 }
 
-/// One query's view of the replicas. It starts from the replication progress that this node knows and is
-/// corrected by the replicas' own responses.
+/// A shard that is requested from a particular node.
+#[derive(Debug, Clone)]
+pub(crate) struct AssignedShard {
+    pub remote: RemoteShard,
+    /// The highest staleness at which the node may serve the shard.
+    pub staleness_max: u64,
+}
+
+/// One read's view of the replicas, corrected by their responses.
+#[derive(Default)]
 pub(crate) struct ReplicaSelector {
-    progress: Rc<ClusterProgress>,
-    /// Each node's staleness, as raised by its `Stale` responses: 0 if current, 1 if missing recent writes, 2
-    /// if recovering from downtime.
-    staleness: RefCell<BTreeMap<NodeId, u64>>,
+    /// The staleness that replicas reported when they refused a request.
+    reported: RefCell<BTreeMap<Replica, u64>>,
     lags: RefCell<Lags>,
     /// The nodes that failed to respond, with the reason.
     failed: RefCell<BTreeMap<NodeId, String>>,
     has_changed: Cell<bool>,
-    /// Whether a stale replica has served part of the query.
-    may_be_incomplete: Cell<bool>,
+    /// The time range that covers the shards that stale remote replicas have served.
+    stale_range: Cell<Option<TimeRange>>,
+}
+
+/// Returns the smallest time range that covers all `ranges`, or `None` if there are none.
+pub(super) fn covering_range(ranges: impl IntoIterator<Item = TimeRange>) -> Option<TimeRange> {
+    ranges.into_iter().reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end)))
 }
 
 impl ReplicaSelector {
-    pub(crate) fn new(progress: Rc<ClusterProgress>, lags: Lags) -> Self {
-        let (staleness, failed, has_changed, may_be_incomplete) = Default::default();
-        Self { progress, staleness, lags: RefCell::new(lags), failed, has_changed, may_be_incomplete }
-    }
-
     pub(crate) fn set_lags(&self, lags: Lags) {
         self.lags.replace(lags);
     }
@@ -52,31 +65,52 @@ impl ReplicaSelector {
         self.lags.borrow().get(&(shard, node)).copied()
     }
 
-    /// Returns the staleness of one replica: that of its node, but at least 1 if it is lagging.
-    pub(crate) fn replica_staleness(&self, shard: ShardId, node: NodeId, node_staleness: u64) -> u64 {
-        node_staleness.max(u64::from(self.lag_of(shard, node).is_some()))
+    fn reported(&self, shard: ShardId, node: NodeId) -> Option<u64> {
+        self.reported.borrow().get(&(shard, node)).copied()
+    }
+
+    fn has_failed(&self, node: NodeId) -> bool {
+        self.failed.borrow().contains_key(&node)
+    }
+
+    /// Returns the lowest staleness that a replica can have, given its refusals and this node's own writes.
+    pub(crate) fn staleness_min(&self, shard: ShardId, node: NodeId) -> u64 {
+        self.reported(shard, node).unwrap_or(0).max(u64::from(self.lag_of(shard, node).is_some()))
     }
 
     /// Returns whether none of the reachable `owners` is current, but one will be once it has stored the
-    /// writes that are in flight to it.
-    pub(crate) fn should_wait(&self, shard: ShardId, owners: impl Iterator<Item = NodeId>) -> bool {
-        let usable =
-            owners.filter(|node| !self.failed.borrow().contains_key(node) && self.staleness_of(*node) == 0);
-        usable.map(|node| self.lag_of(shard, node)).min() == Some(Some(Lag::InFlight))
+    /// writes that are in flight to it. Each owner comes with its expected staleness.
+    pub(crate) fn should_wait(&self, shard: ShardId, owners: impl Iterator<Item = (NodeId, u64)>) -> bool {
+        let usable = owners.filter(|(node, expected)| {
+            !self.has_failed(*node) && self.reported(shard, *node).unwrap_or(*expected) == 0
+        });
+        usable.map(|(node, _)| self.lag_of(shard, node)).min() == Some(Some(Lag::InFlight))
     }
 
-    pub(crate) fn staleness_of(&self, node: NodeId) -> u64 {
-        self.staleness.borrow().get(&node).copied().unwrap_or_else(|| self.progress.staleness_of(node))
-    }
-
-    /// Records that a node reported being more stale than expected.
-    pub(crate) fn record_stale(&self, node: NodeId) {
-        let current = self.staleness_of(node);
-        if current == ClusterProgress::MAX_STALENESS {
-            return self.record_failure(node, "replica has not caught up".to_owned());
+    /// Records that a node refused a request for `shards` because some of them are too stale.
+    pub(crate) fn record_refusal(&self, node: NodeId, shards: &[AssignedShard], stale: &ShardStaleness) {
+        let mut is_justified = false;
+        for AssignedShard { remote, staleness_max } in shards {
+            let staleness = stale.of(remote.shard.shard);
+            if staleness > *staleness_max {
+                self.reported.borrow_mut().insert((remote.shard.shard, node), staleness);
+                is_justified = true;
+            }
         }
-        self.staleness.borrow_mut().insert(node, current + 1);
-        self.has_changed.set(true);
+        match is_justified {
+            true => self.has_changed.set(true),
+            false => self.record_failure(node, "the request was refused without a reason".to_owned()),
+        }
+    }
+
+    /// Discards the refusals, because the replicas may have caught up since.
+    pub(crate) fn forget_refusals(&self) {
+        self.reported.take();
+    }
+
+    /// Returns whether a node has responded that it does not serve a shard.
+    pub(crate) fn has_met_non_serving_owner(&self) -> bool {
+        self.reported.borrow().values().any(|staleness| *staleness >= NOT_SERVING)
     }
 
     pub(crate) fn record_failure(&self, node: NodeId, reason: String) {
@@ -84,92 +118,156 @@ impl ReplicaSelector {
         self.has_changed.set(true);
     }
 
-    pub(crate) fn record_response(&self, node: NodeId, shards: &[RemoteShard]) {
-        let is_lagging = shards.iter().any(|remote| self.lag_of(remote.shard.shard, node).is_some());
-        self.may_be_incomplete.set(self.may_be_incomplete.get() || is_lagging || self.staleness_of(node) > 0);
+    /// Records that a node has served `shards`, and has reported some of them as `stale`.
+    pub(crate) fn record_response(&self, node: NodeId, shards: &[AssignedShard], stale: &ShardStaleness) {
+        let is_stale = |shard| stale.of(shard) > 0 || self.lag_of(shard, node).is_some();
+        let shards = shards.iter().map(|assigned| &assigned.remote);
+        let ranges = shards.filter(|remote| is_stale(remote.shard.shard)).map(|remote| remote.time);
+        self.stale_range.set(covering_range(ranges.chain(self.stale_range.get())));
     }
 
-    pub(crate) fn may_be_incomplete(&self) -> bool {
-        self.may_be_incomplete.get()
+    /// Returns the time range that covers the shards that stale replicas have served since the last call.
+    pub(crate) fn take_stale_range(&self) -> Option<TimeRange> {
+        self.stale_range.take()
     }
 
-    /// Returns whether any node was marked as failed or more stale since the last call. A node can be marked
-    /// only a few times, so a caller that retries only after a change terminates.
+    /// Returns whether any node has failed or refused a request since the last call. That can happen only a
+    /// few times per replica, so a caller that retries only after a change terminates.
     pub(crate) fn take_changed(&self) -> bool {
         self.has_changed.take()
     }
 
-    /// Returns whether a node has not failed and is less stale than the local replica, if there is one.
+    /// Returns whether a replica may be able to serve, and be less stale than the local one if there is one.
     pub(crate) fn is_candidate(&self, shard: ShardId, node: NodeId, local_staleness: Option<u64>) -> bool {
-        !self.failed.borrow().contains_key(&node)
-            && local_staleness
-                .is_none_or(|local| self.replica_staleness(shard, node, self.staleness_of(node)) < local)
+        !self.has_failed(node) && self.staleness_min(shard, node) < local_staleness.unwrap_or(NOT_SERVING)
     }
 
-    /// Selects a replica. Shards are spread over equally fast nodes, and stale or unreachable nodes come
-    /// last.
-    pub(crate) fn choose(&self, remote: &RemoteShard, state: impl Fn(NodeId) -> NodeState) -> Option<NodeId> {
+    /// Selects a replica, and returns it with the highest staleness to accept from it. Shards are spread over
+    /// equally fast nodes. Unreachable nodes are tried last, and only if there is no local replica.
+    pub(crate) fn choose(
+        &self,
+        remote: &RemoteShard,
+        state: impl Fn(NodeId) -> NodeState,
+    ) -> Option<(NodeId, u64)> {
         let (shard, count) = (remote.shard.shard, remote.owners.len() as u64);
+        let is_reachable = |node| state(node) != NodeState::Unreachable;
         let owners = remote.owners.iter().copied().zip(shard.0 % count.max(1)..);
-        let candidates = owners.filter(|(node, _)| self.is_candidate(shard, *node, remote.local_staleness));
-        let best = candidates.min_by_key(|(node, rotation)| {
-            let staleness = self.replica_staleness(shard, *node, self.staleness_of(*node));
-            let rank = match state(*node) {
-                NodeState::Unreachable => (3, 0),
-                _ if staleness > 0 => (2, staleness as u32),
-                NodeState::Slow => (1, 0),
-                NodeState::Up { reply_ns } => (0, reply_ns.max(1).ilog2()),
-            };
-            (rank, rotation % count)
+        let candidates = owners.filter(|((node, _), _)| {
+            self.is_candidate(shard, *node, remote.local_staleness)
+                && (remote.local_staleness.is_none() || is_reachable(*node))
         });
-        best.map(|(node, _)| node)
+        let ((best, _), _) = candidates.clone().min_by_key(|((node, expected), rotation)| {
+            let speed = match state(*node) {
+                NodeState::Up { reply_ns } => reply_ns.max(1).ilog2(),
+                NodeState::Slow | NodeState::Unreachable => u32::MAX,
+            };
+            (!is_reachable(*node), self.staleness_min(shard, *node), *expected, speed, rotation % count)
+        })?;
+        let others =
+            candidates.map(|((node, _), _)| node).filter(|node| *node != best && is_reachable(*node));
+        // A candidate is less stale than the local replica, so the subtraction cannot overflow.
+        let better_than_local = remote.local_staleness.map(|local| local - 1);
+        let limits = others.map(|node| self.staleness_min(shard, node)).chain(better_than_local);
+        Some((best, limits.min().unwrap_or(ClusterProgress::MAX_STALENESS)))
     }
 
-    /// Formats the reasons why the replicas of `shards` failed.
+    /// Formats the reasons why the replicas of `shards` cannot be read.
     pub(crate) fn failure_reasons(&self, shards: &[RemoteShard]) -> String {
         let failed = self.failed.borrow();
-        let relevant =
-            failed.iter().filter(|(node, _)| shards.iter().any(|remote| remote.owners.contains(node)));
-        relevant.map(|(node, reason)| format!("node {node}: {reason}")).collect::<Vec<_>>().join("; ")
+        let owners = shards.iter().flat_map(|remote| &remote.owners);
+        let reason = |node| failed.get(node).map_or("replica is not serving reads", String::as_str);
+        let reasons: BTreeMap<_, _> = owners.map(|(node, _)| (node, reason(node))).collect();
+        reasons.iter().map(|(node, reason)| format!("node {node}: {reason}")).collect::<Vec<_>>().join("; ")
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::rc::Rc;
+
     use tidemark_engine::model::ShardGroupId;
 
     use super::*;
 
-    const OWNERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
+    const UP: NodeState = NodeState::Up { reply_ns: 1 };
 
-    fn chosen(selector: &ReplicaSelector, shard: u64, local_staleness: Option<u64>) -> Option<u64> {
-        let shard = ShardRef { shard: ShardId(shard), group: ShardGroupId(1) };
-        let remote = RemoteShard { shard, owners: OWNERS.to_vec(), local_staleness, time: TimeRange::ALL };
-        selector.choose(&remote, |_| NodeState::Up { reply_ns: 1 }).map(|node| node.0)
-    }
-
-    #[test]
-    fn recovering_replica_is_chosen_last() {
-        for (recovering, expected) in [(1, 2), (2, 1)] {
-            let progress = ClusterProgress {
-                behind: OWNERS.to_vec(),
-                recovering: vec![NodeId(recovering)],
-                ..ClusterProgress::default()
-            };
-            let selector = ReplicaSelector::new(Rc::new(progress), Lags::default());
-            assert_eq!([1, 2].map(|shard| chosen(&selector, shard, None)), [Some(expected); 2]);
+    /// Returns a shard on nodes 1 and 2 that covers the ten nanoseconds from `10 * id`.
+    fn shard(id: u64, expected: [u64; 2], local_staleness: Option<u64>) -> RemoteShard {
+        RemoteShard {
+            shard: ShardRef { shard: ShardId(id), group: ShardGroupId(id) },
+            owners: vec![(NodeId(1), expected[0]), (NodeId(2), expected[1])],
+            local_staleness,
+            time: TimeRange::new(10 * id as i64, 10 * id as i64 + 10),
         }
     }
 
+    fn assigned(id: u64) -> AssignedShard {
+        AssignedShard { remote: shard(id, [0, 0], None), staleness_max: 0 }
+    }
+
+    fn stale(id: u64, staleness: u64) -> ShardStaleness {
+        [(ShardId(id), staleness)].into_iter().collect()
+    }
+
+    /// Reads a shard whose replicas have the `actual` staleness. Returns the nodes that were asked, the node
+    /// that served it, and whether the result needs a warning.
+    fn read(expected: [u64; 2], actual: [u64; 2], local: Option<u64>) -> (Vec<u64>, Option<u64>, bool) {
+        let (selector, remote, mut asked) =
+            (ReplicaSelector::default(), shard(2, expected, local), Vec::new());
+        while let Some((node, staleness_max)) = selector.choose(&remote, |_| UP) {
+            asked.push(node.0);
+            let staleness = actual[node.0 as usize - 1];
+            let request = [AssignedShard { remote: remote.clone(), staleness_max }];
+            if staleness <= staleness_max {
+                selector.record_response(node, &request, &stale(2, staleness));
+                return (asked, Some(node.0), selector.take_stale_range().is_some());
+            }
+            selector.record_refusal(node, &request, &stale(2, staleness));
+        }
+        (asked, None, false)
+    }
+
     #[test]
-    fn replica_as_stale_as_local_is_not_chosen() {
-        let selector = ReplicaSelector::new(Rc::default(), Lags::default());
-        selector.record_failure(NodeId(1), "gone".to_owned());
-        assert_eq!(chosen(&selector, 1, Some(1)), Some(2));
-        selector.record_stale(NodeId(2));
-        assert_eq!(
-            [Some(1), Some(2), None].map(|local_staleness| chosen(&selector, 1, local_staleness)),
-            [None, Some(2), Some(2)]
-        );
+    fn replicas_own_view_decides_where_to_read_and_whether_to_warn() {
+        assert_eq!(read([0, 0], [0, 0], None), (vec![1], Some(1), false));
+        assert_eq!(read([1, 0], [1, 0], None), (vec![2], Some(2), false));
+        assert_eq!(read([0, 0], [1, 0], None), (vec![1, 2], Some(2), false));
+        assert_eq!(read([2, 1], [0, 0], None), (vec![2], Some(2), false));
+        assert_eq!(read([0, 2], [1, 0], None), (vec![1, 2], Some(2), false));
+        assert_eq!(read([0, 0], [1, 1], None), (vec![1, 2], Some(2), true));
+        assert_eq!(read([0, 0], [1, 2], None), (vec![1, 2, 1], Some(1), true));
+        assert_eq!(read([0, 0], [2, NOT_SERVING], None), (vec![1, 2, 1], Some(1), true));
+        assert_eq!(read([0, 0], [NOT_SERVING; 2], None), (vec![1, 2], None, false));
+    }
+
+    #[test]
+    fn remote_replica_is_read_only_if_it_is_less_stale_than_the_local_one() {
+        assert_eq!(read([1, 1], [1, 0], Some(1)), (vec![1, 2], Some(2), false));
+        assert_eq!(read([0, 0], [1, 1], Some(1)), (vec![1, 2], None, false));
+        assert_eq!(read([0, 0], [2, 1], Some(2)), (vec![1, 2], Some(2), true));
+    }
+
+    #[test]
+    fn refusal_reroutes_only_the_stale_shards() {
+        let (selector, request) = (ReplicaSelector::default(), [2, 4].map(assigned));
+        selector.record_refusal(NodeId(1), &request, &stale(4, 1));
+        let chosen = request.map(|assigned| selector.choose(&assigned.remote, |_| UP));
+        assert_eq!(chosen, [Some((NodeId(1), 0)), Some((NodeId(2), 1))]);
+    }
+
+    #[test]
+    fn refusal_without_a_stale_shard_counts_as_a_failure() {
+        let selector = ReplicaSelector::default();
+        selector.record_refusal(NodeId(1), &[assigned(2)], &stale(3, 1));
+        assert_eq!(selector.choose(&assigned(2).remote, |_| UP), Some((NodeId(2), 2)));
+    }
+
+    #[test]
+    fn stale_range_covers_only_stale_and_lagging_replicas() {
+        let selector = ReplicaSelector::default();
+        selector.set_lags(Rc::new([((ShardId(3), NodeId(1)), Lag::Missed)].into()));
+        selector.record_response(NodeId(1), &[1, 2, 3, 4].map(assigned), &stale(2, 1));
+        assert_eq!(selector.take_stale_range(), Some(TimeRange::new(20, 40)));
+        assert_eq!(selector.take_stale_range(), None);
     }
 }

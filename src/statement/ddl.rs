@@ -7,9 +7,11 @@ use tidemark_influxql::ast::{
 };
 use tidemark_influxql::redact_url;
 use tidemark_meta::{
-    Command, MetaError, RetentionPolicyChange, RetentionPolicySpec, SubscriptionMode as MetaSubscriptionMode,
+    ClusterMeta, Command, MetaError, RetentionPolicyChange, RetentionPolicySpec,
+    SubscriptionMode as MetaSubscriptionMode,
 };
 use tidemark_query::error::{QueryError, Result};
+use tidemark_query::show::meta::ClusterStatus;
 
 use super::{Environment, normalize};
 
@@ -32,10 +34,27 @@ pub(crate) async fn propose_drop(environment: &impl Environment, command: Comman
 /// data to clients.
 pub(crate) async fn drop_server(environment: &impl Environment, id: NodeId) -> Result<()> {
     if environment.meta().node(id).is_some() && !environment.is_down(id) {
-        return Err(QueryError::statement(format!("server {id} is running: stop it first")));
+        let refusal = running_server_refusal(&environment.meta(), &environment.cluster_status().await, id);
+        return Err(QueryError::statement(refusal));
     }
     environment.propose(Command::RemoveNode { id }).await?;
     Ok(())
+}
+
+/// Explains how to remove a running server. Stopping it is the wrong advice if other replicas depend on it.
+fn running_server_refusal(meta: &ClusterMeta, status: &ClusterStatus, id: NodeId) -> String {
+    let mut needed = meta.shards_on(id).map(|(_, shard, _)| shard).filter(|shard| {
+        shard.serving_replicas().any(|node| node != id)
+            && status.current_replicas(shard).all(|node| node == id)
+    });
+    match needed.next() {
+        None => format!("server {id} is running: stop it first"),
+        Some(shard) => format!(
+            "server {id} is running, and no other replica of shard {} is current: keep it running until SHOW \
+             REPLICATION lists another current replica for each of its shards, then stop it and try again",
+            shard.id
+        ),
+    }
 }
 
 /// Converts a replication factor, which the parser limits to `i32::MAX`.

@@ -11,8 +11,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_config::Config;
+use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::{SelectStatement, Statement};
+use tidemark_influxql::display::rfc3339;
 use tidemark_meta::UserInfo;
 use tidemark_query::Limits;
 use tidemark_query::context::{CancelReason, QueryContext};
@@ -36,8 +38,7 @@ use crate::write::{WriteBackend, Writer};
 /// One query may use at most half of the core's query memory pool.
 const QUERY_POOL_DIVISOR: u64 = 2;
 
-/// The warning for a query that read a shard whose replicas were all down recently, so that none of them may
-/// have received the writes from that period yet.
+/// The warning for a query that read a stale replica. Clients match this text and the next.
 const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
 
 /// The warning for a read on a node that does not hold the metadata lease.
@@ -328,10 +329,8 @@ impl Executor {
         };
         let execution = futures_lite::future::or(until_canceled(&query_context, execution), deadline);
         let mut result = on_first_pending(execution, || tracked.set_text(display_text(statement))).await;
-        if result.is_ok() && source.may_be_incomplete() {
-            result = sink.message("warning", MISSING_ROWS_WARNING).await;
-        } else if result.is_ok() && lacks_lease {
-            result = sink.message("warning", NO_LEASE_WARNING).await;
+        if let (Ok(()), Some(warning)) = (&result, staleness_warning(source.stale_range(), lacks_lease)) {
+            result = sink.message("warning", &warning).await;
         }
         // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
         cores.wait_for_cancelled().await;
@@ -449,6 +448,20 @@ fn reads_cluster_state(statement: &Statement) -> bool {
         Select(_) => true,
         ShowQueries | KillQuery { .. } | ShowStats { .. } | ShowDiagnostics { .. } => false,
         _ => !is_mutation(statement),
+    }
+}
+
+/// Returns the warning for results that may be missing writes in `stale_range`, or that were read without the
+/// metadata lease.
+fn staleness_warning(stale_range: Option<TimeRange>, lacks_lease: bool) -> Option<String> {
+    match stale_range {
+        None => lacks_lease.then(|| format!("{NO_LEASE_WARNING} (all time)")),
+        Some(time) if lacks_lease || time == TimeRange::ALL => {
+            Some(format!("{MISSING_ROWS_WARNING} (all time)"))
+        }
+        Some(time) => {
+            Some(format!("{MISSING_ROWS_WARNING} (from {} to {})", rfc3339(time.start), rfc3339(time.end)))
+        }
     }
 }
 

@@ -100,7 +100,13 @@ impl Environment for NodeEnvironment {
             .map(|(node, since)| (*node, progress.watermark.max(*since)))
             .map(|(node, since)| (node, (since > 0).then(|| timestamp.saturating_sub(since))))
             .collect();
+        let meta = self.meta();
+        let replicas =
+            meta.live_shards().flat_map(|(_, shard)| shard.serving_replicas().map(move |node| (shard, node)));
+        let stale = replicas.filter(|(shard, node)| progress.replica_staleness(*node, shard) > 0);
+        let stale_replicas = stale.map(|(shard, node)| (shard.id, node)).collect();
         ClusterStatus {
+            stale_replicas,
             lag_ns,
             leader: self.cores.leader().await,
             lagging: progress.behind.clone(),

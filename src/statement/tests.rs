@@ -103,6 +103,7 @@ impl Environment for Server {
         ClusterStatus {
             leader: Some(NodeId(1)),
             lagging: vec![NodeId(1)],
+            stale_replicas: [(ShardId(1), NodeId(1))].into(),
             lag_ns: vec![(NodeId(1), Some(61_500_000_000))],
             unreachable: Vec::new(),
         }

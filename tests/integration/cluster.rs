@@ -136,16 +136,22 @@ fn mixed_lines() -> String {
     (0..2_000).map(line).collect()
 }
 
-/// Returns the results of all `QUERIES`, with `MISSING_ROWS_WARNING` removed. That warning appears briefly
+/// Returns the results of all `QUERIES`, without the missing rows warning. That warning appears briefly
 /// after a node dies, because the other nodes cannot confirm that they have received its last writes.
 fn query_results(node: &Node) -> Vec<String> {
     let responses = QUERIES.iter().map(|query| node.client().query("d", query));
-    responses.map(|response| response.replace(MISSING_ROWS_WARNING, "")).collect()
+    responses.map(|response| without_missing_rows_warning(&response)).collect()
 }
 
-/// The warning that a response carries when each replica of a shard is either down or missing recent writes.
-pub const MISSING_ROWS_WARNING: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"recently written \
-    rows may be missing: no replica has caught up yet\"}]";
+/// Removes the warnings that appear when each replica of a shard is down or missing recent writes.
+pub fn without_missing_rows_warning(response: &str) -> String {
+    const START: &str = ",\"messages\":[{\"level\":\"warning\",\"text\":\"recently written rows may be \
+        missing: no replica has caught up yet (";
+    let mut parts = response.split(START);
+    let head = parts.next();
+    let tails = parts.map(|part| part.split_once(")\"}]").expect("the warning has no time range").1);
+    head.into_iter().chain(tails).collect()
+}
 
 #[test]
 fn cluster_matches_a_single_node_with_any_node_down() {

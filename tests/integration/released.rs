@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::cluster::MISSING_ROWS_WARNING;
+use crate::cluster::without_missing_rows_warning;
 use crate::support::{Node, free_port, wait_until, wait_within};
 
 fn archives_dir() -> PathBuf {
@@ -47,7 +47,7 @@ fn check_selected(node: &Node, expected_results: &str, when: &str, should_run: i
         let (database, statement) = query.split_once('|').expect("expected `database|statement`");
         let actual = node.client().query(database, statement);
         // Just after a node dies, the others may warn that its latest writes could be missing.
-        assert_eq!(actual.replace(MISSING_ROWS_WARNING, ""), expected, "{when}: {statement}");
+        assert_eq!(without_missing_rows_warning(&actual), expected, "{when}: {statement}");
     }
 }
 

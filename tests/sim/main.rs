@@ -23,6 +23,7 @@ mod peers;
 mod read_your_writes;
 mod repair;
 mod replica_safety;
+mod stale_reads;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

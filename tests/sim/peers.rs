@@ -18,6 +18,7 @@ use tidemark_runtime::sim::Simulation;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::node::{Node, Topology};
+use crate::stale_reads::warnings;
 
 /// A fake network that connects the nodes.
 struct Network {
@@ -334,6 +335,48 @@ fn unavailable_time_range_is_named_in_the_error() {
             let error = cluster.query(1, text).await.map(|result| format_rows(&result)).unwrap_err();
             assert!(error.starts_with("data from 1969-12-29T00:00:00Z to 1970-01-"), "{error}");
             assert!(error.ends_with("no replica is available (node 2: connection refused)"), "{error}");
+        }
+    });
+}
+
+/// Writes to a new shard group, of which node 2 does not learn.
+async fn write_new_group_without_node_2(cluster: &Cluster) {
+    let lines: String = (0..24).map(|host| format!("m,host=h{host} v=1 {}\n", 1_000 * HOUR)).collect();
+    let nodes = [1, 3].map(|id| Rc::clone(&cluster.network.nodes.borrow()[&NodeId(id)]));
+    for node in nodes.iter().chain([&cluster.reference]) {
+        write(node, &lines).await;
+    }
+}
+
+#[test]
+fn shard_that_is_stale_on_its_node_is_read_from_another_replica() {
+    with_cluster(2, |cluster| async move {
+        write_new_group_without_node_2(&cluster).await;
+        for text in ["SELECT count(v) FROM m", "SHOW SERIES"] {
+            let expected = format_rows(&cluster.reference.query(0, text).await.expect(text));
+            for node in [1, 3, 1, 3] {
+                let result = cluster.query(node, text).await.expect(text);
+                assert_eq!((format_rows(&result), result.messages.len()), (expected.clone(), 0), "{text}");
+            }
+        }
+    });
+}
+
+#[test]
+fn warning_names_the_shard_groups_that_a_remote_node_reports_as_stale() {
+    with_cluster(1, |cluster| async move {
+        write_new_group_without_node_2(&cluster).await;
+        let warning = "recently written rows may be missing: no replica has caught up yet (from \
+                       1970-02-09T00:00:00Z to 1970-02-16T00:00:00Z)";
+        // The second run of each query uses the cached schema.
+        for (text, expected) in [
+            ("SELECT count(v) FROM m", &[warning][..]),
+            ("SHOW SERIES", &[warning]),
+            ("SELECT count(v) FROM m WHERE time < 500h", &[]),
+        ] {
+            for _ in 0..2 {
+                assert_eq!(warnings(&cluster.query(1, text).await.expect(text)), expected, "{text}");
+            }
         }
     });
 }

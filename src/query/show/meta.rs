@@ -1,6 +1,8 @@
 //! SHOW statements that read the cluster metadata, node status or running queries.
 
-use tidemark_engine::model::NodeId;
+use std::collections::BTreeSet;
+
+use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_influxql::display::rfc3339;
 use tidemark_influxql::duration::{MICROSECOND, MILLISECOND, SECOND, format_duration_go};
 use tidemark_meta::{ClusterMeta, NodeInfo, OwnerState, Privilege, ShardInfo, ShardOwner, UserInfo};
@@ -215,6 +217,8 @@ pub struct ClusterStatus {
     pub leader: Option<NodeId>,
     /// The nodes that are missing writes.
     pub lagging: Vec<NodeId>,
+    /// The serving replicas that may be missing writes.
+    pub stale_replicas: BTreeSet<(ShardId, NodeId)>,
     /// Lagging nodes with the age of their oldest missing write in nanoseconds, if known.
     pub lag_ns: Vec<(NodeId, Option<u64>)>,
     /// Unreachable nodes with the time since last contact in nanoseconds.
@@ -226,8 +230,22 @@ fn format_whole_seconds(ns: u64) -> String {
 }
 
 impl ClusterStatus {
-    fn is_healthy(&self, node: NodeId) -> bool {
-        !self.lagging.contains(&node) && self.unreachable.iter().all(|(unreachable, _)| *unreachable != node)
+    fn is_unreachable(&self, node: NodeId) -> bool {
+        self.unreachable.iter().any(|(unreachable, _)| *unreachable == node)
+    }
+
+    /// Returns the nodes that serve a shard, are reachable, and are not missing any of its writes.
+    pub fn current_replicas(&self, shard: &ShardInfo) -> impl Iterator<Item = NodeId> {
+        let is_stale = |node| self.stale_replicas.contains(&(shard.id, node));
+        shard.serving_replicas().filter(move |node| !self.is_unreachable(*node) && !is_stale(*node))
+    }
+
+    fn format_replica(&self, shard: ShardId, owner: &ShardOwner) -> String {
+        match owner.node {
+            node if self.is_unreachable(node) => format!("{node} ({})", self.state(node)),
+            node if self.stale_replicas.contains(&(shard, node)) => format!("{node} (catching up)"),
+            _ => format_owner(owner),
+        }
     }
 
     fn state(&self, node: NodeId) -> String {
@@ -266,10 +284,6 @@ pub async fn replication(
     status: &ClusterStatus,
     sink: &mut impl ResultSink,
 ) -> Result<()> {
-    let owner = |owner: &ShardOwner| match status.is_healthy(owner.node) {
-        true => format_owner(owner),
-        false => format!("{} ({})", owner.node, status.state(owner.node)),
-    };
     let mut rows = Vec::new();
     for database in &meta.databases {
         for policy in &database.retention_policies {
@@ -277,10 +291,14 @@ pub async fn replication(
                 policy.live_groups().flat_map(|group| group.shards.iter().map(move |shard| (group, shard)));
             for (group, shard) in shards {
                 let target = u64::from(policy.replica_n.max(1));
-                let current = shard.serving_replicas().filter(|node| status.is_healthy(*node)).count() as u64;
+                let current = status.current_replicas(shard).count() as u64;
+                let is_behind = |node| {
+                    shard.has_replica_on(node) && status.current_replicas(shard).all(|other| other != node)
+                };
                 let mut lags_ns =
-                    status.lag_ns.iter().filter(|(node, _)| shard.has_replica_on(*node)).map(|(_, ns)| *ns);
+                    status.lag_ns.iter().filter(|(node, _)| is_behind(*node)).map(|(_, ns)| *ns);
                 let lag_ns = lags_ns.try_fold(0, |max, ns| Some(ns?.max(max)));
+                let owners = shard.owners.iter().map(|owner| status.format_replica(shard.id, owner));
                 let row = vec![
                     integer(shard.id.0),
                     Cell::text(database.name.as_str()),
@@ -289,7 +307,7 @@ pub async fn replication(
                     integer(target),
                     integer(current),
                     lag_ns.map_or(Cell::Null, |ns| Cell::text(format_whole_seconds(ns))),
-                    Cell::text(shard.owners.iter().map(owner).collect::<Vec<_>>().join(",")),
+                    Cell::text(owners.collect::<Vec<_>>().join(",")),
                 ];
                 rows.push((if current < target { current } else { u64::MAX }, row));
             }

@@ -123,7 +123,7 @@ impl Deletes {
                 Ok(()) => applied_nodes.push(*node),
                 Err(RemoteError::Fatal(error)) => fatal_error = Some(error),
                 // Only reads can fail as `Stale`.
-                Err(RemoteError::Stale) => {}
+                Err(RemoteError::Stale(_)) => {}
                 Err(RemoteError::Unavailable(reason)) => {
                     tracing::info!(%node, id, reason, "unavailable node will apply the delete later");
                 }
