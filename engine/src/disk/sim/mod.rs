@@ -234,6 +234,41 @@ impl SimDisk {
         Self::from_entries(options, entries)
     }
 
+    /// Returns an independent disk with only the durable contents of this one, which keeps running.
+    pub fn durable_copy(&self) -> SimDisk {
+        let state = self.state.borrow();
+        let mut entries = BTreeMap::new();
+        // Parents sort before their children. An entry is lost if its parent directory is.
+        for (path, entry) in &state.durable_entries {
+            let parent = parent_of(path);
+            if !parent.is_empty() && !entries.contains_key(parent) {
+                continue;
+            }
+            let entry = match entry {
+                Entry::Dir => Entry::Dir,
+                Entry::File(inode) => {
+                    let bytes = inode.borrow().durable.clone();
+                    Entry::File(Rc::new(RefCell::new(Inode {
+                        durable: bytes.clone(),
+                        bytes,
+                        ..Inode::default()
+                    })))
+                }
+            };
+            entries.insert(path.clone(), entry);
+        }
+        Self::from_entries(SimOptions { seed: state.options.seed, ..SimOptions::default() }, entries)
+    }
+
+    /// Returns a durable copy in which the paths that `is_replaced` selects come from `source` instead.
+    pub fn with_paths_from(&self, source: &SimDisk, is_replaced: impl Fn(&str) -> bool) -> SimDisk {
+        let mut entries = std::mem::take(&mut self.durable_copy().state.borrow_mut().entries);
+        let replacements = std::mem::take(&mut source.durable_copy().state.borrow_mut().entries);
+        entries.retain(|path, _| !is_replaced(path));
+        entries.extend(replacements.into_iter().filter(|(path, _)| is_replaced(path)));
+        Self::from_entries(self.state.borrow().options, entries)
+    }
+
     /// Returns the path and readable contents of every file.
     pub fn files(&self) -> Vec<(String, Vec<u8>)> {
         let state = self.state.borrow();
