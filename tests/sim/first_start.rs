@@ -76,7 +76,7 @@ fn crash_during_join_registers_the_node_once() {
         let [first_address, second_address] = [1, 2].map(|host| SocketAddr::from(([10, 0, 0, host], 8088)));
         let topology = |address| {
             let join = if address == first_address { String::new() } else { first_address.to_string() };
-            Topology::Cluster(MemberConfig { network: network.clone(), address, join, hint_max_age: None })
+            Topology::Cluster(MemberConfig::new(&network, address, join))
         };
         let first = Node::start_with_topology(&runtime, &SimDisk::new(0), 1, topology(first_address))
             .await

@@ -3,7 +3,7 @@
 
 use std::cell::OnceCell;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -97,6 +97,28 @@ pub struct MemberConfig {
     pub join: String,
     /// Maximum age of hints, or `None` for the default.
     pub hint_max_age: Option<Duration>,
+    /// The host from which the node opens connections.
+    pub source: IpAddr,
+    pub is_meta: bool,
+    pub is_data: bool,
+    /// Called with the reason when the server would exit.
+    pub on_exit: Rc<dyn Fn(String)>,
+}
+
+impl MemberConfig {
+    /// Returns the settings of a node that has both roles and is not expected to exit.
+    pub fn new(network: &Network, address: SocketAddr, join: String) -> Self {
+        Self {
+            network: network.clone(),
+            address,
+            join,
+            hint_max_age: None,
+            source: address.ip(),
+            is_meta: true,
+            is_data: true,
+            on_exit: Rc::new(|reason| panic!("{reason}")),
+        }
+    }
 }
 
 /// Per-core memory limit for requests from other nodes.
@@ -244,13 +266,13 @@ impl Node {
             let descriptor = NodeDescriptor {
                 http_address: address(),
                 tcp_address: address(),
-                is_meta: true,
-                is_data: true,
+                is_meta: member.is_none_or(|member| member.is_meta),
+                is_data: member.is_none_or(|member| member.is_data),
                 cores: core_count as u32,
             };
             let dispatcher = RpcDispatcher::new(&meta_channel);
             let peers = member.map(|member| {
-                let connector = Rc::new(member.network.connector(member.address.ip()));
+                let connector = Rc::new(member.network.connector(member.source));
                 let handshaker = Handshaker::new(runtime.clone(), connector, auth.clone());
                 rpc_listener::start(
                     handshaker,
@@ -262,7 +284,7 @@ impl Node {
                 .0
             });
             let bootstrap_peers = peers.as_ref().zip(member).filter(|_| core == 0).map(|(peers, member)| {
-                let on_removed = Rc::new(|reason| panic!("{reason}"));
+                let on_removed = Rc::clone(&member.on_exit);
                 rpc_listener::bootstrap_peers(
                     runtime,
                     peers,
@@ -335,6 +357,12 @@ impl Node {
         &self.cores[0].core.cores
     }
 
+    /// Returns the number of Raft voters and the leader, as far as this node knows them.
+    pub fn voters_and_leader(&self) -> (usize, Option<NodeId>) {
+        let meta = self.cores[0].meta.as_ref().expect("core 0 has no meta store");
+        (meta.voters(), meta.leader_node(NodeId(self.cores().node())))
+    }
+
     /// Writes a body as if a client had sent it to this core.
     pub async fn write(&self, core: usize, body: &str) -> Result<(), WriteError> {
         self.write_with_consistency(Consistency::One, core, body).await
@@ -378,11 +406,6 @@ impl Node {
 
     /// Returns all rows of the measurement that the oracle checks.
     pub async fn read_all(&self, core: usize) -> Result<StoredPoints, String> {
-        self.read_all_and_warnings(core).await.map(|(stored, _)| stored)
-    }
-
-    /// Returns all rows of the measurement that the oracle checks, and the number of warnings in the result.
-    pub async fn read_all_and_warnings(&self, core: usize) -> Result<(StoredPoints, usize), String> {
         let result = self.query(core, "SELECT v, f, s FROM m GROUP BY sid").await?;
         let mut stored = StoredPoints::new();
         for series in &result.series {
@@ -396,7 +419,7 @@ impl Node {
                 stored.insert((sid, *time as u64), (*v, *f, String::from_utf8_lossy(s).into_owned()));
             }
         }
-        Ok((stored, result.messages.len()))
+        Ok(stored)
     }
 
     /// Returns the number of batches queued as hints since startup.

@@ -1,23 +1,28 @@
-//! Temporary faults injected into a simulated cluster.
+//! Schedules overlapping faults, and injects those that leave disks intact. [`super::damage`] has the rest.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
 use tidemark_engine::task::join::join_all;
+use tidemark_meta::{Command, ShardMove};
 
-use super::{NODES, World, host};
+use super::checks::{Verdict, g7};
+use super::run::Run;
 use crate::oracle::Random;
 
-/// Maximum duration of a fault. One fault in eight uses `LONG_FAULT_MAX_MS` instead, which exceeds every
+const FAULTS_PER_ROUND_MAX: u64 = 4;
+/// The faults of a round start within this time.
+const ROUND_START_MS: u64 = 5_000;
+/// Maximum duration of a fault. One fault in six uses `LONG_FAULT_MAX_MS` instead, which exceeds every
 /// request timeout.
 const FAULT_MAX_MS: u64 = 6_000;
-const LONG_FAULT_MAX_MS: u64 = 40_000;
+const LONG_FAULT_MAX_MS: u64 = 25_000;
 
 /// Maximum wall clock offset. It is small enough that nodes never reject each other for clock skew.
 const CLOCK_OFFSET_MAX_MS: u64 = 120_000;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     Kill,
     KillAll,
@@ -33,149 +38,279 @@ pub enum Fault {
     DiskFails,
     /// Moves a node's wall clock forward or back.
     ClockSteps,
+    /// Kills a node, and delivers its last packets to one peer after it has restarted.
+    LatePackets,
+    /// Also deletes the hints at half of the restarts that other faults cause.
+    DeleteHints,
+    /// Empties some of the meta, data and WAL directories.
+    Wipe,
+    /// Restores some of them from a snapshot.
+    Rollback,
+    CorruptWal,
+    CorruptBlock,
+    /// Kills a node, removes it, and starts it with an empty disk.
+    Replace,
+    /// Removes a node that is unreachable but keeps running, and later replaces it.
+    Remove,
+    /// Runs a copy of a node's disk on another machine.
+    Clone,
 }
 
 impl Fault {
-    pub const ALL: [Self; 9] = [
-        Self::Kill,
-        Self::KillAll,
-        Self::LinkDown,
-        Self::Isolate,
-        Self::Freeze,
-        Self::DiskStalls,
-        Self::DiskFull,
-        Self::DiskFails,
-        Self::ClockSteps,
+    /// Every fault, with its name in `TIDEMARK_CLUSTER_FAULTS` and its weight.
+    pub const ALL: [(Self, &str, usize); 18] = [
+        (Self::Kill, "kill", 6),
+        (Self::KillAll, "kill-all", 1),
+        (Self::LinkDown, "link", 2),
+        (Self::Isolate, "isolate", 3),
+        (Self::Freeze, "freeze", 2),
+        (Self::DiskStalls, "disk-stalls", 1),
+        (Self::DiskFull, "disk-full", 1),
+        (Self::DiskFails, "disk-fails", 1),
+        (Self::ClockSteps, "clock", 1),
+        (Self::LatePackets, "late-packets", 2),
+        (Self::DeleteHints, "hints", 6),
+        (Self::Wipe, "wipe", 2),
+        (Self::Rollback, "rollback", 4),
+        (Self::CorruptWal, "corrupt-wal", 1),
+        (Self::CorruptBlock, "corrupt-block", 1),
+        (Self::Replace, "replace", 2),
+        (Self::Remove, "remove", 1),
+        (Self::Clone, "clone", 1),
     ];
 
-    /// Picks a random fault, with extra weight on kills.
-    fn random(random: &mut Random) -> Self {
-        Self::ALL.get(random.below(Self::ALL.len() as u64 + 3) as usize).copied().unwrap_or(Self::Kill)
+    /// Parses comma-separated names.
+    pub fn parse_list(names: &str) -> Vec<Self> {
+        let known = Self::ALL.map(|(_, name, _)| name);
+        let parse = |name| match known.iter().position(|known| *known == name) {
+            Some(position) => Self::ALL[position].0,
+            None => panic!("unknown fault {name:?}; the faults are {known:?}"),
+        };
+        names.split(',').filter(|name| !name.is_empty()).map(parse).collect()
+    }
+
+    pub fn name(self) -> &'static str {
+        Self::ALL[self as usize].1
     }
 }
 
-impl World {
-    /// Injects one random fault after a short delay, and returns when the fault has ended.
-    pub(super) async fn inject_fault(self: Rc<Self>, mut random: Random) -> Result<(), String> {
-        let runtime = self.simulation.runtime();
-        let delay = Duration::from_millis(random.below(1500));
-        let (fault, node_index) = (Fault::random(&mut random), random.below(NODES as u64) as usize);
-        self.faulty_node.set(node_index);
-        runtime.sleep(delay).await;
-        let duration_max_ms = if random.below(8) == 0 { LONG_FAULT_MAX_MS } else { FAULT_MAX_MS };
-        let duration = Duration::from_millis(random.below(duration_max_ms));
-        self.trace(|| format!("{fault:?} on node {} for {duration:?}", node_index + 1));
-        self.stats.borrow_mut().faults.push(fault);
-        let (disk, machine) =
-            (self.disk(node_index), self.running(node_index).ok_or("node is not running")?.machine);
+impl Run {
+    /// Injects a few overlapping faults, and returns when all have ended. Fails if a node stays down.
+    pub async fn inject_round(self: &Rc<Self>, random: &mut Random) -> Verdict {
+        self.choose_expendable_nodes();
+        if random.below(4) == 0 {
+            self.move_shard(random).await;
+        }
+        let weighted = Fault::ALL.into_iter().flat_map(|(fault, _, weight)| vec![fault; weight]);
+        let choices: Vec<_> = weighted.filter(|fault| self.faults.contains(fault)).collect();
+        let count = 1 + random.below(FAULTS_PER_ROUND_MAX);
+        let choose = |_| choices.get(random.below(choices.len() as u64) as usize).copied();
+        let faults: Vec<Fault> = (0..count).filter_map(choose).collect();
+        let overlapping = faults.iter().filter(|fault| **fault != Fault::Clone);
+        let tasks: Vec<_> = overlapping
+            .map(|fault| self.spawn(Rc::clone(self).inject(*fault, Random::new(random.next()))))
+            .collect();
+        for task in tasks {
+            task.recv_async().await.map_err(|error| error.to_string())??;
+        }
+        // A clone may take over from an original that does not respond, so no other fault overlaps it.
+        if faults.contains(&Fault::Clone) {
+            self.sleep_ms(3_000).await;
+            Rc::clone(self).inject(Fault::Clone, Random::new(random.next())).await?;
+        }
+        self.check_no_exits()
+    }
+
+    pub fn check_no_exits(&self) -> Verdict {
+        match self.nodes().find_map(|node| Some((node, self.world.reap(node)?))) {
+            Some((node, reason)) => Err(format!("node {} exited: {reason}", node + 1)),
+            None => Ok(()),
+        }
+    }
+
+    async fn inject(self: Rc<Self>, fault: Fault, mut random: Random) -> Verdict {
+        let count = self.nodes().len();
+        self.sleep_ms(random.below(ROUND_START_MS)).await;
+        let node = random.below(count as u64) as usize;
+        let peer = (node + 1 + random.below(count as u64 - 1) as usize) % count;
+        let duration_max_ms = if random.below(6) == 0 { LONG_FAULT_MAX_MS } else { FAULT_MAX_MS };
+        let duration_ms = random.below(duration_max_ms);
+        let is_network_fault = matches!(fault, Fault::LinkDown | Fault::Isolate);
+        while !is_network_fault && self.busy_nodes.borrow().contains(&node) {
+            self.sleep_ms(100).await;
+        }
+        if !self.reserve(fault, node) {
+            return Ok(());
+        }
+        let nodes: Vec<usize> = match fault {
+            Fault::KillAll => self.nodes().filter(|node| !self.busy_nodes.borrow().contains(node)).collect(),
+            Fault::LinkDown | Fault::LatePackets => vec![node, peer],
+            _ => vec![node],
+        };
+        let busy = match fault {
+            Fault::KillAll => &nodes[..],
+            _ => &nodes[..usize::from(!is_network_fault)],
+        };
+        self.busy_nodes.borrow_mut().extend(busy);
+        let numbers: Vec<_> = nodes.iter().map(|node| node + 1).collect();
+        self.trace(|| format!("FAULT {} begins on {numbers:?} for {duration_ms} ms", fault.name()));
+        self.count(fault.name(), 1);
+        let episode = self.timeline.borrow_mut().begin(fault, nodes.clone(), self.now_ns());
+        let result = Box::pin(self.apply(fault, &nodes, duration_ms, &mut random)).await;
+        self.timeline.borrow_mut().end(episode, self.now_ns());
+        self.busy_nodes.borrow_mut().retain(|node| !busy.contains(node));
+        self.trace(|| format!("FAULT {} ends on {numbers:?}", fault.name()));
+        result
+    }
+
+    async fn apply(&self, fault: Fault, nodes: &[usize], duration_ms: u64, random: &mut Random) -> Verdict {
+        let (node, disk) = (nodes[0], self.world.disk(nodes[0]));
+        let wait = || self.sleep_ms(duration_ms);
         match fault {
-            Fault::Kill => self.restart(node_index, duration, &mut random).await?,
+            Fault::Kill => {
+                self.kill_mid_request(node, random).await;
+                wait().await;
+                self.restart(node, random.next()).await?;
+            }
             Fault::KillAll => {
-                (0..NODES).for_each(|node_index| self.kill(node_index, true));
-                let starts = (0..NODES)
-                    .map(|node_index| self.start(node_index, 1 + random.below(2) as usize))
-                    .collect();
-                join_all(starts).await.into_iter().collect::<Result<(), _>>()?;
+                nodes.iter().for_each(|node| self.kill(*node, true));
+                let starts = nodes.iter().map(|node| self.restart(*node, random.next())).collect();
+                join_all(starts).await.into_iter().collect::<Verdict>()?;
             }
             Fault::LinkDown => {
-                let other = (node_index + 1 + random.below(NODES as u64 - 1) as usize) % NODES;
-                self.block_links(
-                    &[(node_index, other), (other, node_index)][..1 + random.below(2) as usize],
-                    duration,
-                )
-                .await;
+                let links = [(node, nodes[1]), (nodes[1], node)];
+                self.world.partition(&links[..1 + random.below(2) as usize], wait()).await;
             }
-            Fault::Isolate => self.isolate(node_index, duration).await,
-            Fault::Freeze => {
-                machine.freeze();
-                runtime.sleep(duration).await;
-                machine.thaw();
-            }
+            Fault::Isolate => self.isolate(node, wait()).await,
+            Fault::Freeze => self.freeze(node, wait()).await,
             Fault::DiskStalls => {
                 disk.pause();
-                runtime.sleep(duration).await;
+                wait().await;
                 disk.resume();
+                // Stalled operations complete without counting as changes.
+                self.audit.borrow_mut().forget_changes(node);
             }
             Fault::DiskFull => {
                 disk.set_capacity(Some(disk.used_bytes() * random.below(2)));
-                runtime.sleep(duration).await;
+                wait().await;
                 disk.set_capacity(None);
-                if random.below(3) == 0 {
-                    self.kill(node_index, false);
-                    self.start(node_index, 1).await?;
-                }
             }
             Fault::DiskFails => {
                 match random.below(2) {
                     0 => disk.fail_write(random.below(8)),
                     _ => disk.fail_sync(random.below(8)),
                 }
-                runtime.sleep(duration).await;
-                self.kill(node_index, true);
-                self.start(node_index, 1 + random.below(2) as usize).await?;
+                wait().await;
+                self.check("G7", g7::check_failed_node(self, node, random).await);
+                self.kill(node, true);
+                self.restart(node, random.next()).await?;
             }
             Fault::ClockSteps => {
-                self.set_clock(
-                    node_index,
-                    random.below(2 * CLOCK_OFFSET_MAX_MS) as i64 - CLOCK_OFFSET_MAX_MS as i64,
-                );
-                if random.below(2) == 0 {
-                    self.restart(node_index, duration, &mut random).await?;
-                }
+                self.timeline.borrow_mut().clocks_may_differ = true;
+                let ahead_ms = random.below(2 * CLOCK_OFFSET_MAX_MS) as i64 - CLOCK_OFFSET_MAX_MS as i64;
+                self.world.set_clock(node, ahead_ms);
             }
+            Fault::LatePackets => {
+                let die_and_restart = async {
+                    self.sleep_ms(random.below(1_000)).await;
+                    self.kill_mid_request(node, random).await;
+                    self.restart(node, random.next()).await?;
+                    wait().await;
+                    Verdict::Ok(())
+                };
+                self.world.delay_packets(node, nodes[1], die_and_restart).await?;
+            }
+            Fault::DeleteHints | Fault::Wipe | Fault::Rollback | Fault::CorruptWal | Fault::CorruptBlock => {
+                self.damage_node(fault, node, duration_ms, random).await?;
+            }
+            Fault::Replace => {
+                self.kill_mid_request(node, random).await;
+                self.replace(node, random).await?;
+            }
+            Fault::Remove => self.remove_running_node(node, random).await?,
+            Fault::Clone => self.run_clone(node, random).await,
         }
         Ok(())
     }
 
-    /// Sets the offset of a node's wall clock from the true time. The offset persists across restarts.
-    pub fn set_clock(&self, node_index: usize, ahead_ms: i64) {
-        self.trace(|| format!("the clock of node {} is {ahead_ms} ms ahead", node_index + 1));
-        self.slots.borrow_mut()[node_index].clock_ahead_ns = ahead_ms * 1_000_000;
-        if let Some(running) = self.running(node_index) {
-            running.machine.set_clock_ahead(ahead_ms * 1_000_000);
-        }
+    pub async fn isolate<T>(&self, node: usize, during: impl Future<Output = T>) -> T {
+        self.outage(node, self.world.partition(&self.world.links_of(node), during)).await
     }
 
-    /// Partitions a node from all others for `duration`.
-    pub async fn isolate(&self, node_index: usize, duration: Duration) {
-        let others = (0..NODES).filter(|other| *other != node_index);
-        self.block_links(
-            &others.flat_map(|other| [(node_index, other), (other, node_index)]).collect::<Vec<_>>(),
-            duration,
-        )
-        .await;
+    pub async fn freeze<T>(&self, node: usize, during: impl Future<Output = T>) -> T {
+        let machine = self.world.running(node).map(|running| running.machine);
+        machine.iter().for_each(|machine| machine.freeze());
+        let result = self.outage(node, during).await;
+        machine.iter().for_each(|machine| machine.thaw());
+        result
     }
 
-    /// Blocks the given directed links for `duration`.
-    async fn block_links(&self, links: &[(usize, usize)], duration: Duration) {
-        for (from, to) in links {
-            self.trace(|| format!("link from node {} to node {} is blocked", from + 1, to + 1));
-            self.network.set_link_open(host(*from), host(*to), false);
-        }
-        self.simulation.runtime().sleep(duration).await;
-        links.iter().for_each(|(from, to)| self.network.set_link_open(host(*from), host(*to), true));
+    async fn outage<T>(&self, node: usize, during: impl Future<Output = T>) -> T {
+        self.timeline.borrow_mut().begin_outage(node, self.now_ns());
+        let result = during.await;
+        self.timeline.borrow_mut().end_outage(node, self.now_ns());
+        result
     }
 
-    async fn restart(
-        &self,
-        node_index: usize,
-        downtime: Duration,
-        random: &mut Random,
-    ) -> Result<(), String> {
-        self.kill_mid_request(node_index, random.below(2) == 0, random.below(16)).await;
-        self.simulation.runtime().sleep(downtime).await;
-        self.start(node_index, 1 + random.below(2) as usize).await
+    pub fn kill(&self, node: usize, is_power_loss: bool) {
+        self.observe_metadata();
+        self.trace(|| {
+            format!("node {} {}", node + 1, if is_power_loss { "loses power" } else { "is killed" })
+        });
+        self.world.kill(node, is_power_loss);
+        self.audit.borrow_mut().forget_changes(node);
+        self.timeline.borrow_mut().begin_outage(node, self.now_ns());
     }
 
-    /// Kills a node `steps` scheduler steps after it starts serving a client, or after a second if no request
-    /// arrives.
-    async fn kill_mid_request(&self, node_index: usize, is_power_loss: bool, steps: u64) {
+    /// Kills a node a few scheduler steps after it starts serving a writer, or after a second if none comes.
+    pub async fn kill_mid_request(&self, node: usize, random: &mut Random) {
         let (sender, request_started) = flume::bounded(1);
-        *self.kill_trigger.borrow_mut() = Some((node_index, sender));
-        let _ = self.simulation.runtime().timeout(Duration::from_secs(1), request_started.recv_async()).await;
-        for _ in 0..steps {
+        self.kill_triggers.borrow_mut().insert(node, sender);
+        let _ = self
+            .world
+            .simulation
+            .runtime()
+            .timeout(Duration::from_secs(1), request_started.recv_async())
+            .await;
+        for _ in 0..random.below(48) {
             yield_now().await;
         }
-        self.kill(node_index, is_power_loss);
+        self.kill(node, random.below(2) == 0);
+    }
+
+    /// Starts a stopped node with one or two cores.
+    pub async fn restart(&self, node: usize, seed: u64) -> Verdict {
+        let mut random = Random::new(seed);
+        if self.faults.contains(&Fault::DeleteHints) && random.below(2) == 0 {
+            self.delete_hints(node);
+        }
+        let (cores, start_ns) = (1 + random.below(2) as usize, self.now_ns());
+        self.trace(|| format!("node {} starts with {cores} cores", node + 1));
+        self.timeline.borrow_mut().end_outage(node, start_ns);
+        let result = self.world.start(node, cores).await;
+        self.trace(|| format!("node {} has started: {result:?}", node + 1));
+        self.audit.borrow_mut().forget_changes(node);
+        let timeline = &mut *self.timeline.borrow_mut();
+        let window = start_ns..=self.now_ns();
+        let faults_on =
+            |node| timeline.during(&window).filter(|episode| episode.nodes.contains(&node)).count();
+        let reached_peer = faults_on(node) == 1 && self.nodes().any(|peer| faults_on(peer) == 0);
+        timeline.clocks_may_differ |= !reached_peer;
+        result
+    }
+
+    /// Proposes moving a random shard to another node.
+    async fn move_shard(&self, random: &mut Random) {
+        let Some(running) = self.world.running(0) else { return };
+        let cores = running.node.cores();
+        let meta = cores.view().current();
+        let shards: Vec<_> = meta.live_shards().collect();
+        let Some((group, shard)) = shards.get(random.below(shards.len() as u64) as usize) else { return };
+        let to = meta.nodes.iter().find(|node| node.is_data && !shard.has_replica_on(node.id));
+        let Some((from, to)) = shard.serving_replicas().next().zip(to) else { return };
+        let moves = vec![ShardMove { group: group.id, shard: shard.id, from, to: to.id }];
+        let moved = cores.propose(Command::MoveShards { moves: moves.clone() }).await;
+        self.trace(|| format!("{moves:?}: {moved:?}"));
+        self.count("moves", u64::from(moved.is_ok()));
     }
 }

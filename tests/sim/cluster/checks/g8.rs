@@ -1,0 +1,65 @@
+//! G8: `SHOW LOSS` covers every acknowledged write that is gone, within the limits of decision 014.
+
+use tidemark_meta::ShardInfo;
+
+use super::Verdict;
+use crate::cluster::audit::Audit;
+use crate::cluster::history::{Action, Cause, History, Operation, Written};
+use crate::cluster::run::Run;
+
+/// Time allowed for a loss to be reported once the replicas are equal.
+const REPORT_TIMEOUT_SECONDS: u32 = 30;
+
+/// Checks the loss reports at the end of the run. G1 covers the writes that no fault destroyed.
+pub async fn wait_for_reports(run: &Run) -> Verdict {
+    let check_now = || check(run, &run.audit.borrow(), &run.history.borrow());
+    for _ in 0..REPORT_TIMEOUT_SECONDS {
+        if check_now().is_ok() {
+            break;
+        }
+        run.sleep_ms(1_000).await;
+        run.audit_disks();
+    }
+    check_now()
+}
+
+fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {
+    let losses = &audit.meta.losses;
+    for (written, shard) in history.undeleted(&audit.meta) {
+        let Some(cause) = written.point.destroyed_by else { continue };
+        if survives(audit, history, written, shard) {
+            continue;
+        }
+        let mut reported = losses.reports.iter().flat_map(|report| &report.shards);
+        let is_reported = losses.unlisted_shards > 0
+            || reported.any(|lost| lost.id == shard.id && lost.time.contains(written.point.key.time()));
+        // These faults leave a disk that looks as if the write had never arrived.
+        let is_undetectable = matches!(cause, Cause::Rollback | Cause::DeletedHints | Cause::CorruptWalTail)
+            && (run.replicas == 1 && cause != Cause::DeletedHints
+                || !has_witness(run, audit, history, written, shard));
+        if !is_reported && !is_undetectable {
+            return Err(format!("{written} was lost through {cause:?}, but no loss is reported"));
+        }
+    }
+    Ok(())
+}
+
+fn survives(audit: &Audit, history: &History, written: Written<'_>, shard: &ShardInfo) -> bool {
+    audit.serving(shard).any(|node| history.may_contain(&audit.disks[node].contents.values, written))
+}
+
+/// Returns whether the write's coordinator is still running, or a later batch of its stream survives.
+fn has_witness(run: &Run, audit: &Audit, history: &History, written: Written<'_>, shard: &ShardInfo) -> bool {
+    let stream = |write: &Operation| match write.action {
+        Action::Write { core, .. } => Some((write.process, core)),
+        _ => None,
+    };
+    let is_later_batch = |later: Written<'_>| {
+        stream(later.write) == stream(written.write)
+            && later.point.shard == Some(shard.id)
+            && written.write.precedes(later.write)
+            && audit.serving(shard).any(|node| audit.held_since_ns(node, later).is_some())
+    };
+    run.world.running(written.write.node).is_some_and(|running| running.process == written.write.process)
+        || history.points().any(is_later_batch)
+}

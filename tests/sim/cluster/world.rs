@@ -1,0 +1,280 @@
+//! The machines, disks and network of a simulated cluster. Fixed scenarios and random runs share it.
+//!
+//! Nodes are addressed by index. Messages call the node at index 0 "node 1", whatever its ID is.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_meta::apply::owners::needs_owners;
+use tidemark_net::socket::sim::{Faults, Network};
+use tidemark_runtime::sim::{SimMachine, Simulation};
+
+use super::{NODES, log};
+use crate::node::{MemberConfig, Node, Topology};
+
+/// A client abandons a request after this long.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Longer than a node tries to join a cluster.
+const START_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time allowed for all shards to become fully replicated. It is long because a move takes minutes.
+pub(super) const REPLICATION_TIMEOUT: Duration = Duration::from_secs(600);
+
+pub(super) const TIMED_OUT: &str = "request timed out";
+
+/// The layout and settings of a cluster.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Shape {
+    pub nodes: usize,
+    /// The first this many nodes store only metadata, and the others only data. If 0, all store both.
+    pub meta_nodes: usize,
+    pub hint_max_age: Option<Duration>,
+}
+
+/// The state of a node that persists across restarts.
+struct NodeSlot {
+    disk: SimDisk,
+    /// The index of the node whose roles this one has. It differs from its own only for a clone.
+    roles_of: usize,
+    clock_ahead_ns: i64,
+    /// The subnet from which the node opens connections: 1 or 2. It listens in subnet 0.
+    source_subnet: u8,
+    process: Option<Process>,
+}
+
+struct Process {
+    machine: SimMachine,
+    /// Dropped when the process is killed.
+    _alive: flume::Sender<()>,
+    /// The reason, if the server has exited by itself.
+    exit: flume::Receiver<String>,
+    /// Set once the startup has completed.
+    running: Option<RunningNode>,
+}
+
+#[derive(Clone)]
+pub struct RunningNode {
+    pub node: Rc<Node>,
+    pub(super) machine: SimMachine,
+    /// Distinguishes this process from all others of the simulation.
+    pub(super) process: u64,
+    /// Closed when the node is killed.
+    alive: flume::Receiver<()>,
+}
+
+/// A simulated cluster.
+pub struct World {
+    pub simulation: Simulation,
+    pub(super) shape: Shape,
+    network: Network,
+    /// One slot per node, and a last one for a clone.
+    slots: RefCell<Vec<NodeSlot>>,
+    /// The number of faults that block each link.
+    blocked_links: RefCell<BTreeMap<(IpAddr, IpAddr), u32>>,
+    /// The number of processes started so far. The first creates the cluster, and all later ones join.
+    starts: Cell<u64>,
+}
+
+fn host(subnet: u8, node_index: usize) -> IpAddr {
+    IpAddr::from([10, 0, subnet, node_index as u8 + 1])
+}
+
+pub(super) fn address(node_index: usize) -> SocketAddr {
+    SocketAddr::new(host(0, node_index), 8088)
+}
+
+impl World {
+    /// Returns a cluster of [`NODES`] nodes, none of which is running yet.
+    pub fn new(seed: u64) -> Rc<Self> {
+        Rc::new(Self::with_shape(seed, Shape { nodes: NODES, meta_nodes: 0, hint_max_age: None }))
+    }
+
+    pub(super) fn with_shape(seed: u64, shape: Shape) -> Self {
+        let slot = |node_index| NodeSlot {
+            disk: SimDisk::new(seed * 10 + node_index as u64),
+            roles_of: node_index,
+            clock_ahead_ns: 0,
+            source_subnet: 1,
+            process: None,
+        };
+        let faults = Faults { delay_percent: 5, chunk_bytes_max: 64 << 10, cut_after_bytes: None };
+        Self {
+            simulation: Simulation::new(seed),
+            shape,
+            network: Network::new(seed, faults),
+            slots: RefCell::new((0..=shape.nodes).map(slot).collect()),
+            blocked_links: RefCell::default(),
+            starts: Cell::default(),
+        }
+    }
+
+    pub async fn start(&self, node_index: usize, cores: usize) -> Result<(), String> {
+        let process = self.starts.replace(self.starts.get() + 1);
+        let others = (0..self.shape.nodes).filter(|other| *other != node_index && process > 0);
+        let join: Vec<String> = others.map(|other| address(other).to_string()).collect();
+        let machine = self.simulation.add_machine();
+        let ((alive_sender, alive), (exit_sender, exit)) = (flume::bounded(0), flume::unbounded());
+        let exiting = machine.clone();
+        let config = {
+            let slot = &mut self.slots.borrow_mut()[node_index];
+            machine.set_clock_ahead(slot.clock_ahead_ns);
+            let (machine, exit) = (machine.clone(), exit.clone());
+            slot.process = Some(Process { machine, _alive: alive_sender, exit, running: None });
+            MemberConfig {
+                hint_max_age: self.shape.hint_max_age,
+                source: host(slot.source_subnet, node_index),
+                is_meta: self.shape.meta_nodes == 0 || slot.roles_of < self.shape.meta_nodes,
+                is_data: slot.roles_of >= self.shape.meta_nodes,
+                on_exit: Rc::new(move |reason| {
+                    let _ = exit_sender.send(reason);
+                    exiting.kill();
+                }),
+                ..MemberConfig::new(&self.network, address(node_index), join.join(","))
+            }
+        };
+        let (runtime, disk) = (log::labeled_runtime(&machine, node_index), self.disk(node_index));
+        let exited = async { Err(exit.recv_async().await.unwrap_or_default()) };
+        let starting = Box::pin(Node::start_with_topology(&runtime, &disk, cores, Topology::Cluster(config)));
+        let started = self.simulation.runtime().timeout(START_TIMEOUT, or(exited, starting)).await;
+        let node = started.unwrap_or_else(|| Err("timed out".to_owned())).map_err(|error| {
+            self.kill(node_index, false);
+            format!("node {} failed to start: {error}", node_index + 1)
+        })?;
+        if let Some(started) = &mut self.slots.borrow_mut()[node_index].process {
+            started.running = Some(RunningNode { node: Rc::new(node), machine, process, alive });
+        }
+        Ok(())
+    }
+
+    /// Kills a node. A power loss also discards its unsynced data.
+    pub fn kill(&self, node_index: usize, is_power_loss: bool) {
+        let Some(process) = self.slots.borrow_mut()[node_index].process.take() else { return };
+        self.network.stop_listening(address(node_index));
+        process.machine.kill();
+        let slot = &mut self.slots.borrow_mut()[node_index];
+        slot.disk = if is_power_loss { slot.disk.crash() } else { slot.disk.kill() };
+    }
+
+    /// Waits until every shard is fully replicated and no node is lagging.
+    pub async fn wait_for_replication(&self) -> Result<(), String> {
+        for _ in 0..REPLICATION_TIMEOUT.as_secs() {
+            let node = |node_index| self.running(node_index).expect("node is not running").node;
+            let meta = node(0).cores().view().current();
+            let is_moving = meta.live_shards().any(|(_, shard)| shard.is_moving());
+            let is_behind = |node_index| !node(node_index).cores().cluster_progress().behind.is_empty();
+            if !is_moving && !needs_owners(&meta, &[]) && !(0..self.shape.nodes).any(is_behind) {
+                return Ok(());
+            }
+            self.simulation.runtime().sleep(Duration::from_secs(1)).await;
+        }
+        Err("some shards are still under-replicated".to_owned())
+    }
+
+    pub fn disk(&self, node_index: usize) -> SimDisk {
+        self.slots.borrow()[node_index].disk.clone()
+    }
+
+    /// Replaces the disk of a stopped node.
+    pub fn set_disk(&self, node_index: usize, disk: SimDisk) {
+        self.slots.borrow_mut()[node_index].disk = disk;
+    }
+
+    /// Copies a node's disk to a spare machine, and returns that machine's index.
+    pub(super) fn clone_node(&self, node_index: usize) -> usize {
+        let disk = self.disk(node_index).durable_copy();
+        let spare = &mut self.slots.borrow_mut()[self.shape.nodes];
+        (spare.disk, spare.roles_of) = (disk, node_index);
+        self.shape.nodes
+    }
+
+    pub fn running(&self, node_index: usize) -> Option<RunningNode> {
+        let slots = self.slots.borrow();
+        slots[node_index].process.as_ref().filter(|process| process.exit.is_empty())?.running.clone()
+    }
+
+    /// If the node has exited by itself, cleans up after it and returns the reason.
+    pub(super) fn reap(&self, node_index: usize) -> Option<String> {
+        let exit = {
+            let slots = self.slots.borrow();
+            let process = slots[node_index].process.as_ref().filter(|process| process.running.is_some())?;
+            process.exit.try_recv().ok()?
+        };
+        self.kill(node_index, false);
+        Some(exit)
+    }
+
+    /// Runs a client request on a node. Fails if the node is killed or the request times out.
+    pub(super) async fn send_request<T>(
+        &self,
+        running: &RunningNode,
+        request: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
+        let killed = async {
+            let _ = running.alive.recv_async().await;
+            Err("the node was killed".to_owned())
+        };
+        let request = pin!(request);
+        let request = running.machine.freezable(request);
+        let response = self.simulation.runtime().timeout(CLIENT_TIMEOUT, or(killed, request)).await;
+        response.unwrap_or_else(|| Err(TIMED_OUT.to_owned()))
+    }
+
+    /// Sets the offset of a node's wall clock from the true time. The offset persists across restarts.
+    pub fn set_clock(&self, node_index: usize, ahead_ms: i64) {
+        self.slots.borrow_mut()[node_index].clock_ahead_ns = ahead_ms * 1_000_000;
+        if let Some(running) = self.running(node_index) {
+            running.machine.set_clock_ahead(ahead_ms * 1_000_000);
+        }
+    }
+
+    /// Partitions a node from all others for `duration`.
+    pub async fn isolate(&self, node_index: usize, duration: Duration) {
+        self.partition(&self.links_of(node_index), self.simulation.runtime().sleep(duration)).await;
+    }
+
+    /// Returns the links from and to a node.
+    pub(super) fn links_of(&self, node_index: usize) -> Vec<(usize, usize)> {
+        let others = (0..self.shape.nodes).filter(|other| *other != node_index);
+        others.flat_map(|other| [(node_index, other), (other, node_index)]).collect()
+    }
+
+    /// Blocks the given directed links between nodes while `during` runs.
+    pub(super) async fn partition<T>(&self, links: &[(usize, usize)], during: impl Future<Output = T>) -> T {
+        let subnets = [(1, 0), (2, 0), (0, 1), (0, 2)];
+        let hosts = |(from, to): &(usize, usize)| subnets.map(|(a, b)| (host(a, *from), host(b, *to)));
+        self.block(links.iter().flat_map(hosts).collect(), during).await
+    }
+
+    /// Holds back what the current process of `from` sends to `to` while `during` runs. The next process of
+    /// `from` is not affected.
+    pub(super) async fn delay_packets<T>(
+        &self,
+        from: usize,
+        to: usize,
+        during: impl Future<Output = T>,
+    ) -> T {
+        let subnet = self.slots.borrow()[from].source_subnet;
+        self.slots.borrow_mut()[from].source_subnet = 3 - subnet;
+        self.block(vec![(host(subnet, from), host(0, to))], during).await
+    }
+
+    async fn block<T>(&self, links: Vec<(IpAddr, IpAddr)>, during: impl Future<Output = T>) -> T {
+        let add_blockers = |change| {
+            for (from, to) in &links {
+                let mut blocked = self.blocked_links.borrow_mut();
+                let count = blocked.entry((*from, *to)).or_default();
+                *count = count.saturating_add_signed(change);
+                self.network.set_link_open(*from, *to, *count == 0);
+            }
+        };
+        add_blockers(1);
+        let result = during.await;
+        add_blockers(-1);
+        result
+    }
+}
