@@ -9,6 +9,7 @@
 mod builder;
 mod values;
 
+use super::coverage::{Span, Stream};
 use super::field::FieldType;
 use super::varint::{take_varint, take_varints, unzigzag};
 use super::versions::Version;
@@ -23,6 +24,9 @@ pub use values::{put_value, take_value, value_length};
 pub(crate) const HEADER_BYTES: usize = 48;
 const MAGIC: u16 = 0x4254;
 const FORMAT: u8 = 2;
+/// The format of a replicated batch, which has a trailer with its stream's process and its span's start.
+const FORMAT_REPLICATED: u8 = 3;
+const TRAILER_BYTES: usize = 16;
 /// Header flag: rows whose field types conflict with the shard group's existing types have been removed.
 const TYPES_CHECKED: u8 = 1;
 /// Minimum size of a series entry: the hash, the shared prefix length and the suffix length.
@@ -80,7 +84,7 @@ impl Batch {
         let series_at = HEADER_BYTES;
         let layouts_at = series_at + header.series_bytes as usize;
         let rows_at = layouts_at + header.layout_bytes as usize;
-        if rows_at + header.row_bytes as usize != bytes.len() {
+        if rows_at + header.row_bytes as usize + trailer_length(&bytes) != bytes.len() {
             return Err(BatchError("table sizes do not add up to the batch length"));
         }
         check_series(&bytes[series_at..layouts_at], header.series)?;
@@ -96,12 +100,15 @@ impl Batch {
         let mut batch =
             Self { bytes, layout_offsets: layouts, rows_at: rows_at as u32, time_span: EMPTY_TIME_SPAN };
         batch.time_span = batch.check_rows(&header)?;
+        if batch.span().is_some_and(|span| span.start >= span.end) {
+            return Err(BatchError("batch is older than its predecessor"));
+        }
         Ok(batch)
     }
 
     /// Validates the rows and returns their minimum and maximum timestamp.
     fn check_rows(&self, header: &Header) -> Result<(i64, i64), BatchError> {
-        let mut rest = &self.bytes[self.rows_at as usize..];
+        let mut rest = self.row_bytes();
         let (mut previous, mut times) = (RowBase::default(), EMPTY_TIME_SPAN);
         // Consecutive rows usually share a row layout, so cache the properties of the last one.
         let (mut last_layout, mut fixed_length, mut integer_fields) = (u32::MAX, None, None);
@@ -178,6 +185,26 @@ impl Batch {
         self.bytes[16..24].copy_from_slice(&node.to_le_bytes());
     }
 
+    /// Returns what this batch adds to a replica's coverage, or `None` if it belongs to no stream.
+    pub fn span(&self) -> Option<Span> {
+        let (timestamp, issuer) = self.version();
+        let at = (trailer_length(&self.bytes) > 0).then(|| self.bytes.len() - TRAILER_BYTES)?;
+        let stream = Stream { issuer, process: le_u64(&self.bytes, at) };
+        Some(Span { stream, start: le_u64(&self.bytes, at + 8), end: timestamp.saturating_add(1) })
+    }
+
+    /// Sets the version and the stream to those of `span`. The batch must not have been stored or sent yet.
+    pub fn set_span(&mut self, span: Span) {
+        self.set_version((span.end - 1, span.stream.issuer));
+        self.bytes.truncate(self.bytes.len() - trailer_length(&self.bytes));
+        self.bytes.reserve_exact(TRAILER_BYTES);
+        self.bytes.extend_from_slice(&span.stream.process.to_le_bytes());
+        self.bytes.extend_from_slice(&span.start.to_le_bytes());
+        self.bytes[2] = FORMAT_REPLICATED;
+        let length = self.bytes.len() as u32;
+        self.bytes[4..8].copy_from_slice(&length.to_le_bytes());
+    }
+
     /// Reads the version of an encoded batch without validating it. Returns `None` if `bytes` is shorter than
     /// a header.
     pub fn peek_version(bytes: &[u8]) -> Option<Version> {
@@ -215,7 +242,11 @@ impl Batch {
 
     /// Iterates over the rows in arrival order.
     pub fn rows(&self) -> Rows<'_> {
-        Rows { rest: &self.bytes[self.rows_at as usize..], previous: RowBase::default() }
+        Rows { rest: self.row_bytes(), previous: RowBase::default() }
+    }
+
+    fn row_bytes(&self) -> &[u8] {
+        &self.bytes[self.rows_at as usize..self.bytes.len() - trailer_length(&self.bytes)]
     }
 }
 
@@ -288,6 +319,11 @@ impl<'a> SeriesTable<'a> {
         self.rest = rest;
         Some((u64::from_le_bytes(*hash), shared as usize, suffix))
     }
+}
+
+/// Returns the size of the trailer of a batch whose header is valid.
+fn trailer_length(bytes: &[u8]) -> usize {
+    if bytes[2] == FORMAT_REPLICATED { TRAILER_BYTES } else { 0 }
 }
 
 const EMPTY_TIME_SPAN: (i64, i64) = (i64::MAX, i64::MIN);
@@ -405,7 +441,7 @@ impl Header {
         if le_u16(bytes, 0) != MAGIC {
             return Err(BatchError("invalid magic number"));
         }
-        if bytes[2] != FORMAT || bytes[3] & !TYPES_CHECKED != 0 {
+        if ![FORMAT, FORMAT_REPLICATED].contains(&bytes[2]) || bytes[3] & !TYPES_CHECKED != 0 {
             return Err(BatchError("unknown format"));
         }
         let at = |offset| le_u32(bytes, offset);
