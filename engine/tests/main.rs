@@ -9,6 +9,7 @@ mod idle;
 mod oracle;
 mod overwrites;
 mod removal;
+mod repair;
 mod startup;
 mod store_corruption;
 mod support;

@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use futures_lite::future::{block_on, zip};
 use proptest::prelude::*;
 use tidemark_engine::Result;
-use tidemark_engine::compact::manifest::Manifest;
-use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{ShardRef, TagFilter, TimeRange, Version, series_key};
-use tidemark_engine::store::{DeleteRequest, STANDALONE_WATERMARK, ShardWrite, Store, StoreOptions};
+use tidemark_engine::model::coverage::{Span, Stream};
+use tidemark_engine::model::replica_state::WatermarkAdvance;
+use tidemark_engine::model::{TagFilter, TimeRange, Version, series_key};
+use tidemark_engine::store::{DeleteRequest, ShardWrite, Store, StoreOptions};
 
 use crate::support::scan::scan;
 use crate::support::{
@@ -26,7 +26,7 @@ use crate::support::{
 };
 
 #[derive(Debug, Clone)]
-enum Event {
+pub enum Event {
     Write(Vec<Point>),
     Delete { tag: Option<u8>, start: i64, end: i64 },
 }
@@ -63,7 +63,7 @@ fn point() -> impl Strategy<Value = Point> {
     })
 }
 
-fn event() -> impl Strategy<Value = Event> {
+pub fn event() -> impl Strategy<Value = Event> {
     let delete = (prop::option::of(0u8..2), 0i64..6, 1i64..6);
     prop_oneof![
         5 => prop::collection::vec(point(), 1..8).prop_map(Event::Write),
@@ -83,11 +83,11 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Returns an event's version. Each pair of events shares an HLC timestamp and differs in the node ID.
-fn version(event: usize) -> Version {
+pub fn version(event: usize) -> Version {
     (1_000 + event as u64 / 2, 1 + event as u64 % 2)
 }
 
-fn apply(model: &mut Model, event: &Event) {
+pub fn apply(model: &mut Model, event: &Event) {
     match event {
         Event::Write(points) => apply_to_model(model, points),
         Event::Delete { tag, start, end } => {
@@ -102,7 +102,7 @@ fn apply(model: &mut Model, event: &Event) {
     }
 }
 
-async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns: u64) -> Result<()> {
+pub async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns: u64) -> Result<()> {
     match event {
         Event::Write(points) => {
             let mut by_shard: BTreeMap<_, Vec<&Point>> = BTreeMap::new();
@@ -114,6 +114,9 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
                     // The coordinator has checked the types.
                     let mut batch = versioned_batch(&points, version);
                     batch.mark_types_checked();
+                    // Each node's versions are consecutive timestamps, so their spans touch.
+                    let stream = Stream { issuer: version.1, process: 1 };
+                    batch.set_span(Span { stream, start: version.0, end: version.0 + 1 });
                     ShardWrite { shard: shard.shard, group: shard.group, batch }
                 })
                 .collect();
@@ -140,6 +143,13 @@ async fn deliver(store: &Store<SimDisk>, event: &Event, version: Version, now_ns
     }
 }
 
+async fn set_watermark(store: &Store<SimDisk>, watermark: u64) {
+    for shard in shards() {
+        let advance = WatermarkAdvance { watermark, ..WatermarkAdvance::default() };
+        store.advance_watermark(shard, advance).await.expect("failed to advance the watermark");
+    }
+}
+
 /// A replica that receives the events in its own order.
 struct Replica<'a> {
     events: &'a [Event],
@@ -149,8 +159,6 @@ struct Replica<'a> {
     arrived: usize,
     /// The simulated time in nanoseconds.
     now: u64,
-    /// The lowest HLC timestamp of the writes that this replica never receives.
-    first_missing: u64,
 }
 
 impl Replica<'_> {
@@ -209,11 +217,8 @@ impl Replica<'_> {
                         .expect("delivery failed");
                 }
                 Step::AdvanceWatermark => {
-                    // The most recent event may still be delivered again.
-                    let oldest_pending = self.order[self.arrived.saturating_sub(1)..].iter().min();
-                    store.set_watermark(
-                        oldest_pending.map_or(0, |event| version(*event).0).min(self.first_missing),
-                    );
+                    let oldest_pending = self.order[self.arrived..].iter().min();
+                    set_watermark(store, oldest_pending.map_or(0, |event| version(*event).0)).await;
                 }
                 Step::Wait(seconds) => {
                     self.now += seconds * SECOND;
@@ -233,8 +238,8 @@ impl Replica<'_> {
 
 /// Returns options for a store with peers. The caches are so small that a snapshot is often pending while new
 /// rows arrive.
-fn replica_options() -> StoreOptions {
-    StoreOptions { watermark: 0, cache_snapshot_bytes: 400, ..options(0, &[0]) }
+pub fn replica_options() -> StoreOptions {
+    StoreOptions { cluster_node: Some(1), cache_snapshot_bytes: 400, ..options(0, &[0]) }
 }
 
 /// Runs a replica through `steps`, delivers the remaining events, compacts it fully, and returns its
@@ -243,14 +248,14 @@ fn replica_options() -> StoreOptions {
 fn final_contents(events: &[Event], lateness: &[usize], steps: &[Step], seed: u64) -> Model {
     let mut order: Vec<usize> = (0..events.len()).collect();
     order.sort_by_key(|event| event + lateness[event % lateness.len()]);
-    let mut replica = Replica { events, order, arrived: 0, now: SECOND, first_missing: u64::MAX };
+    let mut replica = Replica { events, order, arrived: 0, now: SECOND };
     let store = run_replica(&mut replica, steps, seed);
     compact_and_read(&store, replica.now)
 }
 
-fn compact_and_read(store: &Store<SimDisk>, now: u64) -> Model {
+pub fn compact_and_read(store: &Store<SimDisk>, now: u64) -> Model {
     run(store, async {
-        store.set_watermark(STANDALONE_WATERMARK - 1);
+        set_watermark(store, u64::MAX).await;
         run_until_idle(store, now + 20_000 * SECOND).await.expect("background work failed");
         read_compacted(store).await
     })
@@ -285,116 +290,6 @@ async fn read_compacted(store: &Store<SimDisk>) -> Model {
     normalized(scan(store, 0, false, 0).await.expect("read failed"))
 }
 
-/// Copies the values with HLC timestamps in `since..=until` from one replica to another.
-fn repair(from: &Store<SimDisk>, to: &Store<SimDisk>, (since, until): (u64, u64), now: u64) {
-    for shard in shards() {
-        let span = (since, 0)..(until + 1, 0);
-        let encoded_manifest =
-            run(from, from.export_versions(shard, span, since, now)).expect("export failed");
-        let manifest = transfer_files(from, to, shard, &encoded_manifest, now);
-        run(to, to.import_versions(shard, &manifest)).expect("import failed");
-    }
-}
-
-/// Transfers and verifies the files that an encoded manifest lists.
-fn transfer_files(
-    from: &Store<SimDisk>,
-    to: &Store<SimDisk>,
-    shard: ShardRef,
-    encoded_manifest: &[u8],
-    now: u64,
-) -> Manifest {
-    let manifest = Manifest::from_bytes(encoded_manifest).expect("failed to decode manifest");
-    for file in &manifest.files {
-        let read = run(from, from.read_export(shard, file.id, 0, file.bytes as usize, now));
-        let mut bytes = read.expect("read failed");
-        bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-        run(to, async {
-            to.put_part(shard, file.id, 0, &bytes).await.expect("failed to write file part");
-            let fields = to.check_incoming(shard, file.id).await.expect("intact file was rejected");
-            let definitions =
-                to.register_fields(shard.group, fields).await.expect("failed to register fields");
-            to.cache_field_types(shard.group, &definitions);
-        });
-    }
-    manifest
-}
-
-/// An import first deletes the new replica's own rows. That delete is still in the WAL, and replay must not
-/// apply it to the imported files.
-#[test]
-fn imported_replica_survives_an_immediate_power_loss() {
-    let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] }]);
-    let (disk, now) = (SimDisk::new(2), SECOND);
-    let owner = block_on(open(&SimDisk::new(1), replica_options())).expect("open failed");
-    let joining = block_on(open(&disk, replica_options())).expect("open failed");
-    let mut model = Model::new();
-    for time in 0..3 {
-        apply(&mut model, &write(time));
-        run(&owner, deliver(&owner, &write(time), version(time as usize), now)).expect("delivery failed");
-    }
-    run(&joining, deliver(&joining, &write(2), version(2), now)).expect("delivery failed");
-    owner.set_watermark(2_000);
-    for shard in shards() {
-        let encoded_manifest = run(&owner, owner.export_files(shard, now)).expect("export failed");
-        let manifest = transfer_files(&owner, &joining, shard, &encoded_manifest, now);
-        run(&joining, joining.import_replica(shard, &manifest, &[joining.replay_position(shard)], now))
-            .expect("import failed");
-    }
-    let reopened = block_on(open(&disk.crash(), replica_options())).expect("open failed");
-    assert_eq!(
-        normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("read failed")),
-        normalized(model)
-    );
-}
-
-#[test]
-fn export_during_writes_has_all_rows_below_its_watermark() {
-    let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(0, 7)] };
-    let (disk, shard, now) = (SimDisk::new(1), shard_of(&point(0)), SECOND);
-    let owner = block_on(open(&disk, replica_options())).expect("open failed");
-    let write = async |at: u64| {
-        deliver(&owner, &Event::Write(vec![point(at as i64)]), (at, 1), now).await.expect("delivery failed");
-        owner.set_watermark(at + 1);
-    };
-    run(&owner, write(1));
-    disk.set_max_delay_polls(5);
-    let writes = async {
-        for at in 2..100 {
-            write(at).await;
-        }
-    };
-    let encoded_manifest = run(&owner, zip(owner.export_files(shard, now), writes)).0.expect("export failed");
-    let joining = block_on(open(&SimDisk::new(2), replica_options())).expect("open failed");
-    let manifest = transfer_files(&owner, &joining, shard, &encoded_manifest, now);
-    run(&joining, joining.import_replica(shard, &manifest, &[joining.replay_position(shard)], now))
-        .expect("import failed");
-    let mut below_watermark = Model::new();
-    apply_to_model(&mut below_watermark, &(1..manifest.watermark.0 as i64).map(point).collect::<Vec<_>>());
-    assert_eq!(
-        normalized(run(&joining, scan(&joining, 0, false, 0)).expect("read failed")),
-        normalized(below_watermark)
-    );
-}
-
-#[test]
-fn reimported_shard_does_not_replay_its_old_wal_entries() {
-    let write = Event::Write(vec![Point { measurement: 0, tag: 0, time: 1, fields: vec![(0, 7)] }]);
-    let (disk, now) = (SimDisk::new(2), SECOND);
-    let store = block_on(open(&disk, replica_options())).expect("open failed");
-    run(&store, deliver(&store, &write, version(0), now)).expect("delivery failed");
-    for shard in shards() {
-        run(&store, store.drop_shard(shard)).expect("failed to drop shard");
-        store.set_joining([shard.shard].into_iter().collect());
-        // The other replica has since deleted the row and pruned the tombstone.
-        let copy = Manifest::default();
-        run(&store, store.import_replica(shard, &copy, &[store.replay_position(shard)], now))
-            .expect("import failed");
-    }
-    let reopened = block_on(open(&disk.crash(), replica_options())).expect("open failed");
-    assert_eq!(normalized(run(&reopened, scan(&reopened, 0, false, 0)).expect("read failed")), Model::new());
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
     #[test]
@@ -411,70 +306,6 @@ proptest! {
         prop_assert_eq!(&late, &normalized(model));
         prop_assert_eq!(final_contents(&events, &[0], &other, seed), late);
     }
-
-    #[test]
-    fn replicas_with_missing_writes_converge_after_repair(
-        events in prop::collection::vec((event(), 0usize..3), 1..16),
-        lateness in prop::collection::vec(0usize..12, 1..16),
-        steps in [prop::collection::vec(step(), 0..40), prop::collection::vec(step(), 0..40)],
-        waits in [0u64..2, 0u64..2],
-        seed: u64,
-    ) {
-        let (events, missed_by): (Vec<Event>, Vec<usize>) = events.into_iter().unzip();
-        let mut model = Model::new();
-        events.iter().for_each(|event| apply(&mut model, event));
-        let is_missing = |event: usize, replica: usize| {
-            missed_by[event] == replica + 1 && matches!(events[event], Event::Write(_))
-        };
-        let replicas = [0, 1].map(|at| {
-            let mut order: Vec<usize> = (0..events.len()).filter(|event| !is_missing(*event, at)).collect();
-            order.sort_by_key(|event| event + lateness[event % lateness.len()]);
-            let first = (0..events.len()).find(|event| is_missing(*event, at));
-            let since = first.map_or(STANDALONE_WATERMARK - 1, |event| version(event).0);
-            let last = (0..events.len()).rfind(|event| is_missing(*event, at));
-            let until = last.map_or(since, |event| version(event).0);
-            let mut replica =
-                Replica { events: &events, order, arrived: 0, now: SECOND, first_missing: since };
-            let store = run_replica(&mut replica, &steps[at], seed);
-            run(&store, async {
-                store.set_watermark(since);
-                let until_ns = replica.now + waits[at] * 20_000 * SECOND;
-                run_until_idle(&store, until_ns).await.expect("background work failed");
-            });
-            (store, (since, until), replica.now + 20_000 * SECOND)
-        });
-        let [(one, one_missing_range, now), (other, other_missing_range, _)] = &replicas;
-        repair(one, other, *other_missing_range, *now);
-        repair(other, one, *one_missing_range, *now);
-        for (store, _, now) in &replicas {
-            prop_assert_eq!(compact_and_read(store, *now), normalized(model.clone()));
-        }
-    }
-}
-
-/// A small cache is compacted directly into the shard's file, which drops the row versions.
-#[test]
-fn repair_includes_rows_whose_versions_were_dropped() {
-    let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(0, 0)] }]);
-    let events = [write(0), write(1), write(0), write(0)];
-    let mut model = Model::new();
-    events.iter().for_each(|event| apply(&mut model, event));
-    let steps = [vec![], vec![Step::Arrive, Step::Restart(true)]];
-    let orders = [vec![0, 2, 3], vec![0, 1, 3]];
-    let [(one, _), (other, now)] = [(0, 1_000), (1, 1_001)].map(|(at, first_missing)| {
-        let order = orders[at].clone();
-        let mut replica = Replica { events: &events, order, arrived: 0, now: SECOND, first_missing };
-        let store = run_replica(&mut replica, &steps[at], 1);
-        run(&store, async {
-            store.set_watermark(first_missing);
-            run_until_idle(&store, replica.now + at as u64 * 20_000 * SECOND)
-                .await
-                .expect("background work failed");
-        });
-        (store, replica.now + 20_000 * SECOND)
-    });
-    repair(&other, &one, (1_000, 1_000), now);
-    assert_eq!(compact_and_read(&one, now), normalized(model));
 }
 
 /// Files written while the node had peers contain versions. Rows written later have none, but must still
@@ -497,7 +328,10 @@ fn last_arrival_wins_after_all_peers_are_removed() {
             run_until_idle(&store, now).await.expect("background work failed");
             assert_value(&store, winner).await;
         }
-        store.set_watermark(STANDALONE_WATERMARK);
+    });
+    let (disk, standalone) = (disk.crash(), || StoreOptions { cluster_node: None, ..replica_options() });
+    let store = block_on(open(&disk, standalone())).expect("open failed");
+    run(&store, async {
         for hlc in [40, 50] {
             deliver(&store, &write(hlc), (u64::from(hlc), 1), now).await.expect("delivery failed");
             assert_value(&store, hlc).await;
@@ -506,9 +340,7 @@ fn last_arrival_wins_after_all_peers_are_removed() {
             assert_value(&store, hlc).await;
         }
     });
-    let store =
-        block_on(open(&disk.crash(), StoreOptions { watermark: STANDALONE_WATERMARK, ..replica_options() }))
-            .expect("open failed");
+    let store = block_on(open(&disk.crash(), standalone())).expect("open failed");
     run(&store, async {
         deliver(&store, &write(60), (60, 1), now).await.expect("delivery failed");
         assert_value(&store, 60).await;
@@ -524,7 +356,7 @@ fn replayed_late_delete_keeps_newer_rows() {
     // With fewer rows, the cache would be compacted directly into the files.
     let point = |time| Point { measurement: 0, tag: 0, time, fields: vec![(1, 7)] };
     let write = |nth: i64| Event::Write((40 * nth..40 * (nth + 1)).map(point).collect());
-    let options = || StoreOptions { watermark: 0, ..options(0, &[0]) };
+    let options = || StoreOptions { cluster_node: Some(1), ..options(0, &[0]) };
     let (disk, mut now, mut expected) = (SimDisk::new(1), SECOND, Model::new());
     let store = block_on(open(&disk, options())).expect("open failed");
     run(&store, async {
@@ -539,7 +371,7 @@ fn replayed_late_delete_keeps_newer_rows() {
         apply(&mut expected, &write(8));
         let delete = Event::Delete { tag: None, start: 0, end: 900 };
         deliver(&store, &delete, (20, 1), now).await.expect("delivery failed");
-        store.set_watermark(60);
+        set_watermark(&store, 60).await;
         run_until_idle(&store, now).await.expect("background work failed");
         assert_eq!((store.stats().compactions, store.stats().cache_rows_now), (1, 40));
         assert_eq!(scan(&store, 0, false, 0).await.expect("read failed"), expected);
@@ -553,7 +385,7 @@ fn replayed_late_delete_keeps_newer_rows() {
 fn older_write_that_arrives_during_a_delete_is_deleted() {
     let write = |time| Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(1, 7)] }]);
     let delete = Event::Delete { tag: Some(0), start: 0, end: 900 };
-    let options = || StoreOptions { watermark: 0, ..options(0, &[0]) };
+    let options = || StoreOptions { cluster_node: Some(1), ..options(0, &[0]) };
     let contents =
         |store: &Store<SimDisk>| normalized(run(store, scan(store, 0, false, 0)).expect("read failed"));
     for (seed, polls) in (0..4).flat_map(|seed| (0..60).map(move |polls| (seed, polls))) {

@@ -3,24 +3,26 @@
 use std::time::Duration;
 
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{Command, MetaError, Outcome};
+use tidemark_meta::{Command, LossCause, MetaError, Outcome};
 use tidemark_query::Reject;
-use tidemark_runtime::host;
+use tidemark_runtime::{Priority, host};
 
 use super::{
-    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, Lag,
-    LatePointsPoll, LatePointsReport, NodeHistory, PendingReplication, QueryInfo, Replica, StatementStats,
+    ClientRequestCount, CoreReply, CoreReport, CoreRequest, CoreStats, Cores, FileRequest, KillOutcome, Lag,
+    LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo, Replica, ReportRequest, StatementStats,
     TaggedStats, placement,
 };
 
 /// A core that does not respond within this time is reported as unhealthy.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+const LOSS_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl Cores {
     /// Writes batches to shards owned by `core`. The data is durable on success.
@@ -77,11 +79,14 @@ impl Cores {
         }
     }
 
-    /// Returns the writes that a core has yet to deliver to other replicas, or `None` while the core is still
-    /// loading its hinted handoff queues.
-    pub async fn pending_replication(&self, core: usize) -> Result<Option<PendingReplication>> {
-        match self.call(core, CoreRequest::PendingReplication).await? {
-            CoreReply::PendingReplication(pending) => Ok(pending),
+    /// Returns a core's part of the replication status, or `None` while the core is still starting.
+    pub async fn replication_report(
+        &self,
+        core: usize,
+        request: ReportRequest,
+    ) -> Result<Option<CoreReport>> {
+        match self.call(core, CoreRequest::ReplicationReport(request)).await? {
+            CoreReply::ReplicationReport(report) => Ok(report),
             _ => Err(unexpected_reply()),
         }
     }
@@ -103,15 +108,6 @@ impl Cores {
     pub(crate) async fn run_file_request(&self, core: usize, request: FileRequest) -> Result<Vec<u8>> {
         match self.call(core, CoreRequest::File(request)).await? {
             CoreReply::File(response) => response,
-            _ => Err(unexpected_reply()),
-        }
-    }
-
-    /// Re-replicates the writes that `core` received from node `from` at or after HLC timestamp `since`, by
-    /// queuing hints for the other replicas. Returns the number of writes.
-    pub(crate) async fn re_replicate(&self, core: usize, from: NodeId, since: u64) -> Result<u64> {
-        match self.call(core, CoreRequest::ReReplicate { from, since }).await? {
-            CoreReply::ReReplicated(count) => count,
             _ => Err(unexpected_reply()),
         }
     }
@@ -255,6 +251,17 @@ impl Cores {
             Ok(_) => Err(MetaError::Unavailable(unexpected_reply().to_string())),
             Err(error) => Err(MetaError::Unavailable(error.to_string())),
         }
+    }
+
+    /// Records in the background that `node` may have lost writes to `shards`. Retries until it has a quorum.
+    pub(crate) fn report_loss(&self, node: NodeId, cause: LossCause, shards: Vec<ShardId>) {
+        let (cores, command) =
+            (self.clone(), Command::ReportLoss { node, cause, shards, now: self.runtime().wall_ns() });
+        self.runtime().spawn(Priority::Control, async move {
+            while matches!(cores.propose(command.clone()).await, Err(MetaError::Unavailable(_))) {
+                cores.runtime().sleep(LOSS_RETRY_DELAY).await;
+            }
+        });
     }
 
     /// Waits until no node can answer without a warning from metadata that is older than this node's.

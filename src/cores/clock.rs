@@ -7,17 +7,12 @@
 //! Two cores may issue the same timestamp concurrently; the core index in the upper bits of the version's
 //! node field breaks the tie.
 
-use tidemark_engine::model::{NodeId, Version};
+use tidemark_engine::model::Version;
 use tidemark_runtime::SharedAtomics;
 
 /// Bits of a version's node field that hold the node id, which starts at 1. The core index is stored above
 /// them.
 const NODE_BITS: u32 = 48;
-
-/// Returns the node that issued a version.
-pub(crate) fn node_of((_, node): Version) -> NodeId {
-    NodeId(node & ((1 << NODE_BITS) - 1))
-}
 
 /// The clock state that all cores of a node share.
 #[derive(Clone)]
@@ -101,6 +96,6 @@ mod tests {
         let clocks = [0, 1, 2].map(|core| Clock::new(shared.clone(), core, 1, 1_000, 0));
         let issued: Vec<Version> = (0..30).map(|at| clocks[2 - at % 3].next(5 + at as u64 / 10)).collect();
         assert!(issued.is_sorted_by(|earlier, later| earlier.0 < later.0), "{issued:?}");
-        assert!(issued.into_iter().all(|version| node_of(version) == NodeId(1)));
+        assert!(issued.into_iter().all(|(_, issuer)| issuer & ((1 << NODE_BITS) - 1) == 1));
     }
 }

@@ -23,11 +23,12 @@ use super::calls::{PendingReply, RunToCompletion};
 use super::cancellation::CancelledWork;
 use super::clock::Clock;
 use super::counters::{self, Counters};
-use super::in_flight::{ClusterProgress, InFlightWrites};
+use super::in_flight::InFlightWrites;
 use super::lagging::LaggingReplicas;
 use super::mesh::{MeshEndpoint, SharedGauges};
 use super::message::Message;
 use super::placement;
+use super::progress::ClusterProgress;
 use super::request::{CoreReply, CoreRequest};
 use super::scans::{OnDemandScan, ScanBatch, ScanStream};
 
@@ -73,8 +74,7 @@ struct Inner {
     /// The random initial value of this core's schema change counter.
     schema_change_base: u64,
     clock: Clock,
-    /// The greatest HLC timestamp in the WALs that this core replayed.
-    replayed_timestamp: Cell<u64>,
+    promise_wanted: Cell<u64>,
     in_flight: InFlightWrites,
     lagging: LaggingReplicas,
     progress: RefCell<Rc<ClusterProgress>>,
@@ -109,7 +109,7 @@ impl Cores {
             gauges: endpoint.gauges.clone(),
             schema_change_base,
             clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
-            replayed_timestamp: Cell::default(),
+            promise_wanted: Cell::default(),
             in_flight: InFlightWrites::default(),
             lagging: LaggingReplicas::new(endpoint.gauges.lagging_replicas.clone(), endpoint.core),
             progress: RefCell::default(),
@@ -203,13 +203,13 @@ impl Cores {
         self.0.gauges.start_timestamp.set(0, self.next_version().0);
     }
 
-    /// Returns the greatest HLC timestamp in the WALs that this core replayed at startup.
-    pub(crate) fn replayed_timestamp(&self) -> u64 {
-        self.0.replayed_timestamp.get()
+    /// Returns the highest HLC timestamp up to which any node has asked for this node's promise.
+    pub(crate) fn promise_wanted(&self) -> u64 {
+        self.0.promise_wanted.get()
     }
 
-    pub(super) fn set_replayed_timestamp(&self, timestamp: u64) {
-        self.0.replayed_timestamp.set(timestamp);
+    pub(super) fn request_promise(&self, timestamp: u64) {
+        self.0.promise_wanted.set(self.promise_wanted().max(timestamp));
     }
 
     /// Returns the HLC timestamp at which this run of the node started.
@@ -217,7 +217,7 @@ impl Cores {
         self.0.gauges.start_timestamp.max()
     }
 
-    /// Returns the persisted HLC upper bound, which is ahead of the current timestamp. See
+    /// Returns the persisted HLC upper bound, which no promise may pass. See
     /// `cluster/meta/clock_sync.rs`.
     pub(crate) fn hlc_upper_bound(&self) -> u64 {
         self.0.gauges.hlc_upper_bound.max()

@@ -11,7 +11,9 @@ use std::rc::Rc;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_runtime::SharedAtomics;
 
-use super::PendingReplication;
+/// How long a replica that missed a write without a hint counts as lagging. By then it has noticed the write
+/// on another owner, and reports itself as stale.
+const UNHINTED_NS: u64 = 5_000_000_000;
 
 /// A shard and one of its owners.
 pub type Replica = (ShardId, NodeId);
@@ -21,7 +23,7 @@ pub type Replica = (ShardId, NodeId);
 pub enum Lag {
     /// The replica has not responded yet.
     InFlight,
-    /// The replica did not store the write, and depends on a hint or a gap repair.
+    /// The replica did not store the write, and depends on a hint or a repair.
     Missed,
 }
 
@@ -35,6 +37,8 @@ struct Inner {
     next_id: Cell<u64>,
     /// The timestamp of the newest write that each replica missed.
     missed: RefCell<BTreeMap<Replica, u64>>,
+    /// For each node, the time at which a hint last could not be stored.
+    unhinted: RefCell<BTreeMap<NodeId, u64>>,
     /// Each core's number of records.
     counts: SharedAtomics,
     core: usize,
@@ -42,8 +46,8 @@ struct Inner {
 
 impl LaggingReplicas {
     pub(crate) fn new(counts: SharedAtomics, core: usize) -> Self {
-        let (in_flight, next_id, missed) = Default::default();
-        Self(Rc::new(Inner { in_flight, next_id, missed, counts, core }))
+        let (in_flight, next_id, missed, unhinted) = Default::default();
+        Self(Rc::new(Inner { in_flight, next_id, missed, unhinted, counts, core }))
     }
 
     /// Records a write as in flight to a replica until the guard is dropped.
@@ -54,7 +58,7 @@ impl LaggingReplicas {
         LagGuard { tracker: self.clone(), id }
     }
 
-    /// Records a write that a replica did not store. Its hint or gap must already be recorded.
+    /// Records a write that a replica did not store. Its hint must already be stored, or recorded as failed.
     pub(crate) fn record_missed(&self, replica: Replica, timestamp: u64) {
         let mut missed = self.0.missed.borrow_mut();
         missed.entry(replica).and_modify(|newest| *newest = timestamp.max(*newest)).or_insert(timestamp);
@@ -62,11 +66,17 @@ impl LaggingReplicas {
         self.publish_count();
     }
 
-    /// Removes the missed writes that are older than everything that this core has pending for their node.
-    pub(super) fn remove_delivered(&self, pending: &PendingReplication) {
+    /// Records that a hint for `node` could not be stored. Returns false if that also happened recently.
+    pub(crate) fn record_unhinted(&self, node: NodeId, now: u64) -> bool {
+        self.0.unhinted.borrow_mut().insert(node, now).is_none()
+    }
+
+    /// Removes the missed writes that are older than everything that this core has `pending` for their node.
+    pub(super) fn remove_delivered(&self, pending: &BTreeMap<NodeId, u64>, now: u64) {
+        let mut unhinted = self.0.unhinted.borrow_mut();
+        unhinted.retain(|_, failed| now < *failed + UNHINTED_NS);
         self.0.missed.borrow_mut().retain(|(_, node), newest| {
-            let gaps = pending.gaps.since.iter().filter(|(other, _)| other == node).map(|(_, since)| since);
-            gaps.chain(pending.oldest_pending.get(node)).any(|oldest| *oldest <= *newest)
+            unhinted.contains_key(node) || pending.get(node).is_some_and(|oldest| *oldest <= *newest)
         });
         self.publish_count();
     }

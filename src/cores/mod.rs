@@ -23,6 +23,8 @@ pub(crate) mod lagging;
 mod mesh;
 mod message;
 pub(crate) mod placement;
+mod progress;
+mod report;
 pub(crate) mod request;
 mod scans;
 pub mod serve;
@@ -31,9 +33,11 @@ pub mod start;
 pub use counters::{CoreStats, CounterValues, Counters};
 pub use file_request::FileRequest;
 pub use handle::Cores;
-pub use in_flight::{ClusterProgress, GapTimestamps, InFlightWrites, PendingReplication};
+pub use in_flight::InFlightWrites;
 pub use lagging::{Lag, LaggingReplicas, Replica};
 pub use mesh::MeshEndpoint;
+pub use progress::{ClusterProgress, ReplicaHealth};
+pub use report::{CoreReport, ReportRequest};
 pub use request::{
     ClientRequestCount, CoreReply, CoreRequest, KillOutcome, LatePointRanges, LatePointsPoll,
     LatePointsReport, LatePointsWatch, NodeHistory, QueryInfo, StatementExample, StatementStats, TaggedStats,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef, TimeRange, Version};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
@@ -14,8 +15,9 @@ use tidemark_runtime::Priority;
 
 use super::counters::CoreStats;
 use super::file_request::FileRequest;
-use super::in_flight::{ClusterProgress, PendingReplication};
 use super::lagging::{Lag, Replica};
+use super::progress::ClusterProgress;
+use super::report::{CoreReport, ReportRequest};
 
 /// Bytes that a request counts against the receiver's mailbox limit in addition to its body, including space
 /// for the reply.
@@ -58,21 +60,17 @@ pub enum CoreRequest {
     WaitForLeases(Vec<NodeId>),
     /// Installs newer metadata. It is immutable, so cores can share it.
     InstallMetadata(Arc<ClusterMeta>),
-    /// Returns the writes that the core still has to deliver to each node.
-    PendingReplication,
+    /// Returns the core's part of the node's replication status.
+    ReplicationReport(ReportRequest),
     /// Returns the replicas that lack a write that the core has acknowledged. Ignores in-flight writes with
     /// an HLC timestamp after `until`.
     LaggingReplicas {
         until: u64,
     },
-    /// Stores hints for the other owners of all writes received from `from` since an HLC timestamp. Used when
-    /// that node stopped, possibly in the middle of replicating them.
-    ReReplicate {
-        from: NodeId,
-        since: u64,
-    },
+    /// Raises the watermarks of the core's replicas.
+    AdvanceWatermarks(Vec<(ShardRef, WatermarkAdvance)>),
     /// Distributes the replication progress that core 0 has collected.
-    UpdateProgress(ClusterProgress),
+    UpdateProgress(Box<ClusterProgress>),
     /// Makes the core read-only, because a disk write failed on another core.
     SetReadOnly(Error),
     /// Takes over WAL entries of this core's shards that another core read during replay.
@@ -258,9 +256,8 @@ pub enum CoreReply {
     Proposed(Result<Outcome, MetaError>),
     Leader(Option<NodeId>),
     LeasesAwaited(Result<(), MetaError>),
-    PendingReplication(Option<PendingReplication>),
+    ReplicationReport(Option<CoreReport>),
     LaggingReplicas(Vec<(Replica, Lag)>),
-    ReReplicated(Result<u64, Error>),
     Stats(Box<CoreStats>),
     Queries(Vec<QueryInfo>),
     Killed(KillOutcome),
@@ -282,7 +279,7 @@ impl CoreRequest {
             Self::Write { .. } => Priority::Ingest,
             Self::SchemaQuery(_) | Self::ShardStats(_) => Priority::Query,
             Self::DropShards(_) | Self::File(_) => Priority::Background,
-            Self::Delete(_) | Self::ReReplicate { .. } => Priority::Ingest,
+            Self::Delete(_) => Priority::Ingest,
             Self::RegisterFields { .. }
             | Self::KnownFields { .. }
             | Self::ForgetMeasurement { .. }
@@ -291,7 +288,8 @@ impl CoreRequest {
             | Self::CatchUp
             | Self::WaitForLeases(_)
             | Self::InstallMetadata(_)
-            | Self::PendingReplication
+            | Self::ReplicationReport(_)
+            | Self::AdvanceWatermarks(_)
             | Self::LaggingReplicas { .. }
             | Self::UpdateProgress(_)
             | Self::SetReadOnly(_)

@@ -194,20 +194,13 @@ pub(crate) async fn open<D: Disk>(
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
     let mut options = store_options(&cores, &cluster_meta, store_setup);
     if cluster_meta.nodes.len() > 1 {
-        options.watermark = 0;
+        options.cluster_node = Some(node.0);
         cores.admission().require_lease();
-        // Assume that this node is stale until its peers report which writes it missed.
-        cores.set_cluster_progress(ClusterProgress {
-            behind: vec![node],
-            recovering: vec![node],
-            valid_until_ns: Some(0),
-            ..ClusterProgress::default()
-        });
+        cores.set_cluster_progress(ClusterProgress::at_startup(node));
     }
     options.on_replay = Rc::new(replay_progress.callback_for(endpoint.core));
     let (store, foreign_entries) = Store::open(disk, options).await?;
     cores.observe_timestamp(store.max_replayed_hlc());
-    cores.set_replayed_timestamp(store.max_replayed_hlc());
     log_replays(&store);
     log_field_corruption(&store);
 
@@ -219,7 +212,7 @@ pub(crate) async fn open<D: Disk>(
     });
     let meta_store = bootstrap.map(|(meta_store, _)| meta_store);
     let server = Rc::new(Server::new(store.clone(), cores.clone(), meta_store.clone(), services));
-    server.update_joining_shards(&cluster_meta);
+    server.update_replicas(&cluster_meta);
     cores.set_handler(Rc::new(Rc::clone(&server)));
     if let Some(meta_store) = meta_store {
         runtime.spawn(Priority::Control, follow_metadata(Rc::clone(&server), meta_store.updates()));

@@ -123,8 +123,7 @@ impl CoreMain {
             meta.clone(),
         );
         let hints = hints.await.map_err(error_text)?;
-        let replica =
-            ReplicaService::new(cores.clone(), Rc::new(peers)).with_gap_recorder(hints.gap_recorder());
+        let replica = ReplicaService::new(cores.clone(), Rc::new(peers));
         dispatcher.enable_data_rpcs(cores.clone(), replica, executor.clone());
         if let Some(subscriber) = services.start_subscriber(self.subscriber_tls) {
             let _ = registry.subscriber.set(subscriber);

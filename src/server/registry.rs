@@ -7,7 +7,7 @@ use std::cell::OnceCell;
 use std::rc::Rc;
 
 use tidemark_engine::disk::uring::UringDisk;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId};
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
@@ -18,8 +18,8 @@ use crate::cluster::{Nodes, Peers};
 use crate::cores::serve::NodeServices;
 use crate::cores::serve::observer::WriteObserver;
 use crate::cores::{
-    ClientRequestCount, CoreStats, GapTimestamps, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory,
-    QueryInfo, StatementStats, TaggedStats,
+    ClientRequestCount, CoreStats, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo,
+    StatementStats, TaggedStats,
 };
 use crate::http::Http;
 use crate::service::continuous_query::{Request, RunRequest};
@@ -104,21 +104,6 @@ impl NodeServices for ServiceRegistry {
 
     fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>> {
         self.services.get()?.writer.backend().oldest_hints()
-    }
-
-    fn gaps(&self) -> GapTimestamps {
-        self.services.get().map_or_else(GapTimestamps::default, |services| services.writer.backend().gaps())
-    }
-
-    fn hint_other_owners(
-        &self,
-        writes: Vec<(ShardRef, Vec<u8>)>,
-    ) -> LocalFuture<tidemark_engine::Result<()>> {
-        let writer = self.services.get().map(|services| Rc::clone(&services.writer));
-        Box::pin(async move {
-            let writer = writer.ok_or(tidemark_engine::Error::Closed)?;
-            writer.backend().hint_other_owners(&writes).await
-        })
     }
 
     fn count_senders(&self, begin: bool) -> Vec<ClientRequestCount> {

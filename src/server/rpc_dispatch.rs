@@ -9,13 +9,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::encode;
 use tidemark_meta::RaftRpc;
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::cluster::meta::raft_transport::MetaService;
 use crate::cluster::meta::{apply_barrier, clock_sync, membership};
-use crate::cluster::repair::{backup_source, shard_copy};
+use crate::cluster::repair::{backup_source, shard_files};
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::replication::{field_types, status};
 use crate::cluster::{Responder, RpcError, RpcMethod, Service};
@@ -104,10 +103,9 @@ impl RpcDispatcher {
             // Replication and repair.
             RpcMethod::Write => data()?.replica.write(&body).await,
             RpcMethod::RegisterFields => data()?.replica.register_fields(&body).await,
-            RpcMethod::ReportGaps => data()?.replica.serve_report_gaps(&body).await,
             RpcMethod::KnownFields => field_types::serve_known_fields(&data()?.cores, &body).await,
-            RpcMethod::ReplicationStatus => Some(encode(&status::local_status(&data()?.cores).await)),
-            RpcMethod::ShardFiles => shard_copy::serve(&data()?.cores, &body).await,
+            RpcMethod::ReplicationStatus => status::serve(&data()?.cores, from, &body).await,
+            RpcMethod::ShardFiles => shard_files::serve(&data()?.cores, &body).await,
             RpcMethod::ImportFiles => backup_source::serve(&data()?.cores, &body).await,
 
             // Statements. The handlers that take the responder stream their responses.

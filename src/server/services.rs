@@ -20,8 +20,7 @@ use tidemark_runtime::Priority;
 use crate::auth::credentials::Credentials;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
 use crate::cluster::meta::membership;
-use crate::cluster::repair::{anti_entropy, shard_copy};
-use crate::cluster::replication::watermark;
+use crate::cluster::repair::{anti_entropy, placement, reconcile};
 use crate::cluster::{Nodes, Peers};
 use crate::cores::Cores;
 use crate::http::HttpDependencies;
@@ -30,7 +29,7 @@ use crate::service::rejects::{RejectBuffer, RejectStore};
 use crate::service::subscriber::{self, Subscriber};
 use crate::service::{monitor, precreate, retention};
 use crate::statement::executor::Executor;
-use crate::write::replicas::PeerContext;
+use crate::write::replicas::{PeerContext, Streams};
 use crate::write::{WriteBackend, Writer};
 
 /// Capacity of the queue of manual continuous query runs. Senders wait when it is full.
@@ -179,8 +178,7 @@ impl Services {
 }
 
 /// Connects this core's write and query paths to the cluster, and returns its hinted handoff queues. `meta`
-/// is set only on core 0, which also starts shard copying, anti-entropy and the tracking of replication
-/// progress.
+/// is set only on core 0, which also starts shard placement, repair and anti-entropy.
 pub async fn attach_to_cluster<D: Disk>(
     cores: &Cores,
     executor: &Executor,
@@ -201,19 +199,17 @@ pub async fn attach_to_cluster<D: Disk>(
         runtime: cores.runtime().clone(),
         write_timeout,
         send_credits: RefCell::default(),
+        streams: Streams::new(cores.runtime().random()),
     });
     if let Some(meta) = meta {
-        let (unreachable, copy_nodes) = (backend.clone(), Rc::clone(&nodes));
-        let unreachable = move || unreachable.unreachable_nodes();
-        let copies =
-            shard_copy::run(cores.clone(), copy_nodes, meta.clone(), unreachable, hints.gap_recorder());
-        cores.runtime().spawn(Priority::Control, copies);
+        let backend = backend.clone();
+        let unreachable = move || backend.unreachable_nodes();
+        let placement = placement::run(cores.clone(), Rc::clone(&nodes), meta.clone(), unreachable);
+        cores.runtime().spawn(Priority::Control, placement);
         cores.runtime().spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
         cores.runtime().spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes)));
         cores.runtime().spawn(Priority::Control, anti_entropy::run(cores.clone(), Rc::clone(&nodes)));
-        cores
-            .runtime()
-            .spawn(Priority::Control, watermark::run(cores.clone(), nodes, meta, hints.gap_recorder()));
+        cores.runtime().spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta));
         executor.meta_changed();
     }
     Ok(hints)

@@ -92,7 +92,7 @@ impl Environment for NodeEnvironment {
         let unreachable =
             progress.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
         // A node's lag is the age of the oldest write that it may be missing, on the hybrid logical clock.
-        // All nodes have the writes before the watermark. A gap over all time starts at 0 and has no age.
+        // All nodes have the writes before the watermark. A lag since 0 has no known age.
         let timestamp = self.cores.next_version().0;
         let lag_ns = progress
             .oldest_missing

@@ -12,7 +12,7 @@ use tidemark::cluster::{Handshaker, Nodes, Peers, RpcAuth};
 use tidemark::cores::serve::NodeServices;
 use tidemark::cores::start::{Core, CoreSetup, MetadataExchange, ReplayGauges, StoreSetup, startup_barriers};
 use tidemark::cores::{
-    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, GapTimestamps, KillOutcome, LatePointsPoll,
+    ClientRequestCount, CoreReply, CoreRequest, CoreStats, Cores, KillOutcome, LatePointsPoll,
     LatePointsReport, MeshEndpoint, NodeHistory, QueryInfo, StatementStats, TaggedStats,
 };
 use tidemark::server::bootstrap::identity::Identity;
@@ -26,7 +26,7 @@ use tidemark::write::{Consistency, WriteBackend, WriteError, WriteRequest, Write
 use tidemark_config::{Config, EffectiveConfig};
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardRef};
+use tidemark_engine::model::{DatabaseId, NodeId};
 use tidemark_influxql::{Parameters, parse_query};
 use tidemark_line_protocol::Precision;
 use tidemark_net::mux::handshake::Secret;
@@ -152,22 +152,6 @@ impl NodeServices for CoreServices {
 
     fn run_continuous_queries(&self, _: String, _: String, _: i64) -> LocalFuture<Result<(), String>> {
         Box::pin(async { Err("continuous queries are not simulated".to_owned()) })
-    }
-
-    /// Returns the timestamps of this core's gaps: writes that replicas lack because hints were dropped.
-    fn gaps(&self) -> GapTimestamps {
-        self.writer.get().map_or_else(GapTimestamps::default, |writer| writer.backend().gaps())
-    }
-
-    fn hint_other_owners(
-        &self,
-        writes: Vec<(ShardRef, Vec<u8>)>,
-    ) -> LocalFuture<tidemark_engine::Result<()>> {
-        let writer = self.writer.get().cloned();
-        Box::pin(async move {
-            let writer = writer.ok_or(tidemark_engine::Error::Closed)?;
-            writer.backend().hint_other_owners(&writes).await
-        })
     }
 
     fn count_senders(&self, _: bool) -> Vec<ClientRequestCount> {
@@ -336,8 +320,7 @@ impl Node {
                 let (backend, disk) = (writer.backend(), disk.clone());
                 let joined =
                     attach_to_cluster(&core.cores, &executor, backend, &config, peers, disk, meta.clone());
-                let hints = joined.await.map_err(|error| error.to_string())?;
-                let replica = replica.with_gap_recorder(hints.gap_recorder());
+                joined.await.map_err(|error| error.to_string())?;
                 dispatcher.enable_data_rpcs(core.cores.clone(), replica, executor.clone());
             }
             cores[core_index] = Some(NodeCore { core, writer, executor, dispatcher, meta });

@@ -1,13 +1,11 @@
 //! Tests of rebalancing and of the automatic repair of corrupt or divergent replicas.
 
-use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark::cluster::{Responder, RpcError, RpcMethod};
 use tidemark::write::Consistency;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::binary::encode;
+use tidemark_engine::model::coverage::Span;
 use tidemark_engine::model::{NodeId, SeriesKey};
 use tidemark_engine::store::ShardWrite;
 
@@ -146,112 +144,58 @@ fn anti_entropy_repairs_divergent_replicas() {
     });
 }
 
-/// Checks that a node acknowledges a gap report.
-struct GapReportResponder;
-
-impl Responder for GapReportResponder {
-    fn send(&mut self, chunk: Vec<u8>) -> Pin<Box<dyn Future<Output = Result<(), RpcError>> + '_>> {
-        assert_eq!(chunk, [0], "the node failed to record the gap");
-        Box::pin(async { Ok(()) })
-    }
-
-    fn unsupported(&mut self) {
-        panic!("the node failed to decode the gap report");
-    }
+/// Stores a row of the field on only this node, as if the coordinator and its hints had been lost.
+async fn write_to_one_replica(world: &World, node_index: usize, field: &str) {
+    let node = world.running(node_index).expect("node is not running").node;
+    let (key, meta) = (SeriesKey::build(b"m", &[]), node.cores().view().current());
+    let policy = meta.retention_policy("db", "").expect("no default retention policy");
+    let group = policy.group_at(2).expect("no shard group for the timestamp");
+    let shard = group.shard_for(key.hash());
+    assert!(shard.has_replica_on(NodeId(node.cores().node())));
+    let mut batch = row(&key, field, 2);
+    batch.set_span(Span::standalone(node.cores().next_version(), field.as_bytes()));
+    node.cores()
+        .write(0, vec![ShardWrite { shard: shard.id, group: group.id, batch }])
+        .await
+        .expect("write failed");
 }
 
 #[test]
-fn mutual_gaps_are_repaired_while_queries_keep_working() {
+fn replicas_that_lack_each_others_writes_are_equal_within_five_seconds() {
     simulate_cluster(async |world| {
-        start_with_data(&world, 2).await;
+        start_with_data(&world, NODES).await;
         world.wait_for_replication().await.expect("replication did not finish");
-        let nodes: Vec<_> = (0..NODES)
-            .map(|node_index| world.running(node_index).expect("node is not running").node)
-            .collect();
-        let (key, meta) = (SeriesKey::build(b"m", &[]), nodes[0].cores().view().current());
-        let policy = meta.retention_policy("db", "").expect("no default retention policy");
-        let group = policy.group_at(2).expect("no shard group for the timestamp");
-        let shard = group.shard_for(key.hash());
-        // Each replica stores a different part of one write. The gaps end in the future, so that both
-        // replicas are behind for a few seconds.
-        let version = nodes[0].cores().next_version();
-        let gap = ((shard.id, group.id), (version.0, version.0 + 3_000_000_000));
-        let owners = nodes.iter().filter(|node| shard.has_replica_on(NodeId(node.cores().node())));
-        for (node, field) in owners.clone().zip(["a", "b"]) {
-            let mut batch = row(&key, field, 2);
-            batch.set_version(version);
-            let write = ShardWrite { shard: shard.id, group: group.id, batch };
-            node.cores().write(0, vec![write]).await.expect("write failed");
+        for (node_index, field) in [(0, "a"), (1, "b")] {
+            write_to_one_replica(&world, node_index, field).await;
         }
-        for node in owners.clone() {
-            let id = NodeId(node.cores().node());
-            let body = encode(&(id, vec![gap]));
-            node.dispatcher(0).dispatch(id, RpcMethod::ReportGaps, body, &mut GapReportResponder).await;
-        }
-        let runtime = world.simulation.runtime();
-        let deadline_ns = runtime.monotonic_ns() + 10_000_000_000;
-        let are_both_behind = || {
-            nodes.iter().all(|node| {
-                shard.serving_replicas().all(|id| node.cores().cluster_progress().behind.contains(&id))
-            })
-        };
-        while !are_both_behind() {
-            assert!(runtime.monotonic_ns() < deadline_ns, "the replicas were never behind at the same time");
-            runtime.sleep(Duration::from_millis(50)).await;
-        }
-        // With a zero timeout, the first query on each node must succeed. The replicas have already exchanged
-        // their rows, long before anti-entropy could have merged them.
+        world.simulation.runtime().sleep(Duration::from_secs(5)).await;
         for (field, rows) in [("v", ROWS), ("a", 1), ("b", 1)] {
             wait_for_rows(&world, field, rows, Duration::ZERO).await;
-        }
-        world.wait_for_replication().await.expect("the gaps were not closed");
-        for field in ["a", "b"] {
-            wait_for_rows(&world, field, 1, Duration::ZERO).await;
         }
     });
 }
 
 #[test]
-fn gap_is_repaired_even_if_its_record_is_corrupt() {
+fn write_that_only_a_stopped_node_has_is_fetched_when_it_returns() {
     simulate_cluster(async |world| {
         start_with_data(&world, NODES).await;
-        world.wait_for_replication().await.expect("replication did not finish");
-        let node = |node_index| world.running(node_index).expect("node is not running").node;
-        let (key, meta) = (SeriesKey::build(b"m", &[]), node(0).cores().view().current());
-        let policy = meta.retention_policy("db", "").expect("no default retention policy");
-        let group = policy.group_at(2).expect("no shard group for the timestamp");
-        let shard = group.shard_for(key.hash());
-        // The last node misses a write, and only the first node has a record of that.
-        let (lagging, version) = (NodeId(node(2).cores().node()), node(0).cores().next_version());
-        for node_index in [0, 1] {
-            let mut batch = row(&key, "a", 2);
-            batch.set_version(version);
-            let write = ShardWrite { shard: shard.id, group: group.id, batch };
-            node(node_index).cores().write(0, vec![write]).await.expect("write failed");
-        }
-        world.kill(2, false);
-        let body = encode(&(lagging, vec![((shard.id, group.id), (version.0, version.0))]));
-        node(0).dispatcher(0).dispatch(lagging, RpcMethod::ReportGaps, body, &mut GapReportResponder).await;
-        world.kill(0, false);
-        let disk = world.disk(0);
-        let (path, _) = disk
-            .files()
-            .into_iter()
-            .find(|(path, _)| path.starts_with("hints/gaps/"))
-            .expect("no gap record");
-        disk.flip_bits(&path, 50, 1);
-        for node_index in [0, 2] {
-            world.start(node_index, 1).await.expect("failed to start the node");
-        }
-        let gaps = node(0).cores().pending_replication(0).await.ok().flatten().map(|pending| pending.gaps);
-        assert_eq!(
-            gaps.and_then(|gaps| gaps.retain_versions_since),
-            Some(0),
-            "the corruption was not detected"
-        );
-        world.wait_for_replication().await.expect("the gaps were not closed");
-        for (field, rows) in [("v", ROWS), ("a", 1)] {
-            wait_for_rows(&world, field, rows, Duration::ZERO).await;
-        }
+        write_to_one_replica(&world, 0, "a").await;
+        world.kill(0, true);
+        world.simulation.runtime().sleep(Duration::from_secs(60)).await;
+        world.start(0, 1).await.expect("failed to start the node");
+        wait_for_rows(&world, "a", 1, Duration::from_secs(5)).await;
+    });
+}
+
+#[test]
+fn idle_cluster_writes_nothing() {
+    simulate_cluster(async |world| {
+        start_with_data(&world, 2).await;
+        let runtime = world.simulation.runtime();
+        runtime.sleep(Duration::from_secs(120)).await;
+        let writes = || (0..NODES).map(|node_index| world.disk(node_index).writes()).collect::<Vec<_>>();
+        let before = writes();
+        runtime.sleep(Duration::from_secs(120)).await;
+        assert_eq!(writes(), before);
     });
 }

@@ -11,7 +11,7 @@
 //!
 //! ```text
 //!  0  "TMMF"
-//!  4  u32     format: 1, or 2 if the version section is present
+//!  4  u32     format: 1; 2 with the version section; 3 with the version and coverage sections
 //!  8  u32     body length
 //! 12  u32     crc32c of the body
 //! 16  varint  next file ID
@@ -19,9 +19,11 @@
 //!             zigzag min time, zigzag max time
 //!     varint  tombstone count; per tombstone: predicate, varint file count, delta-encoded varint file IDs
 //!     varint  WAL count; per WAL: varint ID, varint last sequence number contained in the files
-//! version section (format 2 only; a version is varint HLC timestamp, varint node ID)
+//! version section (a version is varint HLC timestamp, varint node ID)
 //!     per file: u8 has versions, [min version, max version], floor version
 //!     watermark version
+//! coverage section
+//!     coverage, required coverage, varint imports, varint base
 //! ```
 
 use crate::checksum;
@@ -29,12 +31,15 @@ use crate::compact::tombstone::{Predicate, Tombstone, take_byte};
 use crate::disk::{AlignedBuffer, DirEntry, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::model::Version;
+use crate::model::binary::BinaryCodec;
+use crate::model::replica_state::SavedCoverage;
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
 
 const MAGIC: &[u8; 4] = b"TMMF";
 const FORMAT: u32 = 1;
-/// The format that includes versions, used by replicated shards.
 const FORMAT_VERSIONS: u32 = 2;
+/// The format of replicated shards.
+const FORMAT_COVERAGE: u32 = 3;
 const HEADER_BYTES: usize = 16;
 /// A manifest larger than this is treated as corrupt. A file entry takes about 30 bytes, and a tombstone
 /// about as much as its predicate.
@@ -77,9 +82,10 @@ pub struct Manifest {
     /// Pairs of WAL ID and sequence number. This shard's entries in that WAL, up to and including that
     /// number, are in the files and need no replay.
     pub replayed: Vec<(u64, u64)>,
-    /// All writes below this version have already been applied, so such a write that arrives again is a
-    /// duplicate. The rows of the original write may since have been deleted or stripped of their versions.
+    /// The files hold all writes below this version, and may omit their versions.
     pub watermark: Version,
+    /// `None` if the manifest was written on a node without peers, or by an earlier release.
+    pub coverage: Option<SavedCoverage>,
 }
 
 impl Manifest {
@@ -124,8 +130,14 @@ impl Manifest {
         }
         // `FileEntry::floor` orders unversioned rows against versioned rows, so it can be omitted if no file
         // has versions.
-        let has_versions = self.watermark > (0, 0) || self.files.iter().any(|file| file.versions.is_some());
-        let format = if has_versions { FORMAT_VERSIONS } else { FORMAT };
+        let format = if self.coverage.is_some() {
+            FORMAT_COVERAGE
+        } else if self.watermark > (0, 0) || self.files.iter().any(|file| file.versions.is_some()) {
+            FORMAT_VERSIONS
+        } else {
+            FORMAT
+        };
+        let has_versions = format >= FORMAT_VERSIONS;
         for file in self.files.iter().filter(|_| has_versions) {
             body.push(u8::from(file.versions.is_some()));
             let versions = file.versions.into_iter().flat_map(|(min, max)| [min, max]).chain([file.floor]);
@@ -138,6 +150,7 @@ impl Manifest {
             put_varint(&mut body, self.watermark.0);
             put_varint(&mut body, self.watermark.1);
         }
+        self.coverage.iter().for_each(|coverage| coverage.put(&mut body));
         let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&format.to_le_bytes());
@@ -156,7 +169,7 @@ impl Manifest {
         let u32_at =
             |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
         let format = u32_at(4);
-        if ![FORMAT, FORMAT_VERSIONS].contains(&format) {
+        if ![FORMAT, FORMAT_VERSIONS, FORMAT_COVERAGE].contains(&format) {
             return Err((4, "unsupported manifest format"));
         }
         let body = bytes
@@ -197,7 +210,7 @@ impl Manifest {
         for _ in 0..take_varint(bytes)? {
             manifest.replayed.push((take_varint(bytes)?, take_varint(bytes)?));
         }
-        if format == FORMAT_VERSIONS {
+        if format >= FORMAT_VERSIONS {
             for file in &mut manifest.files {
                 let has_versions = take_byte(bytes)? != 0;
                 let mut take_version = || Some((take_varint(bytes)?, take_varint(bytes)?));
@@ -207,6 +220,9 @@ impl Manifest {
                 file.floor = take_version()?;
             }
             manifest.watermark = (take_varint(bytes)?, take_varint(bytes)?);
+        }
+        if format == FORMAT_COVERAGE {
+            manifest.coverage = Some(SavedCoverage::take(bytes).ok()?);
         }
         Some(manifest)
     }
@@ -262,6 +278,7 @@ impl Manifest {
 mod tests {
     use super::*;
     use crate::model::TimeRange;
+    use crate::model::coverage::Span;
 
     fn manifest() -> Manifest {
         let file = |id| FileEntry {
@@ -284,6 +301,7 @@ mod tests {
             )],
             replayed: vec![(0, 17), (4, 1)],
             watermark: (0, 0),
+            coverage: None,
         }
     }
 
@@ -296,6 +314,10 @@ mod tests {
         assert_eq!(Manifest::from_bytes(&with_versions.to_bytes()), Ok(with_versions));
         let with_watermark = Manifest { watermark: (9, 1), ..manifest() };
         assert_eq!(Manifest::from_bytes(&with_watermark.to_bytes()), Ok(with_watermark));
+        let coverage = [Span::standalone((7, 1), b"delete")].into_iter().collect();
+        let saved = SavedCoverage { coverage, imports: 2, base: 5, ..SavedCoverage::default() };
+        let with_coverage = Manifest { coverage: Some(saved), ..manifest() };
+        assert_eq!(Manifest::from_bytes(&with_coverage.to_bytes()), Ok(with_coverage));
         let bytes = manifest().to_bytes();
         assert_eq!(Manifest::from_bytes(&bytes), Ok(manifest()));
         assert_eq!(bytes[4], 1, "a manifest without versions must use format 1");

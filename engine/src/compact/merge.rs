@@ -37,7 +37,6 @@ use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::index::active::ActiveIndex;
-use crate::model::versions::predecessor;
 use crate::model::{Rows, TimeRange, Version, split_for_merge};
 use crate::pool::{MemoryCharge, Pool};
 use crate::task::YieldBudget;
@@ -71,9 +70,8 @@ pub(crate) struct CompactionCounts {
 pub(crate) enum VersionFilter {
     /// Writes all values, but strips the versions that are in this range.
     All(Range<Version>),
-    /// Writes only the values whose version is in `span`, each with its version. A value without a version is
-    /// given the highest version below `watermark`.
-    Within { span: Range<Version>, watermark: Version },
+    /// Writes only the values that have at least this version, each with its version.
+    Since(Version),
 }
 
 impl From<Range<Version>> for VersionFilter {
@@ -86,7 +84,7 @@ impl VersionFilter {
     fn apply(&self, rows: &mut Rows) {
         match self {
             Self::All(obsolete_versions) => rows.strip_versions(obsolete_versions),
-            Self::Within { span, watermark } => rows.retain_versions(span, *watermark),
+            Self::Since(since) => rows.retain_versions_since(*since),
         }
     }
 }
@@ -272,12 +270,7 @@ impl<D: Disk> Merge<D> {
         let cache = self.cache.as_ref().map(CacheInput::versions);
         let versions = || metas.clone().map(|meta| (meta.version_min, meta.version_max)).chain(cache);
         let version_min = versions().map(|(min, _)| min).min().unwrap_or_default();
-        let assigned_version = if let VersionFilter::Within { watermark, .. } = self.version_filter {
-            predecessor(watermark)
-        } else {
-            (0, 0)
-        };
-        let version_max = versions().map(|(_, max)| max).max().unwrap_or_default().max(assigned_version);
+        let version_max = versions().map(|(_, max)| max).max().unwrap_or_default();
         let meta = self.writer.finish(version_min, version_max).await?;
         Ok((meta, self.counts))
     }

@@ -16,6 +16,7 @@
 
 use crate::error::{Error, Result};
 use crate::index::tag_filter::{TagMatcher, put_filter, take_filter};
+use crate::model::coverage::Span;
 use crate::model::varint::{put_varint, take_varint, unzigzag, zigzag};
 use crate::model::{Rows, TagFilter, TimeRange, Version, series_key};
 use crate::tsm::FileMeta;
@@ -75,6 +76,13 @@ pub struct Tombstone {
 }
 
 impl Predicate {
+    /// Returns what applying this delete adds to a replica's coverage, if it has a version.
+    pub(crate) fn span(&self) -> Option<Span> {
+        let mut encoded = Vec::new();
+        self.put(&mut encoded);
+        Some(Span::standalone(self.before?, &encoded))
+    }
+
     /// Appends the encoded predicate to `out`.
     pub fn put(&self, out: &mut Vec<u8>) {
         out.push(u8::from(self.measurement.is_some()) | u8::from(self.before.is_some()) << 1);

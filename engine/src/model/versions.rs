@@ -26,15 +26,6 @@ use super::time::TimeRange;
 /// The `(HLC timestamp, node ID)` of a batch or delete. The higher version wins.
 pub type Version = (u64, u64);
 
-/// Returns the highest version below this one, saturating at zero.
-pub(crate) fn predecessor((hlc_timestamp, node): Version) -> Version {
-    match (hlc_timestamp, node) {
-        (0, 0) => (0, 0),
-        (_, 0) => (hlc_timestamp - 1, u64::MAX),
-        _ => (hlc_timestamp, node - 1),
-    }
-}
-
 /// The name of the row version column, and the name prefix of per-field version columns.
 const VERSION_COLUMN_NAME: &[u8] = b"\n";
 
@@ -204,14 +195,9 @@ impl Rows {
         self.put_versions(row_versions, value_versions);
     }
 
-    /// Keeps only the values whose versions are within `span`, along with their versions.
-    ///
-    /// `replicated` is the version below which versions may have been stripped. An unversioned value is given
-    /// the highest version below `replicated`. It is kept if that version is at or after the start of `span`;
-    /// the end of `span` does not apply to it.
-    pub(crate) fn retain_versions(&mut self, span: &Range<Version>, replicated: Version) {
-        let (versions, since, end) = (VersionColumns::new(self), to_bytes(span.start), to_bytes(span.end));
-        let last_replicated = to_bytes(predecessor(replicated));
+    /// Keeps only the values that have a version of at least `since`, along with their versions.
+    pub(crate) fn retain_versions_since(&mut self, since: Version) {
+        let (versions, since) = (VersionColumns::new(self), to_bytes(since));
         let mut newest: Vec<&[u8]> = vec![&[]; self.len()];
         let (mut fields, mut columns, mut value_versions) = (Vec::new(), Vec::new(), Vec::new());
         for field_columns in self.columns_by_name() {
@@ -225,9 +211,8 @@ impl Rows {
                 for (row, (field_versions, newest)) in field_versions.iter_mut().zip(&mut newest).enumerate()
                 {
                     let version = versions.value_version(at, row);
-                    let has_version = version.len() == since.len();
-                    let version = if has_version { version } else { &last_replicated[..] };
-                    let is_within = version >= &since[..] && (!has_version || version < &end[..]);
+                    // A floor is longer than a version.
+                    let is_within = version.len() == since.len() && version >= &since[..];
                     let value = self.columns[at].get(row).filter(|_| is_within);
                     retained.push(value.as_ref());
                     if value.is_some() {
@@ -429,19 +414,12 @@ mod tests {
                 prop_assert_eq!(read(&older), retained);
             }
 
-            // Filter by version range, as when sending data to another node. Every value then has a version.
-            let (mut part, since, end, replicated) = (rows.clone(), deleted.2, stripped.1, stripped.0);
+            // Filter by version, as when sending data to another node. Unversioned values are left out.
+            let (mut part, since) = (rows.clone(), deleted.2.max(1));
             part.set_version_floor((3, 1));
-            part.retain_versions(&((since, 0)..(end, 0)), (replicated, 0));
-            let effective_version =
-                |version: u64| if version == 0 { replicated.saturating_sub(1) } else { version };
-            let is_within =
-                |version: u64| effective_version(version) >= since && (version == 0 || version < end);
-            let expected = model.iter().filter(|(_, (version, _))| is_within(*version));
-            let expected: Model =
-                expected
-                    .map(|(key, (version, value))| (key.clone(), (effective_version(*version), *value)))
-                    .collect();
+            part.retain_versions_since((since, 0));
+            let expected = model.iter().filter(|(_, (version, _))| *version >= since);
+            let expected: Model = expected.map(|(key, value)| (key.clone(), *value)).collect();
             prop_assert!(part.is_in_order());
             prop_assert_eq!(read(&part), expected);
 

@@ -18,12 +18,14 @@
 mod cache_view;
 mod directory;
 mod reorder_buffer;
+mod replica;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::rc::Rc;
 
 use self::directory::remove_leftovers;
 use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
+use self::replica::Replica;
 use crate::cache::{BatchPositions, FirstSeen, InsertCounts};
 use crate::compact::file::{ShardFile, file_name};
 use crate::compact::manifest::Manifest;
@@ -32,6 +34,7 @@ use crate::compact::tombstone::{Mask, Tombstone, masks};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::limits::COMPACTION_FILES_MAX;
+use crate::model::replica_state::ReplicaState;
 use crate::model::{Batch, ShardGroupId, ShardId, ShardRef, Version};
 use crate::stats::ShardWrites;
 use crate::task::LocalMutex;
@@ -39,6 +42,7 @@ use crate::tsm::BlockCache;
 
 pub use self::cache_view::CacheView;
 pub(crate) use self::directory::remove_directory;
+pub(crate) use self::replica::ChangeLog;
 
 /// The index is shrunk only if the hot generation has at most this many series, because shrinking moves them
 /// all to a new index without yielding.
@@ -84,8 +88,8 @@ pub(crate) struct Shard<D: Disk> {
     /// The current estimate of how many files fit in a compaction's memory.
     pub(crate) merge_files_max: Cell<usize>,
     pub(crate) is_dropped: Cell<bool>,
-    /// True if the shard is replicated, so that batches from other nodes may arrive late.
-    pub(crate) has_peers: Cell<bool>,
+    /// Set if the node has peers, so that batches may arrive late or not at all.
+    replica: OnceCell<Box<RefCell<Replica>>>,
     /// The cache size currently charged to the memory pools.
     pub(crate) charged_size: Cell<CacheSize>,
     pub(crate) writes: Cell<ShardWrites>,
@@ -241,7 +245,7 @@ impl<D: Disk> Shard<D> {
             needs_planning: Cell::new(true),
             merge_files_max: Cell::new(COMPACTION_FILES_MAX),
             is_dropped: Cell::new(false),
-            has_peers: Cell::new(false),
+            replica: OnceCell::new(),
             charged_size: Cell::default(),
             writes: Cell::default(),
         }
@@ -259,6 +263,42 @@ impl<D: Disk> Shard<D> {
 
     pub(crate) fn reference(&self) -> ShardRef {
         ShardRef { shard: self.id, group: self.group }
+    }
+
+    /// Starts tracking coverage, unless it is tracked already.
+    pub(crate) fn enable_replication(&self, log: &Rc<ChangeLog>) {
+        self.replica.get_or_init(|| {
+            let mut replica = Replica::new(self.id, Rc::clone(log));
+            if let Some(file_set) = self.loaded_files() {
+                replica.load(&file_set.manifest, false);
+            }
+            if self.needs_snapshot() {
+                replica.add_standalone_rows();
+            }
+            Box::new(RefCell::new(replica))
+        });
+    }
+
+    /// Returns the replication state, or `None` on a node without peers.
+    pub(crate) fn replica(&self) -> Option<Ref<'_, Replica>> {
+        self.replica.get().map(|replica| replica.borrow())
+    }
+
+    /// Does nothing on a node without peers.
+    pub(crate) fn update_replica(&self, update: impl FnOnce(&mut Replica)) {
+        if let Some(replica) = self.replica.get() {
+            update(&mut replica.borrow_mut());
+        }
+    }
+
+    pub(crate) fn replica_state(&self) -> ReplicaState {
+        self.replica().map(|replica| replica.state().clone()).unwrap_or_default()
+    }
+
+    /// Returns the lowest HLC timestamp that may still arrive. On a node without peers, none is lower than
+    /// those already stored, so the watermark is infinite.
+    pub(crate) fn watermark(&self) -> u64 {
+        self.replica().map_or(u64::MAX, |replica| replica.state().watermark)
     }
 
     /// Returns a consistent read view for a scan. See the module documentation for its guarantees.
@@ -297,6 +337,7 @@ impl<D: Disk> Shard<D> {
         let manifest = Manifest::read(disk, &self.dir, &entries).await?;
         *self.orphans.borrow_mut() = remove_leftovers(disk, &self.dir, &entries, &manifest).await?;
         let file_set = FileSet::new(manifest, &[], disk, &self.dir, cache)?;
+        self.update_replica(|replica| replica.load(&file_set.manifest, false));
         *self.files.borrow_mut() = Some(file_set.clone());
         Ok(file_set)
     }
@@ -414,13 +455,13 @@ impl<D: Disk> Shard<D> {
 
     /// Returns whether incoming rows need versions to resolve conflicts with other rows.
     fn tracks_versions(&self) -> bool {
-        self.has_peers.get() || self.files.borrow().as_ref().is_some_and(FileSet::has_versions)
+        self.replica.get().is_some() || self.files.borrow().as_ref().is_some_and(FileSet::has_versions)
     }
 
     /// Returns the minimum version in the hot generation, or in both if `with_sealed` is set. Returns `None`
     /// if versions are not tracked.
     pub(crate) fn version_min(&self, with_sealed: bool) -> Option<Version> {
-        if self.has_peers.get() {
+        if self.replica.get().is_some() {
             self.flush_reorder_buffer();
         }
         self.cache.borrow().version_min(with_sealed)
@@ -526,6 +567,7 @@ impl<D: Disk> Shard<D> {
             return false;
         }
         cache.sealed = Some(std::mem::take(&mut cache.hot));
+        self.update_replica(Replica::seal);
         let mut sealed = std::mem::take(&mut *self.hot_sequences.borrow_mut());
         if let Some(PartialRecord { wal_id, sequence, version_min }) = partial_record
             && let Some((_, last_sequence)) = sealed.iter_mut().find(|entry| **entry == (wal_id, sequence))
@@ -564,6 +606,7 @@ impl<D: Disk> Shard<D> {
     /// sealed generation, which is then dropped.
     pub(crate) fn install_committed(&self, file_set: FileSet<D>, is_snapshotted: bool) {
         self.flush_reorder_buffer();
+        self.update_replica(|replica| replica.load(&file_set.manifest, is_snapshotted));
         self.set_files(file_set, false);
         if is_snapshotted {
             self.sealed_sequences.borrow_mut().clear();

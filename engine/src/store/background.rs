@@ -228,7 +228,7 @@ impl<D: Disk> Store<D> {
         if let Some(meta) = &meta {
             manifest.files.push(manifest_entry(id, LEVEL_SNAPSHOT, meta, &omitted_versions));
         }
-        self.record_settled(&mut manifest, omitted_versions.end);
+        self.record_settled(shard, &mut manifest, omitted_versions.end, true);
         for (wal_id, sequence) in shard.sealed_sequences() {
             manifest.set_replayed(wal_id, sequence);
         }
@@ -326,7 +326,7 @@ impl<D: Disk> Store<D> {
         if let Some(meta) = &meta {
             manifest.files.insert(at, manifest_entry(id, level, meta, &omitted_versions));
         }
-        self.record_settled(&mut manifest, omitted_versions.end);
+        self.record_settled(&shard, &mut manifest, omitted_versions.end, false);
         for (_, files) in &mut manifest.tombstones {
             files.retain(|file| !inputs.contains(file));
         }

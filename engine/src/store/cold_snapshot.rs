@@ -106,7 +106,7 @@ impl<D: Disk> Store<D> {
         }
         manifest.files =
             meta.iter().map(|meta| manifest_entry(id, LEVEL_FULL, meta, &omitted_versions)).collect();
-        self.record_settled(&mut manifest, omitted_versions.end);
+        self.record_settled(shard, &mut manifest, omitted_versions.end, true);
         for (wal_id, sequence) in shard.sealed_sequences() {
             manifest.set_replayed(wal_id, sequence);
         }

@@ -8,13 +8,14 @@ use std::rc::Rc;
 
 use futures_lite::future::{yield_now, zip};
 
-use super::state::commit::{CommitOperation, Completion, PendingCommit};
+use super::replication::Admission;
+use super::state::commit::{CommitOperation, Completion, PendingCommit, version_min};
 use super::{ShardWrite, Store, WriteOutcome};
 use crate::compact::tombstone::Tombstone;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::limits::COMMIT_BYTES_MAX;
-use crate::model::{ShardId, ShardRef, Version};
+use crate::model::{ShardId, ShardRef};
 use crate::pool::Reservation;
 
 /// Approximate extra bytes that a row of a small series uses in a cache, compared with a batch.
@@ -43,15 +44,6 @@ impl Drop for CapacityWaiter<'_> {
     }
 }
 
-/// Returns the lowest version among the writes and deletes that are committed together.
-fn version_min(group: &[PendingCommit]) -> Option<Version> {
-    let operation_version = |work: &CommitOperation| match work {
-        CommitOperation::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
-        CommitOperation::Delete { tombstone, .. } => tombstone.predicate.before,
-    };
-    group.iter().filter_map(|pending| operation_version(&pending.work)).min()
-}
-
 impl<D: Disk> Store<D> {
     /// Writes batches durably and returns one outcome per batch. Concurrent calls are ordered by their first
     /// poll.
@@ -74,8 +66,8 @@ impl<D: Disk> Store<D> {
             return Err(Error::Closed);
         }
         self.load_manifests_for(&writes).await?;
-        if writes.iter().any(|write| self.is_duplicate(write)) {
-            return Box::pin(self.write_without_duplicates(writes, now_ns)).await;
+        if self.has_peers() && writes.iter().any(|write| self.admission(write) != Admission::Store) {
+            return Box::pin(self.write_admitted(writes, now_ns)).await;
         }
         inner.latest_time_ns.set(inner.latest_time_ns.get().max(now_ns));
         let bytes: usize = writes.iter().map(|write| write.batch.as_bytes().len()).sum();
@@ -103,22 +95,19 @@ impl<D: Disk> Store<D> {
         type_check.into()
     }
 
-    /// Writes only the batches that this replica has not already received. Each duplicate gets an empty
-    /// outcome.
-    async fn write_without_duplicates(
-        &self,
-        writes: Vec<ShardWrite>,
-        now_ns: u64,
-    ) -> Result<Vec<WriteOutcome>> {
-        let are_new: Vec<bool> = writes.iter().map(|write| !self.is_duplicate(write)).collect();
-        let new: Vec<_> =
-            writes.into_iter().zip(&are_new).filter_map(|(write, is_new)| is_new.then_some(write)).collect();
-        let written = if new.is_empty() { Vec::new() } else { self.write(new, now_ns).await? };
+    /// Writes the batches that are neither duplicates nor refused.
+    async fn write_admitted(&self, writes: Vec<ShardWrite>, now_ns: u64) -> Result<Vec<WriteOutcome>> {
+        let admissions: Vec<Admission> = writes.iter().map(|write| self.admission(write)).collect();
+        let admitted = writes.into_iter().zip(&admissions).filter(|(_, result)| **result == Admission::Store);
+        let admitted: Vec<_> = admitted.map(|(write, _)| write).collect();
+        let written = if admitted.is_empty() { Vec::new() } else { self.write(admitted, now_ns).await? };
         let mut written = written.into_iter();
-        Ok(are_new
-            .iter()
-            .map(|is_new| is_new.then(|| written.next()).flatten().unwrap_or_default())
-            .collect())
+        let outcome = |admission| match admission {
+            Admission::Store => written.next().unwrap_or_default(),
+            Admission::Duplicate => WriteOutcome::default(),
+            Admission::Refuse => WriteOutcome { is_refused: true, ..WriteOutcome::default() },
+        };
+        Ok(admissions.into_iter().map(outcome).collect())
     }
 
     /// Reserves `bytes` in the write pool. Fails with `Error::Limit` if they can never fit, and with
@@ -167,7 +156,7 @@ impl<D: Disk> Store<D> {
     }
 
     /// Queues an operation for the commit loop and waits until it has been logged and applied or deferred.
-    async fn enqueue_and_wait(
+    pub(super) async fn enqueue_and_wait(
         &self,
         work: CommitOperation,
         bytes: usize,
@@ -209,7 +198,9 @@ impl<D: Disk> Store<D> {
                 return;
             }
             inner.is_committing.set(true);
+            inner.committing.set(version_min(group.iter()));
             self.commit(group).await;
+            inner.committing.set(None);
             inner.is_committing.set(false);
             inner.committed.raise();
         }
@@ -248,7 +239,7 @@ impl<D: Disk> Store<D> {
         match appended {
             Ok(sequence) => {
                 inner.wal_written_at_ns.set(inner.latest_time_ns.get());
-                inner.applying.set(Some((sequence, version_min(&group))));
+                inner.applying.set(Some((sequence, inner.committing.get())));
                 let last = group.len() - 1;
                 for (at, pending) in group.into_iter().enumerate() {
                     self.apply(pending, sequence, at == last).await;

@@ -67,13 +67,21 @@ impl<D: Disk> Store<D> {
             true => Some(self.shard(*shard)),
             false => inner.shards.borrow().get(&shard.shard).cloned(),
         };
-        let shards: Vec<_> = shards.iter().filter_map(find).collect();
+        let mut shards: Vec<_> = shards.iter().filter_map(find).collect();
         let tombstone = Tombstone::new(predicate.clone(), Vec::new())?;
         let mut files = Vec::with_capacity(shards.len());
         for shards in shards.chunks(CONCURRENT_DIR_READS) {
             let lookups = shards.iter().map(|shard| self.files_to_mask(shard, &predicate)).collect();
             files.extend(join_all(lookups).await);
         }
+        // A delete below the watermark was applied before or was never acknowledged. Applying it now could
+        // remove newer rows, whose versions are gone. The lookups above have loaded the watermarks.
+        let is_obsolete = |shard: &Shard<D>| {
+            self.has_peers() && version.is_some_and(|version| version.0 < shard.watermark())
+        };
+        let files: Vec<_> = files.into_iter().zip(&shards).filter(|(_, shard)| !is_obsolete(shard)).collect();
+        let files: Vec<_> = files.into_iter().map(|(files, _)| files).collect();
+        shards.retain(|shard| !is_obsolete(shard));
         let mut masked = Vec::new();
         for (shard, files) in shards.iter().zip(files) {
             match self.with_tombstone(shard, &predicate, files?).await {
@@ -211,7 +219,10 @@ impl<D: Disk> Store<D> {
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
         // Record the tombstone even if it masks no file, so that late writes are checked against it.
         let is_recorded = file_set.tombstones.iter().any(|tombstone| tombstone.predicate == *predicate);
-        let must_record = predicate.before.is_some() && self.has_peers() && !is_recorded;
+        let span = predicate.span().filter(|_| self.has_peers());
+        let is_covered =
+            |span| shard.replica().is_some_and(|replica| replica.state().coverage.contains(&span));
+        let must_record = span.is_some_and(|span| !is_recorded || !is_covered(span));
         if files.is_empty() && !must_record {
             // If an earlier attempt at this delete failed to write the manifest, the retry must write it.
             return Ok(shard.is_manifest_dirty().then(|| (file_set.clone(), file_set)));
@@ -220,6 +231,9 @@ impl<D: Disk> Store<D> {
         self.cancel_compaction(shard.id).await?;
         let mut manifest = (*file_set.manifest).clone();
         manifest.tombstones.push((predicate.clone(), files));
+        if let Some((replica, span)) = shard.replica().zip(span) {
+            replica.save_to(&mut manifest, false).coverage.add(span);
+        }
         let next = FileSet::new(manifest, &file_set.files, &inner.disk, &shard.dir, &inner.block_cache)?;
         Ok(Some((file_set, next)))
     }

@@ -1,23 +1,23 @@
-//! Exports a shard, either as a point-in-time set of its files or as a new file with the rows in a version
-//! range. Exported files are pinned while the receiver fetches them in chunks.
+//! Exports a shard for a backup or for another replica. Exported files are pinned while the receiver fetches
+//! them in chunks.
 //!
 //! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID, and the higher version wins.
 //! The replication *watermark* is the lowest version that may still arrive from another node.
 
-use std::ops::Range;
 use std::rc::Rc;
 
-use super::Store;
 use super::background::manifest_entry;
 use super::state::export::Export;
+use super::{Store, Transfer};
 use crate::codec::CompressionTier;
 use crate::compact::file::ShardFile;
-use crate::compact::manifest::Manifest;
+use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::merge::{Merge, VersionFilter};
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use crate::model::{ShardId, ShardRef, Version};
+use crate::model::replica_state::ReplicaState;
+use crate::model::{ShardId, ShardRef};
 use crate::shard::{FileSet, Shard};
 
 /// An export expires after this long without a read.
@@ -27,9 +27,9 @@ const EXPORT_TTL_NS: u64 = 300 * 1_000_000_000;
 /// files.
 const TEMPORARY_ID_BIT: u64 = 1 << 62;
 
-/// Maximum number of temporary exports per shard. A receiver that requests a new export may have abandoned
-/// its previous one.
-const TEMPORARY_EXPORTS_MAX: usize = 4;
+/// Maximum number of exports of each kind per shard: one for each other replica and one for a backup, in most
+/// clusters. A receiver that requests a new export may have abandoned its previous one.
+const EXPORTS_MAX: usize = 4;
 
 /// Input bytes per call to `Merge::step` when writing a temporary file.
 const STEP_BYTES: u64 = 1 << 20;
@@ -38,44 +38,69 @@ impl<D: Disk> Store<D> {
     /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them.
     ///
     /// The files stay readable through [`read_export`](Self::read_export) until five minutes pass without a
-    /// read, or until another export of the shard's files begins.
+    /// read, or until several later exports of the shard have begun.
     pub async fn export_files(&self, shard: ShardRef, now_ns: u64) -> Result<Vec<u8>> {
-        self.wait_for_wal_replay().await?;
-        let shard = self.writable_shard(shard)?;
-        let file_set = self.flush_shard(&shard).await?;
-        self.pin_export(&shard, false, Rc::clone(&file_set.files), now_ns);
-        let mut manifest = (*file_set.manifest).clone();
-        // Rows that arrived during the flush are not in the files, even if their versions are below the
-        // store's watermark. The exported watermark must therefore not exceed those versions.
-        self.record_settled(&mut manifest, self.settled_version(&shard, true));
-        Ok(manifest.to_bytes())
+        let (shard, file_set, manifest) = self.flush_for_export(shard).await?;
+        self.pin_export(&shard, false, file_set.files, now_ns);
+        // Coverage has no meaning outside the cluster, and the tools of earlier releases cannot read it.
+        Ok(Manifest { coverage: None, ..manifest }.to_bytes())
     }
 
-    /// Writes the shard's values with versions in `span` to a temporary file, keeping their versions. Returns
-    /// an encoded manifest that lists the file, or no file if there are no such values.
+    /// Prepares the data that another owner of the shard needs: the rows from the first batch that `receiver`
+    /// lacks, or the whole replica if `receiver` is stale or `None`.
     ///
-    /// Read the file with [`read_export`](Self::read_export). `token` must be unique for each call.
-    pub async fn export_versions(
+    /// Read the files with [`read_export`](Self::read_export). `token` must be unique for each call.
+    pub async fn export_transfer(
         &self,
         shard: ShardRef,
-        span: Range<Version>,
+        receiver: Option<&ReplicaState>,
         token: u64,
         now_ns: u64,
-    ) -> Result<Vec<u8>> {
-        let inner = &*self.0;
+    ) -> Result<Transfer> {
+        let (shard, file_set, mut manifest) = self.flush_for_export(shard).await?;
+        let saved = manifest.coverage.as_ref().ok_or(Error::Closed)?;
+        let Some(receiver) = receiver.filter(|receiver| !receiver.is_stale(manifest.watermark.0, saved))
+        else {
+            self.pin_export(&shard, false, file_set.files, now_ns);
+            return Ok(Transfer { since: None, manifest });
+        };
+        // Everything from the first missing batch on is needed, because a compaction may have replaced its
+        // rows with later writes of the same points.
+        let first_missing = receiver.missing(&saved.coverage).spans().iter().map(|span| span.start).min();
+        let since = first_missing.unwrap_or(u64::MAX).max(receiver.watermark).max(1);
+        manifest.files =
+            self.export_rows(&shard, &file_set, since, token, now_ns).await?.into_iter().collect();
+        Ok(Transfer { since: Some(since), manifest })
+    }
+
+    /// Flushes a shard, and returns its files and an up-to-date manifest for them.
+    async fn flush_for_export(&self, shard: ShardRef) -> Result<(Rc<Shard<D>>, FileSet<D>, Manifest)> {
         self.wait_for_wal_replay().await?;
         let shard = self.writable_shard(shard)?;
+        let _guard = self.0.shard_files_lock.lock().await;
         let file_set = self.flush_shard(&shard).await?;
-        let watermark = file_set.manifest.watermark;
-        // Rows without a version are older than `watermark`.
-        let may_overlap = |file: &&Rc<ShardFile<D>>| {
-            let overlaps = |(min, max)| max >= span.start && min < span.end;
-            watermark > span.start || file.entry.versions.is_some_and(overlaps)
-        };
-        let files: Vec<_> = file_set.files.iter().filter(may_overlap).cloned().collect();
-        let mut manifest = Manifest { next_file: 1, watermark, ..Manifest::default() };
+        let mut manifest = (*file_set.manifest).clone();
+        // Rows that arrived during the flush are not in the files, even if their versions are below the
+        // shard's watermark. The exported watermark must therefore not exceed those versions.
+        self.record_settled(&shard, &mut manifest, self.settled_version(&shard, true), false);
+        Ok((shard, file_set, manifest))
+    }
+
+    /// Writes the values that have a version from `since` on to a temporary file, keeping their versions.
+    /// Returns `None` if there are none.
+    async fn export_rows(
+        &self,
+        shard: &Shard<D>,
+        file_set: &FileSet<D>,
+        since: u64,
+        token: u64,
+        now_ns: u64,
+    ) -> Result<Option<FileEntry>> {
+        let inner = &*self.0;
+        let has_rows = |file: &&Rc<ShardFile<D>>| file.entry.versions.is_some_and(|(_, max)| max.0 >= since);
+        let files: Vec<_> = file_set.files.iter().filter(has_rows).cloned().collect();
         if files.is_empty() {
-            return Ok(manifest.to_bytes());
+            return Ok(None);
         }
         // Leave enough disk space for client writes.
         let (free, bytes) =
@@ -91,7 +116,7 @@ impl<D: Disk> Store<D> {
             &shard.path(id),
             &files,
             file_set.tombstones.clone(),
-            VersionFilter::Within { span: span.clone(), watermark },
+            VersionFilter::Since((since, 0)),
             CompressionTier::Hot,
         )
         .await?;
@@ -105,22 +130,19 @@ impl<D: Disk> Store<D> {
                 }
             }
         }
-        if let Some(meta) = self.stop_on_write_error(merge.finish().await)?.0 {
-            let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..(0, 0)));
-            entry.versions = Some((span.start, meta.version_max));
-            let file = ShardFile::new(&inner.disk, &shard.dir, entry, &inner.block_cache);
-            let file = Rc::new(file);
-            inner.replaced_files.borrow_mut().push(file.clone());
-            self.pin_export(&shard, true, Rc::new(vec![file]), now_ns);
-            manifest.files.push(entry);
-        }
-        Ok(manifest.to_bytes())
+        let Some(meta) = self.stop_on_write_error(merge.finish().await)?.0 else { return Ok(None) };
+        let mut entry = manifest_entry(id, LEVEL_SNAPSHOT, &meta, &((0, 0)..(0, 0)));
+        entry.versions = Some(((since, 0), meta.version_max));
+        let file = Rc::new(ShardFile::new(&inner.disk, &shard.dir, entry, &inner.block_cache));
+        inner.replaced_files.borrow_mut().push(file.clone());
+        self.pin_export(shard, true, Rc::new(vec![file]), now_ns);
+        Ok(Some(entry))
     }
 
-    /// Writes all of the shard's cached rows to files and returns the resulting file set.
+    /// Writes all of the shard's cached rows to files and returns the resulting file set. The caller must
+    /// hold `shard_files_lock`.
     pub(super) async fn flush_shard(&self, shard: &Rc<Shard<D>>) -> Result<FileSet<D>> {
         let inner = &*self.0;
-        let _guard = inner.shard_files_lock.lock().await;
         // Two snapshots may be needed: one for rows already set aside for a snapshot, and one for rows
         // written since.
         for _ in 0..2 {
@@ -142,8 +164,7 @@ impl<D: Disk> Store<D> {
     ) {
         let mut exports = self.0.exports.borrow_mut();
         let is_same_kind = |other: &Export<D>| (other.shard, other.is_temporary) == (shard.id, is_temporary);
-        let limit = if is_temporary { TEMPORARY_EXPORTS_MAX } else { 1 };
-        while exports.iter().filter(|other| is_same_kind(other)).count() >= limit {
+        while exports.iter().filter(|other| is_same_kind(other)).count() >= EXPORTS_MAX {
             let Some(oldest) = exports.iter().position(is_same_kind) else { break };
             exports.remove(oldest);
         }

@@ -23,7 +23,7 @@ impl<D: Disk> Store<D> {
     /// Opens the store and replays its WALs. Also returns the WAL entries that belong to other cores.
     pub async fn open(disk: D, options: StoreOptions) -> Result<(Self, Vec<ForeignEntry>)> {
         let pools = Pools::new(options.pools);
-        let watermark = options.watermark;
+        let cluster_node = options.cluster_node;
         let shards = options.shards.iter().map(|shard| (shard.shard, Rc::new(Shard::new(*shard)))).collect();
         let fields = Rc::new(RefCell::new(FieldTypes::new()));
         let field_corruptions = CorruptionLog::default();
@@ -72,17 +72,17 @@ impl<D: Disk> Store<D> {
             is_closing: Cell::new(false),
             is_closed: Cell::new(false),
             latest_time_ns: Cell::new(0),
-            watermark: Cell::new(watermark),
+            change_log: OnceCell::new(),
+            fence: Cell::new(0),
+            committing: Cell::new(None),
             joining_shards: RefCell::default(),
-            hlc_index: RefCell::default(),
-            orphan_wal_writes: RefCell::default(),
             max_replayed_hlc: Cell::new(0),
             wal_written_at_ns: Cell::new(0),
             replays: RefCell::new(Vec::new()),
             schema_changes: Cell::new(0),
             stats: RefCell::new(Stats::default()),
         }));
-        store.set_watermark(watermark);
+        cluster_node.into_iter().for_each(|node| store.enable_replication(node));
         store.0.block_cache.open_files().set_max(store.0.options.files_open_max);
         let foreign = store.replay().await?;
         Ok((store, foreign))

@@ -1,7 +1,6 @@
 //! The settings and callbacks with which a store is opened.
 //!
-//! The *field type authority* is the core that decides a shard group's field types. The replication
-//! *watermark* is the lowest hybrid logical clock timestamp that a write from another node may still have.
+//! The *field type authority* is the core that decides a shard group's field types.
 
 use std::rc::Rc;
 
@@ -9,9 +8,6 @@ use crate::journal::{JournalOptions, Progress};
 use crate::model::{ShardGroupId, ShardRef};
 use crate::pool::PoolLimits;
 use crate::wal::WalOptions;
-
-/// The watermark of a node without peers.
-pub const STANDALONE_WATERMARK: u64 = u64::MAX;
 
 /// The current location of a shard that a WAL entry refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,10 +58,9 @@ pub struct StoreOptions {
     /// Time between the end of one scrub (a pass that rereads all files to detect corruption) and the start
     /// of the next. Zero disables scrubbing.
     pub scrub_interval_ns: u64,
-    /// The initial replication watermark; see [`Store::set_watermark`](super::Store::set_watermark). Must be
-    /// 0 if the WALs may contain writes from other nodes, because the versions of those writes could be below
-    /// any nonzero watermark.
-    pub watermark: u64,
+    /// The node's ID if it has peers, whose writes may arrive late or out of order. See
+    /// [`Store::enable_replication`](super::Store::enable_replication).
+    pub cluster_node: Option<u64>,
 }
 
 impl StoreOptions {
@@ -87,7 +82,7 @@ impl StoreOptions {
             cold_codec: false,
             files_open_max: 1024,
             scrub_interval_ns: 0,
-            watermark: STANDALONE_WATERMARK,
+            cluster_node: None,
         }
     }
 

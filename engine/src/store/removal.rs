@@ -32,6 +32,7 @@ impl<D: Disk> Store<D> {
         let Some(dropped) = inner.shards.borrow_mut().remove(&shard.shard) else { return Ok(()) };
         inner.dropped_shards.borrow_mut().insert(shard.shard);
         dropped.is_dropped.set(true);
+        self.announce_replica(shard.shard);
         self.record_schema_change();
         let _guard = inner.shard_files_lock.lock().await;
         self.uncharge(&dropped);

@@ -145,9 +145,6 @@ impl<D: Disk> Store<D> {
                 if let Entry::Write { batch, .. } = entry {
                     let hlc = Batch::peek_version(batch).map_or(0, |(hlc, _)| hlc);
                     inner.max_replayed_hlc.set(inner.max_replayed_hlc.get().max(hlc));
-                    if self.has_peers() && wal_id != inner.options.wal_id {
-                        inner.orphan_wal_writes.borrow_mut().insert(shard, batch);
-                    }
                 }
                 match (inner.options.placement)(shard) {
                     Placement::Here => {
@@ -232,8 +229,9 @@ impl<D: Disk> Store<D> {
                 inner.fields.borrow().remove_conflicts(shard.group, &mut batch);
                 // `snapshot_while_over_limit` keeps the caches far below their capacity. Any row that the
                 // cache rejects now was also rejected originally, and was never acknowledged.
+                let span = shard.replica().map(|replica| replica.span_of(&batch));
                 let batch = shard.without_deleted(batch);
-                shard.insert(&batch, wal_id, sequence);
+                shard.record_coverage(span, shard.insert(&batch, wal_id, sequence).0);
                 self.charge(&shard);
                 body = batch.into_bytes();
             }

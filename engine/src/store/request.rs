@@ -10,13 +10,15 @@ pub struct ShardWrite {
     pub batch: Batch,
 }
 
-/// The result of one [`ShardWrite`]. All rows that were not dropped are durable.
+/// The result of one [`ShardWrite`]. Unless it was refused, all rows that were not dropped are durable.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteOutcome {
     /// Number of dropped rows.
     pub dropped: u32,
     /// The index in the batch of the first dropped row, and the reason for dropping it.
     pub first_dropped: Option<(u32, DropReason)>,
+    /// True if nothing was stored, because the batch's version is below the replica's fence or watermark.
+    pub is_refused: bool,
 }
 
 impl From<TypeCheck> for WriteOutcome {
@@ -24,7 +26,7 @@ impl From<TypeCheck> for WriteOutcome {
         let first = type_check
             .conflict
             .map(|conflict| (type_check.first_rejected_row, DropReason::FieldTypeConflict(conflict)));
-        Self { dropped: type_check.rejected_rows, first_dropped: first }
+        Self { dropped: type_check.rejected_rows, first_dropped: first, is_refused: false }
     }
 }
 

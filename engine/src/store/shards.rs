@@ -14,7 +14,7 @@ impl<D: Disk> Store<D> {
     pub(super) fn shard(&self, shard: ShardRef) -> Rc<Shard<D>> {
         let new = || {
             let shard = Shard::new(shard);
-            shard.has_peers.set(self.has_peers());
+            self.0.change_log.get().into_iter().for_each(|log| shard.enable_replication(log));
             Rc::new(shard)
         };
         self.0.shards.borrow_mut().entry(shard.shard).or_insert_with(new).clone()

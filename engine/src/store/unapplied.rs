@@ -152,8 +152,10 @@ impl<D: Disk> Store<D> {
             return InsertCounts::default();
         }
         let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
+        let span = shard.replica().map(|replica| replica.span_of(&write.batch));
         let batch = shard.without_deleted(write.batch);
         let (inserted, has_schema_changed) = shard.insert_in_order(batch, inner.options.wal_id, sequence);
+        shard.record_coverage(span, inserted);
         if has_schema_changed {
             self.record_schema_change();
         }

@@ -2,7 +2,7 @@
 //!
 //! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID. The higher version wins
 //! regardless of arrival order, and a delete affects only rows with lower versions. The *watermark*
-//! ([`Store::set_watermark`]) is the lowest version that may still arrive. Rows at or above it must record
+//! ([`Store::advance_watermark`]) is the lowest version that may still arrive. Rows at or above it must record
 //! their version: as a batch number in a cache, or in version columns in a file (`model/versions.rs`). A
 //! snapshot briefly waits for the watermark to advance, so most files need no version columns. On a node
 //! without peers the watermark is infinite, every write is newer than all stored data, and no row has a
@@ -26,58 +26,28 @@ use std::ops::Range;
 
 use hashbrown::HashSet;
 
-use super::{STANDALONE_WATERMARK, ShardWrite, Store};
+use super::Store;
+use crate::cache::InsertCounts;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::Plan;
 use crate::disk::Disk;
-use crate::error::Result;
-use crate::model::{Batch, BatchBuilder, ShardId, ShardRef, TimeRange, Version};
+use crate::model::coverage::Span;
+use crate::model::{Batch, BatchBuilder, ShardId, TimeRange, Version};
 use crate::shard::{FileSet, PartialRecord, Shard};
 
 /// While a snapshot waits for the watermark, the caches may exceed the snapshot threshold by 1/N.
 const OVERSHOOT_DIVISOR: u64 = 2;
 
 impl<D: Disk> Store<D> {
-    /// Sets the replication watermark. All batches and deletes with a lower HLC timestamp must have been
-    /// received and acknowledged. Pass [`STANDALONE_WATERMARK`] if no other node sends writes any more.
-    ///
-    /// The initial value comes from [`StoreOptions`](super::StoreOptions).
-    pub fn set_watermark(&self, watermark: u64) {
-        let inner = &*self.0;
-        let previous = inner.watermark.replace(watermark);
-        let mut needs_planning = false;
-        for shard in inner.shards.borrow().values() {
-            shard.has_peers.set(self.has_peers());
-            let Some(file_set) = shard.loaded_files() else { continue };
-            let is_newly_below_watermark = |version: Version| (previous..watermark).contains(&version.0);
-            let files = file_set.manifest.files.iter().filter_map(|file| file.versions);
-            let deletes = file_set.manifest.tombstones.iter().filter_map(|(predicate, _)| predicate.before);
-            if files.map(|(_, max)| max).chain(deletes).any(is_newly_below_watermark) {
-                shard.needs_planning.set(true);
-                needs_planning = true;
-            }
-        }
-        if needs_planning {
-            inner.background_signal.raise();
-        }
-    }
-
     /// Returns the number of values written since startup.
     pub fn values_written(&self) -> u64 {
         self.0.stats.borrow().values_written
     }
 
-    /// Sets the shards that are still waiting for older rows from another replica
-    /// ([`Store::import_replica`]). These shards retain all row versions and all tombstones.
+    /// Sets the shards that are moving to this node. They accept writes even if they were dropped here before.
     pub fn set_joining(&self, joining: HashSet<ShardId>) {
-        let before = self.0.joining_shards.replace(joining);
+        self.0.joining_shards.replace(joining);
         self.readmit_joining_shards();
-        for shard in before.difference(&self.0.joining_shards.borrow()) {
-            if let Some(shard) = self.0.shards.borrow().get(shard) {
-                shard.needs_planning.set(true);
-            }
-        }
-        self.0.background_signal.raise();
     }
 
     /// Lets shards that are moving back to this node accept writes once their previous files have been
@@ -90,25 +60,18 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    pub(super) fn has_peers(&self) -> bool {
-        self.0.watermark.get() != STANDALONE_WATERMARK
-    }
-
-    /// Returns the lowest version that may still arrive. WAL entries that have not been applied since startup
-    /// count as not yet arrived.
-    pub(super) fn watermark(&self) -> Version {
-        let inner = &*self.0;
-        let is_complete = !self.has_peers() || !inner.unapplied.borrow().is_pending();
-        if is_complete { (inner.watermark.get(), 0) } else { (0, 0) }
+    /// Returns the lowest version that may still arrive in a shard. WAL entries that have not been applied
+    /// since startup count as not yet arrived.
+    fn watermark(&self, shard: &Shard<D>) -> Version {
+        let is_complete = !self.has_peers() || !self.0.unapplied.borrow().is_pending();
+        if is_complete { (shard.watermark(), 0) } else { (0, 0) }
     }
 
     /// Returns the shard's settled version. No row with a lower version will be flushed after the file that
     /// is being written now. Set `with_sealed` if the sealed generation will be flushed later than that file.
     pub(super) fn settled_version(&self, shard: &Shard<D>, with_sealed: bool) -> Version {
-        if self.0.joining_shards.borrow().contains(&shard.id) {
-            return (0, 0);
-        }
-        shard.version_min(with_sealed).map_or(self.watermark(), |version| version.min(self.watermark()))
+        let watermark = self.watermark(shard);
+        shard.version_min(with_sealed).map_or(watermark, |version| version.min(watermark))
     }
 
     /// Returns the range of row versions that the output of `plan` may omit.
@@ -128,7 +91,7 @@ impl<D: Disk> Store<D> {
     /// can omit row versions. `bytes` is the size of all cached rows, and `bytes_max` is the snapshot
     /// threshold.
     pub(super) fn should_wait_for_watermark(&self, shard: &Shard<D>, bytes: u64, bytes_max: u64) -> bool {
-        shard.sealed_version_max().is_some_and(|version| version >= self.watermark())
+        shard.sealed_version_max().is_some_and(|version| version >= self.watermark(shard))
             && bytes < bytes_max.saturating_add(bytes_max / OVERSHOOT_DIVISOR)
     }
 
@@ -139,48 +102,18 @@ impl<D: Disk> Store<D> {
         Some(PartialRecord { wal_id: self.0.options.wal_id, sequence, version_min })
     }
 
-    /// Loads the manifests of the shards in `writes`, which `is_duplicate` depends on.
-    pub(super) async fn load_manifests_for(&self, writes: &[ShardWrite]) -> Result<()> {
-        for write in writes.iter().filter(|_| self.has_peers()) {
-            let shard = self.shard(ShardRef { shard: write.shard, group: write.group });
-            if shard.loaded_files().is_none() {
-                shard.file_set(&self.0.disk, &self.0.block_cache).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether a write has already been received, which is the case if its version is below the
-    /// watermark. A duplicate must not be applied again, because the versions and tombstones that it was
-    /// originally resolved against may be gone.
-    pub(super) fn is_duplicate(&self, write: &ShardWrite) -> bool {
-        let version = write.batch.version();
-        let in_files = || {
-            let shards = self.0.shards.borrow();
-            let files = shards.get(&write.shard).and_then(|shard| shard.loaded_files());
-            files.is_some_and(|files| version < files.manifest.watermark)
-        };
-        self.has_peers() && (version < (self.0.watermark.get(), 0) || in_files())
-    }
-
-    /// Returns whether a write arrives so late that a newer delete may already apply to its rows.
-    pub fn may_be_deleted(&self, write: &ShardWrite) -> bool {
-        let shard = self.0.shards.borrow().get(&write.shard).cloned();
-        self.is_duplicate(write)
-            || shard.is_some_and(|shard| !shard.deletes_newer_than(write.batch.version()).is_empty())
-    }
-
-    /// Returns the settled version in the shard's manifest. The shard has received all writes below it, and
-    /// its files may omit their versions.
-    pub async fn persisted_settled_version(&self, shard: ShardRef) -> Result<Version> {
-        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
-        Ok(shard.file_set(&inner.disk, &inner.block_cache).await?.manifest.watermark)
-    }
-
-    /// Records in the manifest that its files may omit versions below `settled`.
-    pub(super) fn record_settled(&self, manifest: &mut Manifest, settled: Version) {
-        if self.has_peers() {
+    /// Records in the manifest that its files may omit versions below `settled`, and saves the coverage that
+    /// goes with it. Set `has_sealed_rows` if the files hold the sealed generation.
+    pub(super) fn record_settled(
+        &self,
+        shard: &Shard<D>,
+        manifest: &mut Manifest,
+        settled: Version,
+        has_sealed_rows: bool,
+    ) {
+        if let Some(replica) = shard.replica() {
             manifest.watermark = manifest.watermark.max(settled);
+            replica.save_to(manifest, has_sealed_rows);
         }
     }
 
@@ -188,9 +121,9 @@ impl<D: Disk> Store<D> {
     /// removed.
     pub(super) fn prune_tombstones(&self, shard: &Shard<D>, manifest: &mut Manifest) -> bool {
         let (settled, count_before) = (self.settled_version(shard, true), manifest.tombstones.len());
-        self.record_settled(manifest, settled);
+        self.record_settled(shard, manifest, settled, false);
         manifest.tombstones.retain(|(predicate, files)| {
-            !files.is_empty() || predicate.before.is_some_and(|count_before| count_before > settled)
+            !files.is_empty() || predicate.before.is_some_and(|before| before >= settled)
         });
         manifest.tombstones.len() < count_before
     }
@@ -203,6 +136,13 @@ pub(super) fn version_floor(older: &[FileEntry]) -> Version {
 }
 
 impl<D: Disk> Shard<D> {
+    /// Adds a batch's span to the coverage, unless the cache rejected some of its rows.
+    pub(super) fn record_coverage(&self, span: Option<Span>, inserted: InsertCounts) {
+        if let Some(span) = span.filter(|_| inserted.dropped == 0) {
+            self.update_replica(|replica| replica.add(span));
+        }
+    }
+
     /// Removes from `batch` the rows that match a newer delete that arrived earlier.
     pub(super) fn without_deleted(&self, batch: Batch) -> Batch {
         let version = batch.version();

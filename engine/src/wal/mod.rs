@@ -68,8 +68,6 @@ pub struct Wal<D: Disk> {
     options: WalOptions,
     watermarks: RefCell<Watermarks>,
     rate: Cell<WriteRate>,
-    /// The first sequence number to keep even if it is snapshotted; see [`Wal::retain_from`].
-    retained_from: Cell<u64>,
     /// Signaled when maintenance is needed, and on close.
     maintenance_needed: Signal,
     is_closed: Cell<bool>,
@@ -92,7 +90,6 @@ impl<D: Disk> Wal<D> {
             options,
             watermarks: RefCell::new(watermarks),
             rate: Cell::default(),
-            retained_from: Cell::new(u64::MAX),
             maintenance_needed: Signal::new(),
             is_closed: Cell::new(false),
             stats: Cell::new(WalStats::default()),
@@ -155,14 +152,6 @@ impl<D: Disk> Wal<D> {
     /// Records that the shard was removed from this core, so none of its entries needs replay.
     pub(crate) fn forget_shard(&self, shard: ShardId) {
         self.mark_snapshotted(shard, u64::MAX);
-    }
-
-    /// Retains records from sequence `from` onward even if they are snapshotted, unless the WAL is more than
-    /// half full.
-    pub(crate) fn retain_from(&self, from: u64) {
-        if self.retained_from.replace(from) < from {
-            self.maintenance_needed.raise();
-        }
     }
 
     /// Returns the shard's lowest sequence that would need replay.
@@ -243,9 +232,9 @@ impl<D: Disk> Wal<D> {
     /// Returns whether [`Wal::reclaim_space`] would free space: no entry is needed, and the files are not
     /// empty.
     pub(crate) fn can_reclaim_space(&self) -> bool {
-        let is_needed =
-            self.oldest_unsnapshotted().is_some() || self.retained_from.get() < self.journal.next_sequence();
-        !is_needed && self.journal.write_error().is_none() && !self.journal.uses_no_space()
+        self.oldest_unsnapshotted().is_none()
+            && self.journal.write_error().is_none()
+            && !self.journal.uses_no_space()
     }
 
     /// Frees the disk space of an idle WAL. One empty file remains, whose name records the next sequence
@@ -274,10 +263,6 @@ impl<D: Disk> Wal<D> {
 
     /// Returns the lowest sequence that must be retained.
     fn first_needed_sequence(&self) -> u64 {
-        let can_retain = self.live_bytes() <= self.live_bytes_max() / 2;
-        let retained_from = if can_retain { self.retained_from.get() } else { u64::MAX };
-        let replay_from =
-            self.oldest_unsnapshotted().map_or(self.journal.next_sequence(), |(_, sequence)| sequence);
-        replay_from.min(retained_from)
+        self.oldest_unsnapshotted().map_or(self.journal.next_sequence(), |(_, sequence)| sequence)
     }
 }

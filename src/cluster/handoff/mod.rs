@@ -11,14 +11,13 @@
 //!    Replay backs off only if the target rejects everything.
 //! 4. Hints for shards that the target no longer owns go to the current owners. Hints for dropped shards are
 //!    discarded.
-//! 5. Beyond `max-size` or `max-age`, the oldest segment is dropped and counted. The missing writes are
-//!    recorded as [`gaps`], which the target fetches from other replicas. Gaps also cover corrupt queues and
-//!    hints that could not be written.
+//! 5. Beyond `max-size` or `max-age`, the oldest segment is dropped and counted.
 //! 6. An RPC that is too large for the target is [split](super::replication::split). If a single point is
-//!    still too large and another replica stores the write, the hint is replaced with a gap. Otherwise the
-//!    hint is kept: see [`replay`].
+//!    still too large, the hint is kept until another replica stores the write: see [`replay`].
+//!
+//! Hints only speed up repair, because a replica fetches what it lacks from the others. The exception is a
+//! write at consistency level `any` that no replica has stored.
 
-pub(crate) mod gaps;
 mod queue;
 mod replay;
 #[cfg(all(test, feature = "sim"))]
@@ -33,18 +32,15 @@ use tidemark_config::HintedHandoff;
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::Record;
-use tidemark_engine::model::{Batch, NodeId, ShardRef};
+use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::notify::{LocalMutex, Signal};
-use tidemark_engine::wal::{Entry, decode_entries, encode_record};
-use tidemark_meta::View;
+use tidemark_engine::wal::{Entry, encode_record};
+use tidemark_meta::{LossCause, View};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::Nodes;
-use super::repair::shard_copy::fetch_missing_writes;
-use super::replication::gap::{Gap, GapRecorder};
 use super::replication::remote_write::ReplicaService;
-use crate::cores::{Cores, GapTimestamps, TaggedStats};
-use gaps::GapStore;
+use crate::cores::{Cores, TaggedStats};
 use queue::{OVERSIZED_BASE, Queue};
 
 /// Writers wait while this many bytes are being appended to queues.
@@ -55,10 +51,6 @@ pub(crate) trait Hints {
     /// Queues writes for `node`. They are durable when the future completes.
     fn enqueue(&self, node: NodeId, entries: &[Entry<'_>]) -> LocalFuture<Result<()>>;
 
-    /// Records gaps for writes that have no hints, so that `node` fetches them from other replicas. `reason`
-    /// is logged.
-    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>, reason: String) -> LocalFuture<()>;
-
     /// Waits until pending appends are below their limits. Writers call this first, so that a slow disk
     /// causes backpressure and not lost hints.
     fn wait_for_capacity(&self) -> LocalFuture<()>;
@@ -66,9 +58,6 @@ pub(crate) trait Hints {
     /// Returns the target node and the oldest write timestamp of each non-empty queue. Returns `None` while
     /// queues are still being recovered.
     fn oldest(&self) -> Option<Vec<(NodeId, u64)>>;
-
-    /// Summarizes the missing writes that this core knows of and has no hints for.
-    fn gaps(&self) -> GapTimestamps;
 
     /// Returns statistics, named as in clustered InfluxDB.
     fn statistics(&self) -> Vec<TaggedStats>;
@@ -125,21 +114,14 @@ pub(crate) struct HintContext {
     /// Handles [`RpcMethod::Write`](super::RpcMethod::Write) locally. A node can have hints for itself,
     /// because its own cores may reject a write.
     pub write_locally: LocalWriteFn,
-    /// Fetches a shard's writes in a range of write timestamps from another node; see
-    /// [`fetch_missing_writes`].
-    pub fetch: FetchFn,
-    /// Returns the write timestamp below which a node has received all direct writes and hints, according to
-    /// its last status report.
-    pub received_until: Rc<dyn Fn(NodeId) -> u64>,
-    /// Returns the current time of the hybrid logical clock (HLC), which issues write timestamps.
-    pub hlc_now: Rc<dyn Fn() -> u64>,
-    /// Returns the metadata index that every node has applied, including unreachable ones.
-    pub min_applied_index: Rc<dyn Fn() -> u64>,
+    /// Reports that hints for a node were lost, which may have been the only copy of writes to these shards.
+    pub report_loss: ReportLossFn,
+    /// Returns the number of local replicas that lack writes.
+    pub stale_replicas: Rc<dyn Fn() -> u64>,
 }
 
-/// See [`HintContext::fetch`].
-pub(crate) type FetchFn =
-    Rc<dyn Fn(ShardRef, NodeId, (u64, u64)) -> LocalFuture<std::result::Result<u64, String>>>;
+/// See [`HintContext::report_loss`].
+pub(crate) type ReportLossFn = Rc<dyn Fn(NodeId, Vec<ShardId>)>;
 
 /// See [`HintContext::write_locally`].
 pub(crate) type LocalWriteFn = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>>>;
@@ -147,11 +129,8 @@ pub(crate) type LocalWriteFn = Rc<dyn Fn(Vec<u8>) -> LocalFuture<Option<Vec<u8>>
 impl HintContext {
     pub(crate) fn new(cores: &Cores, nodes: Rc<dyn Nodes>) -> Self {
         let replica_service = Rc::new(ReplicaService::new(cores.clone(), Rc::clone(&nodes)));
-        let (fetch_cores, fetch_nodes, progress_source) = (cores.clone(), Rc::clone(&nodes), cores.clone());
-        let (clock_cores, index_cores) = (cores.clone(), cores.clone());
+        let (loss_cores, progress_cores) = (cores.clone(), cores.clone());
         Self {
-            min_applied_index: Rc::new(move || index_cores.cluster_progress().min_applied_index),
-            hlc_now: Rc::new(move || clock_cores.next_version().0),
             runtime: cores.runtime().clone(),
             view: cores.view().clone(),
             nodes,
@@ -160,16 +139,15 @@ impl HintContext {
                 let replica_service = Rc::clone(&replica_service);
                 Box::pin(async move { replica_service.write(&body).await })
             }),
-            fetch: Rc::new(move |shard, node, timestamp_range| {
-                let (cores, nodes) = (fetch_cores.clone(), Rc::clone(&fetch_nodes));
-                Box::pin(
-                    async move { fetch_missing_writes(&cores, &*nodes, shard, node, timestamp_range).await },
-                )
+            report_loss: Rc::new(move |node, shards| {
+                loss_cores.report_loss(node, LossCause::DroppedHints, shards)
             }),
-            received_until: Rc::new(move |node| {
-                let progress = progress_source.cluster_progress();
-                let progress_source = progress.arrived_by_node.iter().find(|(id, _)| *id == node);
-                progress_source.map_or(0, |(_, timestamp)| *timestamp)
+            stale_replicas: Rc::new(move || {
+                let progress = progress_cores.cluster_progress();
+                let health = progress.health.get(&NodeId(progress_cores.node()));
+                health
+                    .filter(|_| progress_cores.this() == 0)
+                    .map_or(0, |health| health.stale_shards.len() as u64)
             }),
         }
     }
@@ -187,14 +165,11 @@ struct Inner<D: Disk> {
     open_lock: LocalMutex,
     /// The number of queues found at startup that are not recovered yet.
     unrecovered: Cell<usize>,
-    /// Raised when all queues are recovered.
-    recovered: Signal,
     /// The number and total bytes of pending appends.
     pending: Cell<(usize, u64)>,
     /// Raised when a pending append finishes.
     written: Signal,
     active_replays: Cell<usize>,
-    gaps: GapStore<D>,
     /// Held while a segment is dropped for `max-size` or `max-age`.
     drop_lock: LocalMutex,
 }
@@ -209,9 +184,6 @@ impl<D: Disk> HintQueues<D> {
     /// Starts recovering and replaying the existing queues of this core and of cores that no longer exist.
     /// Recovery runs in the background, because the queues may be large.
     pub(crate) async fn open(disk: D, context: HintContext, limits: HintLimits) -> Result<Self> {
-        let (core, cores) = context.core;
-        let is_assigned = |number| number % cores as u64 == core as u64;
-        let gaps = GapStore::open(&disk, core as u64, is_assigned, &context.view.current()).await?;
         let queues = Self(Rc::new(Inner {
             disk,
             context,
@@ -219,67 +191,30 @@ impl<D: Disk> HintQueues<D> {
             queues: RefCell::default(),
             open_lock: LocalMutex::new(),
             unrecovered: Cell::default(),
-            recovered: Signal::new(),
             pending: Cell::default(),
             written: Signal::new(),
             active_replays: Cell::default(),
-            gaps,
             drop_lock: LocalMutex::new(),
         }));
-        queues.0.context.runtime.spawn(Priority::Background, queues.clone().run_gap_repair());
         let mut existing = queue::list_queues(&queues.0.disk).await?;
         existing.retain(|(_, number)| queues.is_assigned(*number));
         queues.0.unrecovered.set(existing.len());
         let recovering = queues.clone();
         queues.0.context.runtime.spawn(Priority::Background, async move {
             for (node, number) in existing {
-                let was_intact = recovering.recover_queue(node, number).await.unwrap_or_else(|error| {
-                    tracing::error!(
-                        %node,
-                        number,
-                        %error,
-                        "failed to recover a hint queue; the node will fetch its writes from other replicas"
-                    );
-                    false
+                let recovered = recovering.queue(node, number).await.inspect_err(|error| {
+                    tracing::error!(%node, number, %error, "failed to recover a hint queue");
                 });
-                if !was_intact {
-                    recovering.record_corrupt_hints(node).await;
+                if !recovered.is_ok_and(|queue| queue.was_intact) {
+                    let context = &recovering.0.context;
+                    let shards =
+                        context.view.current().shards_on(node).map(|(_, shard, _)| shard.id).collect();
+                    (context.report_loss)(node, shards);
                 }
                 recovering.0.unrecovered.set(recovering.0.unrecovered.get() - 1);
             }
-            recovering.0.recovered.raise();
         });
         Ok(queues)
-    }
-
-    /// Recovers a queue and returns true if it was intact. The process may have stopped while a write existed
-    /// only in this queue, so the newest hints are also queued for all other owners.
-    async fn recover_queue(&self, node: NodeId, number: u64) -> Result<bool> {
-        let queue = self.queue(node, number).await?;
-        // Do not copy oversized hints. Every retry already sends them to the other owners, and the copies
-        // would multiply at each restart.
-        let tail = queue.recovered_tail.filter(|_| !queue.is_oversized());
-        let Some(((first, last), since)) = tail else { return Ok(queue.was_intact) };
-        let mut records = queue.read((first, last)).await?;
-        while let Some(record) = records.next().await?.filter(|record| record.sequence <= last) {
-            let (meta, mut by_owner) = (self.0.context.view.current(), BTreeMap::<_, Vec<_>>::new());
-            for entry in decode_entries(record.body).unwrap_or_default() {
-                let Entry::Write { shard, group, batch } = entry else { continue };
-                let is_recent = Batch::peek_version(batch).is_some_and(|(timestamp, _)| timestamp >= since);
-                let info = meta.live_group(group).and_then(|group| group.shard(shard)).filter(|_| is_recent);
-                for owner in info.into_iter().flat_map(|info| &info.owners).filter(|owner| owner.node != node)
-                {
-                    by_owner.entry(owner.node).or_default().push(Entry::Write { shard, group, batch });
-                }
-            }
-            for (owner, entries) in by_owner {
-                if let Err(error) = self.enqueue(owner, &entries).await {
-                    let reason = format!("failed to store hints: {error}");
-                    self.record_with_fallback(owner, queue::gaps_of(&entries), &reason).await;
-                }
-            }
-        }
-        Ok(queue.was_intact)
     }
 
     /// Returns true if this core is responsible for queues with this number.
@@ -319,26 +254,27 @@ impl<D: Disk> HintQueues<D> {
         }
     }
 
-    /// Drops a queue's oldest segment after durably recording the resulting gaps.
+    /// Drops a queue's oldest segment, and reports the shards for which it may have had the only copy.
     async fn drop_oldest_segment(&self, queue: &Queue<D>, reason: &str) -> Result<()> {
         let _guard = self.0.drop_lock.lock().await;
-        let Some((first, gaps)) = queue.seal_oldest_segment().await? else { return Ok(()) };
-        self.0.gaps.record(queue.node, &gaps).await?;
+        let Some((first, newest, mut shards)) = queue.seal_oldest_segment().await? else { return Ok(()) };
+        // An owner has stored the writes unless it has hints from that time too.
+        let queues: Vec<_> = self.0.queues.borrow().values().cloned().collect();
+        let is_hinted = |node| {
+            node == queue.node
+                || queues
+                    .iter()
+                    .any(|other| other.node == node && other.oldest().is_some_and(|oldest| oldest <= newest))
+        };
+        let meta = self.0.context.view.current();
+        let unstored = meta.live_shards().filter(|(_, shard)| {
+            shards.remove(&shard.id) && (queue.is_oversized() || shard.serving_replicas().all(is_hinted))
+        });
+        let unstored: Vec<ShardId> = unstored.map(|(_, shard)| shard.id).collect();
+        if !unstored.is_empty() {
+            (self.0.context.report_loss)(queue.node, unstored);
+        }
         queue.drop_oldest(first, reason).await
-    }
-
-    /// Returns a callback that durably records gaps and thereby schedules their repair.
-    pub fn gap_recorder(&self) -> GapRecorder {
-        let queues = self.clone();
-        Rc::new(move |node, gaps| {
-            let queues = queues.clone();
-            Box::pin(async move {
-                match node == queues.0.context.nodes.local_id() {
-                    true => queues.0.gaps.record_local(&gaps).await,
-                    false => queues.0.gaps.record(node, &gaps).await,
-                }
-            })
-        })
     }
 
     pub(crate) async fn close(&self) -> Result<()> {
@@ -346,7 +282,7 @@ impl<D: Disk> HintQueues<D> {
         for queue in queues {
             queue.close().await?;
         }
-        self.0.gaps.close().await
+        Ok(())
     }
 }
 
@@ -381,11 +317,6 @@ impl<D: Disk> Hints for HintQueues<D> {
         })
     }
 
-    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>, reason: String) -> LocalFuture<()> {
-        let queues = self.clone();
-        Box::pin(async move { queues.record_with_fallback(node, gaps, &reason).await })
-    }
-
     fn wait_for_capacity(&self) -> LocalFuture<()> {
         let queues = self.clone();
         Box::pin(async move {
@@ -404,10 +335,6 @@ impl<D: Disk> Hints for HintQueues<D> {
         (self.0.unrecovered.get() == 0).then(|| oldest.collect())
     }
 
-    fn gaps(&self) -> GapTimestamps {
-        self.gap_timestamps()
-    }
-
     fn statistics(&self) -> Vec<TaggedStats> {
         let queues = self.0.queues.borrow();
         let queue_stats = |queue: &Rc<Queue<D>>| TaggedStats {
@@ -416,13 +343,14 @@ impl<D: Disk> Hints for HintQueues<D> {
             values: queue.statistics(),
         };
         let mut stats: Vec<_> = queues.values().map(queue_stats).collect();
-        if !queues.is_empty() || self.0.gaps.count() > 0 {
+        let stale_replicas = (self.0.context.stale_replicas)();
+        if !queues.is_empty() || stale_replicas > 0 {
             let sum = |counter: fn(&Queue<D>) -> u64| queues.values().map(|queue| counter(queue)).sum();
             stats.push(TaggedStats {
                 name: "hh",
                 tags: vec![("path", queue::DIR.to_owned())],
                 values: vec![
-                    ("gaps", self.0.gaps.count()),
+                    ("gaps", stale_replicas),
                     ("writeShardReq", sum(|queue| queue.counts.queued.get())),
                     ("writeShardReqPoints", sum(|queue| queue.counts.queued_points.get())),
                 ],

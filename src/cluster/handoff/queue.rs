@@ -1,10 +1,7 @@
 //! An on-disk hint queue: a growing journal, plus an in-memory summary of each segment.
-//!
-//! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
-//! exist for it.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use tidemark_engine::disk::{Disk, remove_engine_files};
@@ -14,9 +11,6 @@ use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::notify::{LocalMutex, Signal};
 use tidemark_engine::wal::{Entry, decode_entries};
 use tidemark_engine::{Error, Result};
-
-use crate::cluster::replication::gap::Gap;
-use crate::cluster::replication::status::REPLICATION_WINDOW_NS;
 
 /// The parent directory of all queues.
 pub(crate) const DIR: &str = "hints";
@@ -38,9 +32,6 @@ pub(crate) struct Queue<D: Disk> {
     pub dir: String,
     /// True if no corruption was found when the queue was opened.
     pub was_intact: bool,
-    /// The hints written shortly before the last shutdown or crash, as `((first, last), since)`: an inclusive
-    /// range of sequence numbers, and the write timestamp at which that period began.
-    pub recovered_tail: Option<((u64, u64), u64)>,
     disk: D,
     journal: Journal<D>,
     segments: RefCell<VecDeque<Segment>>,
@@ -73,38 +64,35 @@ struct Segment {
 #[derive(Default)]
 struct HintSummary {
     count: u64,
-    /// The gap that each shard would have if these hints were dropped.
-    gaps: BTreeMap<ShardId, Gap>,
+    shards: BTreeSet<ShardId>,
+    /// The lowest and highest write timestamp, which come from the hybrid logical clock (HLC).
+    timestamps: Option<(u64, u64)>,
 }
 
 impl HintSummary {
     fn from_entries(entries: &[Entry<'_>]) -> Self {
-        let mut summary = Self { count: entries.len() as u64, ..Self::default() };
-        for entry in entries {
-            if let Entry::Write { shard, group, .. } = entry {
-                let timestamp = points_and_timestamp(entry).1;
-                summary.add_gap(Gap { shard: *shard, group: *group, since: timestamp, until: timestamp });
-            }
+        let writes = || entries.iter().filter(|entry| matches!(entry, Entry::Write { .. }));
+        let timestamps = || writes().map(|entry| points_and_timestamp(entry).1);
+        Self {
+            count: entries.len() as u64,
+            shards: writes().map(Entry::shard).collect(),
+            timestamps: timestamps().min().zip(timestamps().max()),
         }
-        summary
-    }
-
-    fn add_gap(&mut self, gap: Gap) {
-        self.gaps.entry(gap.shard).and_modify(|existing| *existing = existing.merge(gap)).or_insert(gap);
     }
 
     fn add(&mut self, other: Self) {
         self.count += other.count;
-        other.gaps.into_values().for_each(|gap| self.add_gap(gap));
+        self.shards.extend(other.shards);
+        let ranges = self.timestamps.into_iter().chain(other.timestamps);
+        self.timestamps = ranges.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)));
     }
 
-    /// Returns the lowest write timestamp. Write timestamps come from the hybrid logical clock (HLC).
     fn oldest(&self) -> Option<u64> {
-        self.gaps.values().map(|gap| gap.since).min()
+        self.timestamps.map(|(oldest, _)| oldest)
     }
 
     fn newest(&self) -> u64 {
-        self.gaps.values().map(|gap| gap.until).max().unwrap_or(0)
+        self.timestamps.map_or(0, |(_, newest)| newest)
     }
 }
 
@@ -123,11 +111,6 @@ pub(crate) struct QueueCounters {
 
 pub(crate) fn add(counter: &Cell<u64>, amount: u64) {
     counter.set(counter.get() + amount);
-}
-
-/// Returns the gaps that a replica has if it does not receive these writes.
-pub(crate) fn gaps_of(entries: &[Entry<'_>]) -> Vec<Gap> {
-    HintSummary::from_entries(entries).gaps.into_values().collect()
 }
 
 /// Returns an entry's point count and HLC timestamp.
@@ -171,11 +154,7 @@ impl<D: Disk> Queue<D> {
             );
         }
         let next = segments.front().map_or(journal.next_sequence(), |oldest| oldest.first);
-        let newest = segments.iter().map(|segment| segment.writes.newest()).max();
-        let since = newest.unwrap_or(0).saturating_sub(REPLICATION_WINDOW_NS);
-        let tail_start = segments.iter().find(|segment| segment.writes.newest() >= since);
         Ok(Self {
-            recovered_tail: tail_start.map(|segment| ((segment.first, journal.next_sequence() - 1), since)),
             node,
             number,
             dir,
@@ -274,14 +253,16 @@ impl<D: Disk> Queue<D> {
         Ok(())
     }
 
-    /// Seals the oldest segment, and returns its first sequence number and the gaps that dropping it would
-    /// leave.
-    pub(crate) async fn seal_oldest_segment(&self) -> Result<Option<(u64, Vec<Gap>)>> {
+    /// Seals the oldest segment, and returns its first sequence number, its highest write timestamp and the
+    /// shards of its hints.
+    pub(crate) async fn seal_oldest_segment(&self) -> Result<Option<(u64, u64, BTreeSet<ShardId>)>> {
         if self.segments.borrow().len() == 1 {
             self.journal.roll().await?;
         }
         let segments = self.segments.borrow();
-        Ok(segments.front().map(|oldest| (oldest.first, oldest.writes.gaps.values().copied().collect())))
+        Ok(segments
+            .front()
+            .map(|oldest| (oldest.first, oldest.writes.newest(), oldest.writes.shards.clone())))
     }
 
     /// Drops the oldest segment if it still starts at sequence number `first`.

@@ -1,12 +1,11 @@
 //! Replays a hint queue to its target node.
 //!
 //! A hint is oversized if it has a point too large for its target. It may be the only copy of an acknowledged
-//! write. If another replica stores the write, the hint is replaced with a gap: a range of writes that the
-//! target must fetch from other replicas. Otherwise the hint moves to a separate queue, where it blocks no
-//! other hints and is retried without being rewritten. That queue is subject to `max-size` and `max-age`.
+//! write. If another replica stores the write, the hint is dropped, and the target fetches the write from
+//! there as a file. Otherwise the hint moves to a separate queue, where it blocks no other hints and is retried
+//! without being rewritten. That queue is subject to `max-size` and `max-age`.
 //!
-//! Like any other queue, it holds back the replication watermark, the timestamp below which all writes are on
-//! all their replicas. The target would ignore a write below the watermark as a duplicate.
+//! Like any other queue, it holds back this node's promise, so that the replicas keep accepting its hints.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -21,7 +20,7 @@ use tidemark_runtime::retention_clock::retention_time;
 use super::super::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use super::super::replication::split::{Part, send_in_parts};
 use super::super::{NodeState, RpcError, RpcMethod};
-use super::queue::{OVERSIZED_BASE, Queue, add, gaps_of};
+use super::queue::{OVERSIZED_BASE, Queue, add};
 use super::{HintQueues, Hints};
 
 /// Interval between checks of the target's reachability.
@@ -76,8 +75,6 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
     let backoff_max = if queue.is_oversized() { OVERSIZED_RETRY_MAX } else { limits.retry_interval_max };
     let mut delivered = Delivered::new();
     let mut next_purge_ns = 0;
-    // Wait for recovery, which may need to copy hints to other queues before replay removes them.
-    queues.0.recovered.until(|| queues.0.unrecovered.get() == 0).await;
     loop {
         queue
             .appended
@@ -254,6 +251,7 @@ impl<D: Disk> HintQueues<D> {
             return Ok(Some(undelivered));
         }
         let Ok(results) = self.write_to(queue, queue.node, &to_send).await else { return Ok(None) };
+        let mut refused = 0;
         for ((hint, _), result) in to_send.into_iter().zip(results) {
             match result {
                 ReplicaWriteResult::Stored | ReplicaWriteResult::ShardDropped => {
@@ -262,12 +260,20 @@ impl<D: Disk> HintQueues<D> {
                 ReplicaWriteResult::OwnersChanged(_) | ReplicaWriteResult::Rejected(_) => {
                     undelivered.rejected.push(hint.entry())
                 }
+                ReplicaWriteResult::Refused => {
+                    // This node had promised to send nothing this old, so its hints were rolled back.
+                    add(&queue.counts.dropped, 1);
+                    refused += 1;
+                }
                 ReplicaWriteResult::TooLarge(_) => {
-                    if !self.replace_with_gap(queue, hint).await? {
+                    if !self.store_on_other_replica(queue, hint).await {
                         undelivered.too_large.push(hint);
                     }
                 }
             }
+        }
+        if refused > 0 {
+            tracing::warn!(node = %queue.node, writes = refused, "dropped hints that are older than the node accepts");
         }
         if let Some(pause) = (bytes * 1_000_000_000).checked_div(inner.limits.rate_bytes) {
             inner.context.runtime.sleep(Duration::from_nanos(pause)).await;
@@ -307,29 +313,28 @@ impl<D: Disk> HintQueues<D> {
         self.append(queue.node, number, encode_record(&[hint.entry()])).await
     }
 
-    /// Sends a hint to the shard's other owners. If one of them stores all of it, records a gap, so that the
-    /// target fetches it as a file, and returns true. Only then may the hint be dropped.
-    async fn replace_with_gap(&self, queue: &Queue<D>, hint: &Hint) -> Result<bool> {
+    /// Sends a hint to the shard's other owners, and returns true if one of them stores all of it. Only then
+    /// may the hint be dropped.
+    async fn store_on_other_replica(&self, queue: &Queue<D>, hint: &Hint) -> bool {
         let meta = self.0.context.view.current();
         let shard = meta.live_group(hint.group).and_then(|group| group.shard(hint.shard));
-        let Some(shard) = shard else { return Ok(false) };
+        let Some(shard) = shard else { return false };
         for node in shard.owners.iter().map(|owner| owner.node) {
             if node == queue.node || self.is_unreachable_member(node) {
                 continue;
             }
             let results = self.write_to(queue, node, &[(hint, shard.epoch)]).await;
             if results.is_ok_and(|results| results == [ReplicaWriteResult::Stored]) {
-                self.0.gaps.record(queue.node, &gaps_of(&[hint.entry()])).await?;
                 add(&queue.counts.dropped, 1);
                 tracing::warn!(
                     node = %queue.node,
                     source = %node,
                     "a hint is too large for the node's memory; it will fetch the write from another replica"
                 );
-                return Ok(true);
+                return true;
             }
         }
-        Ok(false)
+        false
     }
 
     /// Retries every hint in a queue of oversized hints, and removes the delivered ones at its front.

@@ -1,19 +1,17 @@
 //! Hinted handoff tests with a simulated disk and mock peers.
 //!
-//! Write number n has the version timestamp `BASE_TIMESTAMP + n`. A gap is a range of writes that a node must
-//! fetch from other replicas, because no hints exist for it.
+//! Write number n has the version timestamp `BASE_TIMESTAMP + n`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::binary::{BinaryCodec, decode_exact};
+use tidemark_engine::model::binary::BinaryCodec;
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType, SeriesKey, ShardGroupId, ShardId};
 use tidemark_meta::apply::apply;
 use tidemark_meta::{ClusterMeta, Command};
 use tidemark_runtime::sim::Simulation;
 
-use super::super::replication::gap::OPEN_ENDED;
 use super::super::replication::remote_write::{ReplicaWrite, ReplicaWriteResult, decode_batches};
 use super::super::{NodeState, ResponseStream, RpcError, RpcMethod};
 use super::*;
@@ -30,12 +28,8 @@ struct Cluster {
     large_pool_nodes: RefCell<Vec<u64>>,
     /// The numbers of the accepted writes, per node, in arrival order.
     accepted: RefCell<BTreeMap<u64, Vec<u64>>>,
-    /// The gaps reported to peers, with the affected node.
-    reported: RefCell<Vec<(u64, Gap)>>,
-    /// This node's fetches, as `(source node, first write number, last write number)`.
-    fetched: RefCell<Vec<(u64, u64, u64)>>,
-    /// The timestamp below which the peers have received all writes.
-    received_until: Cell<u64>,
+    /// The reported losses: the node whose hints were dropped, and the shards.
+    losses: RefCell<Vec<(NodeId, Vec<ShardId>)>>,
 }
 
 impl Cluster {
@@ -93,11 +87,6 @@ impl Nodes for MockNodes {
         }
         let response = self.0.up_nodes.borrow().contains(&node.0).then(|| match method {
             RpcMethod::Write => self.0.handle_write(node.0, &body),
-            RpcMethod::ReportGaps => {
-                let (node, gaps): (NodeId, Vec<Gap>) = decode_exact(&body).expect("malformed gap report");
-                self.0.reported.borrow_mut().extend(gaps.into_iter().map(|gap| (node.0, gap)));
-                vec![0]
-            }
             method => panic!("{method:?}"),
         });
         Box::pin(async move { response.ok_or_else(|| RpcError::NotSent("gone".to_owned())) })
@@ -186,12 +175,8 @@ struct Fixture {
 impl Fixture {
     /// Opens the queues of one core.
     async fn queues(&self, core_index: usize, core_count: usize, limits: HintLimits) -> HintQueues<SimDisk> {
-        let (local, fetch_cluster, progress_cluster) =
-            (Rc::clone(&self.cluster), Rc::clone(&self.cluster), Rc::clone(&self.cluster));
-        let runtime = self.runtime.clone();
+        let (local, loss_cluster) = (Rc::clone(&self.cluster), Rc::clone(&self.cluster));
         let context = HintContext {
-            min_applied_index: Rc::new(|| u64::MAX),
-            hlc_now: Rc::new(move || runtime.wall_ns() as u64),
             runtime: self.runtime.clone(),
             view: self.view.clone(),
             nodes: Rc::new(MockNodes(Rc::clone(&self.cluster))),
@@ -200,16 +185,8 @@ impl Fixture {
                 let response = local.handle_write(1, &body);
                 Box::pin(async move { Some(response) })
             }),
-            fetch: Rc::new(move |_, node, (since, until)| {
-                fetch_cluster.fetched.borrow_mut().push((
-                    node.0,
-                    since.saturating_sub(BASE_TIMESTAMP),
-                    until - BASE_TIMESTAMP,
-                ));
-                let received_until = fetch_cluster.received_until.get();
-                Box::pin(async move { Ok(received_until) })
-            }),
-            received_until: Rc::new(move |_| progress_cluster.received_until.get()),
+            report_loss: Rc::new(move |node, shards| loss_cluster.losses.borrow_mut().push((node, shards))),
+            stale_replicas: Rc::new(|| 0),
         };
         HintQueues::open(self.disk.clone(), context, limits).await.expect("failed to open the hint queues")
     }
@@ -324,7 +301,7 @@ fn rejected_hint_does_not_block_others() {
 }
 
 #[test]
-fn oversized_hint_becomes_gap_without_blocking_others() {
+fn oversized_hint_goes_to_another_replica_without_blocking_others() {
     run(2, |fixture| async move {
         fixture.cluster.oversized_shard.set(1);
         let queues = fixture.queues(0, 1, LIMITS).await;
@@ -340,14 +317,7 @@ fn oversized_hint_becomes_gap_without_blocking_others() {
             "node 1 must store the write before the hint is dropped"
         );
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (1, 0));
-        let gap = Gap {
-            shard: ShardId(1),
-            group: ShardGroupId(1),
-            since: BASE_TIMESTAMP + 2,
-            until: BASE_TIMESTAMP + 2,
-        };
-        assert_eq!(*fixture.cluster.reported.borrow(), [(2, gap)]);
-        assert_eq!(Hints::gaps(&queues).since, [(NodeId(2), BASE_TIMESTAMP + 2)]);
+        assert!(fixture.cluster.losses.borrow().is_empty());
     });
 }
 
@@ -379,12 +349,11 @@ fn oversized_hint_is_kept_until_a_replica_stores_it() {
             let queues = fixture.queues(0, 1, LIMITS).await;
             fixture.runtime.sleep(Duration::from_secs(1)).await;
             assert_eq!(queues.oldest(), Some(vec![(NodeId(2), BASE_TIMESTAMP + 1)]));
-            assert!(fixture.cluster.reported.borrow().is_empty());
             fixture.cluster.rejected_shard.set(0);
             fixture.cluster.large_pool_nodes.borrow_mut().push(replica);
             fixture.runtime.sleep(Duration::from_secs(10)).await;
             assert_eq!(fixture.cluster.accepted_by(replica).last(), Some(&1));
-            assert_eq!(fixture.cluster.reported.borrow().len(), usize::from(replica == 1));
+            assert!(fixture.cluster.losses.borrow().is_empty());
             assert_eq!(queues.oldest(), Some(vec![]));
         });
     }
@@ -399,7 +368,7 @@ fn oversized_hint_expires_at_max_age() {
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (0, 1));
         fixture.runtime.sleep(2 * age_max).await;
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (1, 0));
-        assert_eq!(fixture.cluster.reported.borrow().len(), 1);
+        assert_eq!(*fixture.cluster.losses.borrow(), [(NodeId(2), vec![ShardId(1)])]);
     });
 }
 
@@ -422,7 +391,7 @@ fn hints_for_removed_node_go_to_current_owners() {
 }
 
 #[test]
-fn hints_over_size_or_age_limit_become_reported_gaps() {
+fn hints_over_size_or_age_limit_are_dropped() {
     run(2, |fixture| async move {
         let age_max = Duration::from_secs(600);
         let queues = fixture.queues(0, 1, HintLimits { bytes_max: 12 << 20, age_max, ..LIMITS }).await;
@@ -435,103 +404,39 @@ fn hints_over_size_or_age_limit_become_reported_gaps() {
         assert!(sum_statistic(&queues, "queueBytes") <= 12 << 20);
         fixture.runtime.sleep(2 * age_max).await;
         assert_eq!((sum_statistic(&queues, "writeDropped"), sum_statistic(&queues, "queueDepth")), (20, 0));
-        queues.close().await.expect("failed to close the hint queues");
-
-        let queues = fixture.queues(0, 1, LIMITS).await;
-        let first = BASE_TIMESTAMP + 1;
-        let expected = GapTimestamps { since: vec![(NodeId(2), first)], retain_versions_since: Some(first) };
-        assert_eq!(Hints::gaps(&queues), expected);
-        fixture.cluster.up_nodes.borrow_mut().push(2);
-        fixture.runtime.sleep(Duration::from_secs(1)).await;
-        let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since: first, until: BASE_TIMESTAMP + 20 };
-        assert_eq!(*fixture.cluster.reported.borrow(), [(2, gap)]);
-        assert_eq!(
-            Hints::gaps(&queues),
-            expected,
-            "a reported gap must stay listed briefly, because peers may hold an older status of node 2"
-        );
-        fixture.runtime.sleep(Duration::from_secs(3)).await;
-        assert_eq!(Hints::gaps(&queues), GapTimestamps::default());
+        assert!(fixture.cluster.losses.borrow().is_empty(), "node 1 has stored the writes");
     });
 }
 
 #[test]
-fn gap_is_refetched_until_every_source_has_caught_up() {
-    run(3, |mut fixture| async move {
-        let queues = fixture.queues(1, 2, LIMITS).await;
-        let gap = Gap {
-            shard: ShardId(1),
-            group: ShardGroupId(1),
-            since: BASE_TIMESTAMP + 5,
-            until: BASE_TIMESTAMP + 9,
-        };
-        queues.gap_recorder()(NodeId(1), vec![gap]).await.expect("failed to record the gap");
-        fixture.cluster.received_until.set(BASE_TIMESTAMP + 7);
-        fixture.cluster.up_nodes.borrow_mut().push(2);
-        fixture.runtime.sleep(Duration::from_secs(1)).await;
-        assert_eq!(*fixture.cluster.fetched.borrow(), [(2, 5, 9)]);
+fn dropping_the_hints_for_all_owners_reports_a_loss() {
+    run(2, |fixture| async move {
+        fixture.cluster.rejected_shard.set(1);
+        let age_max = Duration::from_secs(600);
+        let queues = fixture.queues(0, 1, HintLimits { age_max, ..LIMITS }).await;
+        for node in [1, 2] {
+            enqueue(&queues, node, 1, 1, 10).await;
+        }
+        fixture.runtime.sleep(2 * age_max).await;
         assert_eq!(
-            Hints::gaps(&queues).since,
-            [(NodeId(1), BASE_TIMESTAMP + 5)],
-            "the source has not caught up either"
+            fixture.cluster.losses.borrow().first().map(|(_, shards)| &shards[..]),
+            Some(&[ShardId(1)][..])
         );
-        fixture.cluster.received_until.set(BASE_TIMESTAMP + 10);
-        fixture.runtime.sleep(Duration::from_secs(1)).await;
-        assert_eq!(fixture.cluster.fetched.take(), [(2, 5, 9), (2, 7, 9)]);
-        let gap_timestamps = Hints::gaps(&queues);
-        assert_eq!(
-            (gap_timestamps.since, gap_timestamps.retain_versions_since),
-            (vec![], Some(BASE_TIMESTAMP + 5)),
-            "the node must not be reported as behind after fetching from all reachable replicas"
-        );
+    });
+}
 
-        // After a restart with fewer cores, another core takes over the gap.
+#[test]
+fn corrupt_hint_queue_reports_a_loss() {
+    run(2, |mut fixture| async move {
+        let queues = fixture.queues(0, 1, LIMITS).await;
+        for version in 1..=3 {
+            enqueue(&queues, 2, 1, version, 10).await;
+        }
         queues.close().await.expect("failed to close the hint queues");
         fixture.disk = fixture.disk.crash();
-        let queues = fixture.queues(0, 1, LIMITS).await;
-        assert_eq!(Hints::gaps(&queues).since, [(NodeId(1), BASE_TIMESTAMP + 5)]);
-        fixture.cluster.up_nodes.borrow_mut().push(3);
+        fixture.disk.files().iter().for_each(|(path, _)| fixture.disk.flip_bits(path, 50, 1));
+        let _queues = fixture.queues(0, 1, LIMITS).await;
         fixture.runtime.sleep(Duration::from_secs(1)).await;
-        assert_eq!(fixture.cluster.fetched.take(), [(2, 5, 9), (3, 5, 9)]);
-        assert_eq!(Hints::gaps(&queues), GapTimestamps::default());
+        assert_eq!(*fixture.cluster.losses.borrow(), [(NodeId(2), vec![ShardId(1), ShardId(2)])]);
     });
-}
-
-#[test]
-fn corrupt_gap_record_makes_every_replica_fetch_everything() {
-    // With one core, core 0 takes over the record of core 1.
-    for (core_index, core_count) in [(1, 2), (0, 1)] {
-        run(2, |mut fixture| async move {
-            let queues = fixture.queues(1, 2, LIMITS).await;
-            let (since, until) = (BASE_TIMESTAMP + 5, BASE_TIMESTAMP + 9);
-            let gap = Gap { shard: ShardId(1), group: ShardGroupId(1), since, until };
-            queues.gap_recorder()(NodeId(2), vec![gap]).await.expect("failed to record the gap");
-            queues.close().await.expect("failed to close the hint queues");
-            fixture.disk = fixture.disk.crash();
-            for (path, _) in fixture.disk.files().iter().filter(|(path, _)| path.starts_with("hints/gaps/")) {
-                fixture.disk.flip_bits(path, 50, 1);
-            }
-
-            // The full-range gaps that replace the corrupt record must also survive a restart.
-            let queues = fixture.queues(core_index, core_count, LIMITS).await;
-            let expected =
-                GapTimestamps { since: vec![(NodeId(1), 0), (NodeId(2), 0)], retain_versions_since: Some(0) };
-            assert_eq!(Hints::gaps(&queues), expected);
-            queues.close().await.expect("failed to close the hint queues");
-            fixture.disk = fixture.disk.crash();
-            let queues = fixture.queues(core_index, core_count, LIMITS).await;
-            assert_eq!(Hints::gaps(&queues), expected);
-
-            fixture.cluster.received_until.set(u64::MAX);
-            fixture.cluster.up_nodes.borrow_mut().push(2);
-            fixture.runtime.sleep(Duration::from_secs(5)).await;
-            let meta = fixture.view.current();
-            let all_shards = meta
-                .live_shards()
-                .map(|(_, shard)| (2, Gap { shard: shard.id, since: 0, until: OPEN_ENDED, ..gap }));
-            assert_eq!(*fixture.cluster.reported.borrow(), all_shards.collect::<Vec<_>>());
-            assert_eq!(fixture.cluster.fetched.borrow().len(), meta.live_shards().count());
-            assert_eq!(Hints::gaps(&queues), GapTimestamps::default());
-        });
-    }
 }

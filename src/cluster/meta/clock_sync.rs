@@ -1,12 +1,11 @@
 //! Keeps the hybrid logical clock (HLC) from going backward across restarts, regardless of the wall clock.
 //!
-//! A replica treats a write as a duplicate if it is below the
-//! [watermark](crate::cluster::replication::watermark), the timestamp below which all writes are fully
-//! replicated. If a node started with its clock behind, its writes would be acknowledged and then discarded.
+//! A node promises its peers that it will send no write below some timestamp, and replicas then refuse such
+//! writes. A node that started with its clock behind would break that promise.
 //! Before serving, a node therefore adopts the clock of any peer whose clock is initialized.
 //!
-//! If no peer responds, the node starts from its *ceiling*: a persisted upper bound that is kept some seconds
-//! ahead of the clock. No watermark ever passes it. The ceiling is the last resort because it puts the node's
+//! If no peer responds, the node starts from its *ceiling*: a persisted upper bound on its promises,
+//! which is kept some seconds ahead of the clock while the cluster is being written. The ceiling is the last resort because it puts the node's
 //! clock ahead. Until the peers have observed that clock, this node's writes take precedence over writes that
 //! the peers accept later.
 //!
@@ -28,8 +27,8 @@ use crate::cores::Cores;
 /// Holds a journal whose last record is the ceiling. Does not exist if the node has never had peers.
 const DIR: &str = "ceiling";
 
-/// When the clock comes within `CEILING_MARGIN_NS` of the ceiling, the ceiling is moved to `CEILING_LEAD_NS`
-/// ahead of the clock.
+/// When a node needs a promise within `CEILING_MARGIN_NS` of the ceiling, the ceiling is moved to
+/// `CEILING_LEAD_NS` ahead of the clock. An idle cluster needs none, and so writes nothing.
 const CEILING_LEAD_NS: u64 = 30_000_000_000;
 const CEILING_MARGIN_NS: u64 = 10_000_000_000;
 
@@ -86,7 +85,7 @@ pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
     })))
 }
 
-/// Keeps the persisted ceiling ahead of the clock. Runs on core 0 until shutdown.
+/// Keeps the persisted ceiling ahead of the promises that nodes need. Runs on core 0 until shutdown.
 pub(crate) async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
     let (mut journal, mut has_failed) = (None, false);
     loop {
@@ -95,7 +94,7 @@ pub(crate) async fn maintain_ceiling<D: Disk>(cores: Cores, disk: D) {
             cores.view().wait_for_index(meta.index + 1).await;
             continue;
         }
-        if cores.hlc_upper_bound() < now.saturating_add(CEILING_MARGIN_NS) {
+        if cores.hlc_upper_bound() < cores.promise_wanted().min(now).saturating_add(CEILING_MARGIN_NS) {
             let ceiling = now.saturating_add(CEILING_LEAD_NS);
             let saved = save(&disk, &mut journal, ceiling).await;
             match &saved {

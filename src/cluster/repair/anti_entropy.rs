@@ -17,7 +17,8 @@ use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::store::ShardDigest;
 use tidemark_meta::{ClusterMeta, Command};
 
-use super::shard_copy::{ShardFilesOp, SourceReplica, call_owner, local_core};
+use super::shard_files::{ShardFilesOp, call_owner, local_core};
+use super::transfer::SourceReplica;
 use crate::cluster::{NodeState, Nodes};
 use crate::cores::{Cores, DigestStatus, FileRequest};
 
@@ -172,7 +173,7 @@ impl Comparison {
         if !decoded.tombstones.is_empty() {
             return Err("a delete arrived during the repair".to_owned());
         }
-        source.fetch_files(&manifest).await?;
+        source.fetch_files(&decoded).await?;
         for file in &decoded.files {
             let imported =
                 cores.run_file_request(core, FileRequest::Install { shard: self.shard, name: file.id }).await;

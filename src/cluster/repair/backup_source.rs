@@ -10,28 +10,22 @@
 //! [`RpcMethod::ImportFiles`]: the request is the shard ID, the shard group ID and an [`ImportRequest`],
 //! tagged with a `u8` (0 `Fields`, 1 `Chunk`, 2 `Finish`). The response is encoded like that of
 //! [`RpcMethod::ShardFiles`].
-//!
-//! The replication watermark is the timestamp below which all writes are on all their replicas.
 
 use std::time::Duration;
 
 use tidemark_engine::Error;
-use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_exact, encode, take_byte};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode, take_byte};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::BackupPoint;
 
-use super::shard_copy::{self, FileResult, ShardFilesOp, decode_response, encode_response, local_core};
-use crate::cluster::replication::status::ReplicationStatus;
+use super::shard_files::{self, FileResult, ShardFilesOp, decode_response, encode_response, local_core};
+use crate::cluster::replication::status::{StatusRequest, local_status, peer_status};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::{Cores, FileRequest};
 
-pub(crate) use super::shard_copy::ReplicaError;
-
-/// A node that does not return its status within this time counts as unreachable.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) use super::shard_files::ReplicaError;
 
 /// Maximum wait for replication to reach the backup point. Nodes exchange their status every second.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -91,20 +85,30 @@ impl BinaryCodec for ImportRequest {
 pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> BackupPoint {
     let meta = cores.view().current();
     let Some(nodes) = nodes.filter(|_| meta.nodes.len() > 1) else { return BackupPoint::default() };
-    let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
-    let requests = others.map(|node| {
-        let response = nodes.call(node, RpcMethod::ReplicationStatus, Vec::new(), STATUS_TIMEOUT);
-        async move { (node, response.await) }
-    });
-    let mut unreachable = Vec::new();
-    for (node, response) in join_all(requests.collect()).await {
-        match response.ok().and_then(|bytes| decode_exact::<Option<ReplicationStatus>>(&bytes).ok()).flatten()
-        {
-            Some(status) => cores.observe_timestamp(status.clock),
-            None => unreachable.push(node),
-        }
-    }
+    let others = || meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
+    // Returns the nodes that do not respond. This node's clock passes the clocks of the others.
+    let poll = async |promise_wanted| {
+        let request = StatusRequest { promise_wanted, ..StatusRequest::default() };
+        let statuses =
+            join_all(others().map(|node| peer_status(cores, nodes, node, &request)).collect()).await;
+        others()
+            .zip(statuses)
+            .filter(|(_, status)| status.is_none())
+            .map(|(node, _)| node)
+            .collect::<Vec<_>>()
+    };
+    let unreachable = poll(0).await;
     let (timestamp, runtime) = (cores.next_version().0, cores.runtime());
+    if unreachable.is_empty() {
+        // The promises of an idle cluster stand still unless they are asked for.
+        let _ = local_status(
+            cores,
+            nodes.local_id(),
+            &StatusRequest { promise_wanted: timestamp, ..Default::default() },
+        )
+        .await;
+        poll(timestamp).await;
+    }
     let deadline_ns = runtime.monotonic_ns() + REPLICATION_TIMEOUT.as_nanos() as u64;
     while runtime.monotonic_ns() < deadline_ns {
         let progress = cores.cluster_progress();
@@ -149,6 +153,12 @@ pub(crate) async fn flush_and_list_files(
         owners.rotate_left(first);
         owners.sort_by_key(|node| progress.replica_staleness(*node, info));
         for owner in owners {
+            if backup_timestamp > 0 && progress.replica_staleness(owner, info) > 0 {
+                last_error = ReplicaError::Unavailable(format!(
+                    "cannot back up the shard from node {owner}: its replica has not caught up yet"
+                ));
+                continue;
+            }
             let result =
                 match (local_core(cores, shard.shard, shard.group).filter(|_| owner == local_node), nodes) {
                     (Some(core), _) => {
@@ -156,21 +166,12 @@ pub(crate) async fn flush_and_list_files(
                         result.map_err(|error| ReplicaError::Rejected(local_node, error))
                     }
                     (None, Some(nodes)) => {
-                        shard_copy::call_owner(nodes, owner, shard, ShardFilesOp::ListFiles).await
+                        shard_files::call_owner(nodes, owner, shard, ShardFilesOp::ListFiles).await
                     }
                     (None, None) => Err(ReplicaError::Rejected(local_node, Error::Closed)),
                 };
             match result {
-                Ok(manifest)
-                    if backup_timestamp == 0 || manifest_watermark(&manifest) >= backup_timestamp =>
-                {
-                    return Ok((owner, manifest));
-                }
-                Ok(_) => {
-                    last_error = ReplicaError::Unavailable(format!(
-                        "cannot back up the shard from node {owner}: its replica has not caught up yet"
-                    ))
-                }
+                Ok(manifest) => return Ok((owner, manifest)),
                 Err(error) => last_error = error,
             }
         }
@@ -179,11 +180,6 @@ pub(crate) async fn flush_and_list_files(
         }
         runtime.sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns the HLC timestamp below which the manifest's replica has all writes.
-fn manifest_watermark(manifest: &[u8]) -> u64 {
-    Manifest::from_bytes(manifest).map_or(0, |manifest| manifest.watermark.0)
 }
 
 /// Reads a byte range of a file that `owner` returned from [`flush_and_list_files`].
@@ -195,7 +191,7 @@ pub(crate) async fn read(
     (file, offset, length): (u64, u64, u64),
 ) -> Result<Vec<u8>, ReplicaError> {
     if let Some(nodes) = nodes.filter(|nodes| owner != nodes.local_id()) {
-        return shard_copy::call_owner(nodes, owner, shard, ShardFilesOp::ReadChunk(file, offset, length))
+        return shard_files::call_owner(nodes, owner, shard, ShardFilesOp::ReadChunk(file, offset, length))
             .await;
     }
     let read = match local_core(cores, shard.shard, shard.group) {
@@ -226,7 +222,7 @@ pub(crate) async fn import(
 
 /// Handles [`RpcMethod::ImportFiles`]. Returns `None` if the request cannot be decoded.
 pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
-    let (shard, group, import_request): (ShardId, ShardGroupId, ImportRequest) = decode_exact(body).ok()?;
+    let (shard, group, import_request): (ShardId, ShardGroupId, ImportRequest) = decode_prefix(body).ok()?;
     Some(encode_response(import_locally(cores, ShardRef { shard, group }, import_request).await))
 }
 

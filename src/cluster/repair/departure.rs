@@ -12,8 +12,7 @@ use tidemark_engine::task::join::join_all;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::apply::rebalance;
 
-use super::shard_copy::{FileResult, ShardFilesOp, call_owner, local_core};
-use crate::cluster::replication::status::local_status;
+use super::shard_files::{FileResult, ShardFilesOp, call_owner};
 use crate::cluster::{NodeState, Nodes};
 use crate::cores::{CoreRequest, Cores};
 
@@ -53,12 +52,16 @@ async fn is_confirmed(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, node: N
     cores.runtime().timeout(CONFIRM_TIMEOUT, request).await == Some(true)
 }
 
-/// Succeeds if the local replica accepts writes and this node has no gaps. It may need the leaving owner to
-/// repair a gap.
+/// Succeeds if the local replica accepts writes and has caught up with every other owner, including the
+/// leaving one.
 pub(super) async fn confirm_healthy(cores: &Cores, shard: ShardRef) -> FileResult {
-    let core = local_core(cores, shard.shard, shard.group).ok_or(Error::Closed)?;
-    if local_status(cores).await.is_none_or(|status| status.gaps.retain_versions_since.is_some()) {
-        return Err(Error::Invalid("the node may be missing writes".to_owned()));
+    let (meta, progress) = (cores.view().current(), cores.cluster_progress());
+    let info =
+        meta.live_group(shard.group).and_then(|group| group.shard(shard.shard)).ok_or(Error::Closed)?;
+    let core = cores.core_of(info).ok_or(Error::Closed)?;
+    let is_recent = progress.valid_until_ns.is_some_and(|until_ns| cores.runtime().monotonic_ns() < until_ns);
+    if !is_recent || !progress.is_verified(NodeId(cores.node()), info) {
+        return Err(Error::Invalid("the replica may be missing writes".to_owned()));
     }
     cores.execute(core, CoreRequest::CheckWritable).await?;
     Ok(Vec::new())

@@ -1,10 +1,11 @@
-//! Transfers shard files between nodes, for rebalancing, anti-entropy and backups.
+//! Moves shard data between nodes: to repair replicas, to give shards new owners, and for backups.
 //!
-//! This module must not know about hint queues. It reports missing writes through a
-//! [`GapRecorder`](super::replication::gap::GapRecorder).
+//! This module must not know about hint queues.
 
 pub(crate) mod anti_entropy;
-mod backoff;
 pub(crate) mod backup_source;
 mod departure;
-pub(crate) mod shard_copy;
+pub(crate) mod placement;
+pub(crate) mod reconcile;
+pub(crate) mod shard_files;
+mod transfer;

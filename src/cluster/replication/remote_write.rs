@@ -5,11 +5,11 @@
 //!                 response   per batch: u8 0 stored
 //!                                          1 the shard was dropped
 //!                                          2 the owners have changed, varint epoch
-//!                                          3 rejected, message; permanent if it starts with "too large: "
+//!                                          3 rejected, message
+//!                                          4 too large, message
+//!                                          5 refused: the version is below the replica's fence
 //! RegisterFields  request    varint group, the fields with their proposed types
 //!                 response   u8 0 and the fields with their assigned types, or u8 1 and an error message
-//! ReportGaps      request    varint node, list of gaps
-//!                 response   u8 0 if the gaps are durable, otherwise empty
 //! ```
 //!
 //! Batches are specified in `docs/internals/formats/batch.md`. The coordinator has already validated them, so
@@ -18,9 +18,6 @@
 //! A shard's epoch is the metadata index at which its owners last changed. The request carries the epoch that
 //! the sender knows. A replica that knows a newer epoch returns it. A replica whose metadata is older than
 //! the epoch waits briefly to catch up.
-//!
-//! A gap is a range of writes that a replica is missing and must fetch from other replicas, because no hints
-//! exist for it.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -34,7 +31,6 @@ use tidemark_engine::store::ShardWrite;
 use tidemark_engine::task::join::join_all;
 
 use super::field_types;
-use super::gap::GapRecorder;
 use super::split::Response;
 use crate::cluster::{Nodes, RpcError};
 use crate::cores::Cores;
@@ -43,10 +39,6 @@ use crate::cores::Cores;
 const META_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Polling interval during that wait.
 const META_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Message prefix that marks a rejection as permanent. A new result tag is not used, because older releases
-/// could not decode it.
-const TOO_LARGE: &str = "too large: ";
 
 /// Appends a batch to the body of a write request.
 pub fn encode_batch(body: &mut Vec<u8>, shard: ShardId, group: ShardGroupId, epoch: u64, batch: &[u8]) {
@@ -89,6 +81,9 @@ pub enum ReplicaWriteResult {
     /// The batch, together with the others in the request, exceeds a fixed limit. Only a smaller request can
     /// succeed.
     TooLarge(String),
+    /// The batch is below the replica's fence, although every node had promised to send no such batch. It
+    /// will never be accepted.
+    Refused,
 }
 
 impl Response for ReplicaWriteResult {
@@ -114,7 +109,11 @@ impl BinaryCodec for ReplicaWriteResult {
                 out.push(3);
                 reason.put(out);
             }
-            Self::TooLarge(reason) => Self::Rejected(format!("{TOO_LARGE}{reason}")).put(out),
+            Self::TooLarge(reason) => {
+                out.push(4);
+                reason.put(out);
+            }
+            Self::Refused => out.push(5),
         }
     }
 
@@ -123,13 +122,9 @@ impl BinaryCodec for ReplicaWriteResult {
             0 => Self::Stored,
             1 => Self::ShardDropped,
             2 => Self::OwnersChanged(BinaryCodec::take(bytes)?),
-            3 => {
-                let reason: String = BinaryCodec::take(bytes)?;
-                match reason.strip_prefix(TOO_LARGE) {
-                    Some(limit) => Self::TooLarge(limit.to_owned()),
-                    None => Self::Rejected(reason),
-                }
-            }
+            3 => Self::Rejected(BinaryCodec::take(bytes)?),
+            4 => Self::TooLarge(BinaryCodec::take(bytes)?),
+            5 => Self::Refused,
             _ => return Err(Malformed("unknown write result")),
         })
     }
@@ -183,7 +178,6 @@ pub struct ReplicaService {
     cores: Cores,
     nodes: Rc<dyn Nodes>,
     local_shards: RefCell<LocalShards>,
-    record_gaps: Option<GapRecorder>,
 }
 
 /// A cache of this node's shards, valid for one metadata index.
@@ -197,20 +191,7 @@ struct LocalShards {
 
 impl ReplicaService {
     pub fn new(cores: Cores, nodes: Rc<dyn Nodes>) -> Self {
-        Self { cores, nodes, local_shards: RefCell::default(), record_gaps: None }
-    }
-
-    /// Sets the callback that stores the gaps that peers report.
-    pub fn with_gap_recorder(self, record_gaps: GapRecorder) -> Self {
-        Self { record_gaps: Some(record_gaps), ..self }
-    }
-
-    /// Durably records the gaps that a peer reports. The response is empty if recording fails. Returns `None`
-    /// if the request cannot be decoded or there is no gap recorder.
-    pub(crate) async fn serve_report_gaps(&self, body: &[u8]) -> Option<Vec<u8>> {
-        let (node, gaps) = binary::decode_exact(body).ok()?;
-        let recorded = self.record_gaps.as_ref()?(node, gaps).await;
-        Some(if recorded.is_ok() { vec![0] } else { Vec::new() })
+        Self { cores, nodes, local_shards: RefCell::default() }
     }
 
     /// Handles a write request. Batches reported as stored are durable. Returns `None` if the request cannot
@@ -243,14 +224,15 @@ impl ReplicaService {
             (positions, self.cores.write(core, writes).await)
         });
         for (positions, written) in join_all(requests.collect()).await {
-            let result = match written {
+            let result = |at: usize| match &written {
+                Ok(outcomes) if outcomes[at].is_refused => ReplicaWriteResult::Refused,
                 Ok(_) => ReplicaWriteResult::Stored,
                 Err(error @ tidemark_engine::Error::Limit { .. }) => {
                     ReplicaWriteResult::TooLarge(error.to_string())
                 }
                 Err(error) => ReplicaWriteResult::Rejected(error.to_string()),
             };
-            positions.into_iter().for_each(|position| results[position] = result.clone());
+            positions.into_iter().enumerate().for_each(|(at, position)| results[position] = result(at));
         }
         let mut response = Vec::with_capacity(results.len());
         results.iter().for_each(|result| result.put(&mut response));
@@ -259,7 +241,7 @@ impl ReplicaService {
 
     /// Assigns the types of new fields. Returns `None` if the request cannot be decoded.
     pub async fn register_fields(&self, body: &[u8]) -> Option<Vec<u8>> {
-        let (group, fields): (ShardGroupId, Vec<FieldDefinition>) = binary::decode_exact(body).ok()?;
+        let (group, fields): (ShardGroupId, Vec<FieldDefinition>) = binary::decode_prefix(body).ok()?;
         let mut response = Vec::new();
         match self.assign_types(group, fields).await {
             Ok(assigned) => {
@@ -344,12 +326,13 @@ mod tests {
             ReplicaWriteResult::Rejected("disk full: 7 bytes free".to_owned()),
             ReplicaWriteResult::OwnersChanged(300),
             ReplicaWriteResult::ShardDropped,
+            ReplicaWriteResult::Refused,
             ReplicaWriteResult::TooLarge("write pool exceeded".to_owned()),
         ];
         let mut response = Vec::new();
         results.iter().for_each(|result| result.put(&mut response));
-        assert_eq!(decode_write_results(&response, 5).as_deref(), Ok(&results[..]));
-        assert!(decode_write_results(&response, 4).is_err() && decode_write_results(&response, 6).is_err());
+        assert_eq!(decode_write_results(&response, 6).as_deref(), Ok(&results[..]));
+        assert!(decode_write_results(&response, 5).is_err() && decode_write_results(&response, 7).is_err());
     }
 
     #[test]

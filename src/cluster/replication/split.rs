@@ -8,12 +8,16 @@
 //! version is not higher. Such rows are therefore merged before the batch is split, so a replica stores each
 //! point in its final form or not at all. Parts are sent one at a time. Once a part fails with a retryable
 //! error, the remaining parts of its batch are not sent.
+//!
+//! A part does not stand for its batch in a replica's coverage, but only for itself. Replicas that have
+//! stored different parts, or the whole batch, therefore fetch from each other.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use hashbrown::HashMap;
 use tidemark_engine::model::batch::{RowRef, value_length};
+use tidemark_engine::model::coverage::Span;
 use tidemark_engine::model::{Batch, BatchBuilder, FieldType};
 
 /// A replica's response for one batch.
@@ -149,6 +153,9 @@ fn finish_like(original: &Batch, mut builder: BatchBuilder) -> Batch {
     let mut batch = builder.finish(clock, node);
     if original.are_types_checked() {
         batch.mark_types_checked();
+    }
+    if original.span().is_some() {
+        batch.set_span(Span::standalone(original.version(), batch.as_bytes()));
     }
     batch
 }

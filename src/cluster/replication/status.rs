@@ -1,62 +1,86 @@
-//! The replication status that each node reports, from which [`watermark`](super::watermark) derives the
-//! progress of the cluster.
+//! The status that nodes exchange about once a second: what a node may still send, and what its replicas
+//! hold. The [`tracker`](super::tracker) derives everything else from it.
 //!
-//! The replication watermark is the timestamp below which all writes are on all their replicas. A gap is a
-//! range of writes that a replica is missing and must fetch from other replicas, because no hints exist for
-//! it.
+//! Timestamps are those of the hybrid logical clock (HLC) that versions writes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use tidemark_engine::binary_struct;
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::join::join_all;
 
-use crate::cores::{Cores, GapTimestamps, PendingReplication};
+use crate::cluster::{Nodes, RpcMethod};
+use crate::cores::{Cores, ReplicaHealth, ReportRequest};
 
-/// A write of this age has been replicated to, or hinted for, every owner. Longer than the write timeout.
-pub(crate) const REPLICATION_WINDOW_NS: u64 = 15_000_000_000;
+/// A node that takes longer to return its status counts as unreachable.
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// A node's replication progress, returned by the status RPC. All timestamps are hybrid logical clock (HLC)
-/// timestamps.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ReplicationStatus {
+/// The request of [`RpcMethod::ReplicationStatus`]. The default changes nothing and asks for no replicas.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct StatusRequest {
+    /// No node will send a batch below this timestamp, so the responder refuses such batches from now on.
+    pub fence: u64,
+    /// The caller is waiting for the responder's promise to reach this timestamp.
+    pub promise_wanted: u64,
+    /// The cursor of the last status. If it is from another incarnation, all replicas are reported.
+    pub cursor: Option<Cursor>,
+}
+
+/// A position in the sequence of changes to a node's replicas.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct Cursor {
     /// The timestamp at which the node started. It changes with every restart.
     pub incarnation: u64,
-    /// The node's metadata index. If a delete has left `pending` before all nodes applied it, the metadata at
-    /// this index lists it as a pending delete.
+    pub by_core: Vec<u64>,
+}
+
+/// The response to [`RpcMethod::ReplicationStatus`].
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct ReplicationStatus {
+    /// The node's metadata index. If `promise` has passed a delete that some node has not applied, the
+    /// metadata at this index lists it as pending.
     pub index: u64,
-    /// The node's current HLC timestamp.
+    /// The members in the node's metadata.
+    pub members: Vec<NodeId>,
     pub clock: u64,
-    /// The persisted upper bound of the node's clock. No watermark may pass it, because after a restart the
-    /// node may resume its clock from this value.
-    pub ceiling: u64,
-    /// All writes below this timestamp that the node coordinated are replicated or hinted.
-    pub replicated_until: u64,
-    /// All writes below this timestamp that the node received from other coordinators are replicated or
-    /// hinted.
-    pub others_replicated_until: u64,
-    /// For each peer, the timestamp of the oldest write or delete that this node has yet to deliver to it.
+    /// The node will send no write or delete below this timestamp, even after a restart.
+    pub promise: u64,
+    /// The timestamp of the oldest write or delete that the node is still coordinating, or else `clock`.
+    pub in_flight_since: u64,
+    /// For each node, the timestamp of the oldest write or delete that this node has yet to deliver to it.
     pub pending: Vec<(NodeId, u64)>,
-    /// Nodes that this node knows to be lagging. Relayed because a lagging node may be unable to reach the
-    /// peer that holds its hints.
-    pub lagging: Vec<NodeId>,
-    /// The ranges of missing writes that this node has recorded, for itself or for other nodes.
-    pub gaps: GapTimestamps,
-    /// The node has received every write below this timestamp that peers push to it, directly or as hints.
-    pub received_until: u64,
+    /// The node's replicas gain no more batches below this timestamp, except by a repair.
+    pub fenced_until: u64,
+    /// The replicas that changed after the request's cursor, of the shards that the caller also owns.
+    pub replicas: Vec<(ShardId, ReplicaState)>,
+    pub cursor: Cursor,
+    /// False if more replicas have changed than fit into one status.
+    pub is_complete: bool,
+    pub health: ReplicaHealth,
+    /// All serving replicas on the node have every write below this timestamp.
+    pub complete_until: u64,
     /// Whether the node is under heavy ingest.
     pub is_busy: bool,
 }
 
+binary_struct!(StatusRequest { fence, promise_wanted, cursor });
+binary_struct!(Cursor { incarnation, by_core });
 binary_struct!(ReplicationStatus {
-    incarnation,
     index,
+    members,
     clock,
-    ceiling,
-    replicated_until,
-    others_replicated_until,
+    promise,
+    in_flight_since,
     pending,
-    lagging,
-    gaps,
-    received_until,
+    fenced_until,
+    replicas,
+    cursor,
+    is_complete,
+    health,
+    complete_until,
     is_busy
 });
 
@@ -64,52 +88,72 @@ impl ReplicationStatus {
     /// Returns the timestamp of the oldest write or delete that the reporting node has yet to deliver to
     /// `node`.
     pub(super) fn oldest_pending_for(&self, node: NodeId) -> Option<u64> {
-        timestamp_for_node(&self.pending, node)
-    }
-
-    /// Returns the oldest timestamp that `node` is known to be missing, whether pending or in a gap.
-    pub(super) fn oldest_missing_on(&self, node: NodeId) -> Option<u64> {
-        self.oldest_pending_for(node).into_iter().chain(timestamp_for_node(&self.gaps.since, node)).min()
+        self.pending.iter().find(|(id, _)| *id == node).map(|(_, timestamp)| *timestamp)
     }
 }
 
-fn timestamp_for_node(timestamps: &[(NodeId, u64)], node: NodeId) -> Option<u64> {
-    timestamps.iter().find(|(id, _)| *id == node).map(|(_, timestamp)| *timestamp)
+/// Returns another node's status, or `None` if it does not respond or is still starting.
+pub(crate) async fn peer_status(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    node: NodeId,
+    request: &StatusRequest,
+) -> Option<ReplicationStatus> {
+    let response = nodes.call(node, RpcMethod::ReplicationStatus, encode(request), STATUS_TIMEOUT).await;
+    let status = decode_prefix::<Option<ReplicationStatus>>(&response.ok()?).ok()??;
+    cores.observe_timestamp(status.clock);
+    Some(status)
 }
 
-/// Returns this node's status, or `None` if it is not available yet.
-pub(crate) async fn local_status(cores: &Cores) -> Option<ReplicationStatus> {
-    local_status_and_woken_nodes(cores).await.map(|(status, _)| status)
+/// Handles [`RpcMethod::ReplicationStatus`]. Returns `None` if the request cannot be decoded.
+pub(crate) async fn serve(cores: &Cores, caller: NodeId, body: &[u8]) -> Option<Vec<u8>> {
+    Some(encode(&local_status(cores, caller, &decode_prefix(body).ok()?).await))
 }
 
-/// Returns this node's status, and the dormant nodes from which new writes have arrived ("woken" nodes). A
-/// node is dormant if it is unreachable and all writes received from it have been queued as hints for their
-/// other owners. New writes can still arrive if it restarts and stops again between two status polls.
-pub(super) async fn local_status_and_woken_nodes(cores: &Cores) -> Option<(ReplicationStatus, Vec<NodeId>)> {
-    let mut total: Option<PendingReplication> = None;
-    for pending in join_all((0..cores.count()).map(|core| cores.pending_replication(core)).collect()).await {
-        let pending = pending.ok()??;
-        total = Some(match total {
-            Some(so_far) => so_far.merge(pending),
-            None => pending,
-        });
-    }
-    let PendingReplication { timestamp: clock, replicated_until, oldest_pending, received, gaps, is_busy } =
-        total?;
-    let progress = cores.cluster_progress();
-    let woken = || progress.dormant.iter().filter(|(node, since)| received.get(node) >= Some(since));
-    let status = ReplicationStatus {
-        incarnation: cores.start_timestamp(),
-        index: cores.view().current().index,
-        clock,
-        ceiling: cores.hlc_upper_bound(),
-        replicated_until,
-        others_replicated_until: woken().map(|(_, since)| *since).fold(progress.replicated_until, u64::min),
-        pending: oldest_pending.into_iter().collect(),
-        lagging: progress.oldest_missing.iter().map(|(node, _)| *node).collect(),
-        gaps,
-        received_until: progress.arrived_until,
-        is_busy,
+/// Returns this node's status for `caller`, or `None` while the node is starting.
+pub(crate) async fn local_status(
+    cores: &Cores,
+    caller: NodeId,
+    request: &StatusRequest,
+) -> Option<ReplicationStatus> {
+    let (incarnation, StatusRequest { fence, promise_wanted, cursor }) = (cores.start_timestamp(), request);
+    let position = |cursor: &Cursor, core: usize| {
+        cursor.by_core.get(core).copied().filter(|_| cursor.incarnation == incarnation).unwrap_or(0)
     };
-    Some((status, woken().map(|(node, _)| *node).collect()))
+    let reports = (0..cores.count()).map(|core| {
+        let cursor = cursor.as_ref().map(|cursor| position(cursor, core));
+        let request = ReportRequest { caller, fence: *fence, promise_wanted: *promise_wanted, cursor };
+        cores.replication_report(core, request)
+    });
+    let (progress, meta) = (cores.cluster_progress(), cores.view().current());
+    let mut status = ReplicationStatus {
+        members: meta.nodes.iter().map(|node| node.id).collect(),
+        clock: u64::MAX,
+        in_flight_since: u64::MAX,
+        fenced_until: u64::MAX,
+        cursor: Cursor { incarnation, by_core: Vec::new() },
+        is_complete: true,
+        health: progress.health.get(&NodeId(cores.node())).cloned().unwrap_or_default(),
+        complete_until: progress.complete_until,
+        ..ReplicationStatus::default()
+    };
+    let mut pending = BTreeMap::new();
+    for report in join_all(reports.collect()).await {
+        let report = report.ok()??;
+        status.index = status.index.max(report.index);
+        status.clock = status.clock.min(report.clock);
+        status.in_flight_since = status.in_flight_since.min(report.in_flight_since);
+        for (node, timestamp) in report.pending {
+            pending.entry(node).and_modify(|oldest| *oldest = timestamp.min(*oldest)).or_insert(timestamp);
+        }
+        status.fenced_until = status.fenced_until.min(report.changes.fenced_until);
+        status.replicas.extend(report.changes.states);
+        status.cursor.by_core.push(report.changes.cursor);
+        status.is_complete &= report.changes.is_complete;
+        status.is_busy |= report.is_busy;
+    }
+    // After a restart, the node may resume its clock from the persisted upper bound.
+    status.promise = pending.values().copied().fold(status.clock.min(cores.hlc_upper_bound()), u64::min);
+    status.pending = pending.into_iter().collect();
+    Some(status)
 }

@@ -38,8 +38,6 @@ pub enum RpcMethod {
     ShardFiles,
     /// Imports files and field types into one of the node's shards, for restores and migrations.
     ImportFiles,
-    /// Reports writes that a node is missing and for which no hints exist.
-    ReportGaps,
     /// Streams rows or partial aggregates from the node's shards.
     Scan,
     /// Runs a schema query on the node's shards.
@@ -50,7 +48,7 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 20] = [
+    pub(crate) const ALL: [Self; 19] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -67,7 +65,6 @@ impl RpcMethod {
         Self::KnownFields,
         Self::ShardFiles,
         Self::ImportFiles,
-        Self::ReportGaps,
         Self::Scan,
         Self::Schema,
         Self::Core,
@@ -91,7 +88,6 @@ impl RpcMethod {
             Self::KnownFields => 0x105,
             Self::ShardFiles => 0x106,
             Self::ImportFiles => 0x107,
-            Self::ReportGaps => 0x108,
             Self::Scan => 0x201,
             Self::Schema => 0x202,
             Self::Core => 0x203,
@@ -116,7 +112,6 @@ impl RpcMethod {
             | Self::RegisterFields
             | Self::ReplicationStatus
             | Self::KnownFields
-            | Self::ReportGaps
             | Self::Core => Priority::Control,
             Self::Write | Self::Delete | Self::ImportFiles => Priority::Ingest,
             Self::ShardFiles | Self::Scan | Self::Schema => Priority::Query,

@@ -2,11 +2,12 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
+use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{ShardRef, binary};
-use tidemark_engine::{Error, Result};
+use tidemark_engine::store::Transfer;
 
 use super::Server;
 use crate::cores::file_request::{FileRequest, READ_BYTES_MAX};
@@ -18,18 +19,21 @@ impl<D: Disk> Server<D> {
                 self.store.put_part(shard, name, offset, &bytes).await?;
             }
             FileRequest::Install { shard, name } => self.install_file(shard, name).await?,
-            FileRequest::InstallReplica { shard, manifest } => self.install_replica(shard, &manifest).await?,
-            FileRequest::InstallNewer { shard, manifest } => self.install_newer(shard, &manifest).await?,
+            FileRequest::BeginRepair { shard } => {
+                return Ok(binary::encode(&self.store.begin_repair(shard).await?));
+            }
+            FileRequest::InstallTransfer { shard, transfer, before } => {
+                self.install_transfer(shard, &transfer, &before).await?;
+            }
+            FileRequest::EndRepair { shard } => self.store.end_repair(shard),
             FileRequest::List { shard } => return self.store.export_files(shard, self.now_ns()).await,
-            FileRequest::ListNewer { shard, span, token } => {
-                return self.store.export_versions(shard, span, token, self.now_ns()).await;
+            FileRequest::Export { shard, receiver, token } => {
+                let transfer = self.store.export_transfer(shard, receiver.as_deref(), token, self.now_ns());
+                return Ok(binary::encode(&transfer.await?));
             }
             FileRequest::Read { shard, file, offset, length } => {
                 let length = length.min(READ_BYTES_MAX) as usize;
                 return self.store.read_export(shard, file, offset, length, self.now_ns()).await;
-            }
-            FileRequest::Watermark { shard } => {
-                return Ok(binary::encode(&self.store.persisted_settled_version(shard).await?.0));
             }
             FileRequest::Digest { shard } => return Ok(binary::encode(&self.poll_digest(shard)?)),
             FileRequest::WalPosition { shard } => {
@@ -40,36 +44,32 @@ impl<D: Disk> Server<D> {
         Ok(Vec::new())
     }
 
-    async fn install_newer(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {
-        let manifest = parse_manifest(manifest)?;
+    async fn install_transfer(
+        &self,
+        shard: ShardRef,
+        transfer: &Transfer,
+        before: &ReplicaState,
+    ) -> Result<()> {
         let mut observers = Vec::new();
-        for file in &manifest.files {
+        for file in &transfer.manifest.files {
             self.verify_and_register_fields(shard, file.id).await?;
-            if let Some(mut observer) = self.services.observe_write(shard.group, file.time_min) {
-                // Rows whose versions the source has discarded arrive with a version just below its
-                // watermark, or with (0, 0). Their real versions may be older than any delete.
-                let version_min = manifest.watermark.max((0, 1));
+            // Rows without versions have been on every replica, so they are not new to continuous queries.
+            if file.versions.is_some()
+                && let Some(mut observer) = self.services.observe_write(shard.group, file.time_min)
+            {
                 let visit = |measurement: &[u8], rows: &[_]| observer.add_rows(measurement, rows);
-                self.store.visit_uploaded_rows(shard, file.id, version_min, visit).await?;
+                self.store.visit_uploaded_rows(shard, file.id, transfer.manifest.watermark, visit).await?;
                 observers.push(observer);
             }
-        }
-        self.store.import_versions(shard, &manifest).await?;
-        observers.iter_mut().for_each(|observer| observer.on_stored(self.cores.runtime().wall_ns()));
-        Ok(())
-    }
-
-    async fn install_replica(&self, shard: ShardRef, manifest: &[u8]) -> Result<()> {
-        let manifest = parse_manifest(manifest)?;
-        for file in &manifest.files {
-            self.verify_and_register_fields(shard, file.id).await?;
         }
         let mut wal_positions = Vec::new();
         for core in 0..self.cores.count() {
             let response = self.cores.run_file_request(core, FileRequest::WalPosition { shard }).await?;
             wal_positions.extend(binary::decode_exact::<(u64, u64)>(&response));
         }
-        self.store.import_replica(shard, &manifest, &wal_positions, self.now_ns()).await
+        self.store.install_transfer(shard, transfer, before, &wal_positions, self.now_ns()).await?;
+        observers.iter_mut().for_each(|observer| observer.on_stored(self.cores.runtime().wall_ns()));
+        Ok(())
     }
 
     async fn install_file(&self, shard: ShardRef, name: u64) -> Result<()> {
@@ -100,11 +100,4 @@ impl<D: Disk> Server<D> {
         }
         Ok(())
     }
-}
-
-fn parse_manifest(bytes: &[u8]) -> Result<Manifest> {
-    let malformed = |(_, reason): (u64, &str)| {
-        Error::Invalid(format!("invalid manifest from the source replica: {reason}"))
-    };
-    Manifest::from_bytes(bytes).map_err(malformed)
 }

@@ -10,6 +10,7 @@ mod background;
 pub(crate) mod digest;
 pub(crate) mod files;
 pub(crate) mod observer;
+mod replication;
 mod server;
 mod services;
 

@@ -1,7 +1,6 @@
 //! [`Server`], which executes each request and scan against the core's store.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -15,25 +14,19 @@ use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::store::{ShardWrite, Store, WriteOutcome};
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, OwnerState, ProposalResult};
+use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, ProposalResult};
 use tidemark_runtime::{LocalFuture, Priority};
 
 use super::digest::Digests;
+use super::replication::ReportState;
 use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
-use crate::cores::clock::node_of;
 use crate::cores::handle::RequestHandler;
-use crate::cores::in_flight::{ClusterProgress, PendingReplication};
 use crate::cores::scans::next_batch;
 use crate::cores::{CoreReply, CoreRequest, CoreStats, Cores, OnDemandScan, ScanBatch};
 
 /// How long a request for an unknown object may wait for the leader's metadata.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A core counts as busy at this write rate, which fills a data file within seconds. The rate is measured
-/// over `BUSY_WINDOW_NS`.
-const BUSY_VALUES_PER_SECOND: u64 = 500_000;
-const BUSY_WINDOW_NS: u64 = 400_000_000;
 
 /// Serves the requests addressed to one core.
 pub(crate) struct Server<D: Disk> {
@@ -43,10 +36,7 @@ pub(crate) struct Server<D: Disk> {
     meta_store: Option<MetaStore>,
     pub(super) services: Rc<dyn NodeServices>,
     pub(super) digests: RefCell<Digests>,
-    /// The last write rate sample: its time, the total of values written, and whether the core was busy.
-    write_rate_sample: Cell<(u64, u64, bool)>,
-    /// The newest hybrid logical clock timestamp among the writes received from each node.
-    received: RefCell<BTreeMap<NodeId, u64>>,
+    pub(super) reports: ReportState,
 }
 
 impl<D: Disk> RequestHandler for Rc<Server<D>> {
@@ -85,8 +75,8 @@ impl<D: Disk> Server<D> {
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
     ) -> Self {
-        let (digests, write_rate_sample, received) = Default::default();
-        Self { store, cores, meta_store: meta, services, digests, write_rate_sample, received }
+        let (digests, reports) = Default::default();
+        Self { store, cores, meta_store: meta, services, digests, reports }
     }
 
     pub(super) async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
@@ -131,18 +121,19 @@ impl<D: Disk> Server<D> {
                 self.install_metadata_locally(meta);
                 CoreReply::Done(Ok(()))
             }
-            CoreRequest::PendingReplication => CoreReply::PendingReplication(self.pending_replication()),
+            CoreRequest::ReplicationReport(request) => {
+                CoreReply::ReplicationReport(self.replication_report(request))
+            }
             CoreRequest::LaggingReplicas { until } => {
                 CoreReply::LaggingReplicas(self.cores.lagging().list(until))
             }
-            CoreRequest::ReReplicate { from, since } => {
-                CoreReply::ReReplicated(self.re_replicate(from, since).await)
+            CoreRequest::AdvanceWatermarks(advances) => {
+                self.advance_watermarks(advances).await;
+                CoreReply::Done(Ok(()))
             }
             CoreRequest::UpdateProgress(progress) => {
-                self.store.set_watermark(progress.watermark);
-                self.store.retain_wal_since(self.cores.next_version().0, progress.replicated_until);
-                self.drop_corrupt_replicas(&progress);
-                self.cores.set_cluster_progress(progress);
+                self.mark_corrupt_replicas();
+                self.cores.set_cluster_progress(*progress);
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::SetReadOnly(reason) => {
@@ -188,12 +179,6 @@ impl<D: Disk> Server<D> {
 
     async fn write(&self, writes: Vec<ShardWrite>) -> Result<Vec<WriteOutcome>> {
         for write in &writes {
-            let version = write.batch.version();
-            self.received
-                .borrow_mut()
-                .entry(node_of(version))
-                .and_modify(|timestamp| *timestamp = version.0.max(*timestamp))
-                .or_insert(version.0);
             let unknown_fields = self.store.unknown_fields(write.group, &write.batch);
             // A delayed batch, such as one from hinted handoff, must not restore field types that a delete
             // has freed.
@@ -292,92 +277,9 @@ impl<D: Disk> Server<D> {
 
     /// Installs newer metadata on this core.
     fn install_metadata_locally(&self, meta: Arc<ClusterMeta>) {
-        if meta.nodes.len() > 1 && self.cores.view().current().nodes.len() == 1 {
-            // Other nodes can now send writes, and some may arrive out of order. Reset the watermark, the
-            // timestamp below which the store assumes that no more writes will arrive.
-            self.store.set_watermark(0);
-        }
-        self.update_joining_shards(&meta);
+        self.update_replicas(&meta);
         self.cores.view().install(meta);
         self.services.metadata_changed();
-    }
-
-    fn pending_replication(&self) -> Option<PendingReplication> {
-        let (timestamp, oldest_pending) = (self.cores.next_version().0, self.cores.in_flight().oldest());
-        let replicated_until = oldest_pending.values().copied().fold(timestamp, u64::min);
-        let (received, gaps) = (self.received.borrow().clone(), self.services.gaps());
-        let mut pending = PendingReplication {
-            timestamp,
-            replicated_until,
-            oldest_pending,
-            received,
-            gaps,
-            is_busy: self.is_busy(),
-        };
-        for (node, timestamp) in self.services.oldest_hints()? {
-            pending.add_pending(node, timestamp);
-        }
-        self.cores.lagging().remove_delivered(&pending);
-        Some(pending)
-    }
-
-    /// Returns whether the write rate is at least [`BUSY_VALUES_PER_SECOND`]. Resamples it when due.
-    fn is_busy(&self) -> bool {
-        let (now_ns, values) = (self.now_ns(), self.store.values_written());
-        let (since_ns, previous_values, _) = self.write_rate_sample.get();
-        if now_ns >= since_ns + BUSY_WINDOW_NS {
-            let is_busy = (values - previous_values).saturating_mul(1_000_000_000) / (now_ns - since_ns)
-                >= BUSY_VALUES_PER_SECOND;
-            self.write_rate_sample.set((now_ns, values, is_busy));
-        }
-        self.write_rate_sample.get().2
-    }
-
-    /// Tells the store which shards this node has just become an owner of. The node receives their new writes
-    /// but has not copied their older rows yet.
-    pub(in crate::cores) fn update_joining_shards(&self, meta: &ClusterMeta) {
-        let joining = meta.shards_on(NodeId(self.cores.node()));
-        let joining = joining.filter(|(.., owner)| owner.state == OwnerState::Joining);
-        let joining = joining.map(|(_, shard, _)| shard.id).collect();
-        self.store.set_joining(joining);
-    }
-
-    /// Drops this node's replica of each corrupt shard that has a reachable, up-to-date replica elsewhere, so
-    /// that the shard is copied again.
-    fn drop_corrupt_replicas(&self, progress: &ClusterProgress) {
-        let (meta, local_node) = (self.cores.view().current(), NodeId(self.cores.node()));
-        let is_unreachable =
-            |node: NodeId| progress.unreachable.iter().any(|(unreachable, _)| *unreachable == node);
-        for ShardRef { shard, group } in self.store.take_corrupt_shards() {
-            let info = meta.live_group(group).and_then(|group| group.shard(shard));
-            let mut others =
-                info.into_iter().flat_map(|info| info.serving_replicas()).filter(|node| *node != local_node);
-            if !others.any(|node| !progress.is_behind(node) && !is_unreachable(node)) {
-                continue;
-            }
-            tracing::warn!(
-                shard = shard.0,
-                "shard has corrupt files; dropping the local replica and copying it from another node"
-            );
-            let cores = self.cores.clone();
-            self.cores.runtime().spawn(Priority::Background, async move {
-                // If this fails, the next read of the corrupt data triggers a retry.
-                let _ = cores.propose(Command::DropReplica { group, shard, node: local_node }).await;
-            });
-        }
-    }
-
-    /// Stores hints for the other owners of the WAL's writes that node `from` coordinated at or after the
-    /// hybrid logical clock timestamp `since`. Returns the number of writes.
-    async fn re_replicate(&self, from: NodeId, since: u64) -> Result<u64> {
-        let (mut wal_tail, mut count) = (self.store.wal_tail(since).await?, 0);
-        while let Some(writes) =
-            wal_tail.next(|version| version.0 >= since && node_of(version) == from).await?
-        {
-            count += writes.len() as u64;
-            self.services.hint_other_owners(writes).await?;
-        }
-        Ok(count)
     }
 
     pub(super) fn spawn_drop_shards(&self, dropped: Vec<ShardRef>) {

@@ -1,13 +1,12 @@
 //! The interface through which a core serves requests that belong to higher layers.
 
 use tidemark_engine::Result;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId};
 use tidemark_query::Reject;
 use tidemark_runtime::LocalFuture;
 
 use super::observer::WriteObserver;
 use crate::cores::CoreStats;
-use crate::cores::in_flight::GapTimestamps;
 use crate::cores::request::{
     ClientRequestCount, KillOutcome, LatePointsPoll, LatePointsReport, NodeHistory, QueryInfo,
     StatementStats, TaggedStats,
@@ -40,11 +39,6 @@ pub trait NodeServices: 'static {
     /// Returns the oldest HLC timestamp among this core's hints for each node, or `None` while hints from
     /// before the restart are still loading.
     fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>>;
-    /// Returns the timestamps of writes that other nodes missed and whose hints this core dropped.
-    fn gaps(&self) -> GapTimestamps;
-    /// Stores encoded batches as hints for all other owners of their shards. The hints are durable on
-    /// success.
-    fn hint_other_owners(&self, writes: Vec<(ShardRef, Vec<u8>)>) -> LocalFuture<Result<()>>;
     /// Starts or stops counting requests per client, and returns the counts so far.
     fn count_senders(&self, is_enabled: bool) -> Vec<ClientRequestCount>;
     /// Returns statistics per listener, destination or database.

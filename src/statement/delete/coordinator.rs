@@ -37,7 +37,7 @@ use tidemark_query::error::{QueryError, Result};
 use tidemark_runtime::Priority;
 
 use super::emptied;
-use crate::cluster::replication::status::local_status;
+use crate::cluster::replication::status::{StatusRequest, local_status};
 use crate::cluster::{Responder, RpcError, RpcMethod};
 use crate::cores::{CoreRequest, Cores};
 use crate::read::FanOut;
@@ -101,7 +101,7 @@ impl Deletes {
     async fn run_on_cluster(&self, target: DeleteTarget) -> Result<()> {
         let (coordinator, version) = (self.local_node(), self.cores.next_version());
         // The nodes that hold data are not known until the delete commits, so track it as an in-flight write
-        // to every node. This keeps this node's `replicated_until` below the delete's version until the
+        // to every node. This keeps this node's promise below the delete's version until the
         // delete is done.
         let nodes = self.cores.view().current().nodes.iter().map(|node| node.id).collect::<Vec<_>>();
         let in_flight: Vec<_> =
@@ -257,12 +257,14 @@ impl Deletes {
     }
 
     /// Returns whether this process proposed the delete, stopped waiting for it, and only then saw it commit.
-    /// The sign is that the delete is still pending although `replicated_until` has passed its version, which
+    /// The sign is that the delete is still pending although `in_flight_since` has passed its version, which
     /// means that no core is running it.
     async fn committed_too_late(&self, delete: &PendingDelete) -> bool {
         let timestamp = delete.version.0;
         timestamp > self.cores.start_timestamp()
-            && local_status(&self.cores).await.is_some_and(|status| status.replicated_until > timestamp)
+            && local_status(&self.cores, self.local_node(), &StatusRequest::default())
+                .await
+                .is_some_and(|status| status.in_flight_since > timestamp)
             && self.cores.view().current().pending_deletes.contains(delete)
     }
 

@@ -11,7 +11,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::disk::remove_engine_files;
 use tidemark_engine::journal::Corruption;
 use tidemark_engine::model::ShardRef;
-use tidemark_engine::store::{Placement, STANDALONE_WATERMARK, Store, StoreOptions};
+use tidemark_engine::store::{Placement, Store, StoreOptions};
 
 use super::layout::{DataLayout, describe_corruption};
 use super::output::CorruptionLog;
@@ -23,14 +23,13 @@ const REPLAY_MEMORY_BYTES: u64 = 256 << 20;
 /// Segment size of the new WAL, which receives no writes.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
-/// Replays the WAL entries of `shards` into TSM files and returns any corruption found. `watermark` is the
-/// hybrid logical clock (HLC) timestamp below which all replicated writes have arrived (see
-/// [`Store::set_watermark`]).
+/// Replays the WAL entries of `shards` into TSM files and returns any corruption found. `cluster_node`
+/// is as in [`StoreOptions`].
 async fn replay(
     disk: &BlockingDisk,
     wals: Vec<u64>,
     shards: HashSet<u64>,
-    watermark: u64,
+    cluster_node: Option<u64>,
 ) -> tidemark_engine::Result<Vec<Corruption>> {
     // A store with a new WAL id flushes the contents of all earlier WALs while it opens.
     let new_wal_id = wals.last().map_or(0, |last| last + 1);
@@ -40,7 +39,7 @@ async fn replay(
             true => Placement::Here,
             false => Placement::Gone,
         }),
-        watermark,
+        cluster_node,
         wal_segment_bytes: SEGMENT_BYTES,
         ..StoreOptions::new(new_wal_id, REPLAY_MEMORY_BYTES)
     };
@@ -68,11 +67,11 @@ pub(crate) fn replay_into_overlay(layout: &mut DataLayout, overlay_dir: &Path) -
             block_on(remove_engine_files(&layout.disk, &dir, |_| true)).map_err(|error| error.to_string())?;
         }
     }
-    // In a cluster, rows may have arrived out of order. A watermark of 0 makes the write with the newest HLC
-    // timestamp win, instead of the last one in the WAL.
-    let watermark = if layout.metadata.nodes.len() > 1 { 0 } else { STANDALONE_WATERMARK };
+    // In a cluster, rows may have arrived out of order. The write with the newest hybrid logical clock
+    // timestamp then wins, instead of the last one in the WAL. The node ID does not affect the rows.
+    let cluster_node = (layout.metadata.nodes.len() > 1).then_some(0);
     let parents = shards.iter().map(|shard| shard.id).collect();
-    match block_on(replay(&layout.disk, wals, parents, watermark)) {
+    match block_on(replay(&layout.disk, wals, parents, cluster_node)) {
         Ok(corruptions) => {
             let describe = |corruption: Corruption| {
                 format!("{}/{}", layout.root.display(), describe_corruption(&corruption))
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     /// Returns the surviving value after replaying two writes of one point with these HLC timestamps.
-    async fn surviving_value(timestamps: [u64; 2], watermark: u64) -> ColumnData {
+    async fn surviving_value(timestamps: [u64; 2], cluster_node: Option<u64>) -> ColumnData {
         let (root, overlay_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let disk = BlockingDisk::new(root.path());
         disk.create_dir_all("wal").await.expect("failed to create the WAL directory");
@@ -120,7 +119,7 @@ mod tests {
             wal.append(&[entry]).await.expect("failed to append to the WAL");
         }
         let disk = disk.with_overlay(overlay_dir.path());
-        let corruptions = super::replay(&disk, vec![3], HashSet::from([5]), watermark)
+        let corruptions = super::replay(&disk, vec![3], HashSet::from([5]), cluster_node)
             .await
             .expect("failed to replay the WAL");
         assert!(corruptions.is_empty(), "{corruptions:?}");
@@ -143,9 +142,9 @@ mod tests {
     #[test]
     fn standalone_keeps_last_write_and_cluster_keeps_newest_hlc() {
         let value = |number| ColumnData::Integer(vec![number]);
-        assert_eq!(block_on(surviving_value([10, 20], STANDALONE_WATERMARK)), value(20));
-        assert_eq!(block_on(surviving_value([20, 10], STANDALONE_WATERMARK)), value(10));
-        assert_eq!(block_on(surviving_value([10, 20], 0)), value(20));
-        assert_eq!(block_on(surviving_value([20, 10], 0)), value(20));
+        assert_eq!(block_on(surviving_value([10, 20], None)), value(20));
+        assert_eq!(block_on(surviving_value([20, 10], None)), value(10));
+        assert_eq!(block_on(surviving_value([10, 20], Some(1))), value(20));
+        assert_eq!(block_on(surviving_value([20, 10], Some(1))), value(20));
     }
 }

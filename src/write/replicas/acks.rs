@@ -8,7 +8,7 @@ use tidemark_engine::task::notify::Signal;
 use tidemark_meta::ClusterMeta;
 
 use super::deliveries::Deliveries;
-use super::oversized::OversizedRows;
+use super::oversized::OversizedBatches;
 use crate::write::{Consistency, RoutedBatch, WriteError};
 
 /// The in-flight batches of a write and their acknowledgments.
@@ -17,7 +17,7 @@ pub(crate) struct AckTracker {
     pub batches: Vec<RoutedBatch>,
     pub consistency: Consistency,
     batch_acks: RefCell<Vec<BatchAcks>>,
-    pub(super) oversized: OversizedRows,
+    pub(super) oversized: OversizedBatches,
     pub(super) deliveries: Deliveries,
     /// Notified on every response.
     pub changed: Signal,
@@ -81,7 +81,7 @@ impl AckTracker {
             }
         });
         let batch_acks = RefCell::new(batch_acks.collect());
-        let oversized = OversizedRows::new(&batches);
+        let oversized = OversizedBatches::new(&batches);
         let deliveries = Deliveries::new(&batches);
         Self { batches, consistency, batch_acks, oversized, deliveries, changed: Signal::new() }
     }

@@ -6,20 +6,18 @@
 //! 2. Rows with conflicting field types are dropped ([`field_types`]). One node per shard group, its type
 //!    authority, assigns the types of new fields. A client's retry is rejected early while too few owners are
 //!    reachable for its consistency level ([`retry_filter`]).
-//! 3. The batches get a version and are tracked as in flight to each owner (`cores/in_flight.rs`).
+//! 3. The batches get a version and a place in their [`streams`], and are tracked as in flight to each owner (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others.
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running, and local queries avoid the owners that lack the write ([`deliveries`]).
 //! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
 //!    owners that accepted a batch keep it, and the others receive it later.
-//! 7. If the hint cannot be stored, the task records a gap: a range of write timestamps that the owner must
-//!    fetch from the shard's other owners.
+//! 7. If the hint cannot be stored or is lost, the owner fetches the batch from the other owners.
 //!
 //! A request that is too large for an owner is [split](crate::cluster::replication::split). If a single row
 //! exceeds the owner's limit, that owner counts as failed at every consistency level, because a hint does not
 //! guarantee that the owner will accept the row. A batch that is too large for every owner gets no hints.
-//! Each owner keeps the rows that it accepted. If it rejected a row that another owner stored, a gap is
-//! recorded for it ([`oversized`]).
+//! Each owner keeps the rows that it accepted. See [`oversized`].
 //!
 //! While a shard moves between nodes, its new (joining) and old (leaving) owners all receive every write, but
 //! only those that serve queries count toward the consistency level. A shard's epoch is the metadata index at
@@ -32,6 +30,7 @@ mod acks;
 mod deliveries;
 mod oversized;
 mod retry_filter;
+mod streams;
 mod type_authority;
 
 use std::cell::{OnceCell, RefCell};
@@ -43,7 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
+use tidemark_engine::model::{NodeId, ShardGroupId};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
 use tidemark_meta::{ClusterMeta, MetaError};
@@ -52,14 +51,13 @@ use tidemark_runtime::{Priority, Runtime};
 
 use super::{Backend, Consistency, LocalCores, RoutedBatch, WriteError, WriteVersion, field_types};
 use crate::cluster::handoff::{HH_PROCESSOR_STATISTIC, Hints};
-use crate::cluster::replication::gap::Gap;
 use crate::cluster::replication::remote_write::{ReplicaWriteResult, encode_batch, write_results_from_rpc};
 use crate::cluster::replication::split::{Part, Response, send_in_parts};
 use crate::cluster::{NodeState, Nodes, RpcMethod};
-use crate::cores::{Cores, CounterValues, GapTimestamps, InFlightWrites, LaggingReplicas, TaggedStats};
+use crate::cores::{Cores, CounterValues, InFlightWrites, LaggingReplicas, TaggedStats};
 use acks::AckTracker;
-use oversized::Repair;
 use retry_filter::RetryFilter;
+pub(crate) use streams::Streams;
 use type_authority::AuthorityClient;
 
 /// Limit on the bytes in flight to one node, the same as between two cores. Further writes become hints
@@ -138,6 +136,7 @@ pub(crate) struct PeerContext {
     pub write_timeout: Duration,
     /// Limits the bytes in flight to each node to `IN_FLIGHT_BYTES_MAX`.
     pub send_credits: RefCell<BTreeMap<NodeId, Pool>>,
+    pub streams: Streams,
 }
 
 impl PeerContext {
@@ -184,33 +183,6 @@ impl<L: LocalReplica> WriteCoordinator<L> {
     /// hint queues have been recovered.
     pub fn oldest_hints(&self) -> Option<Vec<(NodeId, u64)>> {
         self.peers.get()?.hints.oldest()
-    }
-
-    /// Returns the timestamps of writes that nodes are missing and must fetch, because no hints exist.
-    pub fn gaps(&self) -> GapTimestamps {
-        self.peers.get().map_or_else(GapTimestamps::default, |peers| peers.hints.gaps())
-    }
-
-    /// Stores encoded batches as hints for all other owners of their shards.
-    pub async fn hint_other_owners(
-        &self,
-        writes: &[(ShardRef, Vec<u8>)],
-    ) -> Result<(), tidemark_engine::Error> {
-        let Some(peers) = self.peers.get() else { return Ok(()) };
-        let meta = self.local.metadata();
-        let mut by_node: BTreeMap<NodeId, Vec<Entry<'_>>> = BTreeMap::new();
-        for (ShardRef { shard, group }, batch) in writes {
-            let owners = meta.live_group(*group).and_then(|group| group.shard(*shard));
-            let owners = owners.into_iter().flat_map(|shard| &shard.owners);
-            for owner in owners.filter(|owner| owner.node != peers.nodes.local_id()) {
-                let entry = Entry::Write { shard: *shard, group: *group, batch };
-                by_node.entry(owner.node).or_default().push(entry);
-            }
-        }
-        for (node, entries) in by_node {
-            peers.hints.enqueue(node, &entries).await?;
-        }
-        Ok(())
     }
 
     /// Returns the hinted handoff statistics.
@@ -263,13 +235,22 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         }
         // Slow the client down if hints arrive faster than the disk can store them.
         let _ = peers.runtime.timeout(peers.write_timeout, peers.hints.wait_for_capacity()).await;
-        let WriteVersion { timestamp, issuer } = self.local.next_write_version();
-        let (version, meta) = ((timestamp, issuer), self.local.metadata());
+        let next_version = || {
+            let WriteVersion { timestamp, issuer } = self.local.next_write_version();
+            (timestamp, issuer)
+        };
+        let (version, meta) = (next_version(), self.local.metadata());
         let mut all_shards_exist = true;
         for routed in &mut to_send {
             // The shards may have changed owners while the request body was arriving.
             all_shards_exist &= routed.refresh_owners(&meta);
-            routed.write.batch.set_version(version);
+            // A second batch for the same shard needs a version of its own.
+            let mut versions = std::iter::once(version).chain(std::iter::repeat_with(next_version));
+            if let Some(span) =
+                versions.find_map(|version| peers.streams.next_span(routed.write.shard, version))
+            {
+                routed.write.batch.set_span(span);
+            }
         }
         let acks = Rc::new(AckTracker::new(to_send, consistency));
         for (node, batches) in acks.batches_by_owner() {
@@ -299,7 +280,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         results
     }
 
-    /// Delivers batches to one owner, and stores hints or gaps for those that it does not accept. Here and in
+    /// Delivers batches to one owner, and stores hints for those that it does not accept. Here and in
     /// the functions below, a batch is identified by its index in `acks.batches`.
     async fn deliver(&self, peers: &PeerContext, acks: &AckTracker, node: NodeId, batches: Vec<usize>) {
         let is_local = node == peers.nodes.local_id();
@@ -319,14 +300,10 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             acks.consistency.counts_hints() && !matches!(error, WriteError::TooLarge(_))
         });
         failed.into_iter().for_each(|(index, error)| acks.record_rejection(index, node, error));
-        let mut to_fetch = Vec::new();
         for index in too_large {
-            match acks.oversized.repair_for(index, node).await {
-                Repair::Hint => continue,
-                Repair::Fetch => to_fetch.push(index),
-                Repair::Nothing => {}
+            if !acks.oversized.may_fit(index).await {
+                to_hint.retain(|other| *other != index);
             }
-            to_hint.retain(|other| *other != index);
         }
         let hint_result = store_hints(peers, acks, node, &to_hint).await;
         for (index, error) in awaiting_hint {
@@ -335,12 +312,10 @@ impl<L: LocalReplica> WriteCoordinator<L> {
                 false => acks.record_rejection(index, node, error),
             }
         }
-        if let Err(error) = hint_result {
-            record_gaps(peers, acks, node, &to_hint, format!("failed to store hints: {error}")).await;
-        }
-        if !to_fetch.is_empty() {
-            let reason = "some points of a rejected write fit only in the memory of another replica";
-            record_gaps(peers, acks, node, &to_fetch, reason.to_owned()).await;
+        if let Err(error) = hint_result
+            && self.local.lagging().record_unhinted(node, self.local.next_write_version().timestamp)
+        {
+            tracing::warn!(%node, %error, "failed to store hints; the node will fetch the writes from other replicas");
         }
     }
 
@@ -393,15 +368,14 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             let local_batches = parts
                 .iter()
                 .map(|(position, part)| acks.batches[batches[*position]].with_batch(part.as_ref().clone()));
-            let results = self.local.write(local_batches.collect(), Consistency::One).await;
-            acks.oversized.record_responses(node, parts, &results, |position| batches[position]);
-            Ok::<_, Infallible>(results)
+            Ok::<_, Infallible>(self.local.write(local_batches.collect(), Consistency::One).await)
         };
         let Ok(results) =
             send_in_parts(batches.iter().map(|index| &acks.batches[*index].write.batch), write).await;
         let mut rejected = Vec::new();
         for (index, result) in batches.iter().zip(results) {
             match result {
+                Ok(outcome) if outcome.is_refused => acks.record_rejection(*index, node, refusal(node)),
                 Ok(_) => {
                     acks.deliveries.record_stored(*index, node);
                     acks.record_ack(*index, node);
@@ -415,12 +389,18 @@ impl<L: LocalReplica> WriteCoordinator<L> {
 
 impl Response for Result<WriteOutcome, WriteError> {
     fn is_stored(&self) -> bool {
-        self.is_ok()
+        self.as_ref().is_ok_and(|outcome| !outcome.is_refused)
     }
 
     fn is_too_large(&self) -> bool {
         matches!(self, Err(WriteError::TooLarge(_)))
     }
+}
+
+/// Returns the error for a batch that `node` refused. It gets no hint, which would be refused too. A retry
+/// has a higher version, because this node's clock follows those of its peers.
+fn refusal(node: NodeId) -> WriteError {
+    WriteError::ConsistencyNotMet(format!("this node's clock was behind that of node {node}"))
 }
 
 /// The reason that another node rejected a batch.
@@ -511,6 +491,7 @@ async fn try_write_remote(
     for (index, result) in batches.iter().copied().zip(results) {
         match result {
             ReplicaWriteResult::Stored => acks.record_ack(index, node),
+            ReplicaWriteResult::Refused => acks.record_rejection(index, node, refusal(node)),
             ReplicaWriteResult::ShardDropped => acks.mark_dropped(index),
             ReplicaWriteResult::OwnersChanged(epoch) => {
                 rejected.push((index, Rejection::OwnersChanged(epoch)))
@@ -547,9 +528,7 @@ async fn send(
             encode_batch(&mut body, *shard, *group, epoch, part.as_bytes());
         }
         let response = peers.nodes.call(node, RpcMethod::Write, body, peers.write_timeout).await;
-        let results = write_results_from_rpc(response, parts.len())?;
-        acks.oversized.record_responses(node, parts, &results, |position| batch_epochs[position].0);
-        Ok(results)
+        write_results_from_rpc(response, parts.len())
     };
     let results =
         send_in_parts(batch_epochs.iter().map(|(index, _)| &acks.batches[*index].write.batch), call).await?;
@@ -575,23 +554,6 @@ async fn store_hints(
     };
     let entries: Vec<_> = batches.iter().map(entry).collect();
     peers.hints.enqueue(node, &entries).await
-}
-
-/// Records that a node must fetch these batches from the other owners of their shards, if there are any.
-async fn record_gaps(
-    peers: &PeerContext,
-    acks: &AckTracker,
-    node: NodeId,
-    batches: &[usize],
-    reason: String,
-) {
-    let batches = batches.iter().map(|index| &acks.batches[*index]);
-    let gaps = batches.filter(|routed| routed.shard().owners.len() > 1).map(|routed| {
-        let ShardWrite { shard, group, batch } = &routed.write;
-        let (timestamp, _) = batch.version();
-        Gap { shard: *shard, group: *group, since: timestamp, until: timestamp }
-    });
-    peers.hints.record_unhinted(node, gaps.collect(), reason).await;
 }
 
 impl<L: LocalReplica> Backend for WriteCoordinator<L> {
@@ -627,7 +589,17 @@ impl<L: LocalReplica> Backend for WriteCoordinator<L> {
             Some(peers) if self.local.metadata().nodes.len() > 1 => {
                 self.replicate(peers, batches, consistency).await
             }
-            _ => self.local.write(batches, consistency).await,
+            _ => {
+                let mut results = self.local.write(batches, consistency).await;
+                // This happens only to a write that was waiting while the node gained its first peer.
+                for result in results
+                    .iter_mut()
+                    .filter(|result| result.as_ref().is_ok_and(|outcome| outcome.is_refused))
+                {
+                    *result = Err(WriteError::Timeout);
+                }
+                results
+            }
         }
     }
 

@@ -58,8 +58,6 @@ struct Cluster {
     stored: RefCell<Vec<(u64, Vec<FieldType>)>>,
     /// The destination node of each hint.
     hinted: RefCell<Vec<u64>>,
-    /// The node of each recorded gap, a range of writes that the node must fetch from other replicas.
-    gaps: RefCell<Vec<u64>>,
     registered_types: RefCell<FieldTypes>,
     meta: RefCell<Arc<ClusterMeta>>,
     in_flight: InFlightWrites,
@@ -193,21 +191,12 @@ impl Hints for Node {
         })
     }
 
-    fn record_unhinted(&self, node: NodeId, gaps: Vec<Gap>, _: String) -> LocalFuture<()> {
-        self.0.gaps.borrow_mut().extend(gaps.iter().map(|_| node.0));
-        Box::pin(async {})
-    }
-
     fn wait_for_capacity(&self) -> LocalFuture<()> {
         Box::pin(async {})
     }
 
     fn oldest(&self) -> Option<Vec<(NodeId, u64)>> {
         Some(Vec::new())
-    }
-
-    fn gaps(&self) -> GapTimestamps {
-        GapTimestamps::default()
     }
 
     fn statistics(&self) -> Vec<TaggedStats> {
@@ -351,7 +340,6 @@ fn write_to(
         conditions: RefCell::new(conditions.iter().copied().collect()),
         stored: RefCell::default(),
         hinted: RefCell::default(),
-        gaps: RefCell::default(),
         registered_types: RefCell::default(),
         meta: RefCell::new(meta),
         in_flight: InFlightWrites::default(),
@@ -364,6 +352,7 @@ fn write_to(
             nodes: Rc::new(node.clone()),
             hints: Rc::new(node),
             runtime: runtime.clone(),
+            streams: Streams::new(1),
             write_timeout: TIMEOUT,
             send_credits: RefCell::default(),
         });
@@ -499,25 +488,21 @@ fn oversized_point_returns_413_only_if_level_cannot_be_met() {
     check(&[3], &[(3, Condition::RejectsAsTooLarge)], [413; 4], &[]);
 }
 
-/// Each case lists the rows that are too large for nodes 1, 2 and 3, and the nodes that must get a gap.
+/// Each case lists the rows that are too large for nodes 1, 2 and 3.
 #[test]
-fn batch_too_large_for_all_owners_leaves_gaps_only_where_they_differ() {
-    let check = |rejected: [&'static [i64]; 3], expected: &[u64]| {
+fn batch_too_large_for_all_owners_gets_no_hints() {
+    let check = |rejected: [&'static [i64]; 3]| {
         let conditions: Vec<_> = (1..).zip(rejected.map(Condition::RejectsRows)).collect();
         for level in LEVELS {
             let meta = metadata_with_serving_owners(&[1, 2, 3]);
             let report = write_to(meta, &conditions, level, "m v=1 1\nm v=2 2\nm v=3 3");
             assert_eq!(report.status, 413, "{level:?} with {rejected:?}");
             assert!(report.cluster.hinted.borrow().is_empty(), "such a hint could never be delivered");
-            report.cluster.gaps.borrow_mut().sort_unstable();
-            assert_eq!(*report.cluster.gaps.borrow(), expected, "{level:?} with {rejected:?}");
         }
     };
-    check([&[3], &[3], &[3]], &[]);
-    check([&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]], &[]);
-    check([&[3], &[2, 3], &[3]], &[2]);
-    check([&[1, 2, 3], &[2, 3], &[3]], &[1, 2]);
-    check([&[1], &[2], &[3]], &[1, 2, 3]);
+    check([&[3], &[3], &[3]]);
+    check([&[1, 2, 3], &[2, 3], &[3]]);
+    check([&[1], &[2], &[3]]);
 }
 
 #[test]

@@ -6,6 +6,8 @@ use tidemark_engine::compact::manifest::{FileEntry, Manifest};
 use tidemark_engine::compact::tombstone::Predicate;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::coverage::Span;
+use tidemark_engine::model::replica_state::SavedCoverage;
 use tidemark_engine::model::{
     Batch, Column, FieldType, ShardGroupId, ShardId, StringColumn, TimeRange, Value,
 };
@@ -158,6 +160,10 @@ pub fn manifest_seeds() -> Vec<Vec<u8>> {
         tombstones: vec![(predicate, vec![3, 8])],
         replayed: vec![(0, 17), (4, 1)],
         watermark: (5, 1),
+        coverage: Some(SavedCoverage {
+            coverage: [Span::standalone((7, 1), b"delete")].into_iter().collect(),
+            ..SavedCoverage::default()
+        }),
     };
     vec![manifest.to_bytes()]
 }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::compact::tombstone::Tombstone;
 use crate::error::Result;
-use crate::model::ShardRef;
+use crate::model::{ShardRef, Version};
 use crate::pool::Reservation;
 use crate::store::ShardWrite;
 use crate::task::Signal;
@@ -30,6 +30,15 @@ impl PendingCommit {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes as u64
     }
+}
+
+/// Returns the lowest version among writes and deletes.
+pub(in crate::store) fn version_min<'a>(commits: impl Iterator<Item = &'a PendingCommit>) -> Option<Version> {
+    let operation_version = |work: &CommitOperation| match work {
+        CommitOperation::Write { writes } => writes.iter().map(|write| write.batch.version()).min(),
+        CommitOperation::Delete { tombstone, .. } => tombstone.predicate.before,
+    };
+    commits.filter_map(|pending| operation_version(&pending.work)).min()
 }
 
 /// Passes the result of a commit from the commit loop to the waiting caller.

@@ -3,8 +3,7 @@
 //! Child modules hold state only. The logic is in the `store` module of the same name; for compaction it is
 //! in `store::background`.
 //!
-//! The *field type authority* is the core that decides a shard group's field types. The replication
-//! *watermark* is the lowest version that may still arrive from another node.
+//! The *field type authority* is the core that decides a shard group's field types.
 
 pub(super) mod commit;
 pub(super) mod compaction;
@@ -13,7 +12,6 @@ pub(super) mod removal;
 pub(super) mod replay;
 pub(super) mod scrub;
 pub(super) mod unapplied;
-pub(super) mod wal_tail;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +27,7 @@ use crate::index::fields::FieldTypes;
 use crate::index::type_authority::{CorruptionLog, FieldTypeAuthority};
 use crate::model::{ShardId, Version};
 use crate::pool::Pools;
-use crate::shard::{CacheSize, Shard};
+use crate::shard::{CacheSize, ChangeLog, Shard};
 use crate::stats::Stats;
 use crate::task::{LocalMutex, Signal, YieldBudget};
 use crate::tsm::BlockCache;
@@ -41,7 +39,6 @@ use removal::Removals;
 use replay::{OrphanWal, ReplayedWal};
 use scrub::ScrubState;
 use unapplied::UnappliedWrites;
-use wal_tail::{HlcIndex, OrphanWalWrites};
 
 /// One core's store.
 pub struct Store<D: Disk>(pub(super) Rc<Inner<D>>);
@@ -124,15 +121,15 @@ pub(super) struct Inner<D: Disk> {
     /// The latest time that a caller passed to a write, a delete or [`Store::background_step`]. The store
     /// never reads a clock itself.
     pub latest_time_ns: Cell<u64>,
-    /// The replication watermark; see [`Store::set_watermark`].
-    pub watermark: Cell<u64>,
-    /// Shards that are still waiting for older rows from another replica; see [`Store::set_joining`].
+    /// Set if the node has peers.
+    pub change_log: OnceCell<Rc<ChangeLog>>,
+    /// See [`Store::raise_fence`].
+    pub fence: Cell<u64>,
+    /// The lowest version among the operations that the commit loop holds.
+    pub committing: Cell<Option<Version>>,
+    /// Shards that are moving to this node; see [`Store::set_joining`].
     pub joining_shards: RefCell<HashSet<ShardId>>,
-    /// Maps hybrid logical clock (HLC) timestamps to WAL sequence numbers, to find recent writes.
-    pub hlc_index: RefCell<HlcIndex>,
-    /// The last writes of `orphan_wals`, kept in case they must be replicated again.
-    pub orphan_wal_writes: RefCell<OrphanWalWrites>,
-    /// The highest HLC timestamp in the WALs replayed at startup.
+    /// The highest hybrid logical clock timestamp in the WALs replayed at startup.
     pub max_replayed_hlc: Cell<u64>,
     /// When this core's WAL was last written.
     pub wal_written_at_ns: Cell<u64>,

@@ -1,0 +1,220 @@
+//! Drives the replication [`Tracker`]: polls every node for its status, publishes the resulting progress to
+//! the cores, and runs the repairs that the tracker asks for.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::{or, yield_now};
+use tidemark_engine::model::{NodeId, ShardId, ShardRef};
+use tidemark_engine::task::join::join_all;
+use tidemark_engine::task::notify::Signal;
+use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore};
+use tidemark_runtime::Priority;
+
+use super::transfer;
+use crate::cluster::Nodes;
+use crate::cluster::replication::status::{ReplicationStatus, local_status, peer_status};
+use crate::cluster::replication::tracker::{Plan, RebuildCause, Repair, Tracker};
+use crate::cores::{ClusterProgress, CoreRequest, Cores, placement};
+
+/// How long a step waits for statuses. Later ones are used by the next step, so that a node that hangs does
+/// not delay the comparison with the others.
+const STATUS_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// The interval between steps while a replica is catching up or a node is under heavy ingest.
+const URGENT_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The number of replicas to evaluate without yielding.
+const REPLICAS_PER_YIELD: usize = 128;
+
+/// The results of the tasks that run between steps.
+#[derive(Default)]
+struct Inbox {
+    /// Each response with its node, and the times at which it was requested and received.
+    statuses: RefCell<Vec<(NodeId, Option<ReplicationStatus>, u64, u64)>>,
+    status_arrived: Signal,
+    /// Each finished repair with whether it succeeded.
+    repairs: RefCell<Vec<(ShardId, bool)>>,
+    repair_finished: Signal,
+}
+
+struct Reconciler {
+    cores: Cores,
+    nodes: Rc<dyn Nodes>,
+    meta_store: MetaStore,
+    tracker: Tracker,
+    inbox: Rc<Inbox>,
+    /// The peers whose status has been requested but not recorded.
+    polled: BTreeSet<NodeId>,
+}
+
+/// Runs on core 0 until shutdown.
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore) {
+    let (runtime, tracker) = (cores.runtime().clone(), Tracker::new(NodeId(cores.node())));
+    let inbox = Rc::<Inbox>::default();
+    let mut reconciler =
+        Reconciler { cores, nodes, meta_store, tracker, inbox: Rc::clone(&inbox), polled: BTreeSet::new() };
+    loop {
+        let meta = reconciler.cores.view().current();
+        if meta.nodes.len() < 2 {
+            reconciler.publish(ClusterProgress::default()).await;
+            let view = reconciler.cores.view();
+            while view.current().nodes.len() < 2 {
+                let next_index = view.current().index + 1;
+                view.wait_for_index(next_index).await;
+            }
+            continue;
+        }
+        let is_urgent = reconciler.step(&meta).await;
+        let interval = async {
+            match is_urgent {
+                true => runtime.sleep(URGENT_INTERVAL).await,
+                false => runtime.housekeeping_tick().await,
+            }
+        };
+        or(interval, inbox.repair_finished.until(|| !inbox.repairs.borrow().is_empty())).await;
+    }
+}
+
+impl Reconciler {
+    fn now_ns(&self) -> u64 {
+        self.cores.runtime().monotonic_ns()
+    }
+
+    /// Returns whether the next step is urgent.
+    async fn step(&mut self, meta: &ClusterMeta) -> bool {
+        self.poll_peers(meta).await;
+        for (shard, has_succeeded) in self.inbox.repairs.take() {
+            self.tracker.finish_repair(shard, has_succeeded, self.now_ns());
+        }
+        // The local state goes last, so that it includes the writes that were in flight when peers reported.
+        if !self.poll_local().await {
+            return true;
+        }
+        let meta = self.cores.view().current();
+        let mut evaluation = self.tracker.begin_step(&meta, self.now_ns());
+        while self.tracker.evaluate(&mut evaluation, REPLICAS_PER_YIELD) {
+            yield_now().await;
+        }
+        let Plan { progress, advances, repairs, is_urgent } = self.tracker.finish_step(evaluation);
+        let has_leader = self.meta_store.leader() != Leader::Unknown;
+        self.publish(ClusterProgress { has_leader, unreachable: self.unreachable(&meta), ..progress }).await;
+        let mut by_core = vec![Vec::new(); self.cores.count()];
+        for (shard, owner, advance) in advances {
+            by_core[placement::core_of(owner.slot, self.cores.count())].push((shard, advance));
+        }
+        let requests = by_core.into_iter().enumerate().filter(|(_, advances)| !advances.is_empty());
+        let requests = requests
+            .map(|(core, advances)| self.cores.execute(core, CoreRequest::AdvanceWatermarks(advances)));
+        // Errors can be ignored, because the process exits if a core stops.
+        let _ = join_all(requests.collect()).await;
+        repairs.into_iter().for_each(|(shard, repair)| self.spawn_repair(shard, repair));
+        is_urgent
+    }
+
+    async fn poll_peers(&mut self, meta: &ClusterMeta) {
+        self.record_statuses();
+        let peers = meta.nodes.iter().map(|node| node.id).filter(|node| *node != self.nodes.local_id());
+        let peers: Vec<NodeId> = peers.filter(|node| self.polled.insert(*node)).collect();
+        for &node in &peers {
+            let (cores, nodes, inbox) = (self.cores.clone(), Rc::clone(&self.nodes), Rc::clone(&self.inbox));
+            let (request, requested_ns) = (self.tracker.request_for(node), self.now_ns());
+            self.cores.runtime().spawn(Priority::Control, async move {
+                let status = peer_status(&cores, &*nodes, node, &request).await;
+                inbox.statuses.borrow_mut().push((
+                    node,
+                    status,
+                    requested_ns,
+                    cores.runtime().monotonic_ns(),
+                ));
+                inbox.status_arrived.raise();
+            });
+        }
+        let has_responded =
+            |node: &NodeId| self.inbox.statuses.borrow().iter().any(|(from, ..)| from == node);
+        let all_responded = self.inbox.status_arrived.until(|| peers.iter().all(has_responded));
+        self.cores.runtime().timeout(STATUS_WAIT_MAX, all_responded).await;
+        self.record_statuses();
+    }
+
+    fn record_statuses(&mut self) {
+        for (node, status, requested_ns, received_ns) in self.inbox.statuses.take() {
+            self.polled.remove(&node);
+            self.tracker.record(node, status, requested_ns, received_ns);
+        }
+    }
+
+    /// Records this node's complete status. Returns false if the node is still starting.
+    async fn poll_local(&mut self) -> bool {
+        let node = NodeId(self.cores.node());
+        loop {
+            let (request, requested_ns) = (self.tracker.request_for(node), self.now_ns());
+            let Some(status) = local_status(&self.cores, node, &request).await else { return false };
+            let is_complete = status.is_complete;
+            self.tracker.record(node, Some(status), requested_ns, self.now_ns());
+            if is_complete {
+                return true;
+            }
+            yield_now().await;
+        }
+    }
+
+    async fn publish(&self, progress: ClusterProgress) {
+        let update = |core| self.cores.execute(core, CoreRequest::UpdateProgress(Box::new(progress.clone())));
+        // Errors can be ignored, because the process exits if a core stops.
+        let _ = join_all((0..self.cores.count()).map(update).collect()).await;
+    }
+
+    /// Returns the unreachable peers, each with the monotonic time at which it became unreachable.
+    fn unreachable(&self, meta: &ClusterMeta) -> Vec<(NodeId, u64)> {
+        let peers = meta.nodes.iter().map(|node| node.id).filter(|node| *node != self.nodes.local_id());
+        let downtimes = peers.map(|node| (node, self.nodes.unreachable_for(node)));
+        let downtimes = downtimes.filter(|(_, downtime)| !downtime.is_zero());
+        downtimes.map(|(node, time)| (node, self.now_ns().saturating_sub(time.as_nanos() as u64))).collect()
+    }
+
+    fn spawn_repair(&self, shard: ShardRef, repair: Repair) {
+        let (cores, nodes, inbox) = (self.cores.clone(), Rc::clone(&self.nodes), Rc::clone(&self.inbox));
+        self.cores.runtime().spawn(Priority::Background, async move {
+            let result = run_repair(&cores, &*nodes, shard, repair).await;
+            if let Err(reason) = &result {
+                tracing::warn!(shard = shard.shard.0, reason, "failed to repair a replica; will retry");
+            }
+            inbox.repairs.borrow_mut().push((shard.shard, result.is_ok()));
+            inbox.repair_finished.raise();
+        });
+    }
+}
+
+async fn run_repair(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, repair: Repair) -> Result<(), String> {
+    let (source, cause) = match repair {
+        Repair::CatchUp(source) => (source, None),
+        Repair::Rebuild(source, cause) => (source, Some(cause)),
+        Repair::FinishJoining => {
+            let command =
+                Command::FinishCopy { group: shard.group, shard: shard.shard, node: nodes.local_id() };
+            return cores.propose(command).await.map(drop).map_err(|error| error.to_string());
+        }
+    };
+    let transfer::Installed { bytes, is_whole } =
+        transfer::fetch(cores, nodes, shard, source, cause.is_some()).await?;
+    let shard = shard.shard.0;
+    let reason = match cause {
+        None if !is_whole => {
+            tracing::info!(shard, %source, bytes, "fetched missing writes from another replica");
+            return Ok(());
+        }
+        Some(RebuildCause::Joining) => {
+            tracing::info!(shard, %source, bytes, "this node now has a copy of a shard");
+            return Ok(());
+        }
+        None => "it had lost writes, as after a rollback or a corrupt WAL",
+        Some(RebuildCause::Corrupt) => "it had a corrupt file",
+        Some(RebuildCause::Diverged) => "one of the two had a write that the other could no longer accept",
+        Some(RebuildCause::MissingImport) => "it lacked imported data",
+    };
+    tracing::warn!(shard, %source, bytes, reason, "rebuilt a replica that differed from another one");
+    Ok(())
+}

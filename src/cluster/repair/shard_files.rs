@@ -1,0 +1,166 @@
+//! [`RpcMethod::ShardFiles`], through which one node reads the files of a replica on another.
+//!
+//! A request is the shard ID, the shard group ID, a `u8` tag and its arguments. The response is `u8` 0 and a
+//! result, or `u8` 1 and an error. All other integers are varints.
+//!
+//! ```text
+//! tag  operation            arguments                   result
+//! 0    flush to files                                   manifest
+//! 1    read a chunk         file, offset, length        bytes
+//! 2    export a transfer    optional replica state,     optional first timestamp, manifest
+//!                           unique request token
+//! 3    get the digest                                   u8 0 (being computed), 1 (not fully compacted),
+//!                                                       or 2 with the value count and the checksum
+//! 4    confirm health                                   empty
+//! ```
+
+use std::time::Duration;
+
+use tidemark_engine::model::binary::{
+    BinaryCodec, Malformed, decode_exact, decode_prefix, encode, take_byte,
+};
+use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+
+use super::departure;
+use crate::cluster::{Nodes, RpcError, RpcMethod};
+use crate::cores::{Cores, FileRequest};
+
+/// Long, because the source may have to flush a large cache first.
+const RPC_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The request of [`RpcMethod::ShardFiles`].
+type ShardFilesRequest = (ShardId, ShardGroupId, ShardFilesOp);
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum ShardFilesOp {
+    /// Flushes the shard to files and returns the manifest that lists them.
+    ListFiles,
+    /// Reads a chunk, given the file ID, offset and length.
+    ReadChunk(u64, u64, u64),
+    /// Exports what a replica in this state lacks, or everything. The second value is unique per request.
+    Export(Option<ReplicaState>, u64),
+    /// Returns the replica's value count and checksum, for comparison with other replicas.
+    Digest,
+    /// Succeeds if the replica is healthy enough for a leaving owner to delete its own.
+    ConfirmHealthy,
+}
+
+impl BinaryCodec for ShardFilesOp {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::ListFiles => out.push(0),
+            Self::ReadChunk(file, offset, length) => {
+                out.push(1);
+                (*file, *offset, *length).put(out);
+            }
+            Self::Export(receiver, token) => {
+                out.push(2);
+                receiver.put(out);
+                token.put(out);
+            }
+            Self::Digest => out.push(3),
+            Self::ConfirmHealthy => out.push(4),
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(match take_byte(bytes)? {
+            0 => Self::ListFiles,
+            1 => Self::ReadChunk(
+                BinaryCodec::take(bytes)?,
+                BinaryCodec::take(bytes)?,
+                BinaryCodec::take(bytes)?,
+            ),
+            2 => Self::Export(BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?),
+            3 => Self::Digest,
+            4 => Self::ConfirmHealthy,
+            _ => return Err(Malformed("unknown shard file operation")),
+        })
+    }
+}
+
+pub(crate) type FileResult = Result<Vec<u8>, tidemark_engine::Error>;
+
+/// An error from a file operation on a replica.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum ReplicaError {
+    /// The replica was unavailable. The caller may retry or use another replica.
+    Unavailable(String),
+    Rejected(NodeId, tidemark_engine::Error),
+}
+
+impl std::fmt::Display for ReplicaError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Unavailable(reason) => f.write_str(reason),
+            Self::Rejected(node, error) => write!(f, "node {node}: {error}"),
+        }
+    }
+}
+
+/// Sends a [`RpcMethod::ShardFiles`] request to `owner`.
+pub(crate) async fn call_owner(
+    nodes: &dyn Nodes,
+    owner: NodeId,
+    shard: ShardRef,
+    op: ShardFilesOp,
+) -> Result<Vec<u8>, ReplicaError> {
+    let request: ShardFilesRequest = (shard.shard, shard.group, op);
+    let response = nodes.call(owner, RpcMethod::ShardFiles, encode(&request), RPC_TIMEOUT).await;
+    decode_response(owner, response)
+}
+
+/// Decodes a response produced by [`encode_response`].
+pub(crate) fn decode_response(
+    node: NodeId,
+    response: Result<Vec<u8>, RpcError>,
+) -> Result<Vec<u8>, ReplicaError> {
+    let unavailable = |reason: String| ReplicaError::Unavailable(format!("node {node}: {reason}"));
+    let response = response.map_err(|error| unavailable(error.to_string()))?;
+    match response.split_first() {
+        Some((0, bytes)) => Ok(bytes.to_vec()),
+        Some((_, error)) => Err(decode_exact(error).map_or_else(
+            |malformed| unavailable(malformed.0.to_owned()),
+            |error| ReplicaError::Rejected(node, error),
+        )),
+        None => Err(unavailable("empty response".to_owned())),
+    }
+}
+
+/// Encodes a result as a tag byte followed by the payload or the error.
+pub(crate) fn encode_response(response: FileResult) -> Vec<u8> {
+    match response {
+        Ok(bytes) => [&[0], &bytes[..]].concat(),
+        Err(error) => [&[1], &encode(&error)[..]].concat(),
+    }
+}
+
+/// Handles [`RpcMethod::ShardFiles`]. Returns `None` if the request cannot be decoded.
+pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
+    let (shard, group, op): ShardFilesRequest = decode_prefix(body).ok()?;
+    let response: FileResult = match local_core(cores, shard, group) {
+        None => Err(tidemark_engine::Error::Closed),
+        Some(core) => {
+            let shard = ShardRef { shard, group };
+            match op {
+                ShardFilesOp::ListFiles => cores.run_file_request(core, FileRequest::List { shard }).await,
+                ShardFilesOp::Digest => cores.run_file_request(core, FileRequest::Digest { shard }).await,
+                ShardFilesOp::ConfirmHealthy => departure::confirm_healthy(cores, shard).await,
+                ShardFilesOp::ReadChunk(file, offset, length) => {
+                    cores.run_file_request(core, FileRequest::Read { shard, file, offset, length }).await
+                }
+                ShardFilesOp::Export(receiver, token) => {
+                    let request = FileRequest::Export { shard, receiver: receiver.map(Box::new), token };
+                    cores.run_file_request(core, request).await
+                }
+            }
+        }
+    };
+    Some(encode_response(response))
+}
+
+/// Returns the local core that holds a shard, if any.
+pub(crate) fn local_core(cores: &Cores, shard: ShardId, group: ShardGroupId) -> Option<usize> {
+    cores.core_of(cores.view().current().live_group(group)?.shard(shard)?)
+}

@@ -1,0 +1,182 @@
+//! Fetches data from another replica and installs it in the local one, for every kind of repair and for new
+//! owners. `engine/src/store/repair.rs` describes the installation.
+
+use std::time::Duration;
+
+use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::disk::BLOCK_BYTES;
+use tidemark_engine::model::binary::{decode_exact, decode_prefix};
+use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::model::{NodeId, ShardRef};
+use tidemark_engine::store::Transfer;
+use tidemark_runtime::Runtime;
+
+use super::shard_files::{ReplicaError, ShardFilesOp, call_owner, local_core};
+use crate::cluster::{NodeState, Nodes};
+use crate::cores::{Cores, FileRequest};
+
+/// The size of a chunk, and the pause after each one, which leaves capacity for client traffic.
+const CHUNK_BYTES: u64 = 1 << 20;
+const CHUNK_PAUSE: Duration = Duration::from_millis(5);
+
+/// Delay before a failed chunk request is retried.
+const CHUNK_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Bounds on how long a chunk is retried. The minimum applies only while the source is reachable. The maximum
+/// must not exceed the time for which the source retains the files.
+const RETRY_WINDOW_MIN_NS: u64 = 10_000_000_000;
+const RETRY_WINDOW_MAX_NS: u64 = 240_000_000_000;
+
+/// The result of [`fetch`].
+pub(super) struct Installed {
+    pub bytes: u64,
+    /// Whether the local replica was replaced.
+    pub is_whole: bool,
+}
+
+/// Fetches what the local replica lacks from `source`. Replaces the replica if `is_rebuild` is set or the
+/// source finds it stale. The caller must not run two fetches for one shard at a time.
+pub(super) async fn fetch(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    shard: ShardRef,
+    source: NodeId,
+    is_rebuild: bool,
+) -> Result<Installed, String> {
+    let core =
+        local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
+    let replica = SourceReplica { cores, nodes, node: source, shard, core };
+    let before = replica.run_locally(FileRequest::BeginRepair { shard }).await?;
+    let installed = async {
+        let before: ReplicaState = decode_exact(&before).map_err(|malformed| malformed.0)?;
+        let receiver = (!is_rebuild).then(|| before.clone());
+        let response = replica.call(ShardFilesOp::Export(receiver, cores.runtime().random())).await?;
+        let transfer: Transfer = decode_prefix(&response).map_err(|malformed| malformed.0)?;
+        let installed = Installed {
+            bytes: replica.fetch_files(&transfer.manifest).await?,
+            is_whole: transfer.since.is_none(),
+        };
+        let (transfer, before) = (Box::new(transfer), Box::new(before));
+        replica.run_locally(FileRequest::InstallTransfer { shard, transfer, before }).await?;
+        Ok(installed)
+    };
+    let installed = installed.await;
+    replica.run_locally(FileRequest::EndRepair { shard }).await?;
+    installed
+}
+
+/// A remote replica to fetch from, and the local core that stores the files.
+pub(crate) struct SourceReplica<'a> {
+    pub cores: &'a Cores,
+    pub nodes: &'a dyn Nodes,
+    pub node: NodeId,
+    pub shard: ShardRef,
+    pub core: usize,
+}
+
+impl SourceReplica<'_> {
+    pub(crate) async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
+        let response = call_owner(self.nodes, self.node, self.shard, op).await;
+        response.map_err(|failure| failure.to_string())
+    }
+
+    async fn run_locally(&self, request: FileRequest) -> Result<Vec<u8>, String> {
+        self.cores.run_file_request(self.core, request).await.map_err(|error| error.to_string())
+    }
+
+    /// Fetches all files in a manifest and returns their total size in bytes.
+    pub(crate) async fn fetch_files(&self, manifest: &Manifest) -> Result<u64, String> {
+        let (shard, mut fetched_bytes) = (self.shard, 0);
+        let free_space = self.run_locally(FileRequest::FreeSpace).await?;
+        // Use at most half of the free space, to leave the rest for client writes.
+        let needed: u64 = manifest.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add);
+        if let Ok(free) = decode_exact::<u64>(&free_space)
+            && free / 2 < needed
+        {
+            return Err(format!(
+                "not enough disk space to copy shard {}: it needs {needed} bytes, more than half of the \
+                 {free} bytes free",
+                shard.shard
+            ));
+        }
+        let runtime = self.cores.runtime();
+        let (started_ns, is_reachable) =
+            (runtime.monotonic_ns(), || self.nodes.state(self.node) != NodeState::Unreachable);
+        for file in &manifest.files {
+            let mut offset = 0;
+            while offset < file.bytes {
+                let length = CHUNK_BYTES.min(file.bytes - offset);
+                let read_chunk = async || {
+                    call_owner(self.nodes, self.node, shard, ShardFilesOp::ReadChunk(file.id, offset, length))
+                        .await
+                };
+                let mut bytes = fetch_chunk(runtime, started_ns, is_reachable, read_chunk)
+                    .await
+                    .map_err(|failure| failure.to_string())?;
+                if bytes.len() as u64 != length {
+                    return Err(format!(
+                        "node {} returned {} bytes instead of {length}",
+                        self.node,
+                        bytes.len()
+                    ));
+                }
+                bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
+                let request = FileRequest::Put { shard, name: file.id, offset, bytes };
+                self.run_locally(request).await?;
+                offset += length;
+                runtime.sleep(CHUNK_PAUSE).await;
+            }
+            fetched_bytes += file.bytes;
+        }
+        Ok(fetched_bytes)
+    }
+}
+
+/// Fetches a chunk, retrying while the source is unavailable. Retries last about as long as the copy has
+/// taken since `started_ns`, because that is the cost of restarting the copy.
+async fn fetch_chunk(
+    runtime: &Runtime,
+    started_ns: u64,
+    is_reachable: impl Fn() -> bool,
+    read_chunk: impl AsyncFn() -> Result<Vec<u8>, ReplicaError>,
+) -> Result<Vec<u8>, ReplicaError> {
+    let requested_ns = runtime.monotonic_ns();
+    let should_retry = || {
+        let min_ns = if is_reachable() { RETRY_WINDOW_MIN_NS } else { 0 };
+        runtime.monotonic_ns() - requested_ns < (requested_ns - started_ns).clamp(min_ns, RETRY_WINDOW_MAX_NS)
+    };
+    loop {
+        match read_chunk().await {
+            Err(ReplicaError::Unavailable(_)) if should_retry() => runtime.sleep(CHUNK_RETRY_DELAY).await,
+            response => return response,
+        }
+    }
+}
+
+#[cfg(all(test, feature = "sim"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_copy_survives_partition_and_short_copy_restarts() {
+        let resumes = |copied_s, partition_s: u64, is_reachable| {
+            let simulation = tidemark_runtime::sim::Simulation::new(1);
+            let runtime = simulation.runtime();
+            simulation.block_on(async move {
+                let started_ns = runtime.monotonic_ns();
+                runtime.sleep(Duration::from_secs(copied_s)).await;
+                let healed_ms = runtime.monotonic_ms() + partition_s * 1_000;
+                let read_chunk = async || {
+                    (runtime.monotonic_ms() >= healed_ms)
+                        .then(Vec::new)
+                        .ok_or(ReplicaError::Unavailable("cut".to_owned()))
+                };
+                fetch_chunk(&runtime, started_ns, || is_reachable, read_chunk).await.is_ok()
+            })
+        };
+        assert!(resumes(600, 120, false));
+        assert!(!resumes(600, 300, false), "the source does not retain the files that long");
+        assert!(!resumes(1, 5, false), "another replica may be reachable");
+        assert!(resumes(1, 5, true));
+    }
+}

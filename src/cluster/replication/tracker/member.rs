@@ -1,0 +1,136 @@
+//! What the tracker knows about one node: its last status, and a mirror of its replicas' states.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use tidemark_engine::model::ShardId;
+use tidemark_engine::model::replica_state::ReplicaState;
+
+use crate::cluster::replication::status::{Cursor, ReplicationStatus, STATUS_TIMEOUT};
+
+/// A status, or a failure to get one, is valid for this long. It exceeds the polling interval plus the
+/// timeout, so that a peer that stops goes from `Fresh` directly to `Absent`.
+const STATUS_TTL_NS: u64 = 3_000_000_000;
+
+/// A request that failed after this long says nothing about the peer, because this process was paused.
+const FAILURE_DELAY_MAX_NS: u64 = STATUS_TIMEOUT.as_nanos() as u64 + 1_000_000_000;
+
+/// Whether a node's replicas can be compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) enum Contact {
+    /// The mirror is recent.
+    Fresh,
+    /// The node recently failed to respond.
+    Absent,
+    /// Nothing recent is known, as after this node has started or was paused.
+    #[default]
+    Awaited,
+}
+
+/// The moment of a complete status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Snapshot {
+    /// When it was requested. It shows everything that the node had stored by then.
+    pub requested_ns: u64,
+    /// See [`ReplicationStatus::fenced_until`].
+    pub fenced_until: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Member {
+    /// The last status, without its replicas.
+    pub status: Option<ReplicationStatus>,
+    /// The replicas as of `snapshot`. One that is not listed is empty.
+    pub replicas: BTreeMap<ShardId, Rc<ReplicaState>>,
+    /// `None` while the mirror is incomplete.
+    pub snapshot: Option<Snapshot>,
+    /// The snapshot of the tracker's previous step, if the node was `Fresh` then.
+    pub previous: Option<Snapshot>,
+    /// When the first status of the node's current incarnation arrived.
+    pub incarnation_ns: u64,
+    /// When the last request failed, unless a later one succeeded.
+    pub failed_ns: Option<u64>,
+    /// As of the tracker's current step.
+    pub contact: Contact,
+    /// The changes from incomplete statuses, which are applied together with the last one.
+    unfinished: Vec<(ShardId, ReplicaState)>,
+    /// True if the changes start from the beginning, and so replace the mirror.
+    is_resyncing: bool,
+    cursor: Cursor,
+}
+
+impl Member {
+    /// Returns the cursor for the next request.
+    pub(super) fn cursor(&self) -> Cursor {
+        self.cursor.clone()
+    }
+
+    /// Records a status, and returns the shards whose replicas have changed.
+    pub(super) fn record_status(
+        &mut self,
+        mut status: ReplicationStatus,
+        requested_ns: u64,
+        now_ns: u64,
+    ) -> Vec<ShardId> {
+        if self.status.as_ref().is_none_or(|last| last.cursor.incarnation != status.cursor.incarnation) {
+            (self.snapshot, self.previous, self.incarnation_ns) = (None, None, now_ns);
+        }
+        if self.cursor.incarnation != status.cursor.incarnation {
+            (self.unfinished, self.is_resyncing) = (Vec::new(), true);
+        }
+        self.unfinished.append(&mut status.replicas);
+        (self.cursor, self.failed_ns) = (status.cursor.clone(), None);
+        let (is_complete, fenced_until) = (status.is_complete, status.fenced_until);
+        self.status = Some(status);
+        if !is_complete {
+            return Vec::new();
+        }
+        self.snapshot = Some(Snapshot { requested_ns, fenced_until });
+        let mut changed = Vec::new();
+        if std::mem::take(&mut self.is_resyncing) {
+            changed.extend(std::mem::take(&mut self.replicas).into_keys());
+        }
+        for (shard, state) in std::mem::take(&mut self.unfinished) {
+            changed.push(shard);
+            match state == ReplicaState::default() {
+                true => self.replicas.remove(&shard),
+                false => self.replicas.insert(shard, Rc::new(state)),
+            };
+        }
+        changed
+    }
+
+    pub(super) fn record_failure(&mut self, requested_ns: u64, now_ns: u64) {
+        if now_ns <= requested_ns + FAILURE_DELAY_MAX_NS {
+            self.failed_ns = Some(now_ns);
+        }
+        if self.contact == Contact::Absent {
+            // A virtual machine that resumes from a snapshot keeps its incarnation but loses changes.
+            self.cursor = Cursor::default();
+        }
+    }
+
+    pub(super) fn update_contact(&mut self, now_ns: u64) {
+        let is_recent = |time_ns: u64| now_ns < time_ns + STATUS_TTL_NS;
+        self.contact = if self.snapshot.is_some_and(|snapshot| is_recent(snapshot.requested_ns)) {
+            Contact::Fresh
+        } else if self.failed_ns.is_some_and(is_recent) {
+            Contact::Absent
+        } else {
+            Contact::Awaited
+        };
+    }
+
+    pub(super) fn fresh_snapshot(&self) -> Option<Snapshot> {
+        self.snapshot.filter(|_| self.contact == Contact::Fresh)
+    }
+
+    pub(super) fn fresh_status(&self) -> Option<&ReplicationStatus> {
+        self.status.as_ref().filter(|_| self.contact == Contact::Fresh)
+    }
+
+    /// Returns the node's last reported metadata index, or 0.
+    pub(super) fn index(&self) -> u64 {
+        self.status.as_ref().map_or(0, |status| status.index)
+    }
+}

@@ -1,0 +1,363 @@
+//! The replication protocol of one node, as a state machine without I/O. docs/internals/replication.md
+//! explains it.
+//!
+//! The caller polls every node for its status, including its own, and then runs a step:
+//! [`begin_step`](Tracker::begin_step), [`evaluate`](Tracker::evaluate) until it returns false, and
+//! [`finish_step`](Tracker::finish_step). The resulting [`Plan`] says which replicas are current, which
+//! watermarks to raise and which repairs to start. Only *active* replicas are evaluated: those that have
+//! changed on some owner or are waiting for something. Idle shards cost nothing.
+//!
+//! Timestamps are those of the hybrid logical clock (HLC). Names that end in `_ns` are local monotonic times.
+
+mod member;
+mod owners;
+mod replica;
+mod round;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
+use tidemark_engine::model::{NodeId, ShardId, ShardRef};
+use tidemark_meta::{ClusterMeta, OwnerState, ShardOwner};
+
+use super::status::{ReplicationStatus, StatusRequest};
+use crate::cores::{ClusterProgress, ReplicaHealth};
+use member::{Contact, Member};
+use owners::Owner;
+pub(crate) use replica::{RebuildCause, Repair};
+use replica::{Step, TrackedReplica, Verdict};
+
+/// A response without a warning contains the writes that a reachable owner had this long before.
+const VISIBLE_AFTER_NS: u64 = 5_000_000_000;
+
+/// A node's replicas are not current while another node has had a write queued for it for this long. At
+/// consistency level `any`, no replica may have that write.
+const PENDING_AGE_MAX_NS: u64 = 1_000_000_000;
+
+/// Only a node that has reported this recently is expected to deliver its queued writes.
+const DELIVERY_TTL_NS: u64 = 1_500_000_000;
+
+/// Limits on concurrent repairs. Rebuilds take long, and must leave room for the others.
+const REPAIRS_MAX: usize = 6;
+const REBUILDS_MAX: usize = 2;
+
+/// What the caller does after a step.
+#[derive(Default)]
+pub(crate) struct Plan {
+    /// The progress to publish. `has_leader` and `unreachable` are left to the caller.
+    pub progress: ClusterProgress,
+    /// New bounds for local replicas, each with its owner entry.
+    pub advances: Vec<(ShardRef, ShardOwner, WatermarkAdvance)>,
+    /// The repairs to start. Each must be followed by a call to [`Tracker::finish_repair`].
+    pub repairs: Vec<(ShardRef, Repair)>,
+    /// Whether the next step should follow sooner than usual.
+    pub is_urgent: bool,
+}
+
+pub(crate) struct Tracker {
+    local_node: NodeId,
+    /// Every node in the metadata, including this one.
+    members: BTreeMap<NodeId, Member>,
+    replicas: BTreeMap<ShardId, TrackedReplica>,
+    active: BTreeSet<ShardId>,
+    running: BTreeMap<ShardId, Repair>,
+    /// The metadata index that `members` and `replicas` reflect.
+    index: Option<u64>,
+    /// No member will send a batch below this timestamp.
+    fence: u64,
+    promise_wanted: u64,
+    complete_until: u64,
+    empty: Rc<ReplicaState>,
+}
+
+/// A step in progress.
+pub(crate) struct Evaluation {
+    step: Step,
+    members: Vec<NodeId>,
+    /// The active replicas that are still to be evaluated, last first.
+    remaining: Vec<ShardId>,
+    plan: Plan,
+    stale_shards: Vec<(ShardId, u64)>,
+    promise_wanted: u64,
+    complete_until: u64,
+    /// The time of the oldest peer state that a current replica relies on.
+    verified_ns: u64,
+}
+
+impl Tracker {
+    pub(crate) fn new(local_node: NodeId) -> Self {
+        let (members, replicas, active, running, empty) = Default::default();
+        let (fence, promise_wanted, complete_until) = (0, 0, 0);
+        Self {
+            local_node,
+            members,
+            replicas,
+            active,
+            running,
+            index: None,
+            fence,
+            promise_wanted,
+            complete_until,
+            empty,
+        }
+    }
+
+    /// Returns the next request for `node`, which may have only one outstanding.
+    pub(crate) fn request_for(&self, node: NodeId) -> StatusRequest {
+        let cursor = Some(self.members.get(&node).map(Member::cursor).unwrap_or_default());
+        StatusRequest { fence: self.fence, promise_wanted: self.promise_wanted, cursor }
+    }
+
+    /// Records the response to a request, or its failure.
+    pub(crate) fn record(
+        &mut self,
+        node: NodeId,
+        status: Option<ReplicationStatus>,
+        requested_ns: u64,
+        received_ns: u64,
+    ) {
+        let member = self.members.entry(node).or_default();
+        match status {
+            Some(status) => self.active.extend(member.record_status(status, requested_ns, received_ns)),
+            None => member.record_failure(requested_ns, received_ns),
+        }
+    }
+
+    /// Records the end of a repair. The local status must be requested again before the next step.
+    pub(crate) fn finish_repair(&mut self, shard: ShardId, has_succeeded: bool, now_ns: u64) {
+        if let Some((repair, replica)) = self.running.remove(&shard).zip(self.replicas.get_mut(&shard)) {
+            replica.finish_repair(repair, has_succeeded, now_ns);
+            self.active.insert(shard);
+        }
+    }
+
+    /// Begins a step. Until it is finished, no other input may be recorded.
+    pub(crate) fn begin_step(&mut self, meta: &ClusterMeta, now_ns: u64) -> Evaluation {
+        let members: Vec<NodeId> = meta.nodes.iter().map(|node| node.id).collect();
+        self.members.retain(|node, _| members.contains(node));
+        members.iter().for_each(|node| _ = self.members.entry(*node).or_default());
+        if self.index.replace(meta.index) != Some(meta.index) {
+            self.update_replicas(meta);
+        }
+        self.update_contacts(now_ns);
+        self.fence = self.fence.max(self.lowest_promise(meta, &members).unwrap_or(0));
+        let delivering = self.members.values().filter(|member| {
+            member.failed_ns.is_none()
+                && member.snapshot.is_some_and(|snapshot| now_ns < snapshot.requested_ns + DELIVERY_TTL_NS)
+        });
+        let pending =
+            delivering.filter_map(|member| member.status.as_ref()?.oldest_pending_for(self.local_node));
+        // Reads wait for an acknowledged delete that is pending on this node, and need no other.
+        let excused = meta.pending_deletes.iter();
+        let excused =
+            excused.filter(|delete| !delete.is_acknowledged || delete.remaining.contains(&self.local_node));
+        let step = Step {
+            now_ns,
+            oldest_pending: pending.min().unwrap_or(u64::MAX),
+            excused_deletes: excused.map(|delete| delete.version).collect(),
+        };
+        let snapshots = || self.members.values().map(Member::fresh_snapshot);
+        Evaluation {
+            step,
+            members,
+            remaining: self.active.iter().rev().copied().collect(),
+            plan: Plan::default(),
+            stale_shards: Vec::new(),
+            promise_wanted: 0,
+            complete_until: snapshots().map(|at| at.map_or(0, |at| at.fenced_until)).min().unwrap_or(0),
+            verified_ns: snapshots().flatten().map(|snapshot| snapshot.requested_ns).fold(now_ns, u64::min),
+        }
+    }
+
+    /// Evaluates up to `count` replicas. Returns whether more remain.
+    pub(crate) fn evaluate(&mut self, evaluation: &mut Evaluation, count: usize) -> bool {
+        for _ in 0..count {
+            let Some(shard) = evaluation.remaining.pop() else { return false };
+            match self.evaluate_replica(shard, evaluation) {
+                Some(verdict) => self.apply_verdict(shard, verdict, evaluation),
+                None => _ = self.active.remove(&shard),
+            }
+        }
+        true
+    }
+
+    pub(crate) fn finish_step(&mut self, evaluation: Evaluation) -> Plan {
+        let Evaluation { mut plan, stale_shards, promise_wanted, complete_until, verified_ns, .. } =
+            evaluation;
+        self.promise_wanted = promise_wanted;
+        self.complete_until = self.complete_until.max(complete_until);
+        let with_contact = |contact| {
+            self.members
+                .iter()
+                .filter(|(_, member)| member.contact == contact)
+                .map(|(node, _)| *node)
+                .collect()
+        };
+        let (absent, awaited) = (with_contact(Contact::Absent), with_contact(Contact::Awaited));
+        plan.progress = self.progress(ReplicaHealth { staleness: 0, stale_shards, absent, awaited });
+        plan.progress.valid_until_ns = Some(verified_ns + VISIBLE_AFTER_NS);
+        let local_health = plan.progress.health.get(&self.local_node);
+        plan.is_urgent |= local_health.is_some_and(|health| health.staleness > 0 || !health.awaited.is_empty())
+            // A node that is about to flush its cache needs a recent watermark, to write few row versions.
+            || self.fresh_statuses().any(|status| status.is_busy || !status.is_complete);
+        self.members.values_mut().for_each(|member| member.previous = member.fresh_snapshot());
+        plan
+    }
+
+    /// Starts and stops tracking replicas as the metadata requires, and activates those that it has changed.
+    fn update_replicas(&mut self, meta: &ClusterMeta) {
+        let mut previous = std::mem::take(&mut self.replicas);
+        for (group, info, _) in meta.shards_on(self.local_node) {
+            let known = previous.remove(&info.id);
+            if known
+                .as_ref()
+                .is_none_or(|known| known.info != *info || known.last_delete != group.last_delete)
+            {
+                self.active.insert(info.id);
+            }
+            let shard = ShardRef { shard: info.id, group: group.id };
+            let mut replica = known.unwrap_or_else(|| TrackedReplica::new(shard, info.clone(), (0, 0)));
+            if replica.info != *info {
+                replica.set_owners(info.clone());
+            }
+            replica.last_delete = group.last_delete;
+            replica.is_repair_running = self.running.contains_key(&info.id);
+            self.replicas.insert(info.id, replica);
+        }
+        // A node with newer metadata may have reported shards that this node does not know it owns.
+        for (node, member) in self.members.iter_mut().filter(|(_, member)| member.index() <= meta.index) {
+            let is_shared = |replica: &TrackedReplica| replica.info.has_replica_on(*node);
+            member.replicas.retain(|shard, _| self.replicas.get(shard).is_some_and(is_shared));
+        }
+    }
+
+    /// Updates each member's contact, and activates the replicas that can be compared with it again.
+    fn update_contacts(&mut self, now_ns: u64) {
+        for (node, member) in &mut self.members {
+            member.update_contact(now_ns);
+            if member.contact == Contact::Fresh && member.previous.is_none() {
+                for replica in self.replicas.values_mut().filter(|replica| replica.info.has_replica_on(*node))
+                {
+                    replica.retry_now();
+                    self.active.insert(replica.shard.shard);
+                }
+            }
+        }
+    }
+
+    /// Returns the lowest timestamp that any member may still send. Returns `None` if a member has not
+    /// reported, or knows of members or deletes that this node does not.
+    fn lowest_promise(&self, meta: &ClusterMeta, members: &[NodeId]) -> Option<u64> {
+        let mut lowest = meta.pending_deletes.iter().map(|delete| delete.version.0).min().unwrap_or(u64::MAX);
+        for member in self.members.values() {
+            let status = member.status.as_ref()?;
+            lowest = lowest
+                .min((status.index <= meta.index && status.members == members).then_some(status.promise)?);
+        }
+        Some(lowest)
+    }
+
+    /// Returns `None` if this node does not own the shard.
+    fn evaluate_replica(&mut self, shard: ShardId, evaluation: &Evaluation) -> Option<Verdict> {
+        let replica = self.replicas.get_mut(&shard)?;
+        let owners = replica.info.owners.iter().filter_map(|owner| {
+            let member = self.members.get(&owner.node)?;
+            let knows_owners = |status: &ReplicationStatus| {
+                status.is_complete
+                    && status.index >= replica.info.epoch
+                    && status.members == evaluation.members
+            };
+            Some(Owner {
+                node: owner.node,
+                member,
+                state: member.replicas.get(&shard).unwrap_or(&self.empty),
+                is_joining: owner.state == OwnerState::Joining,
+                is_in_step: member.fresh_status().is_some_and(knows_owners),
+            })
+        });
+        let owners: Vec<Owner<'_>> = owners.collect();
+        let local = owners.iter().find(|owner| owner.node == self.local_node)?;
+        Some(replica.evaluate(local, &owners, &evaluation.step))
+    }
+
+    fn apply_verdict(&mut self, shard: ShardId, verdict: Verdict, evaluation: &mut Evaluation) {
+        let Some(replica) = self.replicas.get_mut(&shard) else { return };
+        let Some(&owner) = replica.info.owner(self.local_node) else { return };
+        if !verdict.is_active {
+            self.active.remove(&shard);
+        }
+        evaluation.promise_wanted = evaluation.promise_wanted.max(verdict.promise_wanted);
+        evaluation.plan.is_urgent |= verdict.is_catching_up;
+        evaluation.plan.advances.extend(verdict.advance.map(|advance| (replica.shard, owner, advance)));
+        let is_rebuild = |repair: &Repair| matches!(repair, Repair::Rebuild(..));
+        let has_room = |repair: &Repair| {
+            let rebuilds = self.running.values().filter(|repair| is_rebuild(repair)).count();
+            self.running.len() < REPAIRS_MAX && (!is_rebuild(repair) || rebuilds < REBUILDS_MAX)
+        };
+        if let Some(repair) = verdict.repair.filter(has_room) {
+            replica.is_repair_running = true;
+            self.running.insert(shard, repair);
+            evaluation.plan.repairs.push((replica.shard, repair));
+        }
+        if owner.state == OwnerState::Joining {
+            return;
+        }
+        if verdict.staleness > 0 {
+            evaluation.stale_shards.push((shard, verdict.staleness));
+        }
+        if verdict.staleness == ClusterProgress::MAX_STALENESS {
+            evaluation.complete_until = 0;
+        }
+        for snapshot in verdict.caught_up_with.into_iter().flatten() {
+            evaluation.complete_until = evaluation.complete_until.min(snapshot.fenced_until);
+            if verdict.staleness == 0 {
+                evaluation.verified_ns = evaluation.verified_ns.min(snapshot.requested_ns);
+            }
+        }
+    }
+
+    fn progress(&self, local_health: ReplicaHealth) -> ClusterProgress {
+        let reported = self.members.iter().filter_map(|(node, member)| Some((*node, member.fresh_status()?)));
+        let mut health: BTreeMap<_, _> =
+            reported.map(|(node, status)| (node, status.health.clone())).collect();
+        health.insert(self.local_node, local_health);
+        let mut oldest_missing = Vec::new();
+        for (node, member) in &self.members {
+            let overdue = self.fresh_statuses().filter_map(|status| {
+                status
+                    .oldest_pending_for(*node)
+                    .filter(|since| since.saturating_add(PENDING_AGE_MAX_NS) < status.clock)
+            });
+            let overdue = overdue.min();
+            let health = health.entry(*node).or_default();
+            health.staleness = health.staleness.max(u64::from(overdue.is_some()));
+            let complete_until = member.status.as_ref().map_or(0, |status| status.complete_until);
+            let stale_since = (!health.stale_shards.is_empty()).then_some(complete_until);
+            oldest_missing.extend(overdue.or(stale_since).map(|since| (*node, since)));
+        }
+        let is_behind = |health: &ReplicaHealth| health.staleness > 0 || !health.stale_shards.is_empty();
+        let statuses = || self.members.values().map(|member| member.status.as_ref());
+        let reachable = self.members.values().filter(|member| member.contact != Contact::Absent);
+        ClusterProgress {
+            watermark: statuses()
+                .map(|status| status.map_or(0, |status| status.complete_until))
+                .min()
+                .unwrap_or(0),
+            complete_until: self.complete_until,
+            behind: health.iter().filter(|(_, health)| is_behind(health)).map(|(node, _)| *node).collect(),
+            health,
+            reachable_applied_index: reachable.map(Member::index).min().unwrap_or(0),
+            newest_index: self.members.values().map(Member::index).max().unwrap_or(0),
+            oldest_missing,
+            ..ClusterProgress::default()
+        }
+    }
+
+    fn fresh_statuses(&self) -> impl Iterator<Item = &ReplicationStatus> {
+        self.members.values().filter_map(Member::fresh_status)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,288 @@
+//! Compares one local replica with the other owners, and decides whether it is current and how to repair it.
+//!
+//! Under continuous writes, two replicas are never equal at any one moment. A replica is therefore *current*
+//! if it has caught up with a recent state of every reachable owner, even though they have moved on since.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
+use tidemark_engine::model::{NodeId, ShardRef, Version};
+use tidemark_meta::ShardInfo;
+
+use super::member::{Contact, Snapshot};
+use super::owners::Owner;
+use super::round::{self, Round};
+use crate::cores::ClusterProgress;
+
+/// A replica is not current unless it has everything that its peers had this long ago. It allows two polls.
+const LAG_MAX_NS: u64 = 2_500_000_000;
+
+/// How long missing batches may take to arrive before they are fetched: if no node has them queued, and if
+/// one does. Hints are cheaper for the source than a flush and an export.
+const ARRIVAL_WAIT_NS: u64 = 400_000_000;
+const HINT_WAIT_NS: u64 = 10_000_000_000;
+
+/// How long a missing import may take to arrive. A restore sends each file to one owner after another.
+const IMPORT_WAIT_NS: u64 = 30_000_000_000;
+
+/// The delay after a failed repair, which doubles with each further failure.
+const RETRY_DELAY_MIN_NS: u64 = 500_000_000;
+const RETRY_DELAY_MAX_NS: u64 = 30_000_000_000;
+
+/// Work on one replica that takes time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Repair {
+    /// Fetches the missing rows from this node, or its whole replica if it finds the local one stale.
+    CatchUp(NodeId),
+    /// Replaces the local replica with the one on this node.
+    Rebuild(NodeId, RebuildCause),
+    /// Records in the metadata that a joining replica is complete.
+    FinishJoining,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RebuildCause {
+    Joining,
+    Corrupt,
+    Diverged,
+    MissingImport,
+}
+
+/// What the tracker's step has in common for all replicas.
+pub(super) struct Step {
+    pub now_ns: u64,
+    /// The timestamp of the oldest write that a running node is about to deliver to this one.
+    pub oldest_pending: u64,
+    /// The deletes that the metadata says this node need not have applied yet.
+    pub excused_deletes: Vec<Version>,
+}
+
+/// The result of comparing a replica with the other owners.
+#[derive(Default)]
+pub(super) struct Verdict {
+    /// See [`ClusterProgress::replica_staleness`].
+    pub staleness: u64,
+    pub repair: Option<Repair>,
+    pub advance: Option<WatermarkAdvance>,
+    /// The timestamp that the watermark is waiting to reach, or 0.
+    pub promise_wanted: u64,
+    /// The last states of peers that the replica has caught up with, if it lacks part of their latest ones.
+    pub caught_up_with: Vec<Option<Snapshot>>,
+    /// Whether the replica is behind and expected to catch up soon.
+    pub is_catching_up: bool,
+    /// Whether the replica must be evaluated again even if nothing changes.
+    pub is_active: bool,
+}
+
+/// A peer's state that the local replica has not caught up with.
+struct Backlog {
+    state: Rc<ReplicaState>,
+    snapshot: Snapshot,
+    /// The last state that it has caught up with, if any since the peer became reachable.
+    caught_up_with: Option<Snapshot>,
+}
+
+/// The tracker's state for one local replica.
+pub(super) struct TrackedReplica {
+    pub shard: ShardRef,
+    pub info: ShardInfo,
+    /// The version of the newest delete in the shard's group.
+    pub last_delete: Version,
+    pub is_repair_running: bool,
+    backlogs: BTreeMap<NodeId, Backlog>,
+    round: Option<Round>,
+    failures: u32,
+    retry_at_ns: u64,
+    /// Whether a rebuild has succeeded since this node became an owner or started.
+    is_copied: bool,
+    /// When a joining replica had its copy and all reachable owners rejected writes that were not sent to it.
+    joined_ns: Option<u64>,
+}
+
+impl TrackedReplica {
+    pub(super) fn new(shard: ShardRef, info: ShardInfo, last_delete: Version) -> Self {
+        Self {
+            shard,
+            info,
+            last_delete,
+            is_repair_running: false,
+            backlogs: BTreeMap::new(),
+            round: None,
+            failures: 0,
+            retry_at_ns: 0,
+            is_copied: false,
+            joined_ns: None,
+        }
+    }
+
+    pub(super) fn set_owners(&mut self, info: ShardInfo) {
+        self.backlogs.retain(|node, _| info.has_replica_on(*node));
+        (self.info, self.round, self.joined_ns, self.retry_at_ns) = (info, None, None, 0);
+    }
+
+    /// Makes a failed repair due again, because one of the owners has come back.
+    pub(super) fn retry_now(&mut self) {
+        self.retry_at_ns = 0;
+    }
+
+    pub(super) fn finish_repair(&mut self, repair: Repair, has_succeeded: bool, now_ns: u64) {
+        self.is_repair_running = false;
+        if !has_succeeded {
+            let delay_ns = RETRY_DELAY_MIN_NS.saturating_mul(2u64.saturating_pow(self.failures));
+            (self.failures, self.retry_at_ns) =
+                (self.failures + 1, now_ns + delay_ns.min(RETRY_DELAY_MAX_NS));
+            return;
+        }
+        self.failures = 0;
+        self.is_copied = match repair {
+            Repair::CatchUp(_) => self.is_copied,
+            Repair::Rebuild(..) => true,
+            Repair::FinishJoining => false,
+        };
+        // The source may have lost part of the backlog in the meantime. The rest has arrived.
+        if let Repair::CatchUp(source) | Repair::Rebuild(source, _) = repair
+            && let Some(backlog) = self.backlogs.get_mut(&source)
+        {
+            backlog.state = Rc::default();
+        }
+    }
+
+    /// Evaluates the replica `local`, which is one of `owners`.
+    pub(super) fn evaluate(&mut self, local: &Owner<'_>, owners: &[Owner<'_>], step: &Step) -> Verdict {
+        let peers = || owners.iter().filter(|owner| owner.node != local.node);
+        peers().for_each(|peer| self.update_backlog(local, peer));
+        let lacks_delete = self.lacks_last_delete(local);
+        let is_damaged = lacks_delete && !step.excused_deletes.contains(&self.last_delete)
+            || peers().any(|peer| local.was_rolled_back(peer) || local.must_yield_to(peer))
+            || local.state.is_corrupt && peers().any(Owner::is_sound_source);
+        let lag = |backlog: &Backlog| match backlog.caught_up_with {
+            Some(snapshot) => u64::from(step.now_ns > snapshot.requested_ns + LAG_MAX_NS),
+            None => ClusterProgress::MAX_STALENESS,
+        };
+        let staleness = match is_damaged {
+            true => ClusterProgress::MAX_STALENESS,
+            false => self.backlogs.values().map(lag).max().unwrap_or(0),
+        };
+
+        let is_due = !self.is_repair_running && step.now_ns >= self.retry_at_ns;
+        let repair = match is_due {
+            true if local.is_joining => self.next_step_of_joining(local, owners, is_damaged, step),
+            true => self.choose_repair(local, owners, step),
+            false => None,
+        };
+
+        let is_round_possible = round::is_possible(local, owners);
+        let after_delete = if lacks_delete { self.last_delete.0 + 1 } else { 0 };
+        let goal = owners.iter().map(|owner| owner.state.coverage.end()).fold(after_delete, u64::max);
+        self.round
+            .take_if(|_| !is_round_possible || owners.iter().any(|owner| owner.member.previous.is_none()));
+        let advance =
+            is_round_possible.then(|| round::advance(&mut self.round, local, owners, goal, step.now_ns));
+        let is_unsettled = local.state.watermark < goal;
+        let all_are_fresh = owners.iter().all(|owner| owner.member.contact == Contact::Fresh);
+        Verdict {
+            staleness,
+            repair,
+            advance: advance.flatten(),
+            promise_wanted: if is_unsettled && is_round_possible { goal } else { 0 },
+            caught_up_with: self.backlogs.values().map(|backlog| backlog.caught_up_with).collect(),
+            is_catching_up: self.failures == 0
+                && (local.is_joining && self.is_copied || staleness > 0 && !self.backlogs.is_empty()),
+            is_active: is_damaged
+                || lacks_delete
+                || local.is_joining
+                || !self.backlogs.is_empty()
+                || is_unsettled && all_are_fresh,
+        }
+    }
+
+    fn update_backlog(&mut self, local: &Owner<'_>, peer: &Owner<'_>) {
+        let backlog = self.backlogs.remove(&peer.node).filter(|_| peer.member.previous.is_some());
+        let Some(snapshot) = peer.member.fresh_snapshot().filter(|_| !local.has_all_of(peer.state)) else {
+            return;
+        };
+        let latest = |caught_up_with| Backlog { state: Rc::clone(peer.state), snapshot, caught_up_with };
+        let backlog = match backlog {
+            None => latest(peer.member.previous),
+            Some(backlog) if local.has_all_of(&backlog.state) => latest(Some(backlog.snapshot)),
+            Some(backlog) => backlog,
+        };
+        self.backlogs.insert(peer.node, backlog);
+    }
+
+    /// Returns whether the replica lacks a delete. This shows a rollback even if no other owner is reachable.
+    fn lacks_last_delete(&self, local: &Owner<'_>) -> bool {
+        self.last_delete > (0, 0)
+            && self.last_delete.0 >= local.state.watermark
+            && !local.state.coverage.contains_delete(self.last_delete)
+    }
+
+    fn choose_repair(&self, local: &Owner<'_>, owners: &[Owner<'_>], step: &Step) -> Option<Repair> {
+        let peers = owners.iter().filter(|owner| owner.node != local.node && owner.is_available());
+        let repairs = peers.filter_map(|peer| {
+            let backlog = self.backlogs.get(&peer.node);
+            let has_waited = |wait_ns| {
+                backlog.is_some_and(|backlog| step.now_ns >= backlog.snapshot.requested_ns + wait_ns)
+            };
+            let missing =
+                backlog.map(|backlog| local.state.missing(&backlog.state.coverage)).unwrap_or_default();
+            let wait_ns = if step.oldest_pending < missing.end() { HINT_WAIT_NS } else { ARRIVAL_WAIT_NS };
+            let is_empty = local.state.coverage.is_empty() && local.state.watermark == 0;
+            let rebuild = |cause| peer.is_sound_source().then_some(Repair::Rebuild(peer.node, cause));
+            if local.state.is_corrupt && peer.is_sound_source() {
+                rebuild(RebuildCause::Corrupt)
+            } else if local.must_yield_to(peer) && !owners.iter().any(|owner| peer.must_yield_to(owner)) {
+                // A source that must itself be rebuilt could make this replica alternate between two.
+                rebuild(RebuildCause::Diverged)
+            } else if local.was_rolled_back(peer) || !missing.is_empty() && has_waited(wait_ns) {
+                Some(Repair::CatchUp(peer.node))
+            } else if local.state.imports < peer.state.imports
+                && (has_waited(IMPORT_WAIT_NS) || is_empty && backlog?.caught_up_with.is_none())
+            {
+                rebuild(RebuildCause::MissingImport)
+            } else {
+                None
+            }
+        });
+        self.rotate(repairs.collect())
+    }
+
+    /// A joining replica first gets a copy. It may serve once it also has what the other owners accepted
+    /// before they knew about it.
+    fn next_step_of_joining(
+        &mut self,
+        local: &Owner<'_>,
+        owners: &[Owner<'_>],
+        is_damaged: bool,
+        step: &Step,
+    ) -> Option<Repair> {
+        let others = || owners.iter().filter(|owner| !owner.is_joining);
+        if !self.is_copied {
+            let sources = others().filter(|owner| owner.is_sound_source());
+            return self
+                .rotate(sources.map(|owner| Repair::Rebuild(owner.node, RebuildCause::Joining)).collect());
+        }
+        let reachable = || others().filter(|owner| owner.member.contact != Contact::Absent);
+        let is_ready = reachable().next().is_some() && reachable().all(|owner| owner.is_in_step);
+        self.joined_ns = is_ready.then(|| self.joined_ns.unwrap_or(step.now_ns));
+        let has_caught_up = |owner: &Owner<'_>| {
+            let backlog = self.backlogs.get(&owner.node);
+            let snapshot = backlog.map_or(owner.member.snapshot, |backlog| backlog.caught_up_with);
+            snapshot
+                .zip(self.joined_ns)
+                .is_some_and(|(snapshot, joined_ns)| snapshot.requested_ns >= joined_ns)
+        };
+        match is_ready && !is_damaged && reachable().all(has_caught_up) {
+            true => Some(Repair::FinishJoining),
+            false => self.choose_repair(local, owners, step),
+        }
+    }
+
+    /// Picks another repair after each failure, because a source may be corrupt. Shards start with different
+    /// ones, which spreads the load.
+    fn rotate(&self, repairs: Vec<Repair>) -> Option<Repair> {
+        let position = (self.shard.shard.0 + u64::from(self.failures)).checked_rem(repairs.len() as u64)?;
+        Some(repairs[position as usize])
+    }
+}

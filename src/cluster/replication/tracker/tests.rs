@@ -1,0 +1,259 @@
+//! Tracker tests. Node 1 runs the tracker, and all nodes own one shard. Timestamps are small numbers, and a
+//! replica's coverage is given as ranges of one stream.
+
+use std::ops::Range;
+
+use tidemark_engine::model::coverage::{Span, Stream};
+use tidemark_meta::apply::apply;
+use tidemark_meta::{Command, RetentionPolicySpec, ShardInfo};
+
+use super::super::status::Cursor;
+use super::*;
+
+const SECOND: u64 = 1_000_000_000;
+const LOCAL: NodeId = NodeId(1);
+
+#[derive(Clone)]
+struct Node {
+    state: ReplicaState,
+    /// `None` while the node is down.
+    incarnation: Option<u64>,
+    promise: u64,
+    pending: Vec<(NodeId, u64)>,
+}
+
+struct Cluster {
+    meta: ClusterMeta,
+    tracker: Tracker,
+    nodes: Vec<Node>,
+    now_ns: u64,
+}
+
+fn holding(ranges: &[Range<u64>]) -> ReplicaState {
+    let stream = Stream { issuer: 9, process: 1 };
+    let coverage = ranges.iter().map(|range| Span { stream, start: range.start, end: range.end }).collect();
+    ReplicaState { coverage, ..ReplicaState::default() }
+}
+
+fn up_to(end: u64) -> ReplicaState {
+    holding(std::slice::from_ref(&(1..end)))
+}
+
+impl Cluster {
+    /// Returns a cluster whose replicas have the same batches, and have been compared.
+    fn new(count: u64) -> Self {
+        let mut meta = ClusterMeta::default();
+        let node = |id| {
+            let (http_address, tcp_address) = Default::default();
+            Command::SetNode {
+                id: NodeId(id),
+                http_address,
+                tcp_address,
+                is_meta: true,
+                is_data: true,
+                cores: 1,
+            }
+        };
+        let spec = Some(RetentionPolicySpec { replica_n: Some(count as u32), ..Default::default() });
+        let (database, retention_policy, unreachable) = ("db".to_owned(), String::new(), Vec::new());
+        let commands = (1..=count).map(node).chain([
+            Command::CreateDatabase { name: database.clone(), spec, autocreate: true },
+            Command::CreateShardGroup {
+                database,
+                retention_policy,
+                timestamp: 0,
+                shards_per_node: 1,
+                unreachable,
+            },
+        ]);
+        commands.for_each(|command| drop(apply(&mut meta, &command).expect("failed to apply a command")));
+        let node = Node { state: up_to(10), incarnation: Some(1), promise: 0, pending: Vec::new() };
+        let mut cluster =
+            Self { meta, tracker: Tracker::new(LOCAL), nodes: vec![node; count as usize], now_ns: 0 };
+        cluster.steps(2);
+        cluster
+    }
+
+    fn shard(&self) -> &ShardInfo {
+        self.meta.live_shards().next().expect("no shard").1
+    }
+
+    /// Polls every node a second after the last step, runs a step, and applies the advances.
+    fn step(&mut self) -> Plan {
+        self.now_ns += SECOND;
+        for (id, node) in (1..).map(NodeId).zip(&self.nodes) {
+            let status = node.incarnation.map(|incarnation| ReplicationStatus {
+                index: self.meta.index,
+                members: self.meta.nodes.iter().map(|node| node.id).collect(),
+                clock: 100,
+                promise: node.promise,
+                pending: node.pending.clone(),
+                fenced_until: self.tracker.request_for(id).fence,
+                replicas: vec![(self.shard().id, node.state.clone())],
+                cursor: Cursor { incarnation, by_core: vec![1] },
+                is_complete: true,
+                ..ReplicationStatus::default()
+            });
+            self.tracker.record(id, status, self.now_ns, self.now_ns + 1);
+        }
+        let mut evaluation = self.tracker.begin_step(&self.meta, self.now_ns + 2);
+        while self.tracker.evaluate(&mut evaluation, 1) {}
+        let plan = self.tracker.finish_step(evaluation);
+        for (.., advance) in &plan.advances {
+            self.nodes[0].state.watermark = self.nodes[0].state.watermark.max(advance.watermark);
+        }
+        plan
+    }
+
+    /// Runs several steps. Returns the local staleness after the last one, and all repairs.
+    fn steps(&mut self, count: usize) -> (u64, Vec<Repair>) {
+        let plans: Vec<Plan> = (0..count).map(|_| self.step()).collect();
+        let repairs = plans.iter().flat_map(|plan| &plan.repairs).map(|(_, repair)| *repair).collect();
+        (plans.last().map_or(0, |plan| plan.progress.replica_staleness(LOCAL, self.shard())), repairs)
+    }
+
+    fn promise(&mut self, promise: u64) {
+        self.nodes.iter_mut().for_each(|node| node.promise = promise);
+    }
+
+    fn watermark_after(&mut self, steps: usize) -> u64 {
+        self.steps(steps);
+        self.nodes[0].state.watermark
+    }
+}
+
+#[test]
+fn watermark_stops_after_the_newest_batch_and_the_shard_becomes_idle() {
+    let mut cluster = Cluster::new(3);
+    cluster.promise(7);
+    assert_eq!(cluster.watermark_after(3), 7);
+    cluster.promise(50);
+    assert_eq!(cluster.watermark_after(3), 10);
+    assert!(cluster.tracker.active.is_empty());
+}
+
+#[test]
+fn watermark_waits_for_every_owner() {
+    type Change = fn(&mut Node);
+    let changes: [Change; 5] = [
+        |node| node.incarnation = None,
+        |node| node.promise = 0,
+        |node| node.state = up_to(5),
+        |node| node.state.is_repairing = true,
+        |node| node.state.imports = 1,
+    ];
+    for (case, change) in changes.into_iter().enumerate() {
+        let mut cluster = Cluster::new(3);
+        cluster.promise(50);
+        change(&mut cluster.nodes[2]);
+        assert_eq!(cluster.watermark_after(10), 0, "case {case}");
+    }
+}
+
+#[test]
+fn hole_that_no_owner_can_fill_does_not_hold_the_watermark() {
+    let mut cluster = Cluster::new(2);
+    cluster.nodes.iter_mut().for_each(|node| node.state = holding(&[1..10, 20..30]));
+    cluster.promise(50);
+    assert_eq!(cluster.watermark_after(3), 30);
+}
+
+#[test]
+fn replica_that_trails_continuous_writes_is_current() {
+    let mut cluster = Cluster::new(2);
+    cluster.promise(1_000);
+    for end in (20..200).step_by(10) {
+        (cluster.nodes[0].state.coverage, cluster.nodes[1].state) = (up_to(end - 10).coverage, up_to(end));
+        assert_eq!(cluster.steps(1), (0, vec![]));
+    }
+}
+
+#[test]
+fn missing_batch_is_fetched_and_makes_the_replica_stale_within_five_seconds() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[2].state = up_to(20);
+    assert_eq!(cluster.steps(3), (1, vec![Repair::CatchUp(NodeId(3))]));
+    cluster.nodes[0].state = up_to(20);
+    cluster.tracker.finish_repair(cluster.shard().id, true, cluster.now_ns);
+    assert_eq!(cluster.steps(1), (0, vec![]));
+}
+
+#[test]
+fn fetch_waits_for_hints_but_not_forever() {
+    let mut cluster = Cluster::new(2);
+    (cluster.nodes[1].state, cluster.nodes[1].pending) = (up_to(20), vec![(LOCAL, 15)]);
+    assert_eq!(cluster.steps(9).1, []);
+    assert_eq!(cluster.steps(2).1, [Repair::CatchUp(NodeId(2))]);
+}
+
+#[test]
+fn failed_repair_is_retried_from_another_source() {
+    let mut cluster = Cluster::new(3);
+    (cluster.nodes[1].state, cluster.nodes[2].state) = (up_to(20), up_to(20));
+    let first = cluster.steps(3).1;
+    cluster.tracker.finish_repair(cluster.shard().id, false, cluster.now_ns);
+    let second = cluster.steps(1).1;
+    assert!(first.len() == 1 && second.len() == 1 && first != second, "{first:?}, then {second:?}");
+}
+
+#[test]
+fn replica_is_stale_only_if_absent_owners_could_form_a_quorum() {
+    for (owners, down, expected) in [(2, 1, 0), (3, 1, 0), (3, 2, 1), (4, 2, 0), (5, 2, 0), (5, 3, 1)] {
+        let mut cluster = Cluster::new(owners);
+        cluster.nodes[1..=down].iter_mut().for_each(|node| node.incarnation = None);
+        assert_eq!(cluster.steps(4).0, expected, "{down} of {owners} owners are down");
+    }
+}
+
+#[test]
+fn replica_is_not_current_after_a_pause_until_it_has_been_compared() {
+    let mut cluster = Cluster::new(2);
+    let valid_until_ns = cluster.step().progress.valid_until_ns;
+    assert!(valid_until_ns.is_some_and(|until_ns| until_ns <= cluster.now_ns + VISIBLE_AFTER_NS));
+    let requested_ns = cluster.now_ns;
+    cluster.now_ns += 60 * SECOND;
+    // The request that was outstanding times out at once, although the peer is up.
+    cluster.tracker.record(NodeId(2), None, requested_ns, cluster.now_ns);
+    let evaluation = cluster.tracker.begin_step(&cluster.meta, cluster.now_ns);
+    let progress = cluster.tracker.finish_step(evaluation).progress;
+    assert_eq!(progress.replica_staleness(LOCAL, cluster.shard()), ClusterProgress::MAX_STALENESS);
+}
+
+#[test]
+fn rollback_is_noticed_even_if_the_peer_has_dropped_its_spans() {
+    for peer in [
+        ReplicaState { watermark: 20, ..up_to(20) },
+        ReplicaState { watermark: 20, base: 20, ..holding(&[]) },
+    ] {
+        let mut cluster = Cluster::new(2);
+        cluster.promise(50);
+        cluster.nodes[1].state = peer;
+        assert_eq!(cluster.steps(1), (2, vec![Repair::CatchUp(NodeId(2))]));
+        assert_eq!(cluster.watermark_after(5), 0);
+    }
+}
+
+#[test]
+fn divergent_replica_is_rebuilt_from_an_owner_that_need_not_be_rebuilt() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[1].state = ReplicaState { watermark: 20, ..up_to(5) };
+    cluster.nodes[2].state = ReplicaState { watermark: 15, ..up_to(7) };
+    assert_eq!(cluster.steps(1), (2, vec![Repair::Rebuild(NodeId(2), RebuildCause::Diverged)]));
+}
+
+#[test]
+fn corrupt_replica_is_rebuilt_only_from_a_sound_one() {
+    let mut cluster = Cluster::new(2);
+    cluster.nodes.iter_mut().for_each(|node| node.state.is_corrupt = true);
+    assert_eq!(cluster.steps(2), (0, vec![]));
+    cluster.nodes[1].state.is_corrupt = false;
+    assert_eq!(cluster.steps(1), (2, vec![Repair::Rebuild(NodeId(2), RebuildCause::Corrupt)]));
+}
+
+#[test]
+fn missing_import_is_copied_after_the_restore_has_had_time() {
+    let mut cluster = Cluster::new(2);
+    cluster.nodes[1].state.imports = 1;
+    assert_eq!(cluster.steps(29), (1, vec![]));
+    assert_eq!(cluster.steps(2).1, [Repair::Rebuild(NodeId(2), RebuildCause::MissingImport)]);
+}

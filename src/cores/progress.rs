@@ -1,0 +1,88 @@
+//! What a node knows about the replicas of the cluster. Core 0 derives it about once a second and publishes it
+//! to every core. Timestamps are those of the hybrid logical clock (HLC) that versions writes.
+
+use std::collections::BTreeMap;
+
+use tidemark_engine::binary_struct;
+use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_meta::ShardInfo;
+
+/// The cluster's replication progress, as last reported to this node.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ClusterProgress {
+    /// Every serving replica in the cluster has all writes with a lower timestamp.
+    pub watermark: u64,
+    /// Every serving replica on this node has all writes with a lower timestamp.
+    pub complete_until: u64,
+    /// Whether this node knows a leader, which implies that it is not in a minority partition.
+    pub has_leader: bool,
+    /// The nodes that have a replica that is not current.
+    pub behind: Vec<NodeId>,
+    /// The state of each node's replicas. A node that is not listed is assumed to be current.
+    pub health: BTreeMap<NodeId, ReplicaHealth>,
+    /// The metadata index that all reachable nodes have applied.
+    pub reachable_applied_index: u64,
+    /// The highest metadata index on any node.
+    pub newest_index: u64,
+    /// When this information expires, in local time. `None` if there are no other nodes.
+    pub valid_until_ns: Option<u64>,
+    /// The nodes that are known to lack writes, each with a lower bound on the timestamps of those writes.
+    pub oldest_missing: Vec<(NodeId, u64)>,
+    /// Unreachable nodes, each with the local time in nanoseconds since which it has been unreachable.
+    pub unreachable: Vec<(NodeId, u64)>,
+}
+
+/// The result of comparing a node's replicas with those of the other owners. It lists only exceptions, so its
+/// size does not depend on the number of current replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ReplicaHealth {
+    /// The minimum staleness of all replicas on the node.
+    pub staleness: u64,
+    /// The replicas that are not current, with their staleness, sorted by shard.
+    pub stale_shards: Vec<(ShardId, u64)>,
+    /// The peers that did not respond, so that their replicas were not compared.
+    pub absent: Vec<NodeId>,
+    /// The peers that may be up, but whose response is outstanding.
+    pub awaited: Vec<NodeId>,
+}
+
+binary_struct!(ReplicaHealth { staleness, stale_shards, absent, awaited });
+
+impl ClusterProgress {
+    /// The staleness of a replica that may lack any amount of data.
+    pub(crate) const MAX_STALENESS: u64 = 2;
+
+    /// Returns the progress of a node that has just started and has not compared its replicas yet.
+    pub(crate) fn at_startup(node: NodeId) -> Self {
+        let health = ReplicaHealth { staleness: Self::MAX_STALENESS, ..ReplicaHealth::default() };
+        Self {
+            behind: vec![node],
+            health: [(node, health)].into(),
+            valid_until_ns: Some(0),
+            ..Self::default()
+        }
+    }
+
+    /// Ranks `node`'s replica of a shard: 0 if it is current, 1 if it may lack recent writes, and
+    /// `MAX_STALENESS` if it is damaged or has not been compared with the other replicas.
+    pub fn replica_staleness(&self, node: NodeId, shard: &ShardInfo) -> u64 {
+        let Some(health) = self.health.get(&node) else { return 0 };
+        if shard.serving_replicas().any(|owner| health.awaited.contains(&owner)) {
+            return Self::MAX_STALENESS;
+        }
+        // A write at `quorum` may be only on the absent owners if there are that many of them.
+        let absent = shard.serving_replicas().filter(|owner| health.absent.contains(owner)).count();
+        let may_lack_quorum_writes = absent > 0 && absent > shard.serving_replicas().count() / 2;
+        let position = health.stale_shards.binary_search_by_key(&shard.id, |(id, _)| *id);
+        let of_shard = position.map_or(0, |at| health.stale_shards[at].1);
+        health.staleness.max(of_shard).max(u64::from(may_lack_quorum_writes)).min(Self::MAX_STALENESS)
+    }
+
+    /// Returns whether `node`'s replica of a shard is current, and was compared with every other owner.
+    pub(crate) fn is_verified(&self, node: NodeId, shard: &ShardInfo) -> bool {
+        let was_compared = |health: &ReplicaHealth| {
+            !health.absent.iter().chain(&health.awaited).any(|peer| shard.has_replica_on(*peer))
+        };
+        self.replica_staleness(node, shard) == 0 && self.health.get(&node).is_some_and(was_compared)
+    }
+}

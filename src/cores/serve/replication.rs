@@ -1,0 +1,104 @@
+//! Connects a core's store to the replication protocol.
+
+use std::cell::{Cell, RefCell};
+
+use hashbrown::HashMap;
+use tidemark_engine::disk::Disk;
+use tidemark_engine::model::replica_state::WatermarkAdvance;
+use tidemark_engine::model::{NodeId, ShardId, ShardRef};
+use tidemark_meta::{ClusterMeta, OwnerState, ShardInfo};
+
+use super::Server;
+use crate::cores::report::{CoreReport, ReportRequest};
+
+/// A core counts as busy at this write rate, which fills a data file within seconds. The rate is measured
+/// over `BUSY_WINDOW_NS`.
+const BUSY_VALUES_PER_SECOND: u64 = 500_000;
+const BUSY_WINDOW_NS: u64 = 400_000_000;
+
+/// The spans of coverage that all cores together put into one status, which keeps it near a megabyte.
+const STATUS_SPANS_MAX: usize = 32_768;
+
+/// The state that a core needs for its reports.
+#[derive(Default)]
+pub(super) struct ReportState {
+    /// The shards of this core. Empty on a node without peers.
+    shards: RefCell<HashMap<ShardId, ShardInfo>>,
+    /// The last write rate sample: its time, the total of values written, and whether the core was busy.
+    write_rate_sample: Cell<(u64, u64, bool)>,
+}
+
+impl<D: Disk> Server<D> {
+    /// Tells the store about its shards in metadata that is about to be installed.
+    pub(in crate::cores) fn update_replicas(&self, meta: &ClusterMeta) {
+        let node = NodeId(self.cores.node());
+        let owned = meta.shards_on(node);
+        let joining = owned.filter(|(.., owner)| owner.state == OwnerState::Joining);
+        self.store.set_joining(joining.map(|(_, shard, _)| shard.id).collect());
+        if meta.nodes.len() < 2 {
+            return;
+        }
+        if self.reports.shards.borrow().is_empty() {
+            self.store.enable_replication(node.0);
+        }
+        let (mut previous, mut shards) = (self.reports.shards.take(), HashMap::new());
+        let owned = meta.shards_on(node).map(|(_, shard, _)| shard);
+        for shard in owned.filter(|shard| self.cores.core_of(shard) == Some(self.cores.this())) {
+            let unchanged = previous.remove(&shard.id).filter(|known| known == shard);
+            if unchanged.is_none() {
+                self.store.announce_replica(shard.id);
+            }
+            shards.insert(shard.id, unchanged.unwrap_or_else(|| shard.clone()));
+        }
+        self.reports.shards.replace(shards);
+    }
+
+    /// Returns `None` until the core has replayed its WAL and loaded its hints.
+    pub(super) fn replication_report(&self, request: ReportRequest) -> Option<CoreReport> {
+        self.cores.observe_timestamp(request.fence);
+        self.cores.request_promise(request.promise_wanted);
+        self.store.raise_fence(request.fence);
+        let (clock, mut pending) = (self.cores.next_version().0, self.cores.in_flight().oldest());
+        let in_flight_since = pending.values().copied().fold(clock, u64::min);
+        for (node, timestamp) in self.services.oldest_hints()? {
+            pending.entry(node).and_modify(|oldest| *oldest = timestamp.min(*oldest)).or_insert(timestamp);
+        }
+        self.cores.lagging().remove_delivered(&pending, clock);
+        let shards = self.reports.shards.borrow();
+        let is_shared = |shard| shards.get(&shard).is_none_or(|shard| shard.has_replica_on(request.caller));
+        let spans_max = request.cursor.map_or(0, |_| STATUS_SPANS_MAX / self.cores.count());
+        let changes = self.store.replica_changes(request.cursor.unwrap_or(0), spans_max, is_shared)?;
+        let index = self.cores.view().current().index;
+        Some(CoreReport { clock, in_flight_since, pending, index, changes, is_busy: self.is_busy() })
+    }
+
+    pub(super) async fn advance_watermarks(&self, advances: Vec<(ShardRef, WatermarkAdvance)>) {
+        for (shard, advance) in advances {
+            // The shard was dropped or the store is read-only. Its state shows that nothing has changed.
+            let _ = self.store.advance_watermark(shard, advance).await;
+        }
+    }
+
+    /// Marks the replicas in which readers have found corruption, so that they are rebuilt.
+    pub(super) fn mark_corrupt_replicas(&self) {
+        for shard in self.store.mark_corrupt_replicas() {
+            tracing::warn!(
+                shard = shard.shard.0,
+                "shard has a corrupt file; it will be rebuilt if another replica is sound"
+            );
+        }
+    }
+
+    /// Returns whether the write rate is at least [`BUSY_VALUES_PER_SECOND`]. Resamples it when due.
+    fn is_busy(&self) -> bool {
+        let (now_ns, values, sample) =
+            (self.now_ns(), self.store.values_written(), &self.reports.write_rate_sample);
+        let (since_ns, previous_values, _) = sample.get();
+        if now_ns >= since_ns + BUSY_WINDOW_NS {
+            let is_busy = (values - previous_values).saturating_mul(1_000_000_000) / (now_ns - since_ns)
+                >= BUSY_VALUES_PER_SECOND;
+            sample.set((now_ns, values, is_busy));
+        }
+        sample.get().2
+    }
+}
