@@ -33,7 +33,9 @@ pub(crate) async fn remove_conflicting_rows(
     let group: ShardGroupId = routed.write.group;
     let unresolved_fields = types.borrow().unknown_fields(group, &routed.write.batch);
     for requested in unresolved_fields {
-        let resolved = fetch_types(types, || authority.resolve_types(routed, requested.clone())).await?;
+        // New fields are rare, so their large future is kept out of the future of every write.
+        let resolved =
+            Box::pin(fetch_types(types, || authority.resolve_types(routed, requested.clone()))).await?;
         types.borrow_mut().insert(group, &resolved);
     }
     Ok(types.borrow().remove_conflicts(group, &mut routed.write.batch).into())

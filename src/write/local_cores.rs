@@ -75,6 +75,14 @@ impl LocalReplica for LocalCores {
     ) -> Result<Vec<FieldDefinition>, String> {
         field_types::assign_types(&self.cores, nodes, group, requested).await
     }
+
+    async fn local_types(
+        &self,
+        group: ShardGroupId,
+        fields: &[FieldDefinition],
+    ) -> Option<Vec<FieldDefinition>> {
+        field_types::local_types(&self.cores, group, fields).await
+    }
 }
 
 impl Backend for LocalCores {

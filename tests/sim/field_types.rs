@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency;
+use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::batch::put_value;
 use tidemark_engine::model::{BatchBuilder, SeriesKey, Value};
@@ -14,7 +15,7 @@ use tidemark_runtime::sim::Simulation;
 
 use crate::cluster::NODES;
 use crate::node::Node;
-use crate::outages::node;
+use crate::outages::{node, start_stable_cluster};
 use crate::repair::simulate_cluster;
 
 const CORES: usize = 3;
@@ -241,4 +242,53 @@ fn node_that_missed_a_delete_resets_the_type_on_restart() {
         assert!(accepts(&node(&world, 2), 0, "m v=4.5 4").await);
         assert_eq!(cells(&node(&world, 2), "SELECT v FROM m").await, "3.5 4.5");
     });
+}
+
+/// In one of the three shard groups, the stopped node is the type authority. It is also the coordinator, and
+/// the only owner of some of the measurements.
+#[test]
+fn field_keeps_its_type_while_the_only_node_that_stores_it_is_down() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 1).await;
+        let lines = |value| (0..30).map(move |index| format!("m{index} v={value} {}", index % 3 * WEEK));
+        for line in lines("1i") {
+            assert!(accepts(&node(&world, 2), 0, &line).await);
+        }
+        world.kill(2, true);
+        let first = node(&world, 0);
+        for line in lines("\"text\"") {
+            let written = first.write_with_consistency(Consistency::Any, 0, &line).await;
+            assert!(written.is_err_and(|error| error.to_string().contains("type conflict")), "{line}");
+        }
+        let new_fields: String = (0..30).map(|index| format!("m{index} new=1i 1\n")).collect();
+        let written = first.write_with_consistency(Consistency::Any, 0, &new_fields).await;
+        written.expect("a new field was refused while a shard had no replica");
+    });
+}
+
+#[test]
+fn node_that_restarts_alone_checks_writes_against_the_fields_that_it_stores() {
+    for (alone, has_journal) in (0..NODES).flat_map(|alone| [(alone, true), (alone, false)]) {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 3).await;
+            assert!(accepts(&node(&world, alone), 0, "m w=1i 1").await);
+            let disk = || world.disk(alone);
+            // Wait, in simulated time, for the cache to be written to a file.
+            world.simulation.runtime().sleep(Duration::from_secs(30)).await;
+            (0..NODES).for_each(|node_index| world.kill(node_index, false));
+            // Earlier releases did not journal the types that a node had cached as a coordinator.
+            for (path, _) in
+                disk().files().iter().filter(|(path, _)| !has_journal && path.contains("/fields/"))
+            {
+                disk().remove_file(path).await.expect("failed to remove the journal");
+            }
+            world.start(alone, 1).await.expect("failed to start the node");
+            let (node, start_ns) = (node(&world, alone), world.simulation.now_ns());
+            let written = node.write(0, "m v=2i,w=2i 2").await;
+            written.unwrap_or_else(|error| panic!("node {alone}, journal {has_journal}: {error}"));
+            assert!(world.simulation.now_ns() - start_ns < 1_000_000_000, "the write waited for a peer");
+            let error = node.write(0, "m w=2.5 3").await.expect_err("a second type was accepted");
+            assert!(error.to_string().contains("type conflict"), "{error}");
+        });
+    }
 }

@@ -5,20 +5,33 @@
 //! have assigned one. It assigns nothing while it knows of no Raft leader, because another node may have
 //! taken over its role. The role can also move during a short restart, so the authority catches up with the
 //! metadata and confirms its role before it assigns a type.
+//!
+//! A peer that does not respond may know a type. The authority therefore registers each type on a majority of
+//! the group's *holders*, the nodes that own one of its shards, so that the next authority finds it among any
+//! majority. Only holders are used, because only they are certain to apply the deletes that free types.
+//!
+//! Types only decide which writes are accepted, and the engine stores values of any type. So if no majority
+//! responds, the type is assigned anyway: refusing would stop all writes to a new shard group.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::binary::{decode_exact, encode};
-use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::model::{FieldType, NodeId, ShardGroupId, ShardRef, TimeRange};
+use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryKind, SchemaQueryReply};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{ClusterMeta, PendingDelete, ShardGroupInfo};
+use tidemark_runtime::Priority;
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};
 use crate::cores::Cores;
 
-/// Timeout for fetching a peer's known field types.
+/// Timeout for fetching or registering field types on a peer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The memory limit per core for listing the stored fields of the measurements in one request.
+const SCHEMA_BYTES_MAX: u64 = 16 << 20;
 
 type Fields = Vec<FieldDefinition>;
 
@@ -30,58 +43,178 @@ pub(crate) async fn assign_types(
     group: ShardGroupId,
     mut fields: Fields,
 ) -> Result<Fields, String> {
-    let meta = cores.view().current();
-    if meta.nodes.len() > 1 {
-        if !cores.cluster_progress().has_leader {
-            return Err("the node cannot reach a majority of the cluster".to_owned());
-        }
-        cores.catch_up().await;
-        let latest = cores.view().current();
-        if latest.live_group(group).is_none_or(|info| info.type_authority != NodeId(cores.node())) {
-            return Err("another node now assigns field types for this shard group".to_owned());
-        }
-        if has_pending_type_reset(&latest, group, &fields) {
-            return Err("a delete of the measurement is in progress".to_owned());
-        }
-        let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != nodes.local_id());
-        let others = others.filter(|node| nodes.state(*node) != NodeState::Unreachable);
-        let requests = others.map(|node| fetch_known_fields(nodes, node, group, &fields)).collect();
-        for known in join_all(requests).await.into_iter().flatten() {
-            let is_same_field = |field: &&mut FieldDefinition| {
-                (&field.measurement, &field.field) == (&known.measurement, &known.field)
-            };
-            if let Some(field) = fields.iter_mut().find(is_same_field) {
-                field.field_type = known.field_type;
-            }
+    let register =
+        async |fields| cores.register_fields(group, fields).await.map_err(|error| error.to_string());
+    if cores.view().current().nodes.len() < 2 {
+        return register(fields).await;
+    }
+    if !cores.cluster_progress().has_leader {
+        return Err("the node cannot reach a majority of the cluster".to_owned());
+    }
+    cores.catch_up().await;
+    let (meta, local_node) = (cores.view().current(), NodeId(cores.node()));
+    let Some(info) = meta.live_group(group).filter(|info| info.type_authority == local_node) else {
+        return Err("another node now assigns field types for this shard group".to_owned());
+    };
+    // During a delete, only some nodes have dropped the old types, so an assignment could restore them.
+    if pending_type_resets(&meta, group, &fields).any(|delete| !delete.is_acknowledged) {
+        return Err("a delete of the measurement is in progress".to_owned());
+    }
+    // A node that has missed such a delete still has the old types.
+    let outdated: Vec<_> =
+        pending_type_resets(&meta, group, &fields).flat_map(|delete| &delete.remaining).collect();
+    let others = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local_node);
+    let others: Vec<NodeId> = others
+        .filter(|node| nodes.state(*node) != NodeState::Unreachable && !outdated.contains(&node))
+        .collect();
+    let responses =
+        join_all(others.iter().map(|node| call_peer(nodes, *node, group, &fields, false)).collect()).await;
+    for known in responses.iter().flatten().flatten() {
+        let is_same_field = |field: &&mut FieldDefinition| {
+            (&field.measurement, &field.field) == (&known.measurement, &known.field)
+        };
+        if let Some(field) = fields.iter_mut().find(is_same_field) {
+            field.field_type = known.field_type;
         }
     }
-    cores.register_fields(group, fields).await.map_err(|error| error.to_string())
+    let assigned = register(fields).await?;
+    let responded = others.into_iter().zip(responses).filter_map(|(node, known)| Some((node, known?)));
+    register_on_majority(cores, nodes, info, &assigned, responded.collect()).await;
+    Ok(assigned)
 }
 
-/// Returns true if a running delete resets the field types of one of these measurements. Until it finishes,
-/// only some nodes have dropped the old types, so an assignment could restore them.
-fn has_pending_type_reset(meta: &ClusterMeta, group: ShardGroupId, fields: &Fields) -> bool {
-    let running = meta.pending_deletes.iter().filter(|delete| !delete.is_acknowledged);
-    running.map(|delete| &delete.target).any(|target| {
+/// Registers `assigned` on the holders that lack some of them. `known` has the fields that each responsive
+/// peer already knows. Returns once a majority of the holders has them all, or the requests have ended.
+async fn register_on_majority(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    group: &ShardGroupInfo,
+    assigned: &Fields,
+    known: BTreeMap<NodeId, Fields>,
+) {
+    let holders: BTreeSet<NodeId> =
+        group.shards.iter().flat_map(|shard| &shard.owners).map(|owner| owner.node).collect();
+    let mut count = usize::from(holders.contains(&NodeId(cores.node())));
+    let (sender, successes) = flume::bounded(holders.len());
+    for (node, known) in known.iter().filter(|(node, _)| holders.contains(node)) {
+        if known.len() >= assigned.len() {
+            count += 1;
+            continue;
+        }
+        let (response, sender) = (call_peer(nodes, *node, group.id, assigned, true), sender.clone());
+        // A task lets the request finish after a majority has responded.
+        cores.runtime().spawn(Priority::Control, async move {
+            if response.await.is_some() {
+                let _ = sender.try_send(());
+            }
+        });
+    }
+    drop(sender);
+    while 2 * count <= holders.len() && successes.recv_async().await.is_ok() {
+        count += 1;
+    }
+}
+
+/// Returns the unfinished deletes that reset the field types of one of these measurements.
+fn pending_type_resets<'a>(
+    meta: &'a ClusterMeta,
+    group: ShardGroupId,
+    fields: &'a [FieldDefinition],
+) -> impl Iterator<Item = &'a PendingDelete> {
+    meta.pending_deletes.iter().filter(move |PendingDelete { target, .. }| {
+        let mut measurements = target.measurements.iter().flatten();
         target.groups(meta).any(|(_, info)| info.id == group && target.clears_field_types_in(info))
-            && target
-                .measurements
-                .iter()
-                .flatten()
-                .any(|name| fields.iter().any(|field| field.measurement == *name))
+            && measurements.any(|name| fields.iter().any(|field| field.measurement == *name))
     })
 }
 
-async fn fetch_known_fields(nodes: &dyn Nodes, node: NodeId, group: ShardGroupId, fields: &Fields) -> Fields {
-    let body = encode(&(group, fields.clone()));
-    let response = nodes.call(node, RpcMethod::KnownFields, body, RPC_TIMEOUT).await;
-    response.ok().and_then(|bytes| decode_exact(&bytes).ok()).unwrap_or_default()
+/// Returns a peer's types for `fields`, or `None` if it did not respond or failed. If `should_register` is
+/// set, the peer first registers the fields that are new to it.
+fn call_peer(
+    nodes: &dyn Nodes,
+    node: NodeId,
+    group: ShardGroupId,
+    fields: &Fields,
+    should_register: bool,
+) -> impl Future<Output = Option<Fields>> + use<> {
+    let body = encode(&(group, fields.clone(), should_register));
+    let response = nodes.call(node, RpcMethod::KnownFields, body, RPC_TIMEOUT);
+    async move { decode_prefix(&response.await.ok()?).ok()? }
 }
 
-/// Handles [`RpcMethod::KnownFields`] by returning the requested fields that this node knows. Returns `None`
-/// if the request cannot be decoded.
+/// Handles [`RpcMethod::KnownFields`], as sent by [`call_peer`]. Returns `None` if the request cannot be
+/// decoded.
 pub(crate) async fn serve_known_fields(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
-    let (group, fields): (ShardGroupId, Fields) = decode_exact(body).ok()?;
-    let known_fields = cores.known_fields(group, fields).await.unwrap_or_default();
+    let (group, fields, should_register): (ShardGroupId, Fields, bool) = decode_prefix(body).ok()?;
+    let known_fields = match should_register {
+        true => cores.register_fields(group, fields).await.ok(),
+        false => cores.known_fields(group, fields).await.ok(),
+    };
     Some(encode(&known_fields))
+}
+
+fn is_holder(meta: &ClusterMeta, group: ShardGroupId, cores: &Cores) -> bool {
+    meta.live_group(group).is_some_and(|info| info.shards.iter().any(|shard| cores.core_of(shard).is_some()))
+}
+
+/// Returns the types that this node has journaled or stored for `fields`, without asking other nodes. Returns
+/// `None` if it lacks any of them, or if a delete may have freed them.
+pub(crate) async fn local_types(
+    cores: &Cores,
+    group: ShardGroupId,
+    fields: &[FieldDefinition],
+) -> Option<Fields> {
+    let (meta, local_node) = (cores.view().current(), NodeId(cores.node()));
+    let is_unapplied =
+        |delete: &PendingDelete| !delete.is_acknowledged || delete.remaining.contains(&local_node);
+    if !is_holder(&meta, group, cores) || pending_type_resets(&meta, group, fields).any(is_unapplied) {
+        return None;
+    }
+    let mut known = cores.known_fields(group, fields.to_vec()).await.ok()?;
+    let journaled: BTreeSet<_> = known.iter().map(|field| (&field.measurement, &field.field)).collect();
+    let missing: Vec<_> =
+        fields.iter().filter(|field| !journaled.contains(&(&field.measurement, &field.field))).collect();
+    if missing.is_empty() {
+        return Some(known);
+    }
+    let stored = stored_fields(cores, meta.live_group(group)?, &missing).await?;
+    for field in missing {
+        // If the field has values of several types, prefer the requested one.
+        let types = stored.get(&(field.measurement.clone(), field.field.clone()))?;
+        let field_type = types.iter().find(|stored| **stored == field.field_type).or(types.first())?;
+        known.push(FieldDefinition { field_type: *field_type, ..field.clone() });
+    }
+    Some(known)
+}
+
+/// Returns the types in this node's shards of a group, by measurement and field, for the measurements of
+/// `fields`.
+async fn stored_fields(
+    cores: &Cores,
+    group: &ShardGroupInfo,
+    fields: &[&FieldDefinition],
+) -> Option<BTreeMap<(Vec<u8>, Vec<u8>), Vec<FieldType>>> {
+    let measurements: BTreeSet<_> = fields.iter().map(|field| &field.measurement).collect();
+    let mut stored = BTreeMap::<_, Vec<_>>::new();
+    for shard in &group.shards {
+        let Some(core) = cores.core_of(shard) else { continue };
+        let request = SchemaQuery {
+            shards: vec![ShardRef { shard: shard.id, group: group.id }],
+            measurements: Some(measurements.iter().copied().cloned().collect()),
+            time: TimeRange::ALL,
+            series: None,
+            kind: SchemaQueryKind::Schema,
+            limit: 0,
+            budget_bytes: SCHEMA_BYTES_MAX,
+        };
+        let SchemaQueryReply::Schema(schemas) = cores.query_schema(core, request).await.ok()? else {
+            return None;
+        };
+        for schema in schemas {
+            for (field, field_type) in schema.fields {
+                stored.entry((schema.measurement.clone(), field)).or_default().push(field_type);
+            }
+        }
+    }
+    Some(stored)
 }

@@ -32,7 +32,7 @@ pub enum RpcMethod {
     Delete,
     /// Returns the node's replication status, from which watermarks are computed.
     ReplicationStatus,
-    /// Returns the field types that the node knows.
+    /// Returns the field types that the node knows, and optionally registers new ones.
     KnownFields,
     /// Lists or reads the files of one of the node's shards.
     ShardFiles,

@@ -116,6 +116,13 @@ pub trait LocalReplica: Backend + Clone + 'static {
         group: ShardGroupId,
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, String>;
+
+    /// Returns the types that this node has journaled or stored for `fields`, or `None` if it lacks any.
+    async fn local_types(
+        &self,
+        group: ShardGroupId,
+        fields: &[FieldDefinition],
+    ) -> Option<Vec<FieldDefinition>>;
 }
 
 /// One core's write coordinator. Cheap to clone. Acts as a single-node cluster until [`join`](Self::join).

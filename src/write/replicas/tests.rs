@@ -271,6 +271,10 @@ impl LocalReplica for Node {
     ) -> Result<Vec<FieldDefinition>, String> {
         Ok(request)
     }
+
+    async fn local_types(&self, _: ShardGroupId, _: &[FieldDefinition]) -> Option<Vec<FieldDefinition>> {
+        None
+    }
 }
 
 /// Returns metadata with one shard that covers all time. `authority` is the node that assigns the types of

@@ -1,9 +1,11 @@
 //! Resolves field types through a shard group's type authority, and replaces the authority if it fails.
 //!
-//! A shard group's type authority is the node that decides the types of its new fields.
+//! A shard group's type authority is the node that decides the types of its new fields. While it is slow or
+//! unavailable, the types that this node already has are used instead.
 
 use std::time::Duration;
 
+use futures_lite::future::or;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 
@@ -16,6 +18,10 @@ use crate::write::{Backend, RoutedBatch, WriteError};
 /// The authority is replaced after it has been unreachable or failing for this long, or immediately if its
 /// process has exited.
 const AUTHORITY_FAILOVER_DELAY: Duration = Duration::from_secs(3);
+
+/// If the authority has not responded after this long, the types are also looked up locally. That can involve
+/// reading shard indexes, so it is not done for every new field.
+const LOCAL_LOOKUP_DELAY: Duration = Duration::from_millis(100);
 
 /// The timeout of one request to the authority.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,6 +42,32 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
         requested: Vec<FieldDefinition>,
     ) -> Result<Vec<FieldDefinition>, WriteError> {
         let runtime = &self.peers.runtime;
+        let local_types = || self.coordinator.local.local_types(routed.group.id, &requested);
+        let if_slow = async {
+            runtime.sleep(LOCAL_LOOKUP_DELAY).await;
+            match local_types().await {
+                Some(types) => Ok(types),
+                None => std::future::pending().await,
+            }
+        };
+        match or(self.ask_authority(routed, &requested), if_slow).await {
+            // The authority could not be replaced, for lack of a majority.
+            Err(error @ WriteError::Unavailable(_)) => {
+                runtime.timeout(RPC_TIMEOUT, local_types()).await.flatten().ok_or(error)
+            }
+            result => result,
+        }
+    }
+}
+
+impl<L: LocalReplica> AuthorityClient<'_, L> {
+    /// Asks the authority until it responds or the deadline passes.
+    async fn ask_authority(
+        &self,
+        routed: &RoutedBatch,
+        requested: &[FieldDefinition],
+    ) -> Result<Vec<FieldDefinition>, WriteError> {
+        let runtime = &self.peers.runtime;
         // Track how long the same authority has been failing. It may be reachable but have a full or stalled
         // disk.
         let (mut tried_authority, mut tried_since_ns) =
@@ -50,7 +82,7 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
             }
             let failing_authority =
                 (now_ns - tried_since_ns >= AUTHORITY_FAILOVER_DELAY.as_nanos() as u64).then_some(authority);
-            match self.try_resolve(routed, requested.clone(), failing_authority).await {
+            match self.try_resolve(routed, requested.to_vec(), failing_authority).await {
                 Err(WriteError::Busy(_)) if runtime.monotonic_ns() < self.deadline_ns => {
                     runtime.sleep(RETRY_DELAY).await;
                 }
@@ -58,9 +90,7 @@ impl<L: LocalReplica> TypeAuthority for AuthorityClient<'_, L> {
             }
         }
     }
-}
 
-impl<L: LocalReplica> AuthorityClient<'_, L> {
     fn current_authority(&self, routed: &RoutedBatch) -> NodeId {
         let meta = self.coordinator.metadata();
         meta.live_group(routed.group.id).map_or(routed.group.type_authority, |group| group.type_authority)
