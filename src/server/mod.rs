@@ -237,8 +237,8 @@ impl Node<'_> {
             tracing::info!("signal received during startup; exiting");
             return Ok(());
         }
-        if let Some(http_address) = rpc_address {
-            tracing::info!(%http_address, "listening for other nodes");
+        if let Some(rpc_address) = rpc_address {
+            tracing::info!(%rpc_address, "listening for other nodes");
         }
         if let Some(http_address) = http_address {
             tracing::info!(%http_address, "listening for HTTP");
