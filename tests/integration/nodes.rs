@@ -63,7 +63,10 @@ fn perform_handshake<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S,
         }
         let mut bytes = vec![0; bytes_needed];
         stream.read_exact(&mut bytes).map_err(|error| error.to_string())?;
-        handshake.receive(&bytes).map_err(|error| error.to_string())?;
+        if let Err(error) = handshake.receive(&bytes) {
+            let _ = stream.write_all(&handshake.take_output());
+            return Err(error.to_string());
+        }
     }
 }
 
@@ -151,4 +154,20 @@ fn server_serves_clients_without_an_rpc_port() {
         assert_eq!(warning_count(&node), before + 1, "{}", node.log());
         assert_eq!(node.client().request("GET", "/ping", &[], b"").status, 204);
     }
+}
+
+#[test]
+fn peer_that_stops_during_the_handshake_is_not_blamed_for_its_secret() {
+    let node = Node::start(&format!("[nodes]\nshared-secret = \"{SECRET}\"\n"));
+    let limits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 20 };
+    let wall_ns =
+        SystemTime::now().duration_since(UNIX_EPOCH).expect("invalid system time").as_nanos() as i64;
+    let identity = HandshakeInfo { cluster: 0, node: 0, wall_ns, limits, nonce: [1; 16] };
+    let secret = Some(Secret::new(SECRET.as_bytes()));
+    let hello = Handshake::dial(identity, secret, TrafficClass::LowLatency, 0).take_output();
+    let mut stream = connect(rpc_port(&node));
+    stream.write_all(&hello).and_then(|()| stream.read_exact(&mut [0; 8])).expect("the handshake failed");
+    drop(stream);
+    wait_until("the connection is logged", || node.log().contains("rejected a connection"));
+    assert!(!node.log().contains("different secrets"));
 }

@@ -30,8 +30,8 @@ use std::fmt;
 
 use ring::hmac;
 
-/// Protocol versions that this build supports.
-const VERSIONS: std::ops::RangeInclusive<u16> = 1..=1;
+/// Protocol versions that this build supports. Release 7031218 has version 1, whose replication differs.
+const VERSIONS: std::ops::RangeInclusive<u16> = 2..=2;
 
 const MAGIC: &[u8; 8] = b"TIDEMARK";
 const FIXED_BYTES: usize = 84;
@@ -122,7 +122,10 @@ impl HandshakeError {
 impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Version => "the two nodes have no protocol version in common",
+            Self::Version => {
+                "the two nodes have no protocol version in common; to upgrade from release 7031218, stop all \
+                 nodes, upgrade them, and start them again"
+            }
             Self::Cluster => "the peer belongs to a different cluster",
             Self::Node => "a different node now uses this address",
             Self::Clock => "the clocks of the two nodes differ by more than five minutes",
@@ -293,10 +296,6 @@ impl Handshake {
         }
     }
 
-    pub(crate) fn awaits_proof(&self) -> bool {
-        self.expect == ExpectedInput::Proof
-    }
-
     /// Processes input, which must be exactly [`bytes_needed`](Self::bytes_needed) bytes long.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
         match self.expect {
@@ -381,8 +380,13 @@ impl Handshake {
     fn verify_proof(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
         let secret = self.secret.as_ref().ok_or(HandshakeError::MissingSecret)?;
         let peer_role = if self.role == Role::Client { Role::Server } else { Role::Client };
-        hmac::verify(&secret.0, &proof_input(peer_role, &self.transcript), bytes)
-            .map_err(|_| HandshakeError::Secret)?;
+        if hmac::verify(&secret.0, &proof_input(peer_role, &self.transcript), bytes).is_err() {
+            if self.role == Role::Client {
+                // An invalid proof lets the server tell a different secret from a client that has stopped.
+                self.output = vec![0; PROOF_BYTES];
+            }
+            return Err(HandshakeError::Secret);
+        }
         if self.role == Role::Client {
             self.output = proof(secret, Role::Client, &self.transcript).as_ref().to_vec();
         }
@@ -507,10 +511,12 @@ mod tests {
         let [client_result, _] =
             run_handshake([Handshake::dial(skewed, None, TrafficClass::LowLatency, 2), accept()], None);
         assert_eq!(client_result, Err(HandshakeError::Clock));
-        let mut dial = Handshake::dial(identity(7, 1), None, TrafficClass::LowLatency, 2);
-        dial.local.versions = (2, 3);
-        dial.output = dial.local.encode();
-        assert_eq!(run_handshake([dial, accept()], None)[0], Err(HandshakeError::Version));
+        for versions in [(1, 1), (3, 4)] {
+            let mut dial = Handshake::dial(identity(7, 1), None, TrafficClass::LowLatency, 2);
+            dial.local.versions = versions;
+            dial.output = dial.local.encode();
+            assert_eq!(run_handshake([dial, accept()], None)[0], Err(HandshakeError::Version));
+        }
     }
 
     #[test]

@@ -42,14 +42,7 @@ pub async fn perform_handshake(stream: &mut BoxStream, mut handshake: Handshake)
             return handshake.finish().ok_or_else(|| protocol_error(HandshakeError::WrongProtocol));
         }
         let mut bytes = vec![0; needed];
-        if let Err(error) = stream.read_exact(&mut bytes).await {
-            // A peer that rejects the proof closes the connection without a reply.
-            return Err(if handshake.awaits_proof() {
-                protocol_error(HandshakeError::Secret)
-            } else {
-                error.into()
-            });
-        }
+        stream.read_exact(&mut bytes).await?;
         if let Err(error) = handshake.receive(&bytes) {
             // Send the rejection to the peer on a best-effort basis.
             let _ = stream.write_all(&handshake.take_output()).await;
