@@ -3,11 +3,11 @@
 use tidemark_engine::model::NodeId;
 
 use super::access::next_id;
-use super::owners;
+use super::{losses, owners};
 use crate::command::{DataDirectory, Outcome, Registration};
 use crate::data::*;
 use crate::error::MetaError;
-use crate::loss::{self, LossCause};
+use crate::loss::LossCause;
 
 /// Adds a node or updates an existing one, and returns its id. `token` identifies the node across retries and
 /// restarts, `member` is its Raft member id, and `version` is the release that it runs.
@@ -83,14 +83,14 @@ fn check_data_directory(
     let node = previous.node;
     if registration.data == DataDirectory::Present {
         if previous.incarnation != 0 && !registration.predecessors.contains(&previous.incarnation) {
-            loss::report_node(meta, node, LossCause::RolledBack, now);
+            losses::report_node(meta, node, LossCause::RolledBack, now);
         }
         return Ok(());
     }
     if registration.data == DataDirectory::Missing {
         owners::refuse_only_replicas(node, meta.irreplaceable_shards_on(node))?;
     }
-    loss::report_node(meta, node, LossCause::LostDataDirectory, now);
+    losses::report_node(meta, node, LossCause::LostDataDirectory, now);
     owners::restart_copies(meta, node);
     Ok(())
 }

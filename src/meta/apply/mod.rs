@@ -4,6 +4,7 @@
 //! A rejected command may leave the state partly modified, so the caller must apply it to a copy.
 
 mod access;
+mod losses;
 mod membership;
 pub mod owners;
 pub(crate) mod placement;
@@ -19,7 +20,7 @@ use self::access::{database_mut, for_each_live_group, live_group_mut, next_id, p
 use super::command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec};
 use super::data::*;
 use super::error::MetaError;
-use super::{loss, removals, shard_group};
+use super::{removals, shard_group};
 
 /// Name of the retention policy that is created with a new database.
 pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
@@ -95,7 +96,7 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
         }
         Command::RemoveNode { id } => owners::remove_node(meta, *id),
         Command::RemoveUnreachableNode { id, now } => {
-            loss::report_node(meta, *id, loss::LossCause::RemovedNode, *now);
+            losses::report_node(meta, *id, crate::LossCause::RemovedNode, *now);
             owners::remove_node(meta, *id)
         }
         Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(meta, *group, *shard, *node)),
@@ -202,9 +203,9 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             Ok(Outcome::default())
         }
         Command::ReportLoss { node, cause, shards, now } => {
-            Ok(loss::report(meta, *node, *cause, shards, *now))
+            Ok(losses::report(meta, *node, *cause, shards, *now))
         }
-        Command::AcknowledgeLoss { id } => Ok(loss::acknowledge(meta, *id)),
+        Command::AcknowledgeLoss { id } => Ok(losses::acknowledge(meta, *id)),
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange};
+use tidemark_engine::model::{ShardGroupId, ShardId, TimeRange};
 
 use super::access::{data_nodes, policy_mut};
 use super::owners;
@@ -120,6 +120,8 @@ fn number_shards(owners: Vec<Vec<ShardOwner>>, first_id: u64, epoch: u64) -> Vec
 
 #[cfg(test)]
 mod tests {
+    use tidemark_engine::model::NodeId;
+
     use super::super::apply;
     use super::super::owners::tests::cluster;
     use super::*;

@@ -1,0 +1,113 @@
+//! Adds and acknowledges reports of possible data loss.
+
+use std::sync::Arc;
+
+use hashbrown::HashSet;
+use tidemark_engine::model::{NodeId, ShardId};
+
+use crate::{ClusterMeta, LossCause, LossReport, LostShard, Outcome};
+
+/// Limit on the shards of all reports together. It keeps them below 1 MiB with names of ordinary length.
+const LISTED_SHARDS_MAX: usize = 10_000;
+
+/// Reports those of `shards` that are live and that no report lists for the same node and cause.
+pub(super) fn report(
+    meta: &mut ClusterMeta,
+    node: NodeId,
+    cause: LossCause,
+    shards: &[ShardId],
+    now: i64,
+) -> Outcome {
+    let mut ids: HashSet<ShardId> = shards.iter().copied().collect();
+    let similar = meta.losses.reports.iter().filter(|report| (report.node, report.cause) == (node, cause));
+    for shard in similar.flat_map(|report| &report.shards) {
+        ids.remove(&shard.id);
+    }
+    let mut shards = describe(meta, &ids);
+    let losses = Arc::make_mut(&mut meta.losses);
+    let listed: usize = losses.reports.iter().map(|report| report.shards.len()).sum();
+    let room = LISTED_SHARDS_MAX.saturating_sub(listed);
+    losses.unlisted_shards = losses.unlisted_shards.saturating_add(shards.len().saturating_sub(room) as u64);
+    // Keep the newest shards, which are the most likely to lack writes.
+    shards.sort_by_key(|shard| shard.id);
+    shards.drain(..shards.len().saturating_sub(room));
+    if !shards.is_empty() {
+        losses.last_id += 1;
+        losses.reports.push(LossReport { id: losses.last_id, node, cause, detected_at: now, shards });
+    }
+    Outcome::default()
+}
+
+/// Reports all shards of `node`.
+pub(super) fn report_node(meta: &mut ClusterMeta, node: NodeId, cause: LossCause, now: i64) {
+    let shards: Vec<ShardId> = meta.shards_on(node).map(|(_, shard, _)| shard.id).collect();
+    report(meta, node, cause, &shards, now);
+}
+
+fn describe(meta: &ClusterMeta, ids: &HashSet<ShardId>) -> Vec<LostShard> {
+    let mut shards = Vec::new();
+    for database in &meta.databases {
+        for policy in &database.retention_policies {
+            for group in policy.live_groups() {
+                let lost = group.shards.iter().filter(|shard| ids.contains(&shard.id));
+                shards.extend(lost.map(|shard| LostShard {
+                    id: shard.id,
+                    database: database.name.clone(),
+                    retention_policy: policy.name.clone(),
+                    time: group.range(),
+                }));
+            }
+        }
+    }
+    shards
+}
+
+/// Removes the report with this id, or all reports.
+pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Outcome {
+    let losses = Arc::make_mut(&mut meta.losses);
+    losses.reports.retain(|report| id.is_some_and(|id| id != report.id));
+    if id.is_none() {
+        losses.unlisted_shards = 0;
+    }
+    Outcome::default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Command;
+    use crate::apply::apply;
+    use crate::apply::owners::tests::cluster;
+
+    fn listed(meta: &ClusterMeta) -> Vec<(u64, Vec<u64>)> {
+        let shards = |report: &LossReport| report.shards.iter().map(|shard| shard.id.0).collect();
+        meta.losses.reports.iter().map(|report| (report.id, shards(report))).collect()
+    }
+
+    #[test]
+    fn shard_is_reported_once_until_it_is_acknowledged() {
+        let mut meta = cluster(3);
+        for shards in [&[1, 2][..], &[2, 1], &[2, 3], &[99]] {
+            let shards: Vec<ShardId> = shards.iter().copied().map(ShardId).collect();
+            report(&mut meta, NodeId(1), LossCause::CorruptFile, &shards, 5);
+        }
+        assert_eq!(listed(&meta), [(1, vec![1, 2]), (2, vec![3])]);
+        acknowledge(&mut meta, Some(1));
+        report(&mut meta, NodeId(1), LossCause::CorruptFile, &[ShardId(1)], 6);
+        apply(&mut meta, &Command::DropDatabase { name: "db".to_owned() }).expect("failed to drop");
+        assert_eq!(listed(&meta), [(2, vec![3]), (3, vec![1])]);
+    }
+
+    #[test]
+    fn shards_beyond_the_limit_are_counted() {
+        let mut meta = cluster(3);
+        let shards: Vec<ShardId> = meta.live_shards().map(|(_, shard)| shard.id).collect();
+        for node in 0..2_000 {
+            report(&mut meta, NodeId(node), LossCause::DroppedHints, &shards, 5);
+        }
+        let listed: usize = listed(&meta).iter().map(|(_, shards)| shards.len()).sum();
+        assert_eq!((listed, meta.losses.unlisted_shards), (LISTED_SHARDS_MAX, 2_000));
+        acknowledge(&mut meta, None);
+        assert_eq!(meta.losses.count(), 0);
+    }
+}
