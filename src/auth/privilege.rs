@@ -33,6 +33,7 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         | DropMeasurement { .. }
         | DropShard { .. }
         | DropServer { .. }
+        | DropLoss { .. }
         | CreateUser { .. }
         | DropUser { .. }
         | SetPassword { .. }
@@ -48,6 +49,7 @@ fn required_privileges(resolved: &ResolvedStatement) -> Vec<Requirement<'_>> {
         | ShowShards
         | ShowShardGroups
         | ShowServers
+        | ShowLoss
         | ShowReplication
         | ShowStats { .. }
         | ShowDiagnostics { .. }

@@ -111,4 +111,6 @@ pub struct CoreStats {
     pub body_pool_limit: u64,
     /// The number of Raft voters. Zero except on core 0, which runs the meta store.
     pub meta_voters: u64,
+    /// The number of unacknowledged loss reports. Zero except on core 0.
+    pub loss_reports: u64,
 }

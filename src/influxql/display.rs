@@ -129,6 +129,8 @@ impl Display for Statement {
             }
             Self::DropMeasurement { name } => write!(f, "DROP MEASUREMENT {}", quote_ident(name)),
             Self::DropShard { id } => write!(f, "DROP SHARD {id}"),
+            Self::DropLoss { id: Some(id) } => write!(f, "DROP LOSS {id}"),
+            Self::DropLoss { id: None } => f.write_str("DROP LOSS ALL"),
             Self::DropServer { id } => write!(f, "DROP SERVER {id}"),
             Self::CreateDatabase(create) => write!(f, "{create}"),
             Self::DropDatabase { name } => write!(f, "DROP DATABASE {}", quote_ident(name)),
@@ -226,6 +228,7 @@ impl Display for Statement {
             Self::ShowShards => f.write_str("SHOW SHARDS"),
             Self::ShowShardGroups => f.write_str("SHOW SHARD GROUPS"),
             Self::ShowReplication => f.write_str("SHOW REPLICATION"),
+            Self::ShowLoss => f.write_str("SHOW LOSS"),
             Self::ShowServers => f.write_str("SHOW SERVERS"),
             Self::ShowStats { module: None } => f.write_str("SHOW STATS"),
             Self::ShowStats { module: Some(module) } => write!(f, "SHOW STATS FOR {}", quote_string(module)),

@@ -103,6 +103,7 @@ fn named_database(statement: &Statement) -> Option<&str> {
         | DropMeasurement { .. }
         | DropShard { .. }
         | DropServer { .. }
+        | DropLoss { .. }
         | CreateUser { .. }
         | DropUser { .. }
         | SetPassword { .. }
@@ -116,6 +117,7 @@ fn named_database(statement: &Statement) -> Option<&str> {
         | ShowShards
         | ShowShardGroups
         | ShowServers
+        | ShowLoss
         | ShowReplication
         | ShowStats { .. }
         | ShowDiagnostics { .. }

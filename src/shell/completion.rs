@@ -83,7 +83,7 @@ const STATEMENTS: [&str; 13] = [
     "SELECT", "SHOW", "CREATE", "DROP", "DELETE", "ALTER", "EXPLAIN", "GRANT", "REVOKE", "SET", "KILL",
     "INSERT", "USE",
 ];
-const AFTER_SHOW: [&str; 21] = [
+const AFTER_SHOW: [&str; 22] = [
     "DATABASES",
     "MEASUREMENTS",
     "SERIES",
@@ -105,6 +105,7 @@ const AFTER_SHOW: [&str; 21] = [
     "SERVERS",
     "REPLICATION",
     "REJECTS",
+    "LOSS",
 ];
 const AFTER_CREATE: [&str; 5] = ["DATABASE", "RETENTION POLICY", "CONTINUOUS QUERY", "USER", "SUBSCRIPTION"];
 const AFTER_DROP: [&str; 8] = [

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_exact, encode, take_byte};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode, take_byte};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, binary_enum};
 use tidemark_meta::{ClusterMeta, NodeInfo};
@@ -39,12 +39,15 @@ pub(crate) enum NodeRequest {
     /// Sets the time ranges in which the node watches for late points: writes to windows that a continuous
     /// query has already computed. Returns its cores' unacknowledged reports of such points.
     ExchangeLate(LatePointsPoll),
+    /// Returns whether the node has stopped serving clients.
+    IsFenced,
 }
 
 impl BinaryCodec for NodeRequest {
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Self::List => out.push(1),
+            Self::IsFenced => out.push(6),
             Self::Kill(id) => {
                 out.push(2);
                 id.put(out);
@@ -71,6 +74,7 @@ impl BinaryCodec for NodeRequest {
             3 => Self::Report(BinaryCodec::take(bytes)?),
             4 => Self::Rejects(BinaryCodec::take(bytes)?),
             5 => Self::ExchangeLate(BinaryCodec::take(bytes)?),
+            6 => Self::IsFenced,
             _ => return Err(Malformed("unknown node request")),
         })
     }
@@ -103,12 +107,13 @@ binary_enum!(KillOutcome { 0 => Killed, 1 => AlreadyKilled, 2 => Unknown });
 
 /// Handles a request from another node. Returns `None` if this release cannot decode it.
 pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
-    Some(match decode_exact(body).ok()? {
+    Some(match decode_prefix(body).ok()? {
         NodeRequest::List => encode(&local_queries(cores).await.ok()),
         NodeRequest::Kill(id) => encode(&kill_local(cores, id).await.ok()),
         NodeRequest::ExchangeLate(request) => {
             encode(&late_points::exchange_on_all_cores(cores, &request).await)
         }
+        NodeRequest::IsFenced => encode(&Some(cores.fence_reason().is_some())),
         NodeRequest::Report(topic) => node_status::local_report(cores, topic).await.into_bytes(),
         NodeRequest::Rejects(database) => encode(&cores.rejected_lines(database).await.ok()),
     })
@@ -155,6 +160,15 @@ impl ClusterQueries {
     /// Returns whether a node is unreachable.
     pub(crate) fn is_down(&self, node: NodeId) -> bool {
         node != NodeId(self.cores.node()) && !self.peers.is_reachable(node)
+    }
+
+    /// Returns the peers that respond, but have stopped serving clients.
+    pub(crate) async fn fenced_nodes(&self, meta: &ClusterMeta) -> Vec<NodeId> {
+        let ids = meta.nodes.iter().map(|node| node.id);
+        let peers = ids.filter(|id| id.0 != self.cores.node() && !self.is_down(*id));
+        let requests =
+            peers.map(async |id| self.call::<bool>(id, NodeRequest::IsFenced).await?.then_some(id));
+        join_all(requests.collect()).await.into_iter().flatten().collect()
     }
 
     pub(crate) async fn list(&self, meta: &ClusterMeta) -> Result<RunningQueries> {
@@ -270,7 +284,7 @@ impl ClusterQueries {
     /// Sends a request to a node. Returns `None` if there is no valid response.
     async fn call<T: BinaryCodec>(&self, node: NodeId, request: NodeRequest) -> Option<T> {
         let response = self.peers.nodes()?.call(node, RpcMethod::Core, encode(&request), RPC_TIMEOUT).await;
-        decode_exact::<Option<T>>(&response.ok()?).ok()?
+        decode_prefix::<Option<T>>(&response.ok()?).ok()?
     }
 }
 
@@ -316,8 +330,8 @@ mod tests {
             NodeRequest::Report(ReportKind::Queries),
             NodeRequest::Rejects("db".into()),
         ] {
-            assert_eq!(decode_exact(&encode(&request)), Ok(request));
+            assert_eq!(decode_prefix(&encode(&request)), Ok(request));
         }
-        assert!(decode_exact::<NodeRequest>(&[0]).is_err());
+        assert!(decode_prefix::<NodeRequest>(&[0]).is_err());
     }
 }

@@ -105,7 +105,8 @@ pub(crate) async fn execute(
         Statement::DropShard { id } => {
             ddl::propose_drop(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await
         }
-        Statement::DropServer { id } => ddl::drop_server(environment, NodeId(*id)).await,
+        Statement::DropServer { id } => ddl::drop_server(environment, NodeId(*id), context.now).await,
+        Statement::DropLoss { id } => ddl::propose(environment, Command::AcknowledgeLoss { id: *id }).await,
 
         Statement::ShowMeasurements(statement) => {
             show::measurements(statement, &request, source, &meta, context.user.as_ref(), sink).await
@@ -135,6 +136,7 @@ pub(crate) async fn execute(
         Statement::ShowReplication => {
             show::meta::replication(&meta, &environment.cluster_status().await, sink).await
         }
+        Statement::ShowLoss => show::meta::loss(&meta, sink).await,
         Statement::ShowServers => show::meta::servers(&meta, &environment.cluster_status().await, sink).await,
 
         Statement::ShowQueries => {

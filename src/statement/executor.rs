@@ -151,6 +151,7 @@ pub(crate) fn is_mutation(statement: &Statement) -> bool {
         | DropMeasurement { .. }
         | DropShard { .. }
         | DropServer { .. }
+        | DropLoss { .. }
         | KillQuery { .. } => true,
         _ => false,
     }

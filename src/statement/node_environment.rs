@@ -109,6 +109,7 @@ impl Environment for NodeEnvironment {
             stale_replicas,
             lag_ns,
             leader: self.cores.leader().await,
+            fenced: self.queries.fenced_nodes(&self.meta()).await,
             lagging: progress.behind.clone(),
             unreachable: unreachable.collect(),
         }

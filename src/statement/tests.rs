@@ -102,6 +102,7 @@ impl Environment for Server {
     async fn cluster_status(&self) -> ClusterStatus {
         ClusterStatus {
             leader: Some(NodeId(1)),
+            fenced: Vec::new(),
             lagging: vec![NodeId(1)],
             stale_replicas: [(ShardId(1), NodeId(1))].into(),
             lag_ns: vec![(NodeId(1), Some(61_500_000_000))],

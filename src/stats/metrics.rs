@@ -210,6 +210,9 @@ pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     for (name, help, value) in NETWORK_METRICS {
         push(name, help, &value);
     }
+    push("loss_reports_now", "unacknowledged reports in SHOW LOSS, reported by core 0", &|core| {
+        core.loss_reports
+    });
     push("meta_voters_now", "nodes that vote on metadata changes, reported by core 0", &|core| {
         core.meta_voters
     });

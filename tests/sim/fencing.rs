@@ -30,6 +30,8 @@ fn node_whose_meta_store_fails_stops_serving_until_it_restarts() {
         node(&world, 0).query(0, "CREATE DATABASE other").await.expect("DDL statement failed");
         wait(&world, 1).await;
         assert_fenced(&world, 2, "cannot update its cluster metadata").await;
+        let servers = node(&world, 0).query(0, "SHOW SERVERS").await.expect("SHOW SERVERS failed");
+        assert_eq!(servers.series[0].values[4].get(2), tidemark_query::result::Cell::text("fenced"));
         node(&world, 0).write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
         world.kill(2, true);
         world.start(2, 1).await.expect("failed to start the node");

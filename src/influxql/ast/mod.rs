@@ -41,6 +41,10 @@ pub enum Statement {
     DropServer {
         id: u64,
     },
+    /// Acknowledges a report of possible data loss, or all reports.
+    DropLoss {
+        id: Option<u64>,
+    },
 
     CreateDatabase(CreateDatabase),
     DropDatabase {
@@ -114,6 +118,7 @@ pub enum Statement {
     ShowShards,
     ShowShardGroups,
     ShowServers,
+    ShowLoss,
     ShowReplication,
     ShowRejects {
         database: Option<String>,

@@ -45,6 +45,10 @@ impl Parser<'_> {
                 Ok(Statement::DropSeries(DropSeriesStatement { sources, condition }))
             }
             Token::Shard => Ok(Statement::DropShard { id: self.parse_id()? }),
+            Token::Ident if lexeme.text.eq_ignore_ascii_case("loss") => {
+                let id = if self.consume_if(Token::All) { None } else { Some(self.parse_id()?) };
+                Ok(Statement::DropLoss { id })
+            }
             Token::Ident if lexeme.text.eq_ignore_ascii_case("server") => {
                 Ok(Statement::DropServer { id: self.parse_id()? })
             }

@@ -211,10 +211,48 @@ pub async fn shard_groups(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Res
     send(sink, "shard groups", &columns, rows).await
 }
 
+/// Lists the unacknowledged reports of possible data loss, with one row per shard.
+pub async fn loss(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> {
+    let unlisted = meta.losses.unlisted_shards;
+    if unlisted > 0 {
+        let warning = format!("{unlisted} more shards were reported, but the list was full");
+        sink.message("warning", &warning).await?;
+    }
+    let rows = meta.losses.reports.iter().flat_map(|report| {
+        report.shards.iter().map(move |shard| {
+            vec![
+                integer(report.id),
+                Cell::text(shard.database.as_str()),
+                Cell::text(shard.retention_policy.as_str()),
+                integer(shard.id.0),
+                Cell::text(format_time(shard.time.start)),
+                Cell::text(format_time(shard.time.end)),
+                integer(report.node.0),
+                Cell::text(report.cause.name()),
+                Cell::text(format_time(report.detected_at)),
+            ]
+        })
+    });
+    let columns = [
+        "id",
+        "database",
+        "retention_policy",
+        "shard",
+        "start_time",
+        "end_time",
+        "node",
+        "cause",
+        "detected_at",
+    ];
+    send(sink, "loss", &columns, rows.collect()).await
+}
+
 /// Live node status that is not part of the cluster metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterStatus {
     pub leader: Option<NodeId>,
+    /// The nodes that respond, but refuse to serve until they restart.
+    pub fenced: Vec<NodeId>,
     /// The nodes that are missing writes.
     pub lagging: Vec<NodeId>,
     /// The serving replicas that may be missing writes.
@@ -230,19 +268,19 @@ fn format_whole_seconds(ns: u64) -> String {
 }
 
 impl ClusterStatus {
-    fn is_unreachable(&self, node: NodeId) -> bool {
-        self.unreachable.iter().any(|(unreachable, _)| *unreachable == node)
+    fn is_unavailable(&self, node: NodeId) -> bool {
+        self.fenced.contains(&node) || self.unreachable.iter().any(|(unreachable, _)| *unreachable == node)
     }
 
     /// Returns the nodes that serve a shard, are reachable, and are not missing any of its writes.
     pub fn current_replicas(&self, shard: &ShardInfo) -> impl Iterator<Item = NodeId> {
         let is_stale = |node| self.stale_replicas.contains(&(shard.id, node));
-        shard.serving_replicas().filter(move |node| !self.is_unreachable(*node) && !is_stale(*node))
+        shard.serving_replicas().filter(move |node| !self.is_unavailable(*node) && !is_stale(*node))
     }
 
     fn format_replica(&self, shard: ShardId, owner: &ShardOwner) -> String {
         match owner.node {
-            node if self.is_unreachable(node) => format!("{node} ({})", self.state(node)),
+            node if self.is_unavailable(node) => format!("{node} ({})", self.state(node)),
             node if self.stale_replicas.contains(&(shard, node)) => format!("{node} (catching up)"),
             _ => format_owner(owner),
         }
@@ -251,6 +289,7 @@ impl ClusterStatus {
     fn state(&self, node: NodeId) -> String {
         match self.unreachable.iter().find(|(unreachable, _)| *unreachable == node) {
             Some((_, ns)) => format!("silent for {}", format_whole_seconds(*ns)),
+            None if self.fenced.contains(&node) => "fenced".to_owned(),
             None if self.lagging.contains(&node) => "catching up".to_owned(),
             None => "up".to_owned(),
         }

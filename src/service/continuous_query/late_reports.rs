@@ -20,7 +20,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::model::{NodeId, Version};
 use tidemark_engine::task::join::join_all;
 use tidemark_runtime::{Priority, Runtime};
@@ -144,7 +144,7 @@ impl Peer {
         let call = nodes.call(node, RpcMethod::Core, request, RPC_TIMEOUT);
         let (sender, response) = flume::bounded(1);
         runtime.spawn(Priority::Control, async move {
-            if let Some(reports) = call.await.ok().and_then(|bytes| decode_exact(&bytes).ok()) {
+            if let Some(reports) = call.await.ok().and_then(|bytes| decode_prefix(&bytes).ok()) {
                 let _ = sender.try_send(reports);
             }
         });

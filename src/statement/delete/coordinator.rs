@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark_engine::Error;
-use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::model::{NodeId, ShardRef, Version};
 use tidemark_engine::store::DeleteRequest;
 use tidemark_engine::task::join::join_all;
@@ -191,7 +191,7 @@ impl Deletes {
     /// Handles an [`RpcMethod::Delete`] RPC. The body holds the version, the target and the newest shard
     /// epoch, which is the metadata index that this node must reach before it applies the delete.
     pub(crate) async fn serve(&self, body: &[u8], responder: &mut dyn Responder) -> Result<(), RpcError> {
-        let Ok((version, target, epoch)) = decode_exact::<(Version, DeleteTarget, u64)>(body) else {
+        let Ok((version, target, epoch)) = decode_prefix::<(Version, DeleteTarget, u64)>(body) else {
             responder.unsupported();
             return Ok(());
         };
