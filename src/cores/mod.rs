@@ -20,6 +20,7 @@ mod file_request;
 mod handle;
 pub(crate) mod in_flight;
 pub(crate) mod lagging;
+pub(crate) mod losses;
 mod mesh;
 mod message;
 pub(crate) mod placement;

@@ -20,7 +20,7 @@ use tidemark_engine::store::{
     FileCleanupProblem, ForeignEntry, LiveShards, Placement, ReplayedWal, Store, StoreOptions,
 };
 use tidemark_engine::{Error, Result};
-use tidemark_meta::{ClusterMeta, MetaStore, View};
+use tidemark_meta::{ClusterMeta, LossCause, MetaStore, View};
 use tidemark_net::socket::uring::AcceptedConnection;
 use tidemark_runtime::{Priority, Runtime, SharedAtomics};
 
@@ -29,7 +29,7 @@ use super::serve::{
     NodeServices, Server, fence_on_meta_failure, follow_metadata, log_field_corruption,
     log_file_cleanup_problem, propagate_read_only, run_background_work, run_mailbox_loop,
 };
-use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint};
+use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint, losses};
 
 /// Everything needed to start a core. Sent to the core's thread.
 pub struct CoreSetup {
@@ -199,7 +199,10 @@ pub(crate) async fn open<D: Disk>(
         cores.set_cluster_progress(ClusterProgress::at_startup(node));
     }
     options.on_replay = Rc::new(replay_progress.callback_for(endpoint.core));
-    let (store, foreign_entries) = Store::open(disk, options).await?;
+    let (store, foreign_entries) = Store::open(disk.clone(), options).await?;
+    if store.replays().iter().any(|wal| !wal.report.corruptions.is_empty()) {
+        losses::record_and_report(&cores, &disk, LossCause::CorruptWal).await;
+    }
     cores.observe_timestamp(store.max_replayed_hlc());
     log_replays(&store);
     log_field_corruption(&store);

@@ -92,6 +92,7 @@ impl RpcDispatcher {
             RpcMethod::Lease => self.forward_to_raft(from, RaftRpc::Lease, body).await?,
             RpcMethod::LeaseReport => self.forward_to_raft(from, RaftRpc::LeaseReport, body).await?,
             RpcMethod::Join => self.forward(async move |meta| meta.serve_join(&body).await).await?,
+            RpcMethod::Identify => self.forward(async |meta| Some(meta.serve_identify())).await?,
             RpcMethod::SyncClock => {
                 self.forward(async move |meta| clock_sync::serve(meta.cores(), &body)).await?
             }

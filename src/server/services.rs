@@ -207,7 +207,9 @@ pub async fn attach_to_cluster<D: Disk>(
         let placement = placement::run(cores.clone(), Rc::clone(&nodes), meta.clone(), unreachable);
         cores.runtime().spawn(Priority::Control, placement);
         cores.runtime().spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
-        cores.runtime().spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes)));
+        cores
+            .runtime()
+            .spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
         cores.runtime().spawn(Priority::Control, anti_entropy::run(cores.clone(), Rc::clone(&nodes)));
         cores.runtime().spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta));
         executor.meta_changed();

@@ -39,6 +39,12 @@ fn move_in(node: &Node, aside: &tempfile::TempDir, names: &[&str]) {
     }
 }
 
+fn copy_directories(node: &Node, target: &std::path::Path) {
+    let sources = ALL.map(|name| node.data_root().join(name));
+    let copied = std::process::Command::new("cp").arg("-a").args(sources).arg(target).status();
+    assert!(copied.is_ok_and(|status| status.success()));
+}
+
 fn has_point(node: &Node) -> bool {
     node.client().query("d", "SELECT v FROM m").contains("[[1,1]]")
 }
@@ -103,6 +109,26 @@ fn standalone_server_can_accept_the_loss_of_its_wal() {
     fs::create_dir(node.data_root().join("wal/0")).expect("failed to create the directory");
     node.restart();
     assert!(has_point(&node));
+    acknowledge_loss(&node, "lost WAL");
+}
+
+#[test]
+fn standalone_server_reports_a_corrupt_wal() {
+    let mut node = Node::start("[engine]\ncores = 1");
+    node.client().query("", "CREATE DATABASE d");
+    for line in ["needle v=1 1", "m v=1 2", "m v=1 3"] {
+        assert_eq!(node.client().write("db=d", line).status, 204);
+    }
+    node.kill();
+    for segment in fs::read_dir(node.data_root().join("wal/0")).expect("failed to list the WAL").flatten() {
+        let mut bytes = fs::read(segment.path()).expect("failed to read the segment");
+        if let Some(at) = bytes.windows(6).position(|window| window == b"needle") {
+            bytes[at] ^= 1;
+            fs::write(segment.path(), bytes).expect("failed to write the segment");
+        }
+    }
+    node.restart();
+    acknowledge_loss(&node, "corrupt WAL");
 }
 
 #[test]
@@ -133,26 +159,173 @@ fn member_without_metadata_recovers_with_join() {
     assert_eq!((node_id(&first), rows(&first, "SHOW SERVERS", "id").0.len()), (id, 3));
 }
 
+/// Waits until `SHOW LOSS` lists exactly this cause, and acknowledges it.
+fn acknowledge_loss(node: &Node, expected: &str) {
+    wait_until(expected, || !rows(node, "SHOW LOSS", "cause").0.is_empty());
+    let (reports, cause) = rows(node, "SHOW LOSS", "cause");
+    assert!(reports.iter().all(|row| row[cause] == expected && row[1] == "d"), "{reports:?}");
+    let metrics = node.client().request("GET", "/metrics", &[], b"").body;
+    assert!(metrics.lines().any(|line| line.starts_with("tidemark_loss_reports{") && line.ends_with(" 1")));
+    let path = format!("/query?q=DROP+LOSS+{}", reports[0][0]);
+    assert_eq!(node.client().request("POST", &path, &[], b"").status, 200);
+    assert!(rows(node, "SHOW LOSS", "cause").0.is_empty());
+}
+
+fn wait_for_three_replicas(node: &Node) {
+    wait_until("the shard has three replicas again", || {
+        let (rows, current) = rows(node, "SHOW REPLICATION", "current");
+        !rows.is_empty() && rows.iter().all(|row| row[current] == 3)
+    });
+}
+
+/// Restarts a member, and waits until its directories name the new process.
+fn restart_and_register(node: &mut Node) {
+    let marks = |node: &Node| {
+        let entries = fs::read_dir(node.data_root().join("wal")).into_iter().flatten().flatten();
+        let labels =
+            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("tidemark-node-"));
+        let marks = labels.flat_map(|label| fs::read_dir(label.path()).into_iter().flatten().flatten());
+        marks.map(|mark| mark.file_name()).collect::<Vec<_>>()
+    };
+    let before = marks(node);
+    node.restart();
+    wait_until("the process is registered", || matches!(&marks(node)[..], [mark] if !before.contains(mark)));
+}
+
 #[test]
-fn member_that_lost_points_refuses_until_it_is_replaced() {
+fn removed_member_is_reported_and_replaced() {
     let [mut first, mut second, mut third] = cluster_with_point();
     let id = node_id(&third);
     third.kill();
-    for lost in [&["data"][..], &["wal"], &["meta", "wal"], &["data", "wal"]] {
-        let aside = move_aside(&third, lost);
-        assert_refuses(&mut third, &format!("run `DROP SERVER {id}` on another node"));
-        move_in(&third, &aside, lost);
-    }
     drop_server(&first, id);
+    acknowledge_loss(&first, "removed node");
     move_aside(&third, &ALL);
     third.restart();
-    wait_until("the shard has three replicas again", || {
-        let (rows, current) = rows(&third, "SHOW REPLICATION", "current");
-        !rows.is_empty() && rows.iter().all(|row| row[current] == 3)
-    });
+    wait_for_three_replicas(&third);
     first.kill();
     second.kill();
     wait_until("the new node serves the point by itself", || has_point(&third));
+}
+
+#[test]
+fn member_without_data_copies_its_shards_and_its_old_disk_is_a_rollback() {
+    let [first, _second, mut third] = cluster_with_point();
+    let id = node_id(&third);
+    third.kill();
+    let old_disk = move_aside(&third, &["data", "wal"]);
+    third.restart();
+    assert!(node_id(&third) == id && has_point(&third));
+    acknowledge_loss(&first, "lost data directory");
+    wait_for_three_replicas(&third);
+    third.kill();
+    move_in(&third, &old_disk, &["data", "wal"]);
+    third.restart();
+    acknowledge_loss(&first, "rolled-back directory");
+}
+
+#[test]
+fn lost_wal_is_reported_even_if_the_node_crashes_before_it_has_a_quorum() {
+    let mut nodes = cluster_with_point();
+    nodes.iter_mut().for_each(Node::kill);
+    let [first, _, third] = &mut nodes;
+    move_aside(third, &["wal"]);
+    third.restart();
+    third.kill();
+    first.restart();
+    third.restart();
+    acknowledge_loss(first, "lost WAL");
+}
+
+#[test]
+fn member_with_an_only_replica_refuses_until_the_loss_is_accepted() {
+    let [first, _second, mut third] = three_nodes();
+    first.client().query("", "CREATE DATABASE d WITH REPLICATION 1");
+    assert_eq!(first.client().write("db=d", "m v=1 1").status, 204);
+    third.kill();
+    move_aside(&third, &["wal"]);
+    assert_refuses(&mut third, "create a directory named 0");
+    move_aside(&third, &["data"]);
+    assert_refuses(&mut third, "create a directory named accept-data-loss");
+    let consent = third.data_root().join("data/accept-data-loss");
+    fs::create_dir(&consent).expect("failed to create the directory");
+    third.restart();
+    acknowledge_loss(&first, "lost data directory");
+    assert!(!consent.exists());
+}
+
+#[test]
+fn member_restored_from_a_snapshot_rejoins_with_current_metadata() {
+    let [first, mut second, mut third] = cluster_with_point();
+    for (round, restored) in [&ALL[..], &["meta"], &["wal"]].into_iter().enumerate() {
+        third.stop();
+        let snapshot = tempfile::tempdir_in(third.data_root()).expect("failed to create a directory");
+        copy_directories(&third, snapshot.path());
+        restart_and_register(&mut third);
+        first.client().query("", &format!("CREATE DATABASE new{round}"));
+        third.stop();
+        move_in(&third, &snapshot, restored);
+        restart_and_register(&mut third);
+        assert!(third.client().query("", "SHOW DATABASES").contains(&format!("new{round}")), "{restored:?}");
+        if restored != ["meta"] {
+            acknowledge_loss(&first, "rolled-back directory");
+        }
+    }
+    second.kill();
+    assert!(!third.client().query("", "CREATE DATABASE last").contains("error"), "the node does not vote");
+}
+
+#[test]
+fn member_restored_from_a_snapshot_of_its_last_run_catches_up() {
+    let [first, _second, mut third] = cluster_with_point();
+    let snapshot = tempfile::tempdir_in(third.data_root()).expect("failed to create a directory");
+    third.signal(libc::SIGSTOP);
+    copy_directories(&third, snapshot.path());
+    third.signal(libc::SIGCONT);
+    first.client().query("", "CREATE DATABASE new");
+    third.client().query_until("", "SHOW DATABASES", "new");
+    third.kill();
+    move_in(&third, &snapshot, &ALL);
+    third.restart();
+    third.client().query_until("", "SHOW DATABASES", "new");
+    acknowledge_loss(&first, "rolled-back directory");
+}
+
+#[test]
+fn clone_takes_over_from_a_paused_member_which_then_stops_serving() {
+    let [first, _second, original] = cluster_with_point();
+    let mut clone = Node::start_member(&first.bind_address);
+    let unused_id = node_id(&clone);
+    clone.stop();
+    drop_server(&first, unused_id);
+    original.signal(libc::SIGSTOP);
+    let _unused = move_aside(&clone, &ALL);
+    copy_directories(&original, clone.data_root());
+    let _ = fs::remove_file(clone.data_root().join("data/wal"));
+    restart_and_register(&mut clone);
+    original.signal(libc::SIGCONT);
+    wait_until("the original is fenced", || {
+        original.client().request("GET", "/ready", &[], b"").status == 503
+    });
+    assert!(original.log().contains("another process has taken over") && has_point(&clone));
+}
+
+#[test]
+fn last_node_of_a_cluster_starts_with_join() {
+    let mut first = Node::start_member("");
+    let mut second = Node::start_member(&first.bind_address);
+    first.client().query("", "CREATE DATABASE d");
+    first.join_at(&second.bind_address);
+    first.stop();
+    restart_and_register(&mut first);
+    let id = node_id(&second);
+    second.stop();
+    drop_server(&first, id);
+    // The first restart may still find the removed node in the Raft configuration.
+    for _ in 0..2 {
+        first.stop();
+        first.restart();
+        assert!(!first.client().query("", "CREATE DATABASE e").contains("error"));
+    }
 }
 
 #[test]

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 
 use crate::cluster::{NodeState, Nodes, RpcMethod};
@@ -58,7 +58,7 @@ impl ApplyBarrier {
 /// Handles [`RpcMethod::WaitApplied`] on core 0. `cores` is `None` during startup. Returns `None` if the
 /// request cannot be decoded.
 pub(crate) async fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
-    let index = decode_exact(body).ok()?;
+    let index = decode_prefix(body).ok()?;
     let Some(cores) = cores else { return Some(encode(&false)) };
     Some(encode(&cores.runtime().timeout(APPLY_TIMEOUT, cores.view().wait_for_index(index)).await.is_some()))
 }

@@ -1,18 +1,18 @@
-//! Tells a node that keeps running after `DROP SERVER` that it was removed.
+//! Tells a running process that its node was removed, or that another process has taken the node over.
 //!
-//! Such a node receives no more Raft messages, so it has to ask. Only a committed removal fences it. A peer
-//! that is unreachable, has no metadata, or has not applied the node's join has no effect.
+//! Such a process receives no more Raft messages, so it has to ask. Only a committed fact fences it. A peer
+//! that is unreachable, has no metadata, or has older metadata has no effect.
 //!
-//! [`RpcMethod::CheckMembership`]: the request is empty. The response is the peer's metadata index if that
-//! metadata proves that the caller was removed, and otherwise `None`.
+//! [`RpcMethod::CheckMembership`]: the request is empty, and the response is a [`Standing`].
 
 use std::rc::Rc;
 use std::time::Duration;
 
+use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore};
 
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::Cores;
@@ -20,28 +20,69 @@ use crate::cores::Cores;
 /// With one housekeeping tick between rounds, every peer is asked at least every two seconds.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks all peers about once a second whether this node was removed. Runs on core 0 until the node is fenced.
-pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>) {
+/// What one version of the metadata says about a node.
+struct Standing {
+    index: u64,
+    is_removed: bool,
+    /// The registered incarnation, or 0 if there is none.
+    incarnation: u64,
+}
+
+binary_struct!(Standing { index, is_removed, incarnation });
+
+impl Standing {
+    fn of(node: NodeId, meta: &ClusterMeta) -> Self {
+        let incarnation = meta.member(node).map_or(0, |info| info.incarnation);
+        Self { index: meta.index, is_removed: meta.has_removed(node), incarnation }
+    }
+}
+
+/// Asks all peers about once a second for this node's standing. On the leader, it also raises the feature
+/// level. Runs on core 0 until the node is fenced.
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore) {
+    let (local, incarnation) = (NodeId(cores.node()), meta_store.incarnation());
+    // The first index at which this process was seen to be registered.
+    let mut registered_at = None;
     while cores.fence_reason().is_none() {
         let meta = cores.view().current();
         if meta.nodes.len() < 2 {
             cores.view().wait_for_index(meta.index + 1).await;
             continue;
         }
-        let peers = meta.nodes.iter().map(|node| node.id).filter(|node| node.0 != cores.node());
+        let own = Standing::of(local, &meta);
+        registered_at = registered_at.or((own.incarnation == incarnation).then_some(own.index));
+        let check = async |standing: Standing| {
+            if standing.is_removed && standing.index > meta.index {
+                cores.fence_as_removed();
+            } else if standing.incarnation != incarnation
+                && registered_at.is_some_and(|at| standing.index > at)
+            {
+                cores.fence(format!("another process has taken over node {local}; stop this one"));
+                // The other process has the same Raft member ID.
+                let _ = meta_store.close().await;
+            }
+        };
+        check(own).await;
+        let peers = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local);
         let requests = peers.map(async |peer| {
             let response = nodes.call(peer, RpcMethod::CheckMembership, Vec::new(), RPC_TIMEOUT).await;
-            let removed_as_of = response.ok().and_then(|bytes| decode_exact::<Option<u64>>(&bytes).ok()?);
-            if removed_as_of.is_some_and(|index| index > meta.index) {
-                cores.fence_as_removed();
+            if let Some(standing) = response.ok().and_then(|bytes| decode_prefix(&bytes).ok()) {
+                check(standing).await;
             }
         });
         join_all(requests.collect()).await;
+        let level = meta.supported_feature_level();
+        if level > meta.feature_level && meta_store.leader() == Leader::Local {
+            cores
+                .runtime()
+                .timeout(RPC_TIMEOUT, meta_store.propose(Command::RaiseFeatureLevel { level }))
+                .await;
+        }
         cores.runtime().housekeeping_tick().await;
     }
 }
 
 /// Handles [`RpcMethod::CheckMembership`].
 pub(crate) fn serve(meta: &ClusterMeta, from: NodeId) -> Vec<u8> {
-    encode(&meta.has_removed(from).then_some(meta.index))
+    encode(&Standing::of(from, meta))
 }

@@ -5,5 +5,6 @@
 
 pub(crate) mod apply_barrier;
 pub(crate) mod clock_sync;
+pub(crate) mod join;
 pub(crate) mod membership;
 pub(crate) mod raft_transport;

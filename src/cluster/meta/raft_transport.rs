@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::binary_struct;
+use futures_lite::future::zip;
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{self, BinaryCodec, Malformed, take_byte};
-use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, NodeInfo, RaftRpc, RaftTransport};
+use tidemark_engine::model::binary;
+use tidemark_meta::{ClusterMeta, Command, MemberInfo, MetaError, MetaStore, RaftRpc, RaftTransport};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::apply_barrier::ApplyBarrier;
-use crate::cluster::{Nodes, RpcError, RpcMethod};
+use super::join::{self, JoinRequest, JoinResponse, JoinResult, Process};
+use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::Cores;
 
 /// Timeout for small requests, which either complete quickly or are retried.
@@ -45,99 +46,17 @@ impl RaftTransport for RpcRaftTransport {
         };
         let timeout = if body.len() > LARGE_REQUEST_BYTES { LARGE_REQUEST_TIMEOUT } else { RPC_TIMEOUT };
         let response = self.nodes.call(node, method, body, timeout);
-        Box::pin(async move {
-            match response.await {
-                Err(RpcError::Unsupported) if kind == RaftRpc::Lease => Some(Vec::new()),
-                response => response.ok(),
-            }
-        })
+        Box::pin(async move { response.await.ok() })
     }
 
     fn has_applied(&self, node: NodeId, index: u64) -> LocalFuture<bool> {
         let response = self.nodes.call(node, RpcMethod::WaitApplied, binary::encode(&index), RPC_TIMEOUT);
-        Box::pin(async move { response.await == Ok(binary::encode(&true)) })
+        Box::pin(async move { response.await.is_ok_and(|bytes| binary::decode_prefix(&bytes) == Ok(true)) })
     }
 
     fn wait_applied(&self, members: Vec<NodeId>, index: u64, applied_index: u64) -> LocalFuture<()> {
         let (nodes, barrier) = (Rc::clone(&self.nodes), Rc::clone(&self.barrier));
         Box::pin(async move { barrier.wait(&*nodes, members, index, applied_index).await })
-    }
-}
-
-/// Sent by a node that wants to join, or by a member that has restarted.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct JoinRequest {
-    /// The ID of the cluster that the node's data belongs to, or 0 if none.
-    pub cluster: u64,
-    /// The node ID is 0 until the cluster assigns one.
-    pub node: NodeInfo,
-    /// Identifies the node across retries and restarts, so that a repeated join gets the same node ID.
-    pub token: u64,
-    /// The node's Raft member ID. It changes when the node's meta directory is recreated.
-    pub member: u64,
-    /// The Tidemark release that the node runs.
-    pub version: String,
-}
-
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum JoinResponse {
-    Joined(JoinResult),
-    /// The node's own cluster committed the request and rejected it. Only this response makes a node stop.
-    Rejected(String),
-    /// The peer cannot decide: it has no leader, no metadata, or the metadata of another cluster.
-    RetryLater(String),
-}
-
-/// The result of a successful join.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct JoinResult {
-    pub cluster: u64,
-    pub node: NodeId,
-    /// All members, with their current addresses.
-    pub nodes: Vec<NodeInfo>,
-}
-
-binary_struct!(JoinRequest { cluster, node, token, member, version });
-binary_struct!(JoinResult { cluster, node, nodes });
-
-impl BinaryCodec for JoinResponse {
-    fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Joined(joined) => {
-                out.push(0);
-                joined.put(out);
-            }
-            Self::Rejected(reason) => {
-                out.push(1);
-                reason.put(out);
-            }
-            Self::RetryLater(reason) => {
-                out.push(2);
-                reason.put(out);
-            }
-        }
-    }
-
-    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(match take_byte(bytes)? {
-            0 => Self::Joined(BinaryCodec::take(bytes)?),
-            1 => Self::Rejected(BinaryCodec::take(bytes)?),
-            2 => Self::RetryLater(BinaryCodec::take(bytes)?),
-            _ => return Err(Malformed("unknown join response")),
-        })
-    }
-}
-
-/// Returns why a node with this metadata cannot answer for the cluster of the requesting node, if it cannot.
-fn reason_to_defer(meta: &ClusterMeta, request: &JoinRequest) -> Option<&'static str> {
-    if meta.cluster_id == 0 || meta.members.is_empty() {
-        Some("the peer has no cluster metadata yet")
-    } else if request.cluster != 0 && request.cluster != meta.cluster_id {
-        Some("this node's data belongs to another cluster than the peer's")
-    } else if request.node.id.0 > meta.last_id {
-        Some("the peer's metadata is older than this node")
-    } else {
-        None
     }
 }
 
@@ -151,6 +70,8 @@ pub struct MetaService {
     /// Old and new addresses of nodes whose address change may not be committed yet because there is no
     /// leader.
     address_changes: RefCell<BTreeMap<NodeId, (String, String)>>,
+    /// The last response to this node's own request. It may list nodes that the local metadata lacks so far.
+    joined: RefCell<Option<JoinResult>>,
     /// Set once the clock is initialized.
     cores: OnceCell<Cores>,
 }
@@ -168,6 +89,7 @@ impl MetaService {
             runtime,
             address,
             address_changes: RefCell::default(),
+            joined: RefCell::default(),
             cores: OnceCell::new(),
         }
     }
@@ -184,8 +106,20 @@ impl MetaService {
 
     /// Handles a [`JoinRequest`]. Returns `None` if it cannot be decoded.
     pub(crate) async fn serve_join(&self, body: &[u8]) -> Option<Vec<u8>> {
-        let request = binary::decode_exact(body).ok()?;
-        Some(binary::encode(&self.join(request).await))
+        let request = binary::decode_prefix(body).ok()?;
+        Some(binary::encode(&(self.nodes.local_id(), self.join(request).await)))
+    }
+
+    /// Handles [`RpcMethod::Identify`]. A fenced process no longer runs its node, so it responds with `None`.
+    pub(crate) fn serve_identify(&self) -> Vec<u8> {
+        let process: Process = (self.nodes.local_id(), self.meta_store.incarnation());
+        binary::encode(&self.cores().and_then(Cores::fence_reason).is_none().then_some(process))
+    }
+
+    /// Returns the process that responds at `address`, if any.
+    async fn identify(&self, address: &str) -> Option<Process> {
+        let request = self.nodes.call_at(address.to_owned(), RpcMethod::Identify, Vec::new(), RPC_TIMEOUT);
+        binary::decode_prefix(&self.runtime.timeout(RPC_TIMEOUT, request).await?.ok()?).ok()?
     }
 
     /// Returns this core's handle, or `None` until the clock is initialized.
@@ -194,29 +128,41 @@ impl MetaService {
     }
 
     async fn join(&self, request: JoinRequest) -> JoinResponse {
-        let meta = self.meta_store.current();
-        if let Some(reason) = reason_to_defer(&meta, &request) {
+        let (meta, registration) = (self.meta_store.current(), &request.registration);
+        if let Some(reason) = join::reason_to_defer(&meta, &request) {
             return JoinResponse::RetryLater(reason.to_owned());
         }
-        let JoinRequest { node, token, member, version, .. } = request;
-        let existing = meta.members.iter().find(|info| info.token == token).map(|info| info.node);
-        let address = node.tcp_address.clone();
-        let command = Command::Join { node, token, member, version };
+        if registration.incarnation == self.meta_store.incarnation() {
+            return JoinResponse::RetryLater("this is the node's own address".to_owned());
+        }
+        let existing = meta.members.iter().find(|info| info.token == registration.token);
+        let command = Command::Register {
+            registration: registration.clone(),
+            replaces: existing.map_or((0, 0), |info| (info.incarnation, info.member)),
+            now: self.runtime.wall_ns(),
+        };
         let id = match existing {
-            Some(id) => {
+            Some(info) => {
+                if let Some(objection) = self.check_returning(&meta, info, &request, &command).await {
+                    return objection;
+                }
                 // Do not wait for the commit, because the returning member may be needed to elect a leader.
                 let meta_store = self.meta_store.clone();
                 self.runtime.spawn(Priority::Control, async move {
                     meta_store.propose(command).await;
                 });
-                id
+                info.node
             }
             None => match self.meta_store.propose(command).await.outcome {
                 Ok(outcome) => NodeId(outcome.id),
-                Err(error @ MetaError::Unavailable(_)) => return JoinResponse::RetryLater(error.to_string()),
-                Err(error) => return JoinResponse::Rejected(error.to_string()),
+                Err(error @ (MetaError::Unavailable(_) | MetaError::Conflict)) => {
+                    return JoinResponse::RetryLater(error.to_string());
+                }
+                Err(MetaError::NodeNotFound) => return JoinResponse::Removed,
+                Err(error) => return JoinResponse::Refused(error.to_string()),
             },
         };
+        let address = request.registration.node.tcp_address;
         let old_address = meta.node(id).map(|node| node.tcp_address.clone()).unwrap_or_default();
         self.address_changes.borrow_mut().insert(id, (old_address, address));
         let current = self.meta_with_current_addresses();
@@ -224,8 +170,39 @@ impl MetaService {
         JoinResponse::Joined(JoinResult { cluster: current.cluster_id, node: id, nodes: current.nodes })
     }
 
+    /// Returns why a process may not take over the node `registered`, if it may not.
+    async fn check_returning(
+        &self,
+        meta: &ClusterMeta,
+        registered: &MemberInfo,
+        request: &JoinRequest,
+        command: &Command,
+    ) -> Option<JoinResponse> {
+        let (incarnation, new_address) =
+            (request.registration.incarnation, &request.registration.node.tcp_address);
+        if registered.incarnation == incarnation {
+            return None;
+        }
+        let current = self.meta_with_current_addresses();
+        let old_address =
+            current.node(registered.node).map(|node| &node.tcp_address).filter(|old| *old != new_address);
+        let at_old_address = async { self.identify(old_address?).await };
+        let (old, new) = zip(at_old_address, self.identify(new_address)).await;
+        for (process, address) in [(old, old_address.unwrap_or(new_address)), (new, new_address)] {
+            if process.is_some_and(|process| process.0 == registered.node && process.1 != incarnation) {
+                return Some(JoinResponse::Refused(join::duplicate_message(registered.node, address)));
+            }
+        }
+        // A request can outlive its process, which must not displace its successor.
+        let is_alive = new.is_some_and(|process| process.1 == incarnation);
+        let unreachable =
+            || JoinResponse::RetryLater(format!("the peer cannot reach this node at {new_address}"));
+        join::objection(meta, registered, request, command).or_else(|| (!is_alive).then(unreachable))
+    }
+
     /// Adopts the node addresses from another member's join response.
     pub(crate) fn update_addresses(&self, joined: &JoinResult) {
+        self.joined.replace(Some(joined.clone()));
         let meta = self.meta_store.current();
         for node in joined.nodes.iter().filter(|node| node.id != self.nodes.local_id()) {
             let old_address = meta.node(node.id).map(|info| &info.tcp_address);
@@ -241,6 +218,10 @@ impl MetaService {
     /// Returns the cluster metadata with uncommitted address changes applied. This core's connections use it.
     pub(crate) fn meta_with_current_addresses(&self) -> ClusterMeta {
         let mut meta = ClusterMeta::clone(&self.meta_store.current());
+        if let Some(joined) = &*self.joined.borrow() {
+            meta.cluster_id = joined.cluster;
+            meta.nodes.extend(joined.nodes.iter().filter(|node| node.id.0 > meta.last_id).cloned());
+        }
         for node in &mut meta.nodes {
             if node.id == self.nodes.local_id() {
                 node.tcp_address.clone_from(&self.address);

@@ -18,8 +18,10 @@ pub enum RpcMethod {
     SyncClock,
     /// Waits until all cores of the node have applied the metadata log up to an index.
     WaitApplied,
-    /// Returns whether the caller has been removed from the cluster.
+    /// Returns whether the caller has been removed from the cluster or superseded.
     CheckMembership,
+    /// Returns the node ID and incarnation of the process at an address.
+    Identify,
     /// Renews the caller's metadata lease.
     Lease,
     /// Returns how long the metadata leases that the node granted may still last.
@@ -48,7 +50,7 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 19] = [
+    pub(crate) const ALL: [Self; 20] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -56,6 +58,7 @@ impl RpcMethod {
         Self::SyncClock,
         Self::WaitApplied,
         Self::CheckMembership,
+        Self::Identify,
         Self::Lease,
         Self::LeaseReport,
         Self::Write,
@@ -81,6 +84,7 @@ impl RpcMethod {
             Self::CheckMembership => 0x007,
             Self::Lease => 0x008,
             Self::LeaseReport => 0x009,
+            Self::Identify => 0x00a,
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
@@ -107,6 +111,7 @@ impl RpcMethod {
             | Self::SyncClock
             | Self::WaitApplied
             | Self::CheckMembership
+            | Self::Identify
             | Self::Lease
             | Self::LeaseReport
             | Self::RegisterFields
@@ -125,6 +130,7 @@ impl RpcMethod {
             Self::ReadIndex
                 | Self::WaitApplied
                 | Self::CheckMembership
+                | Self::Identify
                 | Self::LeaseReport
                 | Self::ReplicationStatus
                 | Self::KnownFields

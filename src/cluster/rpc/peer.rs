@@ -76,7 +76,7 @@ impl Peer {
         }
     }
 
-    /// Closes the connections, after in-flight RPCs finish, because the node has left the cluster.
+    /// Closes the connections, after in-flight RPCs finish, because the node has left the cluster or moved.
     pub(crate) fn disconnect(&self) {
         self.low_latency.set_state(State::Idle);
         self.bulk.set_state(State::Idle);

@@ -60,14 +60,19 @@ impl Inner {
         self.handshaker.set_identity(meta.cluster_id, local_node);
         let others = meta.nodes.iter().filter(|info| info.id != local_node && !info.tcp_address.is_empty());
         let others = others.map(|info| (info.id, info.tcp_address.clone())).collect();
-        *self.addresses.borrow_mut() = others;
+        let previous = self.addresses.replace(others);
         let mut removed = Vec::new();
         self.peers.borrow_mut().retain(|node, peer| {
-            let is_member = self.addresses.borrow().contains_key(node);
-            if !is_member {
+            // The process at a node's old address may still be running, but it is no longer that node.
+            let is_valid = self
+                .addresses
+                .borrow()
+                .get(node)
+                .is_some_and(|new| previous.get(node).is_none_or(|old| old == new));
+            if !is_valid {
                 removed.push(Rc::clone(peer));
             }
-            is_member
+            is_valid
         });
         removed.iter().for_each(|peer| peer.disconnect());
     }

@@ -13,27 +13,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
-use ::raft::{Config, RawNode, SnapshotStatus, StateRole, Storage};
+use ::raft::{RawNode, SnapshotStatus, StateRole, Storage};
 use hashbrown::HashMap;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, binary};
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;
 
+use super::config::{ELECTION_TICKS, HEARTBEAT_TICKS, TICK, is_only_voter, new_raw_node, stable_voters};
 use super::log::Log;
 use super::message::{self, decode_message, encode_message};
 use super::proposals::Proposals;
 use super::reads::Reads;
+use super::rollback::{self, Rollback, Verdict};
 use super::state_machine::{Proposal, StateMachine, decode_changes, to_conf_change};
 use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
 use crate::Command;
 use crate::store::{SnapshotState, Store};
-
-/// The Raft tick interval. The election timeout is between one and two times [`ELECTION_TICKS`]. Every
-/// heartbeat wakes all nodes.
-const TICK: Duration = Duration::from_millis(100);
-const ELECTION_TICKS: usize = 5;
-const HEARTBEAT_TICKS: usize = 2;
 
 /// How long a leader that is shutting down waits for the leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,11 +38,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// can catch up from the log.
 const RETAINED_ENTRIES_MAX: usize = 1_000;
 const RETAINED_BYTES_MAX: usize = 256 * 1024;
-
-/// Limits on entry bytes per message, messages in flight per member, and uncommitted bytes.
-const MESSAGE_BYTES: u64 = 64 * 1024;
-const MESSAGES_IN_FLIGHT: usize = 32;
-const UNCOMMITTED_BYTES: u64 = 1024 * 1024;
 
 /// A request to the driver.
 pub(crate) enum Input {
@@ -62,6 +53,10 @@ pub(crate) enum Input {
     },
     /// Requests the read index. The sender is dropped if this node cannot provide one.
     ReadIndex(flume::Sender<u64>),
+    ReplaceMember {
+        member: u64,
+        reply: flume::Sender<Result<()>>,
+    },
     Stop(flume::Sender<Result<()>>),
 }
 
@@ -90,6 +85,7 @@ pub(crate) struct Driver<D: Disk> {
     deliveries: (flume::Sender<DeliveryReport>, flume::Receiver<DeliveryReport>),
     proposals: Proposals,
     reads: Reads,
+    rollback: Rollback,
     /// Node ids learned from incoming messages, for members that the state machine does not list yet.
     routes: HashMap<u64, NodeId>,
     /// Monotonic time of the last message from each member.
@@ -98,34 +94,6 @@ pub(crate) struct Driver<D: Disk> {
     pub(super) last_membership_check_ns: u64,
     /// The pending stop request and the time it arrived.
     stop_request: Option<(flume::Sender<Result<()>>, u64)>,
-}
-
-fn new_raw_node(member: u64, applied: u64, log: Log) -> Result<RawNode<Log>> {
-    let config = Config {
-        id: member,
-        applied,
-        election_tick: ELECTION_TICKS,
-        heartbeat_tick: HEARTBEAT_TICKS,
-        pre_vote: true,
-        check_quorum: true,
-        max_size_per_msg: MESSAGE_BYTES,
-        max_inflight_msgs: MESSAGES_IN_FLIGHT,
-        max_uncommitted_size: UNCOMMITTED_BYTES,
-        ..Config::default()
-    };
-    let logger = slog::Logger::root(slog::Discard, slog::o!());
-    RawNode::new(&config, log, &logger)
-        .map_err(|error| Error::Invalid(format!("failed to start Raft: {error}")))
-}
-
-/// Counts the voters, except those that a joint configuration is still adding.
-fn stable_voters(members: &ConfState) -> usize {
-    let before = &members.voters_outgoing;
-    members.voters.iter().filter(|voter| before.is_empty() || before.contains(voter)).count()
-}
-
-fn is_only_voter(members: &ConfState, member: u64) -> bool {
-    members.voters == [member] && members.voters_outgoing.is_empty()
 }
 
 fn nanos(time: Duration) -> u64 {
@@ -162,6 +130,7 @@ impl<D: Disk> Driver<D> {
             deliveries: flume::unbounded(),
             proposals: Proposals::new(shared.runtime.random()),
             reads: Reads::default(),
+            rollback: Rollback::default(),
             routes: HashMap::new(),
             last_contact_ns: HashMap::new(),
             last_tick_ns: now_ns,
@@ -183,6 +152,11 @@ impl<D: Disk> Driver<D> {
 
     pub(crate) async fn run(mut self) {
         while self.receive().await {
+            if self.rollback.is_detected() {
+                let result = self.replace_member().await;
+                self.rollback.finish(&result);
+                result.unwrap_or_else(|error| self.handle_error(error));
+            }
             self.tick();
             self.send_proposals();
             self.reads.start_round(&mut self.raw_node);
@@ -260,7 +234,7 @@ impl<D: Disk> Driver<D> {
 
     /// Returns whether this is the only node in the cluster.
     fn is_single_node(&self) -> bool {
-        is_only_voter(&self.members, self.shared.member)
+        is_only_voter(&self.members, self.shared.member.get())
             && self.members.learners.is_empty()
             && self.state_machine.meta.members.len() <= 1
     }
@@ -297,13 +271,16 @@ impl<D: Disk> Driver<D> {
             Input::Messages { from, messages } => messages.iter().for_each(|bytes| self.step(from, bytes)),
             Input::ReadIndex(_) if self.has_failed() => {}
             Input::ReadIndex(reply) => self.reads.add(reply),
+            Input::ReplaceMember { member, reply } => {
+                self.rollback.request(member == self.shared.member.get(), reply)
+            }
             Input::Stop(reply) => self.stop_request = Some((reply, self.now_ns())),
         }
     }
 
     /// Decodes a message from another member and passes it to the Raft library.
     fn step(&mut self, from: NodeId, bytes: &[u8]) {
-        let message = match decode_message(bytes, self.shared.member) {
+        let message = match decode_message(bytes, self.shared.member.get()) {
             Ok(message) => message,
             Err(malformed) => {
                 tracing::debug!(node = from.0, reason = malformed.0, "ignoring malformed Raft message");
@@ -313,14 +290,9 @@ impl<D: Disk> Driver<D> {
         if self.has_failed() {
             return;
         }
-        let is_leader_heartbeat =
-            message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= self.raw_node.raft.term;
-        if is_leader_heartbeat && message.commit > self.raw_node.raft.raft_log.last_index() {
-            // This node has lost acknowledged state, so it could vote twice in a term. The library would also
-            // panic.
-            let reason = "the local Raft log is missing entries that this node already acknowledged; stop \
-                 the node, move its meta directory aside, and start it with -join";
-            return self.halt(Error::Invalid(reason.to_owned()));
+        let may_vote = self.shared.electorate.borrow().as_ref().is_none_or(|nodes| nodes.contains(&from));
+        if self.rollback.inspect(&self.raw_node, &message, may_vote) == Verdict::Ignore {
+            return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.is_log_persisted() {
             return;
@@ -382,7 +354,7 @@ impl<D: Disk> Driver<D> {
 
     /// Starts an election if this node is the only voter and is not the leader yet.
     fn campaign_if_only_voter(&mut self) {
-        let is_sole_voter = is_only_voter(&self.members, self.shared.member);
+        let is_sole_voter = is_only_voter(&self.members, self.shared.member.get());
         if is_sole_voter && !self.has_failed() && !self.is_leader() && self.is_log_persisted() {
             let _ = self.raw_node.campaign();
             self.randomize_election_timeout();
@@ -508,7 +480,7 @@ impl<D: Disk> Driver<D> {
     fn snapshot_state(&self) -> SnapshotState {
         let (index, log) = (self.applied, self.raw_node.store());
         SnapshotState {
-            raft_id: self.shared.member,
+            raft_id: self.shared.member.get(),
             index,
             term: log.term(index).unwrap_or(log.base().1),
             conf_state: self.members.clone(),
@@ -521,7 +493,7 @@ impl<D: Disk> Driver<D> {
         let state_machine =
             StateMachine::from_bytes(&snapshot.data).map_err(|malformed| unsupported_format(malformed.0))?;
         Ok(SnapshotState {
-            raft_id: self.shared.member,
+            raft_id: self.shared.member.get(),
             index: snapshot_meta.index,
             term: snapshot_meta.term,
             conf_state: snapshot_meta.get_conf_state().clone(),
@@ -614,7 +586,7 @@ impl<D: Disk> Driver<D> {
 
     /// Transfers leadership to the most up-to-date voter. Returns `false` if there is no other voter.
     pub(super) fn transfer_leadership(&mut self) -> bool {
-        let local = self.shared.member;
+        let local = self.shared.member.get();
         let others = self.members.voters.iter().filter(|member| **member != local);
         let matched =
             |member: &&u64| self.raw_node.raft.prs().get(**member).map_or(0, |progress| progress.matched);
@@ -639,16 +611,33 @@ impl<D: Disk> Driver<D> {
         if !matches!(error, Error::DiskFull { .. } | Error::Full { .. }) {
             return self.halt(error);
         }
-        let mut log = std::mem::take(self.raw_node.mut_store());
-        log.members = self.members.clone();
-        match new_raw_node(self.shared.member, self.applied, log) {
-            Ok(raw_node) => self.raw_node = raw_node,
-            Err(error) => return self.halt(error),
+        if let Err(error) = self.restart_raft() {
+            return self.halt(error);
         }
-        self.randomize_election_timeout();
-        if is_only_voter(&self.members, self.shared.member) {
+        if is_only_voter(&self.members, self.shared.member.get()) {
             self.proposals.fail_all(&error);
         }
+    }
+
+    fn restart_raft(&mut self) -> Result<()> {
+        let mut log = std::mem::take(self.raw_node.mut_store());
+        log.members = self.members.clone();
+        self.raw_node = new_raw_node(self.shared.member.get(), self.applied, log)?;
+        self.randomize_election_timeout();
+        Ok(())
+    }
+
+    /// Continues with the same log under a new member id. See [`super::rollback`].
+    async fn replace_member(&mut self) -> Result<()> {
+        if is_only_voter(&self.members, self.shared.member.get()) || self.is_leader() {
+            return Err(rollback::only_voter_error());
+        }
+        let state = SnapshotState { raft_id: self.shared.runtime.random() | 1, ..self.snapshot_state() };
+        let log = self.raw_node.store();
+        self.store.replace(&state, log.base(), &log.hard_state, log.all_entries()).await?;
+        tracing::warn!("the meta directory was rolled back; this node rejoins as a Raft learner");
+        self.shared.member.set(state.raft_id);
+        self.restart_raft()
     }
 
     /// Stops taking part in Raft until the next restart.

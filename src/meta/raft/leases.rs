@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 use tidemark_engine::model::NodeId;
-use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::notify::Signal;
 
@@ -49,14 +49,7 @@ impl MetaStore {
     }
 
     async fn request_lease(&self, node: NodeId, applied: u64) -> Option<LeaseResponse> {
-        let transport = &self.shared.transport;
-        let response = transport.call(node, RaftRpc::Lease, encode(&applied)).await?;
-        if !response.is_empty() {
-            return decode_exact(&response).ok();
-        }
-        // The node may run a release without leases. If it is the leader, use its read index.
-        let index = decode_exact(&transport.call(node, RaftRpc::ReadIndex, Vec::new()).await?).ok()?;
-        Some(LeaseResponse { index, is_granted: true, is_leader: true })
+        decode_prefix(&self.shared.transport.call(node, RaftRpc::Lease, encode(&applied)).await?).ok()
     }
 
     /// Handles a lease request from a node that has applied the index `applied`.
@@ -92,7 +85,7 @@ impl MetaStore {
             wait.borrow_mut().record_applied(*node, runtime.monotonic_ns());
             changed.raise();
             let response = transport.call(*node, RaftRpc::LeaseReport, Vec::new()).await;
-            if let Some(Ok(report)) = response.map(|bytes| decode_exact::<LeaseReport>(&bytes)) {
+            if let Some(Ok(report)) = response.map(|bytes| decode_prefix::<LeaseReport>(&bytes)) {
                 wait.borrow_mut().record_report(*node, &report, runtime.monotonic_ns());
                 changed.raise();
             }

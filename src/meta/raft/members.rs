@@ -54,7 +54,7 @@ impl<D: Disk> Driver<D> {
         }
         self.last_membership_check_ns = now_ns;
         let peers = self.peers(now_ns);
-        let local = self.shared.member;
+        let local = self.shared.member.get();
         if !peers.iter().any(|peer| peer.member == local) {
             return;
         }
@@ -84,7 +84,7 @@ impl<D: Disk> Driver<D> {
                 is_meta: meta.node(info.node).is_some_and(|node| node.is_meta),
                 // The timeout of a member that has never been in contact starts now.
                 is_reachable: *self.last_contact_ns.entry(member).or_insert(now_ns) >= cutoff_ns
-                    || member == self.shared.member,
+                    || member == self.shared.member.get(),
                 // A member with an empty log has persisted nothing yet, so it could forget its vote.
                 is_caught_up: matched > 0 && matched + PROMOTION_LAG_MAX >= last_index,
             }

@@ -5,6 +5,7 @@
 //! Each proposal has a unique id. The proposing node resends it to the leader as often as needed, and learns
 //! the result when it applies the entry from its own log. Duplicate entries are ignored.
 
+mod config;
 mod driver;
 mod leases;
 pub(crate) mod log;
@@ -12,6 +13,7 @@ mod members;
 pub mod message;
 mod proposals;
 mod reads;
+mod rollback;
 pub(crate) mod state_machine;
 
 use std::cell::{Cell, RefCell};
@@ -68,7 +70,7 @@ pub enum RaftRpc {
     Propose,
     /// Requests the leader's read index. The response is empty if the node cannot provide one.
     ReadIndex,
-    /// Requests a metadata lease. The response is empty if the node does not support leases.
+    /// Requests a metadata lease.
     Lease,
     /// Asks how long the leases that the node granted may still last.
     LeaseReport,
@@ -137,7 +139,10 @@ struct Shared {
     grants: RefCell<Grants>,
     /// Has one reference for each placement that is being proposed, besides this one.
     placements: Rc<()>,
-    member: u64,
+    member: Cell<u64>,
+    incarnation: u64,
+    /// The only nodes with which this node holds elections, or `None` for all.
+    electorate: RefCell<Option<Vec<NodeId>>>,
     transport: Rc<dyn RaftTransport>,
     runtime: Runtime,
 }
@@ -162,7 +167,10 @@ impl MetaStore {
             failed: Signal::new(),
             grants: RefCell::new(Grants::new(runtime.monotonic_ns())),
             placements: Rc::default(),
-            member: state.raft_id,
+            member: Cell::new(state.raft_id),
+            // The member id is stored only if the journal is new, and may then equal the incarnation.
+            incarnation: member,
+            electorate: RefCell::default(),
             transport,
             runtime: runtime.clone(),
         });
@@ -185,9 +193,28 @@ impl MetaStore {
         self.updates.clone()
     }
 
-    /// Returns this node's Raft member id. If the meta directory is lost, the node gets a new id.
+    /// Returns this node's Raft member id. It changes if the meta directory is lost or rolled back.
     pub fn member(&self) -> u64 {
-        self.shared.member
+        self.shared.member.get()
+    }
+
+    /// Returns the random id of this process. It is never 0.
+    pub fn incarnation(&self) -> u64 {
+        self.shared.incarnation
+    }
+
+    /// Ignores the votes and vote requests of all nodes but `electorate`, or of none if that is `None`. A
+    /// restarted node first asks each peer whether it knows of a later run, whose votes would be forgotten.
+    pub fn restrict_elections(&self, electorate: Option<Vec<NodeId>>) {
+        *self.shared.electorate.borrow_mut() = electorate;
+    }
+
+    /// Gives up the Raft member id `member` because the log was rolled back, unless that has happened
+    /// already. The node must then register its new id. Fails if the node is the only voter.
+    pub async fn replace_member(&self, member: u64) -> Result<()> {
+        let (reply, result) = flume::bounded(1);
+        let _ = self.inbox.send(Input::ReplaceMember { member, reply });
+        result.recv_async().await.unwrap_or(Err(Error::Closed))
     }
 
     pub fn leader(&self) -> Leader {
@@ -264,7 +291,7 @@ impl MetaStore {
                     }
                     Leader::Remote(node) => {
                         let response = shared.transport.call(node, RaftRpc::ReadIndex, Vec::new()).await;
-                        if let Some(Ok(index)) = response.map(|bytes| binary::decode_exact(&bytes)) {
+                        if let Some(Ok(index)) = response.map(|bytes| binary::decode_prefix(&bytes)) {
                             return index;
                         }
                     }
@@ -290,7 +317,7 @@ impl MetaStore {
     pub async fn handle_rpc(&self, from: NodeId, rpc: RaftRpc, body: Vec<u8>) -> Vec<u8> {
         match rpc {
             RaftRpc::Messages => {
-                if let Ok(messages) = binary::decode_exact(&body) {
+                if let Ok(messages) = binary::decode_prefix(&body) {
                     let _ = self.inbox.send(Input::Messages { from, messages });
                 }
                 Vec::new()
@@ -299,7 +326,7 @@ impl MetaStore {
                 let _ = self.inbox.send(Input::Forwarded(body));
                 Vec::new()
             }
-            RaftRpc::Lease => match binary::decode_exact(&body) {
+            RaftRpc::Lease => match binary::decode_prefix(&body) {
                 Ok(applied) => binary::encode(&self.grant_lease(from, applied).await),
                 Err(_) => Vec::new(),
             },

@@ -10,6 +10,7 @@ use tidemark_runtime::{Priority, Runtime};
 
 use super::join::{BootstrapPeers, NodeDescriptor, open_meta};
 use crate::cluster::meta::clock_sync;
+use crate::cores::losses;
 use crate::cores::serve::NodeServices;
 use crate::cores::start::{self, Core, CoreSetup};
 use crate::statement::delete::coordinator;
@@ -56,6 +57,9 @@ pub async fn start<D: Disk>(
     let core = start::open(runtime.clone(), disks.data.clone(), setup, bootstrap, services)
         .await
         .map_err(error_text)?;
+    if meta.is_some() {
+        losses::report_recorded(&core.cores, &disks.data).await.map_err(error_text)?;
+    }
     if let Some((nodes, meta_service)) = &cluster_handles
         && let Some(meta_service) = meta_service.get()
     {

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 const DATA_STAMP: &str = "wal-stamp";
 const WAL_STAMP: &str = "tidemark-stamp";
 
-/// A WAL directory is labeled with its node. The label is an empty directory, so that creating it is atomic,
-/// and its name is this prefix and the node's token.
+/// A WAL directory is labeled with its node. The label is a directory, so that creating it is atomic, and its
+/// name is this prefix and the node's token. In a cluster, an empty directory in it names the last process.
 pub(super) const LABEL_PREFIX: &str = "tidemark-node-";
 
 /// Returns the ids of the WALs in a directory, in ascending order.
@@ -81,6 +81,7 @@ fn remove_vacated_dir(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().as_bytes().starts_with(LABEL_PREFIX.as_bytes()) {
+            fs::read_dir(entry.path())?.try_for_each(|mark| fs::remove_dir(mark?.path()))?;
             fs::remove_dir(entry.path())?;
         }
     }

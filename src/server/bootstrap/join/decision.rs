@@ -2,8 +2,8 @@
 //!
 //! Invariants, which the tests check for every state:
 //! - A new cluster or a new node starts only on directories that hold no points.
-//! - A member that lost its data or WAL directory does not start, because its peers would treat it as a
-//!   complete replica.
+//! - A member without its data or WAL directory starts only if other nodes have all its shards. An unmounted
+//!   disk looks the same as a lost one.
 //! - A refusal names the next step, and never advises deleting anything.
 //!
 //! docs/cluster.md has the same table for operators.
@@ -14,7 +14,7 @@ use tidemark_engine::model::NodeId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Meta {
     Missing,
-    /// A join was interrupted before the metadata arrived.
+    /// A join was interrupted before the metadata arrived, or the metadata predates the node's peers.
     Incomplete,
     /// A standalone server without databases or users.
     Unused,
@@ -60,6 +60,8 @@ pub(super) struct State {
     pub wal: Wal,
     /// Whether `join` is set.
     pub joins: bool,
+    /// Whether the metadata lists a shard that only this node serves, and whose loss was not accepted.
+    pub has_only_replica: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +75,8 @@ pub(super) enum Action {
     JoinAsNewNode,
     /// Fetches the metadata from the cluster that the data belongs to.
     JoinAsSameNode,
+    /// Waits until the cluster has made this node a joining owner of its shards.
+    ReadmitWithoutData,
 }
 
 /// A reason not to start.
@@ -82,8 +86,9 @@ pub(super) enum Refusal {
     MetaMissing,
     UnidentifiedData,
     MemberDataMissing,
+    OnlyReplicaDataMissing,
     StandaloneDataMissing,
-    MemberWalMissing,
+    OnlyReplicaWalMissing,
     StandaloneWalMissing,
     ForeignData,
     ForeignWal,
@@ -105,13 +110,16 @@ pub(super) fn decide(state: State) -> Result<Action, Refusal> {
         (Missing | Incomplete, _, _, false) => Err(Refusal::MetaMissing),
 
         // Directories that are lost or do not belong together.
+        (Member, Data::Missing, Wal::Foreign, _) => Err(Refusal::ForeignWal),
+        (Member, Data::Missing, _, _) if state.has_only_replica => Err(Refusal::OnlyReplicaDataMissing),
+        (Member, Data::Missing, _, _) => Ok(Action::ReadmitWithoutData),
         (Member | Unlisted, Data::Missing | Data::Unidentified, _, _) => Err(Refusal::MemberDataMissing),
         (Standalone, Data::Missing, _, _) => Err(Refusal::StandaloneDataMissing),
         (StandaloneWithoutShards | Standalone | Member | Unlisted, Data::Foreign, _, _)
         | (Unused, Data::Foreign, _, false) => Err(Refusal::ForeignData),
         (_, _, Wal::Foreign, _) => Err(Refusal::ForeignWal),
-        (Missing | Incomplete | Member | Unlisted, _, Wal::Missing, _)
-        | (Unused, Data::Foreign, Wal::Missing, _) => Err(Refusal::MemberWalMissing),
+        // A node that has to fetch the metadata first repeats this check afterwards.
+        (Member, _, Wal::Missing, _) if state.has_only_replica => Err(Refusal::OnlyReplicaWalMissing),
         (Standalone, _, Wal::Missing, _) => Err(Refusal::StandaloneWalMissing),
 
         // A member. An unused server with foreign data was interrupted after a cluster had admitted it.
@@ -144,9 +152,9 @@ impl Refusal {
                  with its old id"
             ),
             Self::MetaMissing => format!(
-                "this node has run before, but meta.dir has no metadata: mount or correct meta.dir. If it \
-                 is lost, start a cluster node with -join and the address of another node. For a standalone \
-                 server, {start_over}"
+                "this node has run before, but meta.dir has no metadata, or only an old copy: mount or \
+                 correct meta.dir. If it is lost, start a cluster node with -join and the address of another \
+                 node. For a standalone server, {start_over}"
             ),
             Self::UnidentifiedData => format!(
                 "data.dir has shards, but meta.dir has no metadata: mount or correct meta.dir. If it is \
@@ -160,12 +168,18 @@ impl Refusal {
                 "the metadata lists shards, but data.dir has none: mount or correct data.dir. If it is \
                  lost, {start_over}"
             ),
-            Self::MemberWalMissing => format!(
-                "the WAL directory of this cluster node is unexpectedly empty: is its disk mounted? \
-                 {replace}. If this node has the only replica of a shard or is the only voter, do not drop \
-                 it. Create a directory named 0 in the WAL directory instead: the node then starts, but \
-                 serves its shards without the lost writes"
-            ),
+            Self::OnlyReplicaDataMissing => {
+                "data.dir is unexpectedly empty, and this node has the only replica \
+                 of some shards: is its disk mounted? To start anyway and lose those shards' points, create \
+                 a directory named accept-data-loss in data.dir"
+                    .to_owned()
+            }
+            Self::OnlyReplicaWalMissing => {
+                "the WAL directory is unexpectedly empty, and this node has the only \
+                 replica of some shards: is its disk mounted? To start anyway and lose their writes in the \
+                 WAL, create a directory named 0 in it"
+                    .to_owned()
+            }
             Self::StandaloneWalMissing => "the WAL directory (data.wal-dir, or wal in data.dir) is \
                  unexpectedly empty: is its disk mounted? To start anyway and lose the writes in the WAL, \
                  create a directory named 0 in it"
@@ -201,14 +215,17 @@ mod tests {
     /// Every cell, without and with `join`: a word per state in `DATA`, and in it a letter per state in
     /// `WAL`. See [`letter`].
     const TABLE: [(Meta, [&str; 2]); 7] = [
-        (Meta::Missing, ["BBoo uuuu mmmm mmmm mmmm", "NNoo uuuu wJJx wJJx wJJx"]),
-        (Meta::Incomplete, ["mmoo uuuu mmmm mmmm mmmm", "NNoo uuuu wJJx wJJx wJJx"]),
-        (Meta::Unused, ["SSSx SSSx SSSx SSSx ffff", "NNNx jjjx NNNx jjjx wJJx"]),
+        (Meta::Missing, ["BBoo uuuu mmmm mmmm mmmm", "NNoo uuuu JJJx JJJx JJJx"]),
+        (Meta::Incomplete, ["mmoo uuuu mmmm mmmm mmmm", "NNoo uuuu JJJx JJJx JJJx"]),
+        (Meta::Unused, ["SSSx SSSx SSSx SSSx ffff", "NNNx jjjx NNNx jjjx JJJx"]),
         (Meta::StandaloneWithoutShards, ["SSSx SSSx SSSx SSSx ffff", "jjjx jjjx jjjx jjjx ffff"]),
         (Meta::Standalone, ["eeee vSSx vSSx vSSx ffff", "eeee vjjx vjjx vjjx ffff"]),
-        (Meta::Member, ["dddd dddd wMMx wMMx ffff", "dddd dddd wMMx wMMx ffff"]),
-        (Meta::Unlisted, ["dddd dddd wJJx wJJx ffff", "dddd dddd wJJx wJJx ffff"]),
+        (Meta::Member, ["RRRx dddd MMMx MMMx ffff", "RRRx dddd MMMx MMMx ffff"]),
+        (Meta::Unlisted, ["dddd dddd JJJx JJJx ffff", "dddd dddd JJJx JJJx ffff"]),
     ];
+
+    /// The row of a member that has the only replica of a shard. The other rows do not depend on that.
+    const ONLY_REPLICA_ROW: &str = "lllx dddd wMMx wMMx ffff";
 
     fn letter(decision: Result<Action, Refusal>) -> char {
         match decision {
@@ -217,12 +234,14 @@ mod tests {
             Ok(Action::ResumeMember) => 'M',
             Ok(Action::JoinAsNewNode) => 'N',
             Ok(Action::JoinAsSameNode) => 'J',
+            Ok(Action::ReadmitWithoutData) => 'R',
+            Err(Refusal::OnlyReplicaDataMissing) => 'l',
             Err(Refusal::OnlyWal) => 'o',
             Err(Refusal::MetaMissing) => 'm',
             Err(Refusal::UnidentifiedData) => 'u',
             Err(Refusal::MemberDataMissing) => 'd',
             Err(Refusal::StandaloneDataMissing) => 'e',
-            Err(Refusal::MemberWalMissing) => 'w',
+            Err(Refusal::OnlyReplicaWalMissing) => 'w',
             Err(Refusal::StandaloneWalMissing) => 'v',
             Err(Refusal::ForeignData) => 'f',
             Err(Refusal::ForeignWal) => 'x',
@@ -236,12 +255,15 @@ mod tests {
         let mut cells = Vec::new();
         for (meta, rows) in TABLE {
             for (joins, row) in [false, true].into_iter().zip(rows) {
-                let states =
-                    DATA.into_iter().flat_map(|data| WAL.map(|wal| State { meta, data, wal, joins }));
-                cells.extend(states.zip(row.chars().filter(|letter| *letter != ' ')));
+                for has_only_replica in [false, true] {
+                    let row = if has_only_replica && meta == Meta::Member { ONLY_REPLICA_ROW } else { row };
+                    let state = |data, wal| State { meta, data, wal, joins, has_only_replica };
+                    let states = DATA.into_iter().flat_map(|data| WAL.map(|wal| state(data, wal)));
+                    cells.extend(states.zip(row.chars().filter(|letter| *letter != ' ')));
+                }
             }
         }
-        assert_eq!(cells.len(), TABLE.len() * DATA.len() * WAL.len() * 2);
+        assert_eq!(cells.len(), TABLE.len() * DATA.len() * WAL.len() * 4);
         cells
     }
 
@@ -262,10 +284,14 @@ mod tests {
                 Ok(Action::JoinAsNewNode) => {
                     is_blank || meta == Meta::Unused && matches!(data, Data::Missing | Data::Empty)
                 }
-                Ok(Action::ResumeMember | Action::JoinAsSameNode) => {
+                Ok(action @ (Action::ResumeMember | Action::JoinAsSameNode)) => {
+                    let loses_writes =
+                        action == Action::ResumeMember && wal == Wal::Missing && state.has_only_replica;
                     !matches!(data, Data::Missing | Data::Unidentified)
-                        && matches!(wal, Wal::Empty | Wal::Present)
+                        && wal != Wal::Foreign
+                        && !loses_writes
                 }
+                Ok(Action::ReadmitWithoutData) => !state.has_only_replica && wal != Wal::Foreign,
                 Ok(Action::ResumeStandalone) => data != Data::Foreign && wal != Wal::Foreign,
                 Err(refusal) => {
                     let message = refusal.message(NodeId(2));

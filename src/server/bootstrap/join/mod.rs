@@ -1,29 +1,33 @@
 //! Obtains the cluster metadata at startup by bootstrapping, joining or rejoining a cluster.
 //!
 //! [`observe`] reads the state of the node's directories, [`decision`] maps that state to an action or a
-//! refusal, and this module carries the action out.
+//! refusal, and this module carries the action out. The [`registrar`] registers the process with its cluster.
 
 mod decision;
+mod lineage;
 mod observe;
+mod registrar;
 
 use std::cell::OnceCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::model::{NodeId, binary};
+use tidemark_engine::model::NodeId;
 use tidemark_meta::{
-    ClusterMeta, Command, MetaError, MetaStore, NoTransport, NodeInfo, RaftTransport, StartMode,
+    ClusterMeta, Command, DataDirectory, FEATURE_LEVEL, LossCause, MetaError, MetaStore, NoTransport,
+    NodeInfo, RaftTransport, Registration, StartMode,
 };
-use tidemark_runtime::{Priority, Runtime};
+use tidemark_runtime::Runtime;
 
-use self::decision::{Action, Refusal, decide};
+use self::decision::{Action, Refusal, Wal, decide};
+use self::observe::Observation;
+use self::registrar::Registrar;
 use super::identity::Identity;
-use crate::cluster::meta::raft_transport::{
-    JoinRequest, JoinResponse, JoinResult, MetaService, RpcRaftTransport,
-};
-use crate::cluster::{Nodes, RpcMethod};
-use crate::cores::start;
+use crate::cluster::Nodes;
+use crate::cluster::meta::join::{JoinResponse, JoinResult};
+use crate::cluster::meta::raft_transport::{MetaService, RpcRaftTransport};
+use crate::cores::{losses, start};
 
 /// Time limit for joining. The node then exits, so that its supervisor can restart it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,8 +35,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of one join RPC. The member forwards it to the leader, which may require an election.
 const JOIN_RPC_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Delay between passes over the join addresses.
-const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a restarted member waits for a peer to accept or refuse it, before it serves anyway.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a restarted member waits for confirmation that its metadata is up to date.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,125 +95,234 @@ pub(crate) async fn open_meta<D: Disk>(
             "ignoring a torn record at the end of the metadata journal; it was never acknowledged"
         );
     }
-    let (state, mut identity) =
-        observe::directories(runtime, &meta, data_disk, joins).await.map_err(error_text)?;
-    let action = decide(state).map_err(|refusal| refusal.message(identity.node))?;
+    let required = meta.current().feature_level;
+    if required > FEATURE_LEVEL {
+        return Err(MetaError::FeatureLevel { supported: FEATURE_LEVEL, required }.to_string());
+    }
+    let mut found = observe::directories(runtime, &meta, data_disk, joins).await.map_err(error_text)?;
+    let action = decide(found.state).map_err(|refusal| refusal.message(found.identity.node))?;
     if action == Action::JoinAsNewNode {
-        identity = Identity { cluster: 0, node: NodeId(0), ..identity };
+        found.identity = Identity { cluster: 0, node: NodeId(0), ..found.identity };
     }
     if matches!(action, Action::JoinAsNewNode | Action::JoinAsSameNode) && meta.is_single_node() {
-        // The node was an unused standalone server, so the cluster's metadata replaces its own.
+        // The node was a standalone server, so the cluster's metadata replaces its own.
         meta.close().await.map_err(error_text)?;
         let opened = MetaStore::open(meta_disk, "journal", StartMode::Rejoin, transport, runtime).await;
         (meta, _) = opened.map_err(error_text)?;
     }
-    observe::create_wal(data_disk, state).await.map_err(error_text)?;
-    if let Some(peers) = &peers {
-        let (nodes, address) = (Rc::clone(&peers.nodes), descriptor.tcp_address.clone());
-        let service = MetaService::new(meta.clone(), nodes, runtime.clone(), address);
-        let _ = peers.meta_service.set(Rc::new(service));
-    }
-    let startup = Startup { runtime, meta: &meta, descriptor, identity };
-    let member_identity = match (action, &peers) {
-        (Action::Bootstrap | Action::ResumeStandalone, _) | (_, None) => startup.bootstrap(data_disk).await?,
-        (Action::ResumeMember, Some(peers)) => startup.rejoin(peers),
-        (Action::JoinAsNewNode | Action::JoinAsSameNode, Some(peers)) => {
-            startup.join(peers, data_disk).await?
-        }
-    };
-    // Only warn, because the server must be able to start on a full disk so that the operator can drop data.
-    if let Err(error) = observe::label_wal(data_disk, &member_identity).await {
-        tracing::warn!(%error, "failed to label the WAL directory; the next startup tries again");
-    }
-    let is_current = meta.read_index(READ_INDEX_TIMEOUT).await == Some(meta.current().index);
+    let startup = Startup { runtime, meta: &meta, disk: data_disk, descriptor, found };
+    let (node, is_current) = startup.run(action, peers.as_ref()).await?;
     let cluster_meta = meta.current();
-    Ok((meta, start::InitialState { node: member_identity.node, cluster_meta, is_current }))
+    Ok((meta, start::InitialState { node, cluster_meta, is_current }))
 }
 
-struct Startup<'a> {
+struct Startup<'a, D> {
     runtime: &'a Runtime,
     meta: &'a MetaStore,
+    disk: &'a D,
     descriptor: &'a NodeDescriptor,
-    identity: Identity,
+    found: Observation,
 }
 
-impl Startup<'_> {
-    fn node(&self) -> NodeInfo {
-        let NodeDescriptor { http_address, tcp_address, is_meta, is_data, cores } = self.descriptor.clone();
-        NodeInfo { id: self.identity.node, http_address, tcp_address, is_meta, is_data, cores }
+impl<D: Disk> Startup<'_, D> {
+    /// Carries out `action`, and returns this node's ID and whether its metadata is known to be up to date.
+    async fn run(&self, action: Action, peers: Option<&BootstrapPeers>) -> Result<(NodeId, bool)> {
+        let (meta, member) = (self.meta, self.meta.member());
+        let is_member = matches!(action, Action::ResumeMember | Action::ReadmitWithoutData);
+        if is_member && peers.is_some() {
+            meta.restrict_elections(Some(Vec::new()));
+            if self.found.is_meta_outdated {
+                meta.replace_member(member).await.map_err(error_text)?;
+            }
+        }
+        // These actions can still be refused, and the disk may then be mounted.
+        if !matches!(action, Action::JoinAsSameNode | Action::ReadmitWithoutData) {
+            self.prepare_wal().await?;
+        }
+        let peers = peers.map(|peers| {
+            let (nodes, address) = (Rc::clone(&peers.nodes), self.descriptor.tcp_address.clone());
+            let service = Rc::new(MetaService::new(meta.clone(), nodes, self.runtime.clone(), address));
+            let _ = peers.meta_service.set(Rc::clone(&service));
+            (peers, service)
+        });
+        let identity = match (action, &peers) {
+            (Action::Bootstrap | Action::ResumeStandalone, _) | (_, None) => self.bootstrap().await?,
+            (Action::JoinAsNewNode | Action::JoinAsSameNode, Some((peers, _))) => self.join(peers).await?,
+            (Action::ResumeMember | Action::ReadmitWithoutData, Some((peers, _))) => {
+                peers.nodes.update_membership(self.found.identity.node, &meta.current());
+                Identity { cluster: meta.current().cluster_id, ..self.found.identity }
+            }
+        };
+        let registrar = peers.map(|(peers, service)| self.start_registrar(action, identity, peers, service));
+        if let Some(registrar) = &registrar {
+            match action {
+                Action::Bootstrap | Action::ResumeStandalone => {}
+                Action::ResumeMember => {
+                    _ = registrar.wait_for(FIRST_CONTACT_TIMEOUT, Registrar::has_asked_peers).await?
+                }
+                _ => wait_until_registered(registrar).await?,
+            }
+        }
+        self.complete_directories(action, identity).await?;
+        let mut read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
+        if let Some(registrar) = registrar.filter(|_| meta.member() != member) {
+            // The metadata was rolled back, so it may have users and databases that were dropped long ago.
+            wait_until_registered(&registrar).await?;
+            read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
+        }
+        Ok((identity.node, read_index.is_some_and(|index| index <= meta.current().index)))
     }
 
-    fn request(&self, cluster: u64) -> JoinRequest {
-        let (token, member) = (self.identity.token, self.meta.member());
-        JoinRequest {
-            cluster,
-            node: self.node(),
-            token,
-            member,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+    /// Records what the WAL has lost, and then creates the WAL if there is none.
+    async fn prepare_wal(&self) -> Result<()> {
+        let Observation { has_lost_wal, is_wal_mismatched, .. } = self.found;
+        for (is_found, cause) in
+            [(has_lost_wal, LossCause::LostWal), (is_wal_mismatched, LossCause::RolledBack)]
+        {
+            if is_found {
+                tracing::warn!(cause = cause.name(), "this node may have lost writes; see SHOW LOSS");
+                losses::record(self.disk, cause).await.map_err(error_text)?;
+            }
         }
+        observe::create_wal(self.disk, self.found.state).await.map_err(error_text)
+    }
+
+    /// Makes the changes to the directories that had to wait for the cluster's consent.
+    async fn complete_directories(&self, action: Action, identity: Identity) -> Result<()> {
+        if action == Action::JoinAsSameNode {
+            let has_only_replica =
+                self.meta.current().irreplaceable_shards_on(identity.node).next().is_some();
+            if has_only_replica && self.found.state.wal == Wal::Missing {
+                return Err(Refusal::OnlyReplicaWalMissing.message(identity.node));
+            }
+            self.prepare_wal().await?;
+        } else if action == Action::ReadmitWithoutData {
+            tracing::warn!("the data directory was empty; this node copies its shards again; see SHOW LOSS");
+            self.prepare_wal().await?;
+            identity.save(self.disk).await.map_err(error_text)?;
+            self.disk.remove_dir(observe::ACCEPT_DATA_LOSS).await.map_err(error_text)?;
+        }
+        // Only warn, because the server must be able to start on a full disk so that the operator can drop
+        // data.
+        if let Err(error) = observe::label_wal(self.disk, &identity).await {
+            tracing::warn!(%error, "failed to label the WAL directory; the next startup tries again");
+        }
+        Ok(())
+    }
+
+    fn registration(&self, identity: Identity) -> Registration {
+        let NodeDescriptor { http_address, tcp_address, is_meta, is_data, cores } = self.descriptor.clone();
+        Registration {
+            node: NodeInfo { id: identity.node, http_address, tcp_address, is_meta, is_data, cores },
+            token: identity.token,
+            member: self.meta.member(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            incarnation: self.meta.incarnation(),
+            feature_level: FEATURE_LEVEL,
+            data: DataDirectory::Present,
+            predecessors: self.found.lineage.incarnations.clone(),
+        }
+    }
+
+    fn start_registrar(
+        &self,
+        action: Action,
+        identity: Identity,
+        peers: &BootstrapPeers,
+        service: Rc<MetaService>,
+    ) -> Rc<Registrar<D>> {
+        let data = match action {
+            Action::ReadmitWithoutData if self.found.accepts_data_loss => DataDirectory::Abandoned,
+            Action::ReadmitWithoutData => DataDirectory::Missing,
+            _ => DataDirectory::Present,
+        };
+        Registrar::start(registrar::Context {
+            runtime: self.runtime.clone(),
+            meta: self.meta.clone(),
+            nodes: Rc::clone(&peers.nodes),
+            service,
+            disk: self.disk.clone(),
+            join: peers.join.clone(),
+            on_removed: Rc::clone(&peers.on_removed),
+            cluster: identity.cluster,
+            registration: Registration { data, ..self.registration(identity) },
+            lineage: self.found.lineage.clone(),
+            wal_label: observe::label_path(&identity),
+        })
     }
 
     /// Bootstraps a single-node cluster, or resumes one.
-    async fn bootstrap<D: Disk>(&self, disk: &D) -> Result<Identity> {
+    async fn bootstrap(&self) -> Result<Identity> {
         if self.meta.current().cluster_id == 0 {
             let command = Command::Bootstrap { cluster_id: self.runtime.random() | 1 };
             self.meta.propose(command).await.outcome.map_err(|error| error.to_string())?;
         }
         let node = self.register().await.map_err(|error| error.to_string())?;
-        let identity = Identity { cluster: self.meta.current().cluster_id, node, ..self.identity };
-        if identity != self.identity {
-            identity.save(disk).await.map_err(error_text)?;
+        let identity = Identity { cluster: self.meta.current().cluster_id, node, ..self.found.identity };
+        if identity != self.found.identity {
+            identity.save(self.disk).await.map_err(error_text)?;
         }
         Ok(identity)
     }
 
-    /// Registers this node's current details in the metadata if they have changed.
+    /// Registers the details of a node without peers if they have changed. It keeps the registered
+    /// incarnation, so that an ordinary start writes nothing.
     async fn register(&self) -> std::result::Result<NodeId, MetaError> {
-        let JoinRequest { node, token, member, version, .. } = self.request(0);
-        let cluster_meta = self.meta.current();
-        let is_registered = cluster_meta.node(node.id) == Some(&node)
-            && cluster_meta.members.iter().any(|info| {
-                (info.node, info.token, info.member, &info.version) == (node.id, token, member, &version)
+        let (current, mut registration) = (self.meta.current(), self.registration(self.found.identity));
+        let registered = current.members.iter().find(|info| info.token == registration.token);
+        registration.incarnation = registered.map_or(0, |info| info.incarnation);
+        let id = registration.node.id;
+        let is_unchanged = current.node(id) == Some(&registration.node)
+            && registered.is_some_and(|info| {
+                (info.member, &info.version) == (registration.member, &registration.version)
             });
-        if is_registered {
-            return Ok(node.id);
+        let is_upgraded = registered.is_some_and(|info| info.feature_level == FEATURE_LEVEL)
+            && current.feature_level >= current.supported_feature_level();
+        if is_unchanged && is_upgraded {
+            return Ok(id);
         }
-        let outcome = self.meta.propose(Command::Join { node, token, member, version }).await.outcome?;
-        Ok(NodeId(outcome.id))
+        let replaces = registered.map_or((0, 0), |info| (info.incarnation, info.member));
+        let update = async {
+            let command = Command::Register { registration, replaces, now: self.runtime.wall_ns() };
+            let node = NodeId(self.meta.propose(command).await.outcome?.id);
+            self.meta.propose(Command::RaiseFeatureLevel { level: FEATURE_LEVEL }).await.outcome?;
+            Ok(node)
+        };
+        // The feature level can wait, so that an upgraded server starts on a full disk.
+        update.await.or_else(|error| if is_unchanged { Ok(id) } else { Err(error) })
     }
 
-    /// Joins the cluster and waits for its metadata.
-    async fn join<D: Disk>(&self, peers: &BootstrapPeers, disk: &D) -> Result<Identity> {
+    /// Asks the cluster to admit this node.
+    async fn join(&self, peers: &BootstrapPeers) -> Result<Identity> {
         let cluster = match self.meta.current().cluster_id {
             // Without metadata, only the saved identity shows which cluster the data belongs to.
-            0 => self.identity.cluster,
+            0 => self.found.identity.cluster,
             cluster_id => cluster_id,
         };
         // Save the token first, so that retries are assigned the same node ID.
-        self.identity.save(disk).await.map_err(error_text)?;
-        let cluster_meta = self.meta.current();
+        self.found.identity.save(self.disk).await.map_err(error_text)?;
+        self.found.lineage.begin(self.disk, self.meta.incarnation()).await.map_err(error_text)?;
+        let (cluster_meta, registration) = (self.meta.current(), self.registration(self.found.identity));
         let member_addresses = cluster_meta.nodes.iter().map(|node| node.tcp_address.clone());
         let addresses: Vec<String> = peers.join.iter().cloned().chain(member_addresses).collect();
         tracing::info!(members = addresses.join(","), "joining the cluster");
         let joining = async {
             loop {
                 for address in &addresses {
-                    match send_join(&*peers.nodes, address, &self.request(cluster)).await {
+                    let request = registrar::request(self.meta, cluster, &registration);
+                    let response = registrar::send(&*peers.nodes, address, &request, JOIN_RPC_TIMEOUT).await;
+                    let reason = match response.map(|(_, response)| response) {
                         Ok(JoinResponse::Joined(joined)) => return Ok(joined),
-                        Ok(JoinResponse::Rejected(reason)) if self.identity.node == NodeId(0) => {
-                            return Err(reason);
+                        Ok(JoinResponse::Refused(reason)) => return Err(reason),
+                        Ok(JoinResponse::Removed) => {
+                            return Err(Refusal::Removed.message(registration.node.id));
                         }
-                        Ok(JoinResponse::Rejected(reason)) => {
-                            tracing::error!(address, reason, "a peer rejected this node as a member");
-                            return Err(Refusal::Removed.message(self.identity.node));
-                        }
-                        Ok(JoinResponse::RetryLater(reason)) | Err(reason) => {
-                            tracing::warn!(address, reason, "failed to join the cluster; will retry")
-                        }
-                    }
+                        Ok(JoinResponse::RetryLater(reason)) | Err(reason) => reason,
+                        Ok(other) => format!("unexpected response: {other:?}"),
+                    };
+                    tracing::warn!(address, reason, "failed to join the cluster; will retry");
                 }
-                self.runtime.sleep(JOIN_RETRY_INTERVAL).await;
+                self.runtime.sleep(registrar::RETRY_INTERVAL).await;
             }
         };
         let timed_out = || {
@@ -222,70 +335,24 @@ impl Startup<'_> {
         };
         let joined: JoinResult =
             self.runtime.timeout(JOIN_TIMEOUT, joining).await.ok_or_else(timed_out)??;
-        let identity = Identity { cluster: joined.cluster, node: joined.node, ..self.identity };
-        identity.save(disk).await.map_err(error_text)?;
+        let identity = Identity { cluster: joined.cluster, node: joined.node, ..self.found.identity };
+        identity.save(self.disk).await.map_err(error_text)?;
         let initial_meta =
             ClusterMeta { cluster_id: joined.cluster, nodes: joined.nodes, ..ClusterMeta::default() };
         peers.nodes.update_membership(identity.node, &initial_meta);
-        let metadata_received = async {
-            while self.meta.current().node(identity.node).is_none() {
-                self.runtime.sleep(JOIN_RETRY_INTERVAL / 10).await;
-            }
-        };
-        let timed_out =
-            || format!("joined the cluster but did not receive its metadata within {JOIN_TIMEOUT:?}");
-        self.runtime.timeout(JOIN_TIMEOUT, metadata_received).await.ok_or_else(timed_out)?;
         tracing::info!(node = identity.node.0, cluster = identity.cluster, "joined the cluster");
         Ok(identity)
     }
-
-    /// Resumes from local metadata and announces this node's address to its peers in the background. If nodes
-    /// restarted at new addresses, they need these announcements to find each other and elect a leader.
-    fn rejoin(&self, peers: &BootstrapPeers) -> Identity {
-        let (cluster_meta, local_node) = (self.meta.current(), self.identity.node);
-        peers.nodes.update_membership(local_node, &cluster_meta);
-        let (nodes, runtime, request) =
-            (Rc::clone(&peers.nodes), self.runtime.clone(), self.request(cluster_meta.cluster_id));
-        let member_addresses = cluster_meta
-            .nodes
-            .iter()
-            .filter(|node| node.id != local_node)
-            .map(|node| node.tcp_address.clone());
-        let mut addresses: Vec<String> = peers.join.iter().cloned().chain(member_addresses).collect();
-        let (meta_service, on_removed) = (Rc::clone(&peers.meta_service), Rc::clone(&peers.on_removed));
-        self.runtime.spawn(Priority::Control, async move {
-            // Notify each peer once. Peers that stay down learn the address from the others.
-            for _ in 0..JOIN_TIMEOUT.as_millis() / JOIN_RETRY_INTERVAL.as_millis() {
-                let mut unreached_addresses = Vec::new();
-                for address in addresses {
-                    match send_join(&*nodes, &address, &request).await {
-                        Ok(JoinResponse::Joined(joined)) => {
-                            if let Some(service) = meta_service.get() {
-                                service.update_addresses(&joined);
-                            }
-                        }
-                        Ok(JoinResponse::Rejected(reason)) => {
-                            tracing::error!(address, reason, "a peer rejected this node as a member");
-                            return on_removed(Refusal::Removed.message(local_node));
-                        }
-                        Ok(JoinResponse::RetryLater(_)) | Err(_) => unreached_addresses.push(address),
-                    }
-                }
-                addresses = unreached_addresses;
-                if addresses.is_empty() {
-                    return;
-                }
-                runtime.sleep(JOIN_RETRY_INTERVAL).await;
-            }
-        });
-        self.identity
-    }
 }
 
-async fn send_join(nodes: &dyn Nodes, address: &str, request: &JoinRequest) -> Result<JoinResponse> {
-    let call = nodes.call_at(address.to_owned(), RpcMethod::Join, binary::encode(request), JOIN_RPC_TIMEOUT);
-    let response = call.await.map_err(|error| error.to_string())?;
-    binary::decode_exact(&response).map_err(|malformed| format!("malformed join response: {}", malformed.0))
+async fn wait_until_registered<D: Disk>(registrar: &Registrar<D>) -> Result<()> {
+    match registrar.wait_for(JOIN_TIMEOUT, Registrar::is_registered).await? {
+        true => Ok(()),
+        false => Err(format!(
+            "this node needs current metadata from its cluster, but did not receive it within \
+             {JOIN_TIMEOUT:?}: start a majority of the voters, and then start this node again"
+        )),
+    }
 }
 
 #[cfg(all(test, feature = "sim"))]

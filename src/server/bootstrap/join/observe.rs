@@ -12,16 +12,34 @@ use tidemark_meta::{MemberInfo, MetaStore};
 use tidemark_runtime::Runtime;
 
 use super::decision::{Data, Meta, State, Wal};
+use super::lineage::Lineage;
 use crate::server::bootstrap::identity::Identity;
 use crate::server::bootstrap::wal_link::LABEL_PREFIX;
 
-/// Returns the state of the directories and the node's identity, which may be new and not saved yet.
+/// The operator creates this directory in an empty data directory to confirm that the old one is lost.
+pub(super) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
+
+/// What startup found in the directories.
+pub(super) struct Observation {
+    pub state: State,
+    /// It may be new and not saved yet.
+    pub identity: Identity,
+    pub lineage: Lineage,
+    pub accepts_data_loss: bool,
+    /// Whether the node has run before, and its WAL is missing or was replaced by the operator.
+    pub has_lost_wal: bool,
+    /// Whether the WAL and the data directory are from different runs, so that one is an older copy.
+    pub is_wal_mismatched: bool,
+    /// Whether the meta directory is older than the data directory.
+    pub is_meta_outdated: bool,
+}
+
 pub(super) async fn directories<D: Disk>(
     runtime: &Runtime,
     store: &MetaStore,
     disk: &D,
     joins: bool,
-) -> Result<(State, Identity)> {
+) -> Result<Observation> {
     let metadata = store.current();
     // The node that the meta directory belongs to, if the metadata lists it.
     let owner = metadata.members.iter().find(|info| info.member == store.member());
@@ -40,8 +58,34 @@ pub(super) async fn directories<D: Disk>(
         (Some(_), true) => Data::Present,
     };
     let identity = saved.unwrap_or_else(|| unsaved_identity(runtime, store, owner));
-    let (meta, wal) = (meta_state(store, identity.node, joins), wal_state(disk, &identity).await?);
-    Ok((State { meta, data, wal, joins }, identity))
+    let (lineage, wal) = (Lineage::load(disk).await?, wal_state(disk, &identity).await?);
+    let has_data = matches!(data, Data::Empty | Data::Present);
+    let is_meta_outdated = has_data && owner.is_some() && metadata.index < lineage.meta_index;
+    let meta = match is_meta_outdated && store.is_single_node() {
+        // This copy is from before the node had peers, so it cannot catch up with them.
+        true => Meta::Incomplete,
+        false => meta_state(store, identity.node, joins),
+    };
+    // The last node of a cluster has nothing left to join.
+    let is_last_node = has_data
+        && !is_meta_outdated
+        && store.is_single_node()
+        && owner.is_some_and(|owner| owner.incarnation != 0);
+    let accepts_data_loss =
+        data == Data::Missing && disk.list("").await?.iter().any(|entry| entry.name == ACCEPT_DATA_LOSS);
+    let has_only_replica =
+        !accepts_data_loss && metadata.irreplaceable_shards_on(identity.node).next().is_some();
+    let is_labeled = disk.list("wal").await?.iter().any(|entry| entry.name == label(&identity));
+    let has_points = has_shards || metadata.shards_on(identity.node).next().is_some();
+    Ok(Observation {
+        state: State { meta, data, wal, joins: joins && !is_last_node, has_only_replica },
+        has_lost_wal: has_data && (wal == Wal::Missing || wal == Wal::Empty && !is_labeled && has_points),
+        is_wal_mismatched: has_data && lineage.differs_from_wal(disk, &label_path(&identity)).await?,
+        identity,
+        lineage,
+        accepts_data_loss,
+        is_meta_outdated,
+    })
 }
 
 fn unsaved_identity(runtime: &Runtime, store: &MetaStore, owner: Option<&MemberInfo>) -> Identity {
@@ -102,6 +146,10 @@ fn label(identity: &Identity) -> String {
     format!("{LABEL_PREFIX}{:016x}", identity.token)
 }
 
+pub(super) fn label_path(identity: &Identity) -> String {
+    format!("wal/{}", label(identity))
+}
+
 /// Step 1: creates the WAL directory of core 0 if the node has no WAL yet.
 pub(super) async fn create_wal<D: Disk>(disk: &D, state: State) -> Result<()> {
     if state.wal == Wal::Missing { disk.create_dir_all("wal/0").await } else { Ok(()) }
@@ -109,5 +157,5 @@ pub(super) async fn create_wal<D: Disk>(disk: &D, state: State) -> Result<()> {
 
 /// Step 3: records which node the WAL belongs to.
 pub(super) async fn label_wal<D: Disk>(disk: &D, identity: &Identity) -> Result<()> {
-    disk.create_dir_all(&format!("wal/{}", label(identity))).await
+    disk.create_dir_all(&label_path(identity)).await
 }

@@ -9,11 +9,11 @@ use std::pin::Pin;
 
 use futures_lite::future::zip;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_runtime::LocalFuture;
 use tidemark_runtime::sim::Simulation;
+use tidemark_runtime::{LocalFuture, Priority};
 
 use super::*;
-use crate::cluster::{NodeState, Responder, ResponseStream, RpcError};
+use crate::cluster::{NodeState, Responder, ResponseStream, RpcError, RpcMethod};
 use crate::server::rpc_dispatch::RpcDispatcher;
 
 type MetaServiceSlot = Rc<OnceCell<Rc<MetaService>>>;
@@ -287,5 +287,55 @@ fn removed_node_without_metadata_cannot_rejoin() {
         first.propose(Command::RemoveNode { id: NodeId(2) }).await.outcome.unwrap();
         let dirs = Dirs { meta: SimDisk::new(20), data: dirs.data.crash() };
         assert_eq!(cluster.start("b", &["a"], &dirs).await.err(), Some(Refusal::Removed.message(NodeId(2))));
+    });
+}
+
+/// Starts the nodes a, b and c, and waits until all of them vote.
+async fn three_voters(cluster: &TestCluster, dirs: &[Dirs]) -> Vec<MetaStore> {
+    let mut nodes = Vec::new();
+    for (address, dirs) in ["a", "b", "c"].into_iter().zip(dirs) {
+        let join: &[&str] = if address == "a" { &[] } else { &["a"] };
+        nodes.push(cluster.start(address, join, dirs).await.unwrap().0);
+    }
+    while nodes.iter().any(|node| node.voters() < 3) {
+        cluster.runtime.sleep(Duration::from_millis(100)).await;
+    }
+    nodes
+}
+
+#[test]
+fn clone_is_refused_while_the_original_responds() {
+    with_cluster(6, |cluster| async move {
+        let dirs = [10, 20, 30].map(Dirs::new);
+        let nodes = three_voters(&cluster, &dirs).await;
+        let error = cluster.start("d", &["a"], &dirs[2].after_power_cut()).await.err().unwrap();
+        assert!(error.starts_with("another process is running as node 3 at c"), "{error}");
+        assert_eq!(nodes[0].current().member(NodeId(3)).unwrap().incarnation, nodes[2].incarnation());
+    });
+}
+
+#[test]
+fn rolled_back_voter_does_not_help_to_forget_a_committed_command() {
+    with_cluster(7, |cluster| async move {
+        let dirs = [10, 20, 30].map(Dirs::new);
+        let nodes = three_voters(&cluster, &dirs).await;
+        nodes[2].close().await.unwrap();
+        let (snapshot, current) = (dirs[2].after_power_cut(), dirs[2].after_power_cut());
+        let (third, _) = cluster.start("c", &[], &current).await.unwrap();
+        cluster.runtime.sleep(Duration::from_secs(3)).await;
+        // Only a and c store this command, and then c is rolled back while a is down.
+        nodes[1].close().await.unwrap();
+        nodes[0].propose(create("db")).await.outcome.unwrap();
+        third.close().await.unwrap();
+        nodes[0].close().await.unwrap();
+        cluster.disconnect_all();
+        let (second, _) = cluster.start("b", &[], &dirs[1].after_power_cut()).await.unwrap();
+        let first_returns = async {
+            assert!(second.propose(create("without a")).await.outcome.is_err());
+            cluster.start("a", &[], &dirs[0].after_power_cut()).await.unwrap()
+        };
+        let (restored, _first) = zip(cluster.start("c", &[], &snapshot), first_returns).await;
+        let (restored, initial_state) = restored.unwrap();
+        assert!(initial_state.cluster_meta.database("db").is_some() && restored.member() != third.member());
     });
 }
