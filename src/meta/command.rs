@@ -156,6 +156,13 @@ pub enum Command {
         shard: ShardId,
         node: NodeId,
     },
+    /// Makes `to` the only owner of a shard without copying it. `DROP SHARD` uses this for the empty shard
+    /// that it creates. Does nothing if the owners have changed since `epoch`.
+    ReassignEmptyShard {
+        shard: ShardId,
+        epoch: u64,
+        to: ShardOwner,
+    },
     /// Starts moving shards to less loaded nodes. Each old owner leaves after the new one has copied the
     /// shard.
     MoveShards {

@@ -1,13 +1,13 @@
 //! DDL statements for databases, retention policies, continuous queries and subscriptions.
 
-use tidemark_engine::model::NodeId;
+use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_influxql::ast::{
     AlterRetentionPolicy, CreateContinuousQuery, CreateDatabase, CreateRetentionPolicy, CreateSubscription,
     Statement, SubscriptionMode,
 };
 use tidemark_influxql::redact_url;
 use tidemark_meta::{
-    ClusterMeta, Command, MetaError, RetentionPolicyChange, RetentionPolicySpec,
+    ClusterMeta, Command, MetaError, OwnerState, RetentionPolicyChange, RetentionPolicySpec, ShardOwner,
     SubscriptionMode as MetaSubscriptionMode,
 };
 use tidemark_query::error::{QueryError, Result};
@@ -28,6 +28,37 @@ pub(crate) async fn propose_drop(environment: &impl Environment, command: Comman
         return Ok(());
     }
     environment.remove_shards(outcome.dropped_shards).await
+}
+
+/// Gives the empty successor of a dropped shard to a running node if all its owners are down. Otherwise a
+/// dead node would again have an only replica, and could never be removed. `before` predates the drop.
+pub(crate) async fn reassign_successor(
+    environment: &impl Environment,
+    before: &ClusterMeta,
+    dropped: ShardId,
+) -> Result<()> {
+    let meta = environment.meta();
+    let plan = || {
+        let (group, _) = before.live_shards().find(|(_, shard)| shard.id == dropped)?;
+        let position = group.shards.iter().position(|shard| shard.id == dropped)?;
+        let group = meta.live_group(group.id)?;
+        let shard = group.shards.get(position)?;
+        if shard.id == dropped || shard.serving_replicas().any(|node| !environment.is_down(node)) {
+            return None;
+        }
+        let slots = |node| group.shards.iter().filter_map(move |shard| Some(shard.owner(node)?.slot));
+        let running = meta.nodes.iter().filter(|node| node.is_data && !environment.is_down(node.id));
+        let node = running.map(|node| node.id).min_by_key(|node| slots(*node).count())?;
+        let slot = slots(node).map(|slot| slot.wrapping_add(1)).fold(group.id.0, u64::max);
+        // A joining owner already holds the shard on the core of its slot.
+        let slot = shard.owner(node).map_or(slot, |owner| owner.slot);
+        let to = ShardOwner { node, slot, state: OwnerState::Serving };
+        Some(Command::ReassignEmptyShard { shard: shard.id, epoch: shard.epoch, to })
+    };
+    match plan() {
+        Some(command) => propose(environment, command).await,
+        None => Ok(()),
+    }
 }
 
 /// Removes a node from the cluster. Fails if the node is running, because it would keep serving its local

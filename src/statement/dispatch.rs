@@ -103,7 +103,8 @@ pub(crate) async fn execute(
         }
         Statement::DropMeasurement { name } => delete::drop_measurement(name, &request, environment).await,
         Statement::DropShard { id } => {
-            ddl::propose_drop(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await
+            ddl::propose_drop(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await?;
+            ddl::reassign_successor(environment, &meta, ShardId(*id)).await
         }
         Statement::DropServer { id } => ddl::drop_server(environment, NodeId(*id), context.now).await,
         Statement::DropLoss { id } => ddl::propose(environment, Command::AcknowledgeLoss { id: *id }).await,

@@ -208,6 +208,27 @@ fn removed_member_is_reported_and_replaced() {
 }
 
 #[test]
+fn dead_member_is_removed_after_its_only_replicas_are_dropped() {
+    let [first, _second, mut third] = three_nodes();
+    wait_for_three_voters([&first]);
+    first.client().query("", "CREATE DATABASE d WITH REPLICATION 1");
+    assert_eq!(first.client().write("db=d", "m v=1 1").status, 204);
+    let id = node_id(&third);
+    third.kill();
+    wait_until("the node is removed", || {
+        let (shards, owners) = rows(&first, "SHOW SHARDS", "owners");
+        for shard in shards.iter().filter(|shard| shard[owners] == id.to_string()) {
+            first.client().request("POST", &format!("/query?q=DROP+SHARD+{}", shard[0]), &[], b"");
+        }
+        !first
+            .client()
+            .request("POST", &format!("/query?q=DROP+SERVER+{id}"), &[], b"")
+            .body
+            .contains("error")
+    });
+}
+
+#[test]
 fn member_without_data_copies_its_shards_and_its_old_disk_is_a_rollback() {
     let [first, _second, mut third] = cluster_with_point();
     let id = node_id(&third);

@@ -103,6 +103,7 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
         Command::DropReplica { group, shard, node } => {
             Ok(rebalance::drop_replica(meta, *group, *shard, *node))
         }
+        Command::ReassignEmptyShard { shard, epoch, to } => Ok(owners::reassign(meta, *shard, *epoch, *to)),
         Command::MoveShards { moves } => Ok(rebalance::move_shards(meta, moves)),
         Command::FinishMoves { owners } => Ok(rebalance::finish_moves(meta, owners)),
         Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(meta, *id, *now)),

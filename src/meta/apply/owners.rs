@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
 
-use super::access::{data_nodes, for_each_live_group};
+use super::access::{data_nodes, for_each_live_group, live_group_mut};
 use crate::command::{NewOwner, Outcome};
 use crate::data::*;
 use crate::error::MetaError;
@@ -164,6 +164,22 @@ pub fn needs_owners(meta: &ClusterMeta, unreachable: &[NodeId]) -> bool {
             })
         })
     })
+}
+
+/// Applies [`Command::ReassignEmptyShard`](crate::Command::ReassignEmptyShard).
+pub(super) fn reassign(meta: &mut ClusterMeta, id: ShardId, planned_epoch: u64, to: ShardOwner) -> Outcome {
+    let (epoch, is_member) = (meta.index, meta.node(to.node).is_some());
+    let is_target =
+        |group: &ShardGroupInfo| group.shard(id).is_some_and(|shard| shard.epoch == planned_epoch);
+    if is_member && let Some(group) = live_group_mut(meta, is_target) {
+        for shard in group.shards.iter_mut().filter(|shard| shard.id == id) {
+            (shard.owners, shard.epoch) = (vec![to], epoch);
+        }
+        if !group.shards.iter().any(|shard| shard.has_replica_on(group.type_authority)) {
+            group.type_authority = to.node;
+        }
+    }
+    Outcome::default()
 }
 
 /// Marks a joining owner as serving. The shard's epoch changes only if the shard has a leaving owner, which

@@ -190,6 +190,7 @@ binary_command! {
     32 => MoveShards { moves },
     33 => FinishMoves { owners },
     34 => DropReplica { group, shard, node },
+    35 => ReassignEmptyShard { shard, epoch, to },
     40 => CreateShardGroupWithRange { database, retention_policy, time, shards_per_node },
     41 => StartDelete { version, coordinator, target },
     42 => Register { registration, replaces, now },
