@@ -63,7 +63,7 @@ impl Contents {
                 move |shard| if live.contains(&shard) { Placement::Here } else { Placement::Gone },
             ),
             wal_segment_bytes: 8 << 10,
-            watermark: 0,
+            cluster_node: Some(0),
             ..StoreOptions::new(UNUSED_WAL, 64 << 20)
         };
         let (store, _) = Store::open(disk.clone(), options).await?;
