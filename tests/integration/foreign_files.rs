@@ -340,13 +340,24 @@ fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
 
 #[test]
 fn removing_a_hint_journal_keeps_other_files() {
-    let mut node = Node::start(ONE_CORE);
+    let mut node = Node::start_member("");
+    let mut peer = Node::start_member(&node.bind_address);
+    node.client().query("", "CREATE DATABASE d WITH REPLICATION 2");
+    let write = |level: &str| node.client().write(&format!("db=d&consistency={level}"), "m v=1 1").status;
+    wait_until("both replicas accept a write", || write("all") == 204);
+    peer.stop();
+    assert_eq!(write("one"), 204);
     node.stop();
-    // Each core has its own journal in `hints/gaps/<core index>`. There is no core 2024, so the node merges
-    // this journal into that of core 0 and then removes it.
-    let file = create_user_file(node.data_root().join("data/hints/gaps/2024/a.jpg"));
+    // Each core has its own queue in `hints/<node>/<core index>`. There is no core 2024, so the node sends
+    // the hints of this queue and then removes it.
+    let hints = fs::read_dir(node.data_root().join("data/hints")).expect("failed to list the hints");
+    let queues = hints.flatten().next().expect("no hint queue").path();
+    let queue = queues.join("2024");
+    fs::rename(queues.join("0"), &queue).expect("failed to rename the queue");
+    let file = create_user_file(queue.join("a.jpg"));
     node.restart();
-    wait_until("the journal is merged", || node.data_root().join("data/hints/gaps/0").exists());
+    peer.restart();
+    wait_until("the queue is removed", || fs::read_dir(&queue).map_or(0, Iterator::count) <= 1);
     node.stop();
     assert_unchanged(&file);
 }
