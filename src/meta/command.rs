@@ -74,6 +74,13 @@ pub enum Command {
         spec: Option<RetentionPolicySpec>,
         autocreate: bool,
     },
+    /// Drops a database, retention policy or shard. `version` is newer than the rows written before the drop.
+    Drop {
+        version: Version,
+        target: DropTarget,
+    },
+    /// Like `Drop`, but without a version. Logged by release 7031218 and earlier, like `DropRetentionPolicy`
+    /// and `DropShard`.
     DropDatabase {
         name: String,
     },
@@ -216,6 +223,10 @@ pub enum Command {
         name: String,
     },
     /// Records the progress of continuous queries, ignoring those that no longer exist.
+    RecordContinuousQueryProgress {
+        runs: Vec<RunProgress>,
+    },
+    /// Like `RecordContinuousQueryProgress`, but its encoding omits `replica_ranges`.
     RecordContinuousQueryRuns {
         runs: Vec<ContinuousQueryRun>,
     },
@@ -268,6 +279,18 @@ pub enum Command {
         id: Option<u64>,
     },
 }
+
+/// The object that [`Command::Drop`] drops.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DropTarget {
+    Database { name: String },
+    RetentionPolicy { database: String, name: String },
+    Shard { id: ShardId, now: i64 },
+}
+
+/// A run that is encoded with its `replica_ranges`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunProgress(pub ContinuousQueryRun);
 
 /// What a process tells the cluster about itself. See [`MemberInfo`](crate::MemberInfo) for the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]

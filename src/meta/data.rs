@@ -35,8 +35,8 @@ pub struct ClusterMeta {
     pub feature_level: u32,
     /// Reports of possible data loss that no administrator has acknowledged.
     pub losses: Arc<Losses>,
-    /// Past deletes and drops in the databases that continuous queries read, sorted by version.
-    pub removals: Vec<crate::Removal>,
+    /// Past deletes and drops, sorted by version.
+    pub removals: Arc<Vec<Removal>>,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.
@@ -162,10 +162,26 @@ pub struct ContinuousQueryRun {
     pub name: String,
     /// End of the last window computed by a scheduled run, in nanoseconds.
     pub last_run: i64,
-    /// Ranges to recompute because points arrived late or a run failed. Disjoint and sorted.
+    /// Ranges to recompute because points arrived late or a run failed.
     pub recompute: Vec<TimeRange>,
+    /// Ranges in which a replica stored late rows, with the rows' version. A newer [`Removal`] cancels their
+    /// recomputation.
+    pub replica_ranges: Vec<(TimeRange, Version)>,
     /// Error of the last run; empty if it succeeded.
     pub error: String,
+}
+
+/// A delete or drop. It may have removed any matching point with a lower version.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Removal {
+    /// A name instead of an id, because a query also reads a database that is dropped and created again.
+    pub database: String,
+    /// `None` matches every retention policy.
+    pub retention_policy: Option<String>,
+    /// `None` matches every measurement.
+    pub measurement: Option<Vec<u8>>,
+    pub time: TimeRange,
+    pub version: Version,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

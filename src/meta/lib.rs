@@ -19,7 +19,6 @@ mod error;
 mod lease;
 mod loss;
 pub mod raft;
-mod removals;
 mod shard_group;
 pub mod store;
 mod view;
@@ -27,16 +26,15 @@ mod view;
 pub use self::raft::{Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftTransport};
 pub use backup_point::BackupPoint;
 pub use command::{
-    Command, DataDirectory, GroupPlan, NewOwner, Outcome, Registration, RetentionPolicyChange,
-    RetentionPolicySpec, ShardMove,
+    Command, DataDirectory, DropTarget, GroupPlan, NewOwner, Outcome, Registration, RetentionPolicyChange,
+    RetentionPolicySpec, RunProgress, ShardMove,
 };
 pub use data::{
     ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
-    MemberInfo, NodeInfo, OwnerState, PendingDelete, Privilege, RetentionPolicyInfo, ShardGroupInfo,
+    MemberInfo, NodeInfo, OwnerState, PendingDelete, Privilege, Removal, RetentionPolicyInfo, ShardGroupInfo,
     ShardInfo, ShardOwner, SubscriptionInfo, SubscriptionMode, UserInfo,
 };
 pub use error::MetaError;
 pub use loss::{LossCause, LossReport, Losses, LostShard};
-pub use removals::Removal;
 pub use store::StartMode;
 pub use view::View;

@@ -151,6 +151,7 @@ impl NodeServices for ServiceRegistry {
         self.update_peers();
         let Some(services) = self.services.get() else { return };
         services.executor.meta_changed();
+        services.update_initial_watches();
         if let Some(subscriber) = self.subscriber.get() {
             subscriber.sync_with_metadata(&services.cores.view().current());
         }

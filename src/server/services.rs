@@ -57,7 +57,22 @@ impl Services {
         let executor = Executor::new(cores.clone(), &config, Rc::clone(&writer), query_bytes_max);
         let runtime = cores.runtime().clone();
         let connections = Connections::new(bodies.clone(), move || runtime.monotonic_ms());
-        Self { cores, config, writer, executor, credentials: Rc::default(), connections, bodies }
+        let services =
+            Self { cores, config, writer, executor, credentials: Rc::default(), connections, bodies };
+        services.update_initial_watches();
+        services
+    }
+
+    /// Tracks late points according to the metadata, until the leader first polls this core.
+    pub(crate) fn update_initial_watches(&self) {
+        if self.config.continuous_queries.enabled {
+            self.writer.late_tracker.watch_until_polled(|| {
+                continuous_query::initial_watches(
+                    &self.cores.view().current(),
+                    self.cores.runtime().wall_ns(),
+                )
+            });
+        }
     }
 
     pub(crate) fn http_dependencies(&self) -> HttpDependencies {

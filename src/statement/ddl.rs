@@ -7,8 +7,8 @@ use tidemark_influxql::ast::{
 };
 use tidemark_influxql::redact_url;
 use tidemark_meta::{
-    ClusterMeta, Command, MetaError, OwnerState, RetentionPolicyChange, RetentionPolicySpec, ShardOwner,
-    SubscriptionMode as MetaSubscriptionMode,
+    ClusterMeta, Command, DropTarget, MetaError, OwnerState, RetentionPolicyChange, RetentionPolicySpec,
+    ShardOwner, SubscriptionMode as MetaSubscriptionMode,
 };
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::show::meta::ClusterStatus;
@@ -21,9 +21,9 @@ pub(crate) async fn propose(environment: &impl Environment, command: Command) ->
     Ok(())
 }
 
-/// Proposes a command, then removes any shards that it dropped.
-pub(crate) async fn propose_drop(environment: &impl Environment, command: Command) -> Result<()> {
-    let outcome = environment.propose(command).await?;
+/// Proposes a drop, then removes any shards that it dropped.
+pub(crate) async fn propose_drop(environment: &impl Environment, target: DropTarget) -> Result<()> {
+    let outcome = environment.propose(Command::Drop { version: environment.next_version(), target }).await?;
     if outcome.dropped_shards.is_empty() {
         return Ok(());
     }

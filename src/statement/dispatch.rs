@@ -6,7 +6,7 @@ use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_engine::task::yield_budget::YieldBudget;
 use tidemark_influxql::ResolvedStatement;
 use tidemark_influxql::ast::Statement;
-use tidemark_meta::{Command, Privilege, UserInfo};
+use tidemark_meta::{Command, DropTarget, Privilege, UserInfo};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{ResultSink, Series};
 use tidemark_query::{DataSource, show};
@@ -59,13 +59,13 @@ pub(crate) async fn execute(
 
         Statement::CreateDatabase(create) => ddl::create_database(environment, create).await,
         Statement::DropDatabase { name } => {
-            ddl::propose_drop(environment, Command::DropDatabase { name: name.clone() }).await
+            ddl::propose_drop(environment, DropTarget::Database { name: name.clone() }).await
         }
         Statement::CreateRetentionPolicy(create) => ddl::create_retention_policy(environment, create).await,
         Statement::AlterRetentionPolicy(alter) => ddl::alter_retention_policy(environment, alter).await,
         Statement::DropRetentionPolicy { name, database } => {
-            let command = Command::DropRetentionPolicy { database: database.clone(), name: name.clone() };
-            ddl::propose_drop(environment, command).await
+            let target = DropTarget::RetentionPolicy { database: database.clone(), name: name.clone() };
+            ddl::propose_drop(environment, target).await
         }
         Statement::CreateContinuousQuery(create) => ddl::create_continuous_query(environment, create).await,
         Statement::DropContinuousQuery { name, database } => {
@@ -103,7 +103,7 @@ pub(crate) async fn execute(
         }
         Statement::DropMeasurement { name } => delete::drop_measurement(name, &request, environment).await,
         Statement::DropShard { id } => {
-            ddl::propose_drop(environment, Command::DropShard { id: ShardId(*id), now: context.now }).await?;
+            ddl::propose_drop(environment, DropTarget::Shard { id: ShardId(*id), now: context.now }).await?;
             ddl::reassign_successor(environment, &meta, ShardId(*id)).await
         }
         Statement::DropServer { id } => ddl::drop_server(environment, NodeId(*id), context.now).await,

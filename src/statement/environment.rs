@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::Result;
 use tidemark_query::result::Series;
@@ -17,6 +17,9 @@ pub(crate) trait Environment {
 
     /// Returns whether new databases get a default retention policy automatically.
     fn retention_autocreate(&self) -> bool;
+
+    /// Returns a version that is newer than every write that this node knows of.
+    fn next_version(&self) -> Version;
 
     /// Commits a metadata command. When this returns, [`Environment::meta`] reflects it on every core of the
     /// node.

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tidemark_config::Config;
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, Version};
 use tidemark_meta::{ClusterMeta, Command, DeleteTarget, MetaError, Outcome};
 use tidemark_query::error::{QueryError, Result};
 use tidemark_query::result::{Cell, Series};
@@ -51,6 +51,10 @@ impl Environment for NodeEnvironment {
 
     fn retention_autocreate(&self) -> bool {
         self.config.meta.retention_autocreate
+    }
+
+    fn next_version(&self) -> Version {
+        self.cores.next_version()
     }
 
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
@@ -208,7 +212,7 @@ fn continuous_queries(meta: &ClusterMeta) -> Series {
             Cell::text(database),
             Cell::text(run.name.as_str()),
             if run.last_run == i64::MIN { Cell::Null } else { Cell::Time(run.last_run) },
-            Cell::Integer(run.recompute.len() as i64),
+            Cell::Integer((run.recompute.len() + run.replica_ranges.len()) as i64),
             Cell::text(run.error.as_str()),
         ]
     });

@@ -73,6 +73,10 @@ impl Environment for Server {
         true
     }
 
+    fn next_version(&self) -> tidemark_engine::model::Version {
+        (1, 1)
+    }
+
     async fn propose(&self, command: Command) -> Result<Outcome, MetaError> {
         apply::apply(&mut self.source.meta.borrow_mut(), &command)
     }

@@ -157,6 +157,8 @@ pub struct LateTracker {
     report: RefCell<Option<LatePointsReport>>,
     /// The ranges of replaced watches that wait for the next report, by watch id.
     unreported: RefCell<BTreeMap<u32, Recorded>>,
+    /// Whether a leader has sent watches since this core started.
+    is_polled: Cell<bool>,
 }
 
 impl LateTracker {
@@ -167,15 +169,10 @@ impl LateTracker {
         request: LatePointsPoll,
         new_report_id: Version,
     ) -> Option<LatePointsReport> {
+        self.is_polled.set(true);
+        self.install(request.watches);
         let (mut report, mut unreported) = (self.report.borrow_mut(), self.unreported.borrow_mut());
         report.take_if(|report| request.acknowledged.contains(&report.id));
-        for LatePointRanges { watch_id, ranges, replica_ranges } in self.replace_watches(request.watches) {
-            let waiting = unreported.entry(watch_id).or_default();
-            ranges.into_iter().for_each(|range| waiting.ranges.add(range));
-            replica_ranges
-                .into_iter()
-                .for_each(|(range, version)| waiting.replica_ranges.add(range, version));
-        }
         if report.is_none() && !unreported.is_empty() {
             let by_watch = std::mem::take(&mut *unreported).into_iter();
             let by_watch = by_watch.map(|(watch_id, recorded)| recorded.into_report(watch_id)).collect();
@@ -184,6 +181,25 @@ impl LateTracker {
         // Forget the ranges of dropped queries, so that memory stays bounded without acknowledgments.
         unreported.retain(|id, _| self.watches.borrow().iter().any(|(watch, _)| watch.id == *id));
         report.clone()
+    }
+
+    /// Installs the result of `watches`, unless a leader has already sent some.
+    pub(crate) fn watch_until_polled(&self, watches: impl FnOnce() -> Vec<LatePointsWatch>) {
+        if !self.is_polled.get() {
+            self.install(watches());
+        }
+    }
+
+    /// Replaces the watches, and keeps the ranges of the previous ones for the next report.
+    fn install(&self, watches: Vec<LatePointsWatch>) {
+        let mut unreported = self.unreported.borrow_mut();
+        for LatePointRanges { watch_id, ranges, replica_ranges } in self.replace_watches(watches) {
+            let waiting = unreported.entry(watch_id).or_default();
+            ranges.into_iter().for_each(|range| waiting.ranges.add(range));
+            replica_ranges
+                .into_iter()
+                .for_each(|(range, version)| waiting.replica_ranges.add(range, version));
+        }
     }
 
     /// Replaces the watches and returns the late ranges recorded for the previous ones.

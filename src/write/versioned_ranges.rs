@@ -10,6 +10,11 @@ use super::late_points::RANGES_MAX;
 pub(crate) struct VersionedRanges(Vec<(TimeRange, Version)>);
 
 impl VersionedRanges {
+    /// Returns the list that [`Self::as_slice`] returned, without merging any ranges.
+    pub(crate) fn restore(ranges: &[(TimeRange, Version)]) -> Self {
+        Self(ranges.to_vec())
+    }
+
     pub(crate) fn as_slice(&self) -> &[(TimeRange, Version)] {
         &self.0
     }
@@ -39,6 +44,9 @@ impl VersionedRanges {
 
     /// Subtracts `removed` from the ranges whose version `is_affected` selects.
     pub(crate) fn remove(&mut self, removed: TimeRange, is_affected: impl Fn(Version) -> bool) {
+        if removed.is_empty() {
+            return;
+        }
         let is_cut = |entry: &mut (TimeRange, Version)| entry.0.overlaps(&removed) && is_affected(entry.1);
         let cut: Vec<_> = self.0.extract_if(.., is_cut).collect();
         let remaining = cut.into_iter().flat_map(|(range, version)| {

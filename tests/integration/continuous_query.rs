@@ -6,21 +6,21 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use crate::support::{Client, Node, free_port, wait_until};
 
 const SECOND: i64 = 1_000_000_000;
-const MINUTE: i64 = 60 * SECOND;
+pub(crate) const MINUTE: i64 = 60 * SECOND;
 
 fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("clock is before 1970").as_nanos() as i64
 }
 
 /// Runs the continuous query `name` as if the current time were `time` (Unix nanoseconds).
-fn run_query_at(client: &Client, name: &str, time: i64) {
+pub(crate) fn run_query_at(client: &Client, name: &str, time: i64) {
     let path = format!("/data/process_continuous_queries?db=db&name={name}&time={time}");
     let reply = client.request("POST", &path, &[], b"");
     assert_eq!(reply.status, 204, "{}", reply.body);
 }
 
 /// Returns the rows of a measurement as (window start in minutes, value).
-fn windows(client: &Client, measurement: &str) -> Vec<(i64, f64)> {
+pub(crate) fn windows(client: &Client, measurement: &str) -> Vec<(i64, f64)> {
     let response = client.query("db", &format!("SELECT * FROM {measurement}"));
     let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
     let rows = json["results"][0]["series"][0]["values"].as_array().cloned().unwrap_or_default();
@@ -200,15 +200,15 @@ fn late_points_on_any_node_trigger_recomputation() {
 }
 
 /// A configuration in which only the first run is automatic.
-const MANUAL_RUNS: &str = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"1h\"\n";
+pub(crate) const MANUAL_RUNS: &str = "[engine]\ncores = 1\n[continuous_queries]\nrun-interval = \"1h\"\n";
 
 /// Creates a query that sums `m` into `n`, and waits for its first run.
-fn create_sum(client: &Client, dimensions: &str) {
+pub(crate) fn create_sum(client: &Client, dimensions: &str) {
     create_query(client, &format!("SELECT sum(v) INTO n FROM m GROUP BY {dimensions}"));
 }
 
 /// Creates the query `cq`, and waits for its first run.
-fn create_query(client: &Client, select: &str) {
+pub(crate) fn create_query(client: &Client, select: &str) {
     client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END"));
     wait_until("the first run has finished", || {
         client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'").contains("\"cq\"")
@@ -216,259 +216,12 @@ fn create_query(client: &Client, select: &str) {
 }
 
 /// Writes a late point through `coordinator`, and runs the query at `run_minute` until it covers that point.
-fn write_late_point(leader: &Node, coordinator: &Node, minute: i64, run_minute: i64) {
+pub(crate) fn write_late_point(leader: &Node, coordinator: &Node, minute: i64, run_minute: i64) {
     wait_until("the late point's window is computed", || {
         coordinator.client().write("db=db&consistency=all", &format!("m v=7 {}", minute * MINUTE));
         run_query_at(&leader.client(), "cq", run_minute * MINUTE);
         windows(&leader.client(), "n").contains(&(minute, 7.0))
     });
-}
-
-/// Returns whether the node's hint queues are empty and it has no missing writes left to fetch or report.
-fn has_finished_handoff(node: &Node) -> bool {
-    let response = node.client().query("", "SHOW STATS");
-    let json: serde_json::Value = serde_json::from_str(&response).expect("response is not JSON");
-    json["results"][0]["series"].as_array().expect("no statistics").iter().all(|series| {
-        let columns = series["columns"].as_array().into_iter().flatten().enumerate();
-        columns
-            .filter(|(_, name)| *name == "queueBytes" || *name == "gaps")
-            .all(|(index, _)| series["values"][0][index] == 0)
-    })
-}
-
-/// Stores two points on both replicas, stops the follower, computes their window and deletes one of them.
-/// `restart` must start the follower, which then sends the points again. The result must not change.
-fn check_redelivery(restart: impl Fn(&mut Node, &mut Node)) {
-    let start = |join_address: &str| {
-        Node::start_member_at("127.0.0.1", free_port(), join_address, MANUAL_RUNS, |_| {})
-    };
-    let mut leader = start("");
-    let mut follower = start(&leader.bind_address);
-    leader.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
-    create_sum(&leader.client(), "time(1m)");
-    write_late_point(&leader, &follower, 5, 10);
-    // A restarted node always re-replicates the last writes that it coordinated.
-    let points = format!("m v=1 {}\nm v=2 {}", 20 * MINUTE, 20 * MINUTE + 1);
-    assert_eq!(follower.client().write("db=db&consistency=all", &points).status, 204);
-    follower.stop();
-    run_query_at(&leader.client(), "cq", 21 * MINUTE);
-    leader.client().query("db", &format!("DELETE FROM m WHERE time = {}", 20 * MINUTE));
-
-    restart(&mut leader, &mut follower);
-    wait_until("the follower re-replicates", || follower.log().contains("queued hints to re-replicate"));
-    wait_until("the points are delivered again", || {
-        has_finished_handoff(&follower) && has_finished_handoff(&leader)
-    });
-    write_late_point(&leader, &follower, 6, 30);
-    assert_eq!(windows(&leader.client(), "m"), [(5, 7.0), (6, 7.0), (20, 2.0)]);
-    assert_eq!(windows(&leader.client(), "n"), [(5, 7.0), (6, 7.0), (20, 3.0)]);
-}
-
-#[test]
-fn redelivery_keeps_a_window_with_a_delete_in_another_shard_group() {
-    let start = |join_address: &str| {
-        Node::start_member_at("127.0.0.1", free_port(), join_address, MANUAL_RUNS, |_| {})
-    };
-    let leader = start("");
-    let mut follower = start(&leader.bind_address);
-    leader.client().query("", "CREATE DATABASE db WITH REPLICATION 2 SHARD DURATION 1h");
-    create_sum(&leader.client(), "time(2h)");
-    write_late_point(&leader, &follower, 0, 120);
-    let points = format!("m v=1 {}\nm v=10 {}", 130 * MINUTE, 190 * MINUTE);
-    assert_eq!(follower.client().write("db=db&consistency=all", &points).status, 204);
-    follower.stop();
-    run_query_at(&leader.client(), "cq", 240 * MINUTE);
-    leader.client().query("db", &format!("DELETE FROM m WHERE time = {}", 190 * MINUTE));
-
-    follower.restart();
-    wait_until("the follower re-replicates", || follower.log().contains("queued hints to re-replicate"));
-    wait_until("the points are delivered again", || {
-        has_finished_handoff(&follower) && has_finished_handoff(&leader)
-    });
-    write_late_point(&leader, &follower, 240, 480);
-    assert_eq!(windows(&leader.client(), "n"), [(0, 7.0), (120, 11.0), (240, 7.0)]);
-}
-
-#[test]
-fn node_restart_does_not_recompute_unchanged_windows() {
-    check_redelivery(|_, follower| follower.restart());
-}
-
-#[test]
-fn restart_of_both_replicas_does_not_recompute_unchanged_windows() {
-    check_redelivery(|leader, follower| {
-        leader.kill();
-        leader.restart();
-        wait_until("the leader tracks late points", || {
-            let path = format!("/data/process_continuous_queries?db=db&time={}", 22 * MINUTE);
-            leader.client().request("POST", &path, &[], b"").status == 204
-        });
-        follower.restart();
-    });
-}
-
-/// Starts two nodes with a query that sums two sources in windows of two hours: `m`, which both nodes store,
-/// and `source`, which only the leader stores. `source` has a point of 10 at minute 190.
-fn start_with_second_source(source: &str) -> (Node, Node) {
-    let start = |join_address: &str| {
-        Node::start_member_at("127.0.0.1", free_port(), join_address, MANUAL_RUNS, |_| {})
-    };
-    let leader = start("");
-    let client = leader.client();
-    for database in ["db", "other"] {
-        client
-            .query("", &format!("CREATE DATABASE {database} WITH REPLICATION 1 SHARD DURATION 1h NAME one"));
-        assert_eq!(client.write(&format!("db={database}"), &format!("m v=10 {}", 190 * MINUTE)).status, 204);
-    }
-    let follower = start(&leader.bind_address);
-    client
-        .query("", "CREATE RETENTION POLICY two ON db DURATION INF REPLICATION 2 SHARD DURATION 1h DEFAULT");
-    create_query(
-        &client,
-        &format!("SELECT sum(v) INTO n FROM (SELECT v FROM m, {source}) GROUP BY time(2h)"),
-    );
-    write_late_point(&leader, &follower, 0, 120);
-    (leader, follower)
-}
-
-/// Computes a window from two sources while the follower is paused, so that it receives one of the points
-/// late. `resume` must remove the other point and resume the follower. The result must not change.
-fn check_delayed_row(source: &str, resume: impl Fn(&Client, &dyn Fn())) {
-    let (leader, follower) = start_with_second_source(source);
-    let client = leader.client();
-    let write_to_both = || {
-        wait_until("both replicas accept a write", || {
-            client.write("db=db&consistency=all", &format!("unread v=1 {}", 130 * MINUTE)).status == 204
-        });
-    };
-    write_to_both();
-    follower.signal(libc::SIGSTOP);
-    assert_eq!(client.write("db=db&consistency=one", &format!("m v=1 {}", 130 * MINUTE)).status, 204);
-    run_query_at(&client, "cq", 240 * MINUTE);
-    assert_eq!(windows(&client, "n"), [(0, 7.0), (120, 11.0)]);
-    resume(&client, &|| {
-        follower.signal(libc::SIGCONT);
-        write_to_both();
-        wait_until("the point is delivered", || has_finished_handoff(&leader));
-    });
-    write_late_point(&leader, &follower, 240, 480);
-    assert_eq!(windows(&client, "n"), [(0, 7.0), (120, 11.0), (240, 7.0)]);
-}
-
-const DELETE_SECOND_SOURCE: &str = "DELETE FROM m WHERE time = 190m";
-
-#[test]
-fn redelivery_keeps_a_window_with_a_delete_in_another_database() {
-    let (leader, mut follower) = start_with_second_source("other.one.m");
-    let point = format!("m v=1 {}", 130 * MINUTE);
-    assert_eq!(follower.client().write("db=db&consistency=all", &point).status, 204);
-    follower.stop();
-    run_query_at(&leader.client(), "cq", 240 * MINUTE);
-    leader.client().query("other", DELETE_SECOND_SOURCE);
-
-    follower.restart();
-    wait_until("the follower re-replicates", || follower.log().contains("queued hints to re-replicate"));
-    wait_until("the point is delivered again", || has_finished_handoff(&follower));
-    write_late_point(&leader, &follower, 240, 480);
-    assert_eq!(windows(&leader.client(), "n"), [(0, 7.0), (120, 11.0), (240, 7.0)]);
-}
-
-#[test]
-fn delayed_row_keeps_a_window_with_a_delete_that_its_replica_never_saw() {
-    check_delayed_row("db.one.m", |client, resume| {
-        client.query("db", DELETE_SECOND_SOURCE);
-        resume();
-    });
-}
-
-#[test]
-fn delayed_row_keeps_a_window_with_a_delete_that_follows_its_delivery() {
-    check_delayed_row("db.one.m", |client, resume| {
-        resume();
-        client.query("db", DELETE_SECOND_SOURCE);
-    });
-}
-
-#[test]
-fn delayed_row_keeps_a_window_whose_other_source_was_dropped() {
-    check_delayed_row("other.one.m", |client, resume| {
-        client.query("", "DROP DATABASE other; CREATE DATABASE other WITH NAME one");
-        resume();
-    });
-}
-
-/// Returns lines that do not fit in a hint queue of 1 kB.
-fn oversized_hint() -> String {
-    (0..300).map(|index| format!("other,id={index} v=1 {}\n", 20 * MINUTE)).collect()
-}
-
-/// Sums two points in one window, deletes one of them, and makes the replicas repair a gap that covers both.
-/// `cause_gap` gets the leader and the follower. The sum must not change.
-fn check_gap_repair(cause_gap: impl FnOnce(&mut Node, &mut Node)) {
-    let configuration = format!("{MANUAL_RUNS}[hinted-handoff]\nmax-size = \"1k\"\n");
-    let start = |join_address: &str| {
-        Node::start_member_at("127.0.0.1", free_port(), join_address, &configuration, |_| {})
-    };
-    let mut leader = start("");
-    let mut follower = start(&leader.bind_address);
-    leader.client().query("", "CREATE DATABASE db WITH REPLICATION 2");
-    create_sum(&leader.client(), "time(1m)");
-    write_late_point(&leader, &follower, 5, 10);
-    // The follower's hint for this batch is dropped when it re-replicates its last writes after a restart.
-    let points = format!("{}m v=1 {}\nm v=10 {}", oversized_hint(), 20 * MINUTE, 20 * MINUTE + 1);
-    assert_eq!(follower.client().write("db=db&consistency=all", &points).status, 204);
-    run_query_at(&leader.client(), "cq", 21 * MINUTE);
-    leader.client().query("db", &format!("DELETE FROM m WHERE time = {}", 20 * MINUTE + 1));
-    // Wait for the replication watermark to pass the delete, so that the repair delivers rows from below it.
-    // No metric or statistic exposes the watermark. A wait that is too short cannot fail the test.
-    std::thread::sleep(Duration::from_secs(4));
-    cause_gap(&mut leader, &mut follower);
-
-    wait_until("the gaps are repaired", || {
-        let path = format!("/data/process_continuous_queries?db=db&time={}", 22 * MINUTE);
-        leader.client().request("POST", &path, &[], b"").status == 204
-            && [&leader, &follower].iter().any(|node| node.log().contains("fetched missing writes"))
-            && has_finished_handoff(&follower)
-            && has_finished_handoff(&leader)
-    });
-    write_late_point(&leader, &follower, 6, 30);
-    assert_eq!(windows(&leader.client(), "m"), [(5, 7.0), (6, 7.0), (20, 1.0)]);
-    assert_eq!(windows(&leader.client(), "n"), [(5, 7.0), (6, 7.0), (20, 11.0)]);
-}
-
-#[test]
-fn gap_repair_keeps_a_result_from_before_a_delete() {
-    check_gap_repair(|leader, follower| {
-        follower.stop();
-        leader.kill();
-        follower.restart();
-        wait_until("the follower records a gap", || follower.log().contains("dropped hints"));
-        leader.restart();
-    });
-}
-
-#[test]
-fn corrupt_gap_record_keeps_a_result_from_before_a_delete() {
-    let mut replication = String::new();
-    check_gap_repair(|leader, follower| {
-        follower.kill();
-        assert_eq!(leader.client().write("db=db&consistency=one", &oversized_hint()).status, 204);
-        wait_until("the leader records a gap", || leader.log().contains("dropped hints"));
-        leader.stop();
-        for file in std::fs::read_dir(leader.data_root().join("data/hints/gaps/0")).expect("no gap record") {
-            let path = file.expect("failed to list the directory").path();
-            let mut bytes = std::fs::read(&path).expect("failed to read the file");
-            bytes.iter_mut().skip(50).take(1).for_each(|byte| *byte ^= 1);
-            std::fs::write(&path, bytes).expect("failed to write the file");
-        }
-        leader.restart();
-        wait_until("the leader reports the lag", || {
-            replication = leader.client().query("", "SHOW REPLICATION");
-            !replication.contains(r#""0s""#)
-        });
-        follower.restart();
-    });
-    assert!(replication.contains(",null,"), "the age of the missing writes is unknown: {replication}");
 }
 
 #[test]

@@ -34,6 +34,7 @@ mod power;
 mod privileges;
 mod prometheus;
 mod query;
+mod redelivery;
 mod refused;
 mod rejects;
 mod released;

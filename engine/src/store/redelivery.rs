@@ -1,7 +1,8 @@
-//! Lists the rows of a repair file with their versions, which decide whether a continuous query may recompute
-//! their windows.
+//! Tells continuous queries which delivered rows may be new to a replica, and the versions of repaired rows.
+//! The versions decide whether a query may recompute the rows' windows.
 
-use super::Store;
+use super::replication::Admission;
+use super::{ShardWrite, Store};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::column::ColumnData;
@@ -10,6 +11,11 @@ use crate::model::{ShardRef, Version, series_key};
 use crate::tsm::{BlockCache, ColumnSelection, TsmReader};
 
 impl<D: Disk> Store<D> {
+    /// Returns false if the replica already has the batch or refuses it.
+    pub fn would_store(&self, write: &ShardWrite) -> bool {
+        self.admission(write) == Admission::Store
+    }
+
     /// Reads an uploaded repair file, and calls `visit` with the measurement, timestamps and versions of the
     /// rows that have a value with a version of at least `version_min`.
     pub async fn visit_uploaded_rows(

@@ -196,7 +196,9 @@ impl<D: Disk> Server<D> {
         self.cores.runtime().timeout(self.cores.write_timeout(), self.store.wait_for_capacity(&writes)).await;
         let mut observers = Vec::new();
         for write in &writes {
-            if let Some(mut observer) = self.services.observe_write(write.group, write.batch.times().0) {
+            if let Some(mut observer) = self.services.observe_write(write.group, write.batch.times().0)
+                && self.store.would_store(write)
+            {
                 observer.add_batch(&write.batch);
                 observers.push(observer);
             }

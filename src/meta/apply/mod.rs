@@ -9,6 +9,7 @@ mod membership;
 pub mod owners;
 pub(crate) mod placement;
 pub mod rebalance;
+mod removals;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,10 +18,10 @@ use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId
 use tidemark_influxql::NAME_BYTES_MAX;
 
 use self::access::{database_mut, for_each_live_group, live_group_mut, next_id, policy_mut, user_mut};
-use super::command::{Command, Outcome, RetentionPolicyChange, RetentionPolicySpec};
+use super::command::{Command, DropTarget, Outcome, RetentionPolicyChange, RetentionPolicySpec};
 use super::data::*;
 use super::error::MetaError;
-use super::{removals, shard_group};
+use super::shard_group;
 
 /// Name of the retention policy that is created with a new database.
 pub(crate) const DEFAULT_POLICY_NAME: &str = "autogen";
@@ -30,7 +31,13 @@ const DEFAULT_REPLICAS_MAX: u32 = 3;
 /// Applies one command.
 pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
     meta.index += 1;
-    removals::record(meta, command);
+    let removed = removals::of_command(meta, command);
+    let outcome = dispatch(meta, command)?;
+    removals::record(meta, removed);
+    Ok(outcome)
+}
+
+fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaError> {
     match command {
         Command::Bootstrap { cluster_id } => {
             if meta.cluster_id == 0 {
@@ -70,6 +77,11 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
         Command::CreateDatabase { name, spec, autocreate } => {
             create_database(meta, name, spec.as_ref(), *autocreate)
         }
+        Command::Drop { target, .. } => match target {
+            DropTarget::Database { name } => Ok(drop_database(meta, name)),
+            DropTarget::RetentionPolicy { database, name } => drop_retention_policy(meta, database, name),
+            DropTarget::Shard { id, now } => Ok(drop_shard(meta, *id, *now)),
+        },
         Command::DropDatabase { name } => Ok(drop_database(meta, name)),
         Command::CreateRetentionPolicy { database, spec, make_default } => {
             create_retention_policy(meta, database, spec, *make_default)
@@ -156,8 +168,12 @@ pub fn apply(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaE
             meta.continuous_query_runs.retain(|run| run.database != id || run.name != *name);
             Ok(Outcome::default())
         }
+        Command::RecordContinuousQueryProgress { runs } => {
+            record_continuous_query_runs(meta, runs.iter().map(|progress| &progress.0));
+            Ok(Outcome::default())
+        }
         Command::RecordContinuousQueryRuns { runs } => {
-            record_continuous_query_runs(meta, runs);
+            record_continuous_query_runs(meta, runs.iter());
             Ok(Outcome::default())
         }
         Command::CreateSubscription { database, retention_policy, name, mode, destinations } => {
@@ -281,7 +297,10 @@ fn drop_database(meta: &mut ClusterMeta, name: &str) -> Outcome {
     Outcome { id: database.id.0, dropped_shards }
 }
 
-fn record_continuous_query_runs(meta: &mut ClusterMeta, runs: &[ContinuousQueryRun]) {
+fn record_continuous_query_runs<'a>(
+    meta: &mut ClusterMeta,
+    runs: impl Iterator<Item = &'a ContinuousQueryRun>,
+) {
     for run in runs {
         let exists = meta
             .database_by_id(run.database)

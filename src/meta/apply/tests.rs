@@ -169,6 +169,7 @@ fn dropping_a_continuous_query_removes_its_progress() {
         name: name.to_owned(),
         last_run: 60,
         recompute: Vec::new(),
+        replica_ranges: Vec::new(),
         error: String::new(),
     };
     let create_query = Command::CreateContinuousQuery {

@@ -1,14 +1,15 @@
-//! The section that format 4 appends to the metadata of format 3.
+//! The section that format 4 appends to the metadata of format 3, and the arguments of its commands.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tidemark_engine::model::{ShardGroupId, Version};
+use tidemark_engine::model::binary::{BinaryCodec, Malformed, take_byte};
+use tidemark_engine::model::{ShardGroupId, TimeRange, Version};
 use tidemark_engine::{binary_enum, binary_struct};
 
-use crate::data::ClusterMeta;
+use crate::command::{DropTarget, RunProgress};
+use crate::data::{ClusterMeta, ContinuousQueryRun, Removal};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
-use crate::removals::Removal;
 
 pub(super) struct Additions {
     feature_level: u32,
@@ -17,10 +18,13 @@ pub(super) struct Additions {
     /// The groups that have a `last_delete`.
     last_deletes: Vec<(ShardGroupId, Version)>,
     losses: Arc<Losses>,
-    removals: Vec<Removal>,
+    removals: Arc<Vec<Removal>>,
+    /// The `replica_ranges` of each continuous query run, in order.
+    replica_ranges: Vec<Vec<(TimeRange, Version)>>,
 }
 
-binary_struct!(Additions { feature_level, members, last_deletes, losses, removals });
+binary_struct!(Additions { feature_level, members, last_deletes, losses, removals, replica_ranges });
+binary_struct!(Removal { database, retention_policy, measurement, time, version });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
 binary_struct!(LossReport { id, node, cause, detected_at, shards });
 binary_struct!(LostShard { id, database, retention_policy, time });
@@ -34,6 +38,49 @@ binary_enum!(LossCause {
     6 => CorruptFile,
 });
 
+impl BinaryCodec for DropTarget {
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Database { name } => {
+                out.push(0);
+                name.put(out);
+            }
+            Self::RetentionPolicy { database, name } => {
+                out.push(1);
+                database.put(out);
+                name.put(out);
+            }
+            Self::Shard { id, now } => {
+                out.push(2);
+                (*id, *now).put(out);
+            }
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(match take_byte(bytes)? {
+            0 => Self::Database { name: BinaryCodec::take(bytes)? },
+            1 => {
+                Self::RetentionPolicy { database: BinaryCodec::take(bytes)?, name: BinaryCodec::take(bytes)? }
+            }
+            2 => Self::Shard { id: BinaryCodec::take(bytes)?, now: BinaryCodec::take(bytes)? },
+            _ => return Err(Malformed("unknown DropTarget")),
+        })
+    }
+}
+
+impl BinaryCodec for RunProgress {
+    fn put(&self, out: &mut Vec<u8>) {
+        self.0.put(out);
+        self.0.replica_ranges.put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let (run, replica_ranges): (ContinuousQueryRun, _) = BinaryCodec::take(bytes)?;
+        Ok(Self(ContinuousQueryRun { replica_ranges, ..run }))
+    }
+}
+
 impl Additions {
     pub(super) fn of(meta: &ClusterMeta) -> Self {
         let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
@@ -44,7 +91,8 @@ impl Additions {
             members: meta.members.iter().map(|info| (info.incarnation, info.feature_level)).collect(),
             last_deletes: last_deletes.filter(|(_, version)| *version != (0, 0)).collect(),
             losses: Arc::clone(&meta.losses),
-            removals: meta.removals.clone(),
+            removals: Arc::clone(&meta.removals),
+            replica_ranges: meta.continuous_query_runs.iter().map(|run| run.replica_ranges.clone()).collect(),
         }
     }
 
@@ -52,6 +100,9 @@ impl Additions {
         (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             (info.incarnation, info.feature_level) = added;
+        }
+        for (run, ranges) in meta.continuous_query_runs.iter_mut().zip(self.replica_ranges) {
+            run.replica_ranges = ranges;
         }
         let last_deletes: BTreeMap<ShardGroupId, Version> = self.last_deletes.into_iter().collect();
         let policies =

@@ -88,7 +88,7 @@ binary_struct!(ShardInfo { id, epoch, owners });
 binary_struct!(ShardOwner { node, slot, state });
 binary_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
 binary_struct!(ContinuousQueryInfo { name, query });
-binary_struct!(ContinuousQueryRun { database, name, last_run, recompute, error });
+format_3_struct!(ContinuousQueryRun { database, name, last_run, recompute, error; replica_ranges });
 binary_struct!(SubscriptionInfo { name, mode, destinations });
 binary_struct!(UserInfo { name, hash, admin, privileges });
 binary_struct!(PendingDelete { id, version, coordinator, target, remaining, is_acknowledged });
@@ -200,6 +200,8 @@ binary_command! {
     46 => RemoveUnreachableNode { id, now },
     47 => PlaceShardGroup { database, retention_policy, timestamp, plan },
     48 => PlaceOwners { owners },
+    60 => Drop { version, target },
+    61 => RecordContinuousQueryProgress { runs },
 }
 
 #[cfg(test)]
@@ -265,6 +267,7 @@ pub(super) mod tests {
                     name: string("cq"),
                     last_run: 60,
                     recompute: vec![TimeRange::new(-10, 0), TimeRange::new(20, 30)],
+                    replica_ranges: Vec::new(),
                     error: string("database not found: x"),
                 }],
             },
@@ -321,7 +324,20 @@ pub(super) mod tests {
         let delete = commands().into_iter().find(|command| matches!(command, Command::StartDelete { .. }));
         let Some(Command::StartDelete { coordinator, target, .. }) = delete else { panic!("no delete") };
         let (node, cause, shards) = (coordinator, crate::LossCause::LostWal, vec![ShardId(3)]);
+        let run = ContinuousQueryRun {
+            database: DatabaseId(2),
+            name: "cq".to_owned(),
+            last_run: 60,
+            recompute: Vec::new(),
+            replica_ranges: vec![(TimeRange::new(0, 10), (7, 1))],
+            error: String::new(),
+        };
+        let drop = |target| Command::Drop { version: (9, 1), target };
         let added = [
+            Command::RecordContinuousQueryProgress { runs: vec![RunProgress(run)] },
+            drop(DropTarget::Database { name: "missing".to_owned() }),
+            drop(DropTarget::RetentionPolicy { database: "db".to_owned(), name: "missing".to_owned() }),
+            drop(DropTarget::Shard { id: ShardId(99), now: 9 }),
             // Create the deleted shard group again.
             commands()[4].clone(),
             Command::StartDelete { version: (8, 1), coordinator, target },

@@ -95,6 +95,12 @@ impl ReportCollector {
         join_all(exchanges.collect()).await.into_iter().flatten().collect()
     }
 
+    /// Returns whether a report has been collected since the last call of [`Self::acknowledge`].
+    pub(super) fn has_new_reports(&self) -> bool {
+        let mut logs = self.peers.values().map(|peer| &peer.log).chain([&self.local]);
+        logs.any(|log| log.received.iter().any(|id| !log.acknowledged.contains(id)))
+    }
+
     /// Makes the next requests acknowledge all reports collected so far. Call this only when each of their
     /// ranges has been recomputed or persisted.
     pub(super) fn acknowledge(&mut self) {

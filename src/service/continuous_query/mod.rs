@@ -10,8 +10,8 @@
 //!    time ranges that received late points since the previous round ([`late_reports`]).
 //! 3. Run the due queries, newest windows first, in bounded batches. A due query also covers its windows with
 //!    late points and those that failed earlier.
-//! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart. The next
-//!    round then acknowledges the collected ranges, and the cores discard them.
+//! 4. Persist each query's progress in the cluster metadata, so that it resumes after a restart. Then
+//!    acknowledge the collected ranges, and the cores discard them.
 //!
 //! Recomputing a window overwrites its result using only the source points that still exist. A window is
 //! therefore recomputed outside the schedule only if a late point affects it
@@ -20,30 +20,34 @@
 //! that affects the window ([`progress`]).
 //!
 //! A leader that shuts down cleanly persists its own ranges first. Otherwise, a node that stops loses the
-//! ranges that the leader has not collected. It records none until its first round after startup. A scheduled
-//! window is never lost this way.
+//! ranges that the leader has not collected. A scheduled window is never lost this way.
 
 mod cycles;
 mod late_reports;
 mod progress;
 pub(crate) mod schedule;
+mod watches;
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tidemark_engine::model::{DatabaseId, NodeId, TimeRange};
 use tidemark_line_protocol::Precision;
-use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun};
+use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun, RunProgress};
 use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
 
-use crate::cores::{Cores, LatePointsWatch, counters};
+use crate::cores::{Cores, counters};
 use crate::statement::executor::{Executor, RequestContext};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
 use late_reports::ReportCollector;
 use progress::Progress;
 use schedule::Definition;
+pub(crate) use watches::initial_watches;
 
 /// Limit on the windows per statement, so that a long catch-up neither exhausts query memory nor delays other
 /// queries.
@@ -135,7 +139,7 @@ impl Service {
         let runs = meta.continuous_query_runs.iter();
         let persisted_runs: BTreeMap<_, _> =
             runs.map(|run| ((run.database, run.name.clone()), run.clone())).collect();
-        let progress = persisted_runs.iter().map(|(key, run)| (key.clone(), Progress::restore(run, &meta)));
+        let progress = persisted_runs.iter().map(|(key, run)| (key.clone(), Progress::restore(run)));
         let progress = progress.collect();
         Self {
             persisted_runs,
@@ -234,15 +238,21 @@ impl Service {
         if jobs.is_empty() && !self.is_watching {
             return;
         }
-        self.exchange_watches(&meta.nodes.iter().map(|node| node.id).collect::<Vec<_>>(), &jobs).await;
+        let members: Vec<_> = meta.nodes.iter().map(|node| node.id).collect();
+        self.exchange_watches(&members, &jobs).await;
         for job in &jobs {
             if job.is_due || self.progress[&job.key].has_backlog {
                 self.run_job(job, now).await;
             }
         }
         // A new leader may not have seen what a deposed one persisted, so it needs the cores' reports.
-        if self.persist_progress().await && self.cores.leader().await == Some(NodeId(self.cores.node())) {
+        if self.persist_progress().await
+            && self.late_reports.has_new_reports()
+            && self.cores.is_leader().await
+        {
             self.late_reports.acknowledge();
+            // Send the acknowledgments now, or a new leader would recompute the same windows again.
+            self.exchange_watches(&members, &jobs).await;
         }
     }
 
@@ -318,22 +328,8 @@ impl Service {
 
     /// Installs new watches and collects late points, on this node and on `members` (step 2).
     async fn exchange_watches(&mut self, members: &[NodeId], jobs: &[Job]) {
-        let mut watches = Vec::new();
-        let recomputing = || jobs.iter().filter(|job| job.definition.recomputes_late_points());
-        let in_cycle = cycles::in_cycle(&recomputing().map(|job| &job.definition).collect::<Vec<_>>());
-        for (job, _) in recomputing().zip(in_cycle).filter(|(_, in_cycle)| !in_cycle) {
-            let Some(last_run) = self.progress[&job.key].last_run else { continue };
-            for source in job.definition.sources() {
-                watches.push(LatePointsWatch {
-                    id: watch_id(&job.key),
-                    database: source.database,
-                    retention_policy: source.retention_policy,
-                    measurement: source.measurement,
-                    before: job.definition.closed_before(last_run),
-                    granularity_ns: job.definition.granularity(),
-                });
-            }
-        }
+        let queries = jobs.iter().map(|job| (&job.key, &job.definition, self.progress[&job.key].last_run));
+        let watches = watches::of_queries(queries);
         self.is_watching = !watches.is_empty();
         let mut late_ranges = self.late_reports.collect_local(&self.cores, &watches).await;
         if let Some(nodes) = self.executor.nodes() {
@@ -344,7 +340,7 @@ impl Service {
         let meta = self.cores.view().current();
         for job in jobs {
             let Some(progress) = self.progress.get_mut(&job.key) else { continue };
-            let id = watch_id(&job.key);
+            let id = watches::watch_id(&job.key);
             for late in late_ranges.iter().filter(|late| late.watch_id == id) {
                 progress.add_late(late, &job.definition);
             }
@@ -367,8 +363,11 @@ impl Service {
             // Overlap consecutive statements, because a function such as `moving_average` produces no result
             // for the first windows of a statement (its warm-up).
             let start = job.definition.warm_up_start(part.start).max(range.start);
-            if let Err(error) = self.execute(job, TimeRange::new(start, part.end), now).await {
-                return self.record_failure(&job.key, &job.database, error);
+            let statement = async { Some(self.execute(job, TimeRange::new(start, part.end), now).await) };
+            match futures_lite::future::or(self.until_overtaken(job, part), statement).await {
+                None => continue,
+                Some(Err(error)) => return self.record_failure(&job.key, &job.database, error),
+                Some(Ok(())) => {}
             }
             if let Some(progress) = self.progress.get_mut(&job.key) {
                 progress.remove_computed(part);
@@ -378,6 +377,27 @@ impl Service {
         if let Some(progress) = self.progress.get_mut(&job.key) {
             progress.has_backlog = !progress.all_ranges().is_empty();
         }
+    }
+
+    /// Completes with `None` once a new delete or drop cancels the recomputation of a window in `range`.
+    ///
+    /// It must be polled before the statement in the same task, and needs no waker of its own. The leader
+    /// commits a delete before any replica applies it, so this completes before the statement can receive
+    /// rows that the delete has changed.
+    async fn until_overtaken<T>(&self, job: &Job, range: TimeRange) -> Option<T> {
+        let mut checked = Arc::clone(&self.cores.view().current().removals);
+        poll_fn(|_| {
+            let meta = self.cores.view().current();
+            if Arc::ptr_eq(&checked, &meta.removals) {
+                return Poll::Pending;
+            }
+            checked = Arc::clone(&meta.removals);
+            match self.progress[&job.key].is_overtaken(range, &job.definition, &meta) {
+                true => Poll::Ready(None),
+                false => Poll::Pending,
+            }
+        })
+        .await
     }
 
     /// Returns the newest range to compute. Expiry and deletes are checked before each statement, because a
@@ -464,9 +484,9 @@ impl Service {
         let current: BTreeMap<_, _> =
             self.progress.iter().map(|(key, progress)| (key.clone(), progress.to_run(key))).collect();
         let changed = current.iter().filter(|(key, run)| self.persisted_runs.get(*key) != Some(run));
-        let runs: Vec<_> = changed.map(|(_, run)| run.clone()).collect();
+        let runs: Vec<_> = changed.map(|(_, run)| RunProgress(run.clone())).collect();
         if !runs.is_empty()
-            && let Err(error) = self.cores.propose(Command::RecordContinuousQueryRuns { runs }).await
+            && let Err(error) = self.cores.propose(Command::RecordContinuousQueryProgress { runs }).await
         {
             tracing::warn!(%error, "failed to persist continuous query progress");
             return false;
@@ -474,12 +494,6 @@ impl Service {
         self.persisted_runs = current;
         true
     }
-}
-
-/// Returns the id of a query's watches. It is the same in every round and on every leader, so that delayed
-/// responses can still be matched to the query. A collision only causes unnecessary recomputation.
-fn watch_id((database, name): &QueryKey) -> u32 {
-    xxhash_rust::xxh3::xxh3_64_with_seed(name.as_bytes(), database.0) as u32
 }
 
 /// Returns whether a query uses `now()`, so that its parsed definition cannot be cached.

@@ -3,9 +3,9 @@
 //! A replica cannot tell whether the leader has already computed a window with a row that it receives. The
 //! row may be a repeat, or the query may have read it from another replica. Recomputing the window is then
 //! harmless, unless a delete or drop has removed points since. Such a row therefore causes a recomputation
-//! only if it is newer than every [`Removal`] that affects the window, in any source of the query. Removals
-//! are part of the cluster metadata, so the rule depends neither on how the row was delivered nor on what its
-//! replica knew.
+//! only if it is newer than every [`Removal`] that affects the window, in a source or the target of the
+//! query. Removals and the rows' versions are part of the cluster metadata, so the rule depends neither on
+//! how the row was delivered, nor on what its replica knew, nor on which node is the leader.
 
 use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal};
@@ -20,7 +20,7 @@ use crate::write::versioned_ranges::VersionedRanges;
 const NEVER: i64 = i64::MIN;
 
 /// The progress of one continuous query.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
     /// The scheduled time of the most recent run, in nanoseconds.
     pub last_run: Option<i64>,
@@ -40,18 +40,14 @@ pub(super) struct Progress {
 
 impl Progress {
     /// Returns the progress that an earlier leader persisted.
-    pub(super) fn restore(run: &ContinuousQueryRun, meta: &ClusterMeta) -> Self {
-        let last_run = (run.last_run != NEVER).then_some(run.last_run);
-        let mut progress = Self { last_run, error: run.error.clone(), ..Self::default() };
-        // The ranges of a failed run include scheduled windows, which must not be lost.
-        if meta.nodes.len() < 2 || !run.error.is_empty() {
-            progress.pending_ranges = TimeRangeSet::new(&run.recompute);
-        } else {
-            // Versions are not persisted, but the ranges were checked against the deletes before `last_run`.
-            let version = (run.last_run.max(0) as u64, 0);
-            run.recompute.iter().for_each(|range| progress.replica_ranges.add(*range, version));
+    pub(super) fn restore(run: &ContinuousQueryRun) -> Self {
+        Self {
+            last_run: (run.last_run != NEVER).then_some(run.last_run),
+            pending_ranges: TimeRangeSet::new(&run.recompute),
+            replica_ranges: VersionedRanges::restore(&run.replica_ranges),
+            error: run.error.clone(),
+            ..Self::default()
         }
-        progress
     }
 
     /// Returns the record to persist.
@@ -60,7 +56,8 @@ impl Progress {
             database: *database,
             name: name.clone(),
             last_run: self.last_run.unwrap_or(NEVER),
-            recompute: self.all_ranges().as_slice().to_vec(),
+            recompute: self.pending_ranges.as_slice().to_vec(),
+            replica_ranges: self.replica_ranges.as_slice().to_vec(),
             error: self.error.clone(),
         }
     }
@@ -99,14 +96,28 @@ impl Progress {
         let Some(span) = ranges.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))) else {
             return;
         };
-        let sources = definition.sources();
-        for removal in &meta.removals {
-            if sources.iter().any(|source| affects(removal, source))
-                && let Some(windows) = definition.windows_depending_on(removal.time, span)
-            {
-                self.replica_ranges.remove(windows, |version| version < removal.version);
+        let (sources, target) = (definition.sources(), definition.target());
+        for removal in meta.removals.iter() {
+            let read = sources.iter().any(|source| affects(removal, source));
+            let read = read.then(|| definition.windows_depending_on(removal.time, span));
+            // A result is stored at the start of its window.
+            let written = target.as_ref().is_some_and(|target| affects(removal, target));
+            let written = written.then(|| definition.windows_starting_in(removal.time, span));
+            // A window that ends after the removal gets its final result without the removed points anyway.
+            let ended = definition.windows_ended_at(removal.version.0.try_into().unwrap_or(i64::MAX));
+            for windows in [read, written].into_iter().flatten().flatten() {
+                self.replica_ranges.remove(windows.intersect(&ended), |version| version < removal.version);
             }
         }
+    }
+
+    /// Returns whether [`Self::remove_deleted`] would cancel the recomputation of a window in `range`.
+    pub(super) fn is_overtaken(&self, range: TimeRange, definition: &Definition, meta: &ClusterMeta) -> bool {
+        let mut remaining = self.clone();
+        remaining.remove_deleted(definition, meta);
+        let mut canceled = self.all_ranges();
+        remaining.all_ranges().as_slice().iter().for_each(|range| canceled.remove(*range));
+        canceled.as_slice().iter().any(|windows| windows.overlaps(&range))
     }
 
     /// Cancels the recomputation of every window whose source data may be incomplete because of retention.
@@ -132,7 +143,7 @@ impl Progress {
     }
 }
 
-/// Returns whether `removal` may have removed points of `source`.
+/// Returns whether `removal` may have removed points of `source`, which may also be the query's target.
 fn affects(removal: &Removal, source: &QualifiedMeasurement) -> bool {
     removal.database == source.database
         && removal.retention_policy.as_ref().is_none_or(|name| *name == source.retention_policy)
@@ -147,6 +158,8 @@ mod tests {
 
     use super::*;
     use crate::service::precreate::tests::{HOUR, meta_with_group};
+
+    const SUM: &str = "SELECT sum(v) INTO db.rp.n FROM db.rp.m GROUP BY time(1h)";
 
     fn definition(select: &str) -> Definition {
         let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
@@ -169,7 +182,7 @@ mod tests {
         }
         let (database, measurement, version) =
             ("db".into(), Some(measurement.into()), ((at * HOUR) as u64, 1));
-        meta.removals.push(Removal { database, retention_policy: None, measurement, time, version });
+        meta.removals = vec![Removal { database, retention_policy: None, measurement, time, version }].into();
         meta
     }
 
@@ -186,6 +199,8 @@ mod tests {
         let point = TimeRange::new(4 * HOUR + 1, 4 * HOUR + 2);
         check("sum(v)", meta_with_delete("m", point, 51), &[hours(0, 4), hours(5, 10)]);
         check("sum(v)", meta_with_delete("m", point, 49), &[hours(0, 10)]);
+        check("sum(v)", meta_with_delete("n", hours(4, 6), 51), &[hours(0, 4), hours(6, 10)]);
+        check("sum(v)", meta_with_delete("n", point, 51), &[hours(0, 10)]);
         check("sum(v)", meta_with_delete("other", point, 51), &[hours(0, 10)]);
         check("sum(v)", meta_with_delete("m", TimeRange::ALL, 51), &[]);
         check("moving_average(sum(v), 4)", meta_with_delete("m", point, 51), &[hours(0, 4), hours(8, 10)]);
@@ -193,20 +208,38 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_checks_persisted_ranges_against_deletes_since_the_last_run() {
-        let query = definition("SELECT sum(v) INTO db.rp.n FROM db.rp.m GROUP BY time(1h)");
-        for (deleted_at, error, is_kept) in [(49, "", true), (51, "", false), (51, "timeout", true)] {
-            let run = ContinuousQueryRun {
-                database: DatabaseId(1),
-                name: "cq".into(),
-                last_run: 50 * HOUR,
-                recompute: vec![hours(0, 1)],
-                error: error.into(),
-            };
-            let meta = meta_with_delete("m", TimeRange::ALL, deleted_at);
-            let mut progress = Progress::restore(&run, &meta);
-            progress.remove_deleted(&query, &meta);
-            assert_eq!(!progress.all_ranges().is_empty(), is_kept, "{deleted_at} {error}");
+    fn delete_does_not_cancel_windows_that_end_after_it() {
+        let mut progress = Progress::default();
+        progress.replica_ranges.add(hours(0, 10), (HOUR as u64, 1));
+        progress.remove_deleted(&definition(SUM), &meta_with_delete("m", TimeRange::ALL, 6));
+        assert_eq!(progress.all_ranges().as_slice(), [hours(6, 10)]);
+    }
+
+    /// Returns a query that last ran at hour 50. It has a late write in window 0, and replica rows from hours
+    /// 49 and 52 in windows 1 and 2.
+    fn progress_with_late_rows() -> Progress {
+        let mut progress = Progress { last_run: Some(50 * HOUR), ..Progress::default() };
+        progress.pending_ranges.add(hours(0, 1));
+        progress.replica_ranges.add(hours(1, 2), (49 * HOUR as u64, 1));
+        progress.replica_ranges.add(hours(2, 3), (52 * HOUR as u64, 1));
+        progress
+    }
+
+    #[test]
+    fn new_leader_cancels_the_same_windows_as_its_predecessor() {
+        for error in ["", "timeout"] {
+            let progress = Progress { error: error.into(), ..progress_with_late_rows() };
+            let mut progress = Progress::restore(&progress.to_run(&(DatabaseId(1), "cq".into())));
+            progress.remove_deleted(&definition(SUM), &meta_with_delete("m", TimeRange::ALL, 51));
+            assert_eq!(progress.all_ranges().as_slice(), [hours(0, 1), hours(2, 3)], "{error}");
+        }
+    }
+
+    #[test]
+    fn delete_overtakes_only_statements_with_a_canceled_window() {
+        let (progress, meta) = (progress_with_late_rows(), meta_with_delete("m", TimeRange::ALL, 51));
+        for (range, expected) in [(hours(0, 1), false), (hours(0, 3), true), (hours(2, 3), false)] {
+            assert_eq!(progress.is_overtaken(range, &definition(SUM), &meta), expected, "{range:?}");
         }
     }
 

@@ -161,6 +161,19 @@ impl Definition {
         Some(TimeRange::new(windows.start, self.windows_after(windows.end, count)))
     }
 
+    /// Returns the windows that start in `range`, which may be unbounded. The result is exact only within
+    /// `span`, and `None` if `range` is outside it.
+    pub(crate) fn windows_starting_in(&self, range: TimeRange, span: TimeRange) -> Option<TimeRange> {
+        let near = Some(range.intersect(&span)).filter(|near| !near.is_empty())?;
+        let next_start = |time: i64| self.windows.bounds(time.saturating_sub(1)).1;
+        Some(TimeRange::new(next_start(near.start), next_start(near.end)))
+    }
+
+    /// Returns the windows that have ended at `time`.
+    pub(crate) fn windows_ended_at(&self, time: i64) -> TimeRange {
+        TimeRange::new(i64::MIN, self.windows.start_of(time))
+    }
+
     /// Returns the time range to recompute after late points were written in `late`. It covers the windows
     /// whose results depend on those points, except for windows that the schedule will compute anyway. The
     /// range may be empty.

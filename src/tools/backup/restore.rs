@@ -273,7 +273,13 @@ impl Restore<'_> {
                 .continuous_query_runs
                 .iter()
                 .filter(|run| run.database == database.id && is_new(&run.name))
-                .map(|run| tidemark_meta::ContinuousQueryRun { database: target_database.id, ..run.clone() })
+                .map(|run| {
+                    // Versions mean nothing in another cluster.
+                    let mut run =
+                        tidemark_meta::ContinuousQueryRun { database: target_database.id, ..run.clone() };
+                    run.recompute.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
+                    run
+                })
                 .collect();
             if !runs.is_empty() {
                 self.target.propose(&Command::RecordContinuousQueryRuns { runs })?;

@@ -207,6 +207,7 @@ pub(crate) fn finish(
                     name: query.name.clone(),
                     last_run: continuous_queries_last_run,
                     recompute: Vec::new(),
+                    replica_ranges: Vec::new(),
                     error: String::new(),
                 });
             }

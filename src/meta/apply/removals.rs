@@ -1,33 +1,19 @@
-//! The history of deletes and drops in the databases that continuous queries read.
+//! Records the history of deletes and drops for continuous queries.
 //!
 //! Replicas may receive a row long after it was written, or more than once. The leader uses this history to
-//! keep such a row from recomputing a window that has lost points since. A standalone node records nothing.
+//! keep such a row from recomputing a window that has lost points since. The history covers every database,
+//! because a query that is created later may replace one that wrote results. A standalone node records
+//! nothing.
 
-use tidemark_engine::binary_struct;
+use std::sync::Arc;
+
 use tidemark_engine::model::{ShardId, TimeRange, Version};
 
-use crate::{ClusterMeta, Command, DeleteTarget, RetentionPolicyInfo};
+use crate::command::{Command, DropTarget};
+use crate::data::{ClusterMeta, DeleteTarget, Removal, RetentionPolicyInfo};
 
 /// Limit on the removals per database. Beyond it, the two oldest are merged into one that covers both.
 const REMOVALS_MAX: usize = 64;
-
-/// The version of a drop, whose command has none. It counts as newer than every row.
-const DROP_VERSION: Version = (u64::MAX, u64::MAX);
-
-/// A delete or drop. It may have removed any matching point with a lower version.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Removal {
-    /// A name instead of an id, because a query also reads a database that is dropped and created again.
-    pub database: String,
-    /// `None` matches every retention policy.
-    pub retention_policy: Option<String>,
-    /// `None` matches every measurement.
-    pub measurement: Option<Vec<u8>>,
-    pub time: TimeRange,
-    pub version: Version,
-}
-
-binary_struct!(Removal { database, retention_policy, measurement, time, version });
 
 impl Removal {
     /// Extends this removal so that it also covers `other`, which is in the same database.
@@ -39,31 +25,40 @@ impl Removal {
     }
 }
 
-/// Records the points that `command` is about to remove, if any.
-pub(crate) fn record(meta: &mut ClusterMeta, command: &Command) {
-    let new_removals = match command {
-        _ if meta.nodes.len() < 2 => return,
+/// Returns the points that `command` removes if it succeeds.
+pub(super) fn of_command(meta: &ClusterMeta, command: &Command) -> Vec<Removal> {
+    match command {
+        _ if meta.nodes.len() < 2 => Vec::new(),
         Command::StartDelete { version, target, .. } => Vec::from_iter(of_delete(meta, *version, target)),
-        Command::DropDatabase { name } => of_policies(meta, |database, _| database == name),
-        Command::DropRetentionPolicy { database, name } => {
-            of_policies(meta, |owner, policy| owner == database && policy.name == *name)
-        }
-        Command::DropShard { id, .. } => Vec::from_iter(of_shard(meta, *id)),
-        _ => return,
-    };
-    let mut removals = std::mem::take(&mut meta.removals);
-    new_removals.into_iter().for_each(|removal| insert(&mut removals, removal));
-    // The queries of a dropped database are dropped with it.
-    let is_dropped = |owner: &str| matches!(command, Command::DropDatabase { name } if name == owner);
-    let owners = meta.databases.iter().filter(|owner| !is_dropped(&owner.name));
-    let queries: Vec<_> = owners.flat_map(|owner| &owner.continuous_queries).collect();
-    removals.retain(|removal| queries.iter().any(|info| may_read(&info.query, &removal.database)));
-    meta.removals = removals;
+        Command::Drop { version, target } => match target {
+            DropTarget::Database { name } => of_policies(meta, *version, |database, _| database == name),
+            DropTarget::RetentionPolicy { database, name } => {
+                of_policies(meta, *version, |owner, policy| owner == database && policy.name == *name)
+            }
+            DropTarget::Shard { id, .. } => Vec::from_iter(of_shard(meta, *version, *id)),
+        },
+        _ => Vec::new(),
+    }
 }
 
-/// Returns whether a stored query, whose sources are qualified, may read `database`. Searches the text, so
-/// that the state machine does not depend on the parser's version.
-fn may_read(query: &str, database: &str) -> bool {
+/// Adds the removals of a command that has been applied, and forgets those of dropped databases that no query
+/// refers to.
+pub(super) fn record(meta: &mut ClusterMeta, new_removals: Vec<Removal>) {
+    if new_removals.is_empty() {
+        return;
+    }
+    let mut removals = meta.removals.to_vec();
+    new_removals.into_iter().for_each(|removal| insert(&mut removals, removal));
+    let queries: Vec<_> = meta.databases.iter().flat_map(|owner| &owner.continuous_queries).collect();
+    removals.retain(|Removal { database, .. }| {
+        meta.database(database).is_some() || queries.iter().any(|info| may_refer_to(&info.query, database))
+    });
+    meta.removals = Arc::new(removals);
+}
+
+/// Returns whether a stored query, whose names are qualified, may use `database`. Searches the text, so that
+/// the state machine does not depend on the parser's version.
+fn may_refer_to(query: &str, database: &str) -> bool {
     let is_escaped = database.contains(['"', '\\', '\n']);
     is_escaped || query.contains(database)
 }
@@ -91,32 +86,30 @@ fn of_delete(meta: &ClusterMeta, version: Version, target: &DeleteTarget) -> Opt
     (target.series != DeleteTarget::NO_SERIES).then_some(removal)
 }
 
-fn of_policies(meta: &ClusterMeta, is_dropped: impl Fn(&str, &RetentionPolicyInfo) -> bool) -> Vec<Removal> {
+fn of_policies(
+    meta: &ClusterMeta,
+    version: Version,
+    is_dropped: impl Fn(&str, &RetentionPolicyInfo) -> bool,
+) -> Vec<Removal> {
     let dropped = policies(meta).filter(|(database, policy)| is_dropped(database, policy));
     let removals = dropped.filter_map(|(database, policy)| {
         let start = policy.shard_groups.iter().map(|group| group.range().start).min()?;
         let end = policy.shard_groups.iter().map(|group| group.range().end).max()?;
-        Some(of_drop(database, policy, TimeRange::new(start, end)))
+        Some(of_drop(database, policy, TimeRange::new(start, end), version))
     });
     removals.collect()
 }
 
-fn of_shard(meta: &ClusterMeta, id: ShardId) -> Option<Removal> {
+fn of_shard(meta: &ClusterMeta, version: Version, id: ShardId) -> Option<Removal> {
     policies(meta).find_map(|(database, policy)| {
         let group = policy.live_groups().find(|group| group.shards.iter().any(|shard| shard.id == id))?;
-        Some(of_drop(database, policy, group.range()))
+        Some(of_drop(database, policy, group.range(), version))
     })
 }
 
-fn of_drop(database: &str, policy: &RetentionPolicyInfo, time: TimeRange) -> Removal {
+fn of_drop(database: &str, policy: &RetentionPolicyInfo, time: TimeRange, version: Version) -> Removal {
     let retention_policy = Some(policy.name.clone());
-    Removal {
-        database: database.to_owned(),
-        retention_policy,
-        measurement: None,
-        time,
-        version: DROP_VERSION,
-    }
+    Removal { database: database.to_owned(), retention_policy, measurement: None, time, version }
 }
 
 /// Returns every retention policy with the name of its database.
@@ -138,7 +131,8 @@ mod tests {
         apply(meta, &command).expect("failed to apply the command");
     }
 
-    /// Returns a cluster with the databases `source` and `unread`, and a query that reads the first.
+    /// Returns a cluster with the databases `source` and `unread`, and a query in the second that reads the
+    /// first.
     fn cluster() -> ClusterMeta {
         let mut meta = ClusterMeta::default();
         for id in [1, 2].map(NodeId) {
@@ -150,13 +144,13 @@ mod tests {
         for name in ["source", "unread"].map(str::to_owned) {
             run(&mut meta, Command::CreateDatabase { name, spec: None, autocreate: true });
         }
-        let [database, name, query] = ["source", "cq", "FROM source.autogen.m"].map(str::to_owned);
+        let [database, name, query] = ["unread", "cq", "FROM source.autogen.m"].map(str::to_owned);
         run(&mut meta, Command::CreateContinuousQuery { database, name, query });
         meta
     }
 
-    /// Deletes the time `at` from the measurement `m<at>`, with the version `at`.
-    fn delete(meta: &mut ClusterMeta, database: &str, at: u32) {
+    /// Returns a delete of the time `at` from the measurement `m<at>`, with the version `at`.
+    fn delete(meta: &ClusterMeta, database: &str, at: u32) -> Command {
         let target = DeleteTarget {
             database: meta.database(database).expect("database not found").id,
             retention_policy: None,
@@ -165,25 +159,48 @@ mod tests {
             time: TimeRange::new(at.into(), i64::from(at) + 1),
             drops_measurements: false,
         };
-        run(meta, Command::StartDelete { version: (at.into(), 1), coordinator: NodeId(1), target });
+        Command::StartDelete { version: (at.into(), 1), coordinator: NodeId(1), target }
     }
 
     #[test]
-    fn only_databases_that_a_query_reads_have_removals() {
+    fn dropped_database_keeps_its_removals_only_for_a_query() {
         let mut meta = cluster();
-        delete(&mut meta, "unread", 1);
-        assert_eq!(meta.removals, []);
-        delete(&mut meta, "source", 2);
-        assert_eq!(meta.removals.len(), 1);
+        for (name, at) in [("unread", 1), ("source", 2)] {
+            let (database, retention_policy) = (name.to_owned(), String::new());
+            let (timestamp, shards_per_node, unreachable) = (0, 1, Vec::new());
+            run(
+                &mut meta,
+                Command::CreateShardGroup {
+                    database,
+                    retention_policy,
+                    timestamp,
+                    shards_per_node,
+                    unreachable,
+                },
+            );
+            let command = delete(&meta, name, at);
+            run(&mut meta, command);
+        }
+        let versions = |meta: &ClusterMeta| Vec::from_iter(meta.removals.iter().map(|found| found.version.0));
+        assert_eq!(versions(&meta), [1, 2]);
         assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta.clone()));
-        run(&mut meta, Command::DropDatabase { name: "source".to_owned() });
-        assert_eq!(meta.removals, []);
+        let drop = |name: &str, at| Command::Drop {
+            version: (at, 1),
+            target: DropTarget::Database { name: name.to_owned() },
+        };
+        run(&mut meta, drop("source", 3));
+        assert_eq!(versions(&meta), [1, 2, 3]);
+        run(&mut meta, drop("unread", 4));
+        assert!(meta.removals.is_empty());
     }
 
     #[test]
     fn oldest_removals_are_merged_without_losing_coverage() {
         let mut meta = cluster();
-        (0..REMOVALS_MAX as u32 + 2).for_each(|at| delete(&mut meta, "source", at));
+        for at in 0..REMOVALS_MAX as u32 + 2 {
+            let command = delete(&meta, "source", at);
+            run(&mut meta, command);
+        }
         let oldest = &meta.removals[0];
         assert_eq!((oldest.time, oldest.version, &oldest.measurement), (TimeRange::new(0, 3), (2, 1), &None));
         assert_eq!(meta.removals.len(), REMOVALS_MAX);
