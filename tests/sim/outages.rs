@@ -111,6 +111,9 @@ fn writes_after_restart_with_a_clock_set_back_are_replicated() {
         simulate_cluster(async move |world| {
             start_stable_cluster(&world, 3).await;
             wait(&world, 60).await;
+            // Only a write makes the nodes save a new clock ceiling.
+            node(&world, 0).write_with_consistency(All, 0, "m v=0i 0").await.expect("write failed");
+            wait(&world, 5).await;
             let before = node(&world, 1).cores().next_version();
             world.kill(1, true);
             world.set_clock(1, -100_000);

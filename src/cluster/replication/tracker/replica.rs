@@ -185,7 +185,7 @@ impl TrackedReplica {
             staleness,
             repair,
             advance: advance.flatten(),
-            promise_wanted: if is_unsettled && is_round_possible { goal } else { 0 },
+            promise_wanted: if is_unsettled { goal } else { 0 },
             caught_up_with: self.backlogs.values().map(|backlog| backlog.caught_up_with).collect(),
             is_catching_up: self.failures == 0
                 && (local.is_joining && self.is_copied || staleness > 0 && !self.backlogs.is_empty()),

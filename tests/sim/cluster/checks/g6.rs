@@ -1,16 +1,19 @@
 //! G6: no replica's files are deleted until a replacement has been verified and is alive. Repair never lowers
 //! the number of good replicas.
 
-use tidemark_meta::{ClusterMeta, ShardInfo};
+use tidemark_meta::{ClusterMeta, OwnerState, ShardInfo};
 
 use super::{DurablePoints, Verdict};
 use crate::cluster::audit::Audit;
 use crate::cluster::disks::Contents;
 use crate::cluster::history::History;
 
-/// Checks that only the removal of a node leaves a shard with fewer serving owners than it should have.
+/// Checks that a shard has fewer serving owners than it should only because a node was removed, or has lost
+/// its data directory and is joining again.
 pub fn check_owners(meta: &ClusterMeta, before: &ShardInfo, after: &ShardInfo, replicas: usize) -> Verdict {
-    let remaining = before.serving_replicas().filter(|owner| meta.node(*owner).is_some()).count();
+    let is_rejoining = |node| after.owner(node).is_some_and(|owner| owner.state == OwnerState::Joining);
+    let remaining = before.serving_replicas().filter(|node| meta.node(*node).is_some() && !is_rejoining(*node));
+    let remaining = remaining.count();
     if after.serving_replicas().count() < remaining.min(replicas) {
         return Err(format!(
             "shard {} lost a serving owner: {:?} became {:?}",
