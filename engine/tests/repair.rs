@@ -158,7 +158,8 @@ fn step() -> impl Strategy<Value = Step> {
         6 => Just(Step::Advance),
         4 => prop_oneof![Just(6u64), Just(20), Just(20_000)].prop_map(Step::Wait),
         1 => Just(Step::Crash),
-        5 => (0usize..3, prop::bool::weighted(0.2)).prop_map(|(source, is_rebuild)| Step::Repair { source, is_rebuild }),
+        5 => (0usize..3, prop::bool::weighted(0.2))
+            .prop_map(|(source, is_rebuild)| Step::Repair { source, is_rebuild }),
         1 => Just(Step::Snapshot),
         1 => Just(Step::RollBack),
     ]
@@ -191,13 +192,15 @@ proptest! {
                 Step::Crash => replicas[at].crash(),
                 Step::Repair { source, .. } if source == at => {}
                 // A rebuild from a replica that lacks data is refused.
-                Step::Repair { source, is_rebuild } => drop(replicas[at].repair(&replicas[source], is_rebuild)),
+                Step::Repair { source, is_rebuild } => _ = replicas[at].repair(&replicas[source], is_rebuild),
                 Step::Snapshot => {
                     snapshots[at] = replicas[at].disk.crash();
                     replicas[at].crash();
                 }
                 Step::RollBack if at == 0 => {}
-                Step::RollBack => replicas[at] = Replica::open(std::mem::replace(&mut snapshots[at], SimDisk::new(seed))),
+                Step::RollBack => {
+                    replicas[at] = Replica::open(std::mem::replace(&mut snapshots[at], SimDisk::new(seed)));
+                }
             }
             prop_assert_eq!(replicas[0].contents(), model_of(&events));
         }

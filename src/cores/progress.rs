@@ -1,5 +1,5 @@
-//! What a node knows about the replicas of the cluster. Core 0 derives it about once a second and publishes it
-//! to every core. Timestamps are those of the hybrid logical clock (HLC) that versions writes.
+//! What a node knows about the replicas of the cluster. Core 0 derives it about once a second and publishes
+//! it to every core. Timestamps are those of the hybrid logical clock (HLC) that versions writes.
 
 use std::collections::BTreeMap;
 

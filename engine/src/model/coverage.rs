@@ -203,7 +203,7 @@ mod tests {
             other in prop::collection::vec(span(), 0..12),
             probe in span(),
         ) {
-            let (a, b): (Coverage, Coverage) = (one.iter().copied().collect(), other.iter().copied().collect());
+            let [a, b] = [&one, &other].map(|spans| spans.iter().copied().collect::<Coverage>());
             let (one, other) = (points(&one), points(&other));
             prop_assert_eq!(&points(a.spans()), &one);
             prop_assert_eq!(points(a.without(&b).spans()), &one - &other);

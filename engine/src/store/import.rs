@@ -1,6 +1,6 @@
-//! Receives TSM files from a restore or from another replica. A file is uploaded in parts (byte ranges), fully
-//! verified, and then added to the manifest. A restored file becomes the shard's oldest file, so that it does
-//! not overwrite existing points. Files from another replica are installed by repair.rs.
+//! Receives TSM files from a restore or from another replica. A file is uploaded in parts (byte ranges),
+//! fully verified, and then added to the manifest. A restored file becomes the shard's oldest file, so that
+//! it does not overwrite existing points. Files from another replica are installed by repair.rs.
 //!
 //! Uploading a part or a whole file is idempotent, so a sender can retry without knowing the outcome of its
 //! last attempt.

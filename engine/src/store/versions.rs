@@ -2,9 +2,9 @@
 //!
 //! A *version* is a write's hybrid logical clock (HLC) timestamp and node ID. The higher version wins
 //! regardless of arrival order, and a delete affects only rows with lower versions. The *watermark*
-//! ([`Store::advance_watermark`]) is the lowest version that may still arrive. Rows at or above it must record
-//! their version: as a batch number in a cache, or in version columns in a file (`model/versions.rs`). A
-//! snapshot briefly waits for the watermark to advance, so most files need no version columns. On a node
+//! ([`Store::advance_watermark`]) is the lowest version that may still arrive. Rows at or above it must
+//! record their version: as a batch number in a cache, or in version columns in a file (`model/versions.rs`).
+//! A snapshot briefly waits for the watermark to advance, so most files need no version columns. On a node
 //! without peers the watermark is infinite, every write is newer than all stored data, and no row has a
 //! version.
 //!
@@ -44,7 +44,8 @@ impl<D: Disk> Store<D> {
         self.0.stats.borrow().values_written
     }
 
-    /// Sets the shards that are moving to this node. They accept writes even if they were dropped here before.
+    /// Sets the shards that are moving to this node. They accept writes even if they were dropped here
+    /// before.
     pub fn set_joining(&self, joining: HashSet<ShardId>) {
         self.0.joining_shards.replace(joining);
         self.readmit_joining_shards();

@@ -2,8 +2,8 @@
 //!
 //! A hint is oversized if it has a point too large for its target. It may be the only copy of an acknowledged
 //! write. If another replica stores the write, the hint is dropped, and the target fetches the write from
-//! there as a file. Otherwise the hint moves to a separate queue, where it blocks no other hints and is retried
-//! without being rewritten. That queue is subject to `max-size` and `max-age`.
+//! there as a file. Otherwise the hint moves to a separate queue, where it blocks no other hints and is
+//! retried without being rewritten. That queue is subject to `max-size` and `max-age`.
 //!
 //! Like any other queue, it holds back this node's promise, so that the replicas keep accepting its hints.
 
@@ -273,7 +273,11 @@ impl<D: Disk> HintQueues<D> {
             }
         }
         if refused > 0 {
-            tracing::warn!(node = %queue.node, writes = refused, "dropped hints that are older than the node accepts");
+            tracing::warn!(
+                node = %queue.node,
+                writes = refused,
+                "dropped hints that are older than the node accepts"
+            );
         }
         if let Some(pause) = (bytes * 1_000_000_000).checked_div(inner.limits.rate_bytes) {
             inner.context.runtime.sleep(Duration::from_nanos(pause)).await;

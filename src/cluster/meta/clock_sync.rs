@@ -5,9 +5,9 @@
 //! Before serving, a node therefore adopts the clock of any peer whose clock is initialized.
 //!
 //! If no peer responds, the node starts from its *ceiling*: a persisted upper bound on its promises,
-//! which is kept some seconds ahead of the clock while the cluster is being written. The ceiling is the last resort because it puts the node's
-//! clock ahead. Until the peers have observed that clock, this node's writes take precedence over writes that
-//! the peers accept later.
+//! which is kept some seconds ahead of the clock while the cluster is being written. The ceiling is the last
+//! resort because it puts the node's clock ahead. Until the peers have observed that clock, this node's
+//! writes take precedence over writes that the peers accept later.
 //!
 //! [`RpcMethod::SyncClock`]: the request is the caller's timestamp as a varint. The response is the peer's
 //! timestamp, or `None` if its clock is not initialized yet.
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::{Journal, JournalOptions};
-use tidemark_engine::model::binary::{decode_exact, encode};
+use tidemark_engine::model::binary::{decode_exact, decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 
 use super::raft_transport::MetaService;
@@ -70,7 +70,7 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> boo
             RPC_TIMEOUT,
         );
         let response = cores.runtime().timeout(RPC_TIMEOUT, request).await?.ok()?;
-        decode_exact::<Option<u64>>(&response).ok()?.inspect(|timestamp| cores.observe_timestamp(*timestamp))
+        decode_prefix::<Option<u64>>(&response).ok()?.inspect(|timestamp| cores.observe_timestamp(*timestamp))
     };
     join_all(addresses.iter().map(exchange_with).collect()).await.iter().any(Option::is_some)
 }
@@ -78,7 +78,7 @@ async fn exchange(cores: &Cores, nodes: &dyn Nodes, addresses: &[String]) -> boo
 /// Handles [`RpcMethod::SyncClock`]. `cores` is `None` until the clock is initialized. Returns `None` if the
 /// request cannot be decoded.
 pub(crate) fn serve(cores: Option<&Cores>, body: &[u8]) -> Option<Vec<u8>> {
-    let timestamp = decode_exact(body).ok()?;
+    let timestamp = decode_prefix(body).ok()?;
     Some(encode(&cores.map(|cores| {
         cores.observe_timestamp(timestamp);
         cores.next_version().0

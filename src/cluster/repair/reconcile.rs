@@ -10,7 +10,7 @@ use futures_lite::future::{or, yield_now};
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::task::join::join_all;
 use tidemark_engine::task::notify::Signal;
-use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore};
+use tidemark_meta::{ClusterMeta, Command, Leader, LossCause, MetaStore};
 use tidemark_runtime::Priority;
 
 use super::transfer;
@@ -200,6 +200,9 @@ async fn run_repair(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, repair: R
     };
     let transfer::Installed { bytes, is_whole } =
         transfer::fetch(cores, nodes, shard, source, cause.is_some()).await?;
+    if is_whole && matches!(cause, None | Some(RebuildCause::Diverged)) {
+        report_rollback(cores, shard.shard);
+    }
     let shard = shard.shard.0;
     let reason = match cause {
         None if !is_whole => {
@@ -217,4 +220,14 @@ async fn run_repair(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, repair: R
     };
     tracing::warn!(shard, %source, bytes, reason, "rebuilt a replica that differed from another one");
     Ok(())
+}
+
+/// Reports that the local replica may have lost writes that only it had, unless the cause was already
+/// reported at startup.
+fn report_rollback(cores: &Cores, shard: ShardId) {
+    let (node, meta) = (NodeId(cores.node()), cores.view().current());
+    let mut reports = meta.losses.reports.iter().filter(|report| report.node == node);
+    if !reports.any(|report| report.shards.iter().any(|lost| lost.id == shard)) {
+        cores.report_loss(node, LossCause::RolledBack, vec![shard]);
+    }
 }

@@ -197,10 +197,10 @@ impl Tracker {
         let (absent, awaited) = (with_contact(Contact::Absent), with_contact(Contact::Awaited));
         plan.progress = self.progress(ReplicaHealth { staleness: 0, stale_shards, absent, awaited });
         plan.progress.valid_until_ns = Some(verified_ns + VISIBLE_AFTER_NS);
-        let local_health = plan.progress.health.get(&self.local_node);
-        plan.is_urgent |= local_health.is_some_and(|health| health.staleness > 0 || !health.awaited.is_empty())
-            // A node that is about to flush its cache needs a recent watermark, to write few row versions.
-            || self.fresh_statuses().any(|status| status.is_busy || !status.is_complete);
+        let is_waiting = |health: &ReplicaHealth| health.staleness > 0 || !health.awaited.is_empty();
+        plan.is_urgent |= plan.progress.health.get(&self.local_node).is_some_and(is_waiting);
+        // A node that is about to flush its cache needs a recent watermark, to write few row versions.
+        plan.is_urgent |= self.fresh_statuses().any(|status| status.is_busy || !status.is_complete);
         self.members.values_mut().for_each(|member| member.previous = member.fresh_snapshot());
         plan
     }

@@ -12,7 +12,8 @@ use crate::cluster::history::History;
 /// its data directory and is joining again.
 pub fn check_owners(meta: &ClusterMeta, before: &ShardInfo, after: &ShardInfo, replicas: usize) -> Verdict {
     let is_rejoining = |node| after.owner(node).is_some_and(|owner| owner.state == OwnerState::Joining);
-    let remaining = before.serving_replicas().filter(|node| meta.node(*node).is_some() && !is_rejoining(*node));
+    let remaining =
+        before.serving_replicas().filter(|node| meta.node(*node).is_some() && !is_rejoining(*node));
     let remaining = remaining.count();
     if after.serving_replicas().count() < remaining.min(replicas) {
         return Err(format!(
