@@ -122,6 +122,10 @@ pub struct Stats {
     /// File regions that were corrupt or unreadable.
     pub scrub_corruptions: u64,
 
+    // anti-entropy
+    /// Time ranges in which a local replica differed from another and needed repair.
+    pub differing_ranges: u64,
+
     // files
     pub shards_now: u64,
     pub shards_open_now: u64,

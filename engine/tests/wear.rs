@@ -3,6 +3,7 @@
 use futures_lite::future::block_on;
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::TimeRange;
 use tidemark_engine::store::{Store, StoreOptions};
 
 use crate::support::{Point, SECOND, open, read_all, run, run_background_until, shards, write};
@@ -90,17 +91,26 @@ fn bulk_load_preallocates_wal_segments_and_compacts_quickly() {
 }
 
 #[test]
-fn digest_request_flushes_a_small_shard_within_seconds() {
-    let store = open_with_defaults(&SimDisk::new(1));
-    run(&store, async {
-        for hour in 1..=3 {
-            let now = hour * 3600 * SECOND;
-            run_background_until(&store, now - 3599 * SECOND, now).await;
-            write(&store, &points(1, hour), now, now).await.expect("write failed");
-        }
-        let now = 3 * 3600 * SECOND;
-        assert!(store.start_digest(shards()[2]).await.expect("read failed").is_none());
-        run_background_until(&store, now, now + 12 * SECOND).await;
-        assert!(store.start_digest(shards()[2]).await.expect("read failed").is_some());
-    });
+fn digest_depends_only_on_content_and_writes_nothing() {
+    let digest_after = |batches: &[(u8, u64)], idle_hours: u64| {
+        let disk = SimDisk::new(1);
+        let store = open_with_defaults(&disk);
+        run(&store, async {
+            let mut now = SECOND;
+            for &(series, time) in batches {
+                write(&store, &points(series, time), now, now).await.expect("write failed");
+                let until = now + idle_hours * 3600 * SECOND + 1;
+                run_background_until(&store, now, until).await;
+                now = until;
+            }
+            let (writes, time) = (disk.writes(), TimeRange::new(1000, 1016));
+            let (digest, _) = store.digest_part(shards()[2], time, b"").await.expect("read failed");
+            assert_eq!((disk.writes(), digest.next_key), (writes, None));
+            digest.ranges
+        })
+    };
+    let cached = digest_after(&[(4, 1), (4, 2), (2, 1)], 0);
+    assert_eq!(cached, digest_after(&[(4, 2), (2, 1), (4, 1)], 1));
+    let partial = digest_after(&[(4, 1)], 1);
+    assert!(cached[1] == partial[1] && cached[2] != partial[2]);
 }

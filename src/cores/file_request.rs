@@ -1,7 +1,9 @@
 //! Requests that import or export whole shard files. [`super::serve::files`] serves them.
 
-use tidemark_engine::model::ShardRef;
+use tidemark_engine::binary_struct;
+use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::model::replica_state::ReplicaState;
+use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::Transfer;
 
 /// An operation on shard files. The response is a byte string whose encoding depends on the operation.
@@ -49,8 +51,25 @@ pub enum FileRequest {
     WalPosition {
         shard: ShardRef,
     },
-    /// Returns the shard's [`DigestStatus`](super::DigestStatus).
+    /// Returns the part of the shard's digest that starts at a series key, or `None` if the core is busy with
+    /// other digests.
     Digest {
+        shard: ShardRef,
+        first_key: Vec<u8>,
+    },
+    /// Passes a request to the replication tracker. Must be sent to core 0.
+    RequestRepair {
+        shard: ShardRef,
+        request: RepairRequest,
+    },
+    /// Returns a [`Transfer`] with the union of the local replica and another, whose files were sent. Returns
+    /// `None` if some rows are unreadable in both.
+    Unite {
+        shard: ShardRef,
+        source: Box<Manifest>,
+    },
+    /// Starts verifying the shard's files.
+    Verify {
         shard: ShardRef,
     },
     /// Reads a byte range of a listed file.
@@ -61,6 +80,18 @@ pub enum FileRequest {
         length: u64,
     },
 }
+
+/// Tells a node that anti-entropy has found its replica to differ from the one on `source`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RepairRequest {
+    pub source: NodeId,
+    /// The number of time ranges that differ.
+    pub ranges: u64,
+    /// If set, the source is in the majority and replaces the replica. Otherwise the two are merged.
+    pub is_outvoted: bool,
+}
+
+binary_struct!(RepairRequest { source, ranges, is_outvoted });
 
 /// Maximum size of one read.
 pub(super) const READ_BYTES_MAX: u64 = 4 << 20;

@@ -4,6 +4,7 @@
 //! may have in flight to that core. HLC stands for the hybrid logical clock that versions writes and deletes.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,6 +24,7 @@ use super::calls::{PendingReply, RunToCompletion};
 use super::cancellation::CancelledWork;
 use super::clock::Clock;
 use super::counters::{self, Counters};
+use super::file_request::RepairRequest;
 use super::in_flight::InFlightWrites;
 use super::lagging::LaggingReplicas;
 use super::mesh::{MeshEndpoint, SharedGauges};
@@ -77,6 +79,7 @@ struct Inner {
     promise_wanted: Cell<u64>,
     in_flight: InFlightWrites,
     lagging: LaggingReplicas,
+    repair_requests: RefCell<BTreeMap<ShardId, RepairRequest>>,
     progress: RefCell<Rc<ClusterProgress>>,
     progress_resumed_ns: Cell<Option<u64>>,
     /// The other cores that took part in the last scan.
@@ -112,6 +115,7 @@ impl Cores {
             promise_wanted: Cell::default(),
             in_flight: InFlightWrites::default(),
             lagging: LaggingReplicas::new(endpoint.gauges.lagging_replicas.clone(), endpoint.core),
+            repair_requests: RefCell::default(),
             progress: RefCell::default(),
             progress_resumed_ns: Cell::new(None),
             last_scan_cores: RefCell::default(),
@@ -231,6 +235,11 @@ impl Cores {
     /// replicated.
     pub(crate) fn in_flight(&self) -> &InFlightWrites {
         &self.0.in_flight
+    }
+
+    /// Returns the repairs that anti-entropy has asked this node for. Only core 0 has any.
+    pub(crate) fn repair_requests(&self) -> &RefCell<BTreeMap<ShardId, RepairRequest>> {
+        &self.0.repair_requests
     }
 
     /// Returns the tracker of replicas that lack a write that this core has acknowledged.

@@ -32,7 +32,7 @@ pub mod serve;
 pub mod start;
 
 pub use counters::{CoreStats, CounterValues, Counters};
-pub use file_request::FileRequest;
+pub use file_request::{FileRequest, RepairRequest};
 pub use handle::Cores;
 pub use in_flight::InFlightWrites;
 pub use lagging::{Lag, LaggingReplicas, Replica};
@@ -46,7 +46,6 @@ pub use request::{
 };
 pub use scans::ScanStream;
 pub(crate) use scans::{OnDemandScan, ScanBatch};
-pub(crate) use serve::digest::DigestStatus;
 
 #[cfg(test)]
 mod tests;

@@ -28,6 +28,7 @@ use super::placement::type_authority_core;
 use super::serve::{
     NodeServices, Server, fence_on_meta_failure, follow_metadata, log_field_corruption,
     log_file_cleanup_problem, propagate_read_only, run_background_work, run_mailbox_loop,
+    watch_for_corruption,
 };
 use super::{ClusterProgress, CoreRequest, Cores, MeshEndpoint, losses};
 
@@ -236,6 +237,7 @@ pub(crate) async fn open<D: Disk>(
     barrier.wait(endpoint.core).await?;
 
     runtime.spawn(Priority::Background, run_background_work(store.clone(), runtime.clone()));
+    runtime.spawn(Priority::Control, watch_for_corruption(store.clone(), cores.clone()));
     runtime.spawn(Priority::Control, propagate_read_only(store.clone(), cores.clone()));
     Ok(Core { cores, store, runtime, connections, barrier, commit_ended })
 }

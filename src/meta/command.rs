@@ -156,8 +156,7 @@ pub enum Command {
         shard: ShardId,
         node: NodeId,
     },
-    /// Removes an owner whose replica is corrupt or differs from the others, if another owner has a complete
-    /// replica.
+    /// Removes an owner, if another has a complete replica. Only the logs of earlier releases contain it.
     DropReplica {
         group: ShardGroupId,
         shard: ShardId,

@@ -451,6 +451,12 @@ impl ShardGroupInfo {
 }
 
 impl ShardInfo {
+    /// Returns the owner that compares the replicas' digests, if there are several owners.
+    pub fn checker(&self) -> Option<NodeId> {
+        let owners = self.owners.len() as u64;
+        (owners > 1).then(|| self.owners[(self.id.0 % owners) as usize].node)
+    }
+
     /// Returns the owner entry of `node`, if it owns the shard.
     #[inline]
     pub fn owner(&self, node: NodeId) -> Option<&ShardOwner> {

@@ -20,7 +20,7 @@ use tidemark_runtime::Priority;
 use crate::auth::credentials::Credentials;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
 use crate::cluster::meta::membership;
-use crate::cluster::repair::{anti_entropy, placement, reconcile};
+use crate::cluster::repair::{placement, reconcile};
 use crate::cluster::{Nodes, Peers};
 use crate::cores::Cores;
 use crate::http::HttpDependencies;
@@ -225,7 +225,6 @@ pub async fn attach_to_cluster<D: Disk>(
         cores
             .runtime()
             .spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
-        cores.runtime().spawn(Priority::Control, anti_entropy::run(cores.clone(), Rc::clone(&nodes)));
         cores.runtime().spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta));
         executor.meta_changed();
     }

@@ -71,7 +71,7 @@ pub(super) const OLD_NAMES: [(&str, &str); 12] = [
 
 /// The storage engine's metrics, as name, help text and accessor. The suffix `_now` marks a gauge; see
 /// [`exported_name`].
-const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
+const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 61] = [
     // writes
     ("store_batches", "batches written", |store| store.batches_written),
     ("store_points", "points written", |store| store.points_written),
@@ -156,6 +156,10 @@ const STORE_METRICS: [(&str, &str, fn(&StoreStats) -> u64); 60] = [
     ("scrub_files", "files verified by scrubs", |store| store.scrub_files),
     ("scrub_bytes", "bytes verified by scrubs", |store| store.scrub_bytes),
     ("scrub_corruptions", "corruptions found by scrubs", |store| store.scrub_corruptions),
+    // anti-entropy
+    ("anti_entropy_differing_ranges", "time ranges in which a replica differed from another", |store| {
+        store.differing_ranges
+    }),
     // files
     ("shards_now", "shards owned", |store| store.shards_now),
     ("tsm_files_now", "TSM files", |store| store.tsm_files_now),

@@ -5,6 +5,7 @@
 //! A failure prints its seed and the command that replays it. `TIDEMARK_SIM_SEEDS` sets the number of seeds
 //! (default 60), and `TIDEMARK_SIM_SEED` sets the first seed.
 
+mod anti_entropy;
 mod cluster;
 mod crash_recovery;
 mod deletes;

@@ -1,4 +1,4 @@
-//! Tests of rebalancing and of the automatic repair of corrupt or divergent replicas.
+//! Tests of rebalancing and of the automatic repair of corrupt or incomplete replicas.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -116,31 +116,6 @@ fn corrupt_replica_is_restored_from_a_peer() {
         world.wait_for_replication().await.expect("replication was not restored");
         wait_for_rows(&world, "v", ROWS, Duration::from_secs(1)).await;
         assert!(data_files(&disk).iter().all(|file| !corrupt.contains(file)), "corrupt files remain");
-    });
-}
-
-#[test]
-fn anti_entropy_repairs_divergent_replicas() {
-    simulate_cluster(async |world| {
-        start_with_data(&world, 2).await;
-        let key = SeriesKey::build(b"m", &[]);
-        let meta = world.running(0).expect("node is not running").node.cores().view().current();
-        let policy = meta.retention_policy("db", "").expect("no default retention policy");
-        let group = policy.group_at(2).expect("no shard group for the timestamp");
-        let shard = group.shard_for(key.hash());
-        // Give each replica a row that the other one does not have.
-        for (owner, field) in shard.serving_replicas().zip(["v", "w"]) {
-            let nodes =
-                (0..NODES).map(|node_index| world.running(node_index).expect("node is not running").node);
-            let node =
-                nodes.into_iter().find(|node| node.cores().node() == owner.0).expect("shard owner not found");
-            let mut batch = row(&key, field, 2);
-            batch.set_version(node.cores().next_version());
-            let write = ShardWrite { shard: shard.id, group: group.id, batch };
-            node.cores().write(0, vec![write]).await.expect("write failed");
-        }
-        wait_for_rows(&world, "v", ROWS + 1, Duration::from_secs(600)).await;
-        wait_for_rows(&world, "w", 1, Duration::from_secs(60)).await;
     });
 }
 

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use crate::compact::manifest::FileEntry;
 use crate::disk::Disk;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::model::TimeRange;
 use crate::tsm::{BlockCache, TsmReader};
 
@@ -65,7 +65,7 @@ impl<D: Disk> ShardFile<D> {
         if let Some(reader) = lazy_reader.reader.borrow().as_ref() {
             return Ok(reader.clone());
         }
-        let reader = TsmReader::open(&lazy_reader.disk, &lazy_reader.path, lazy_reader.cache.clone()).await?;
+        let reader = self.open().await?;
         Ok(lazy_reader.reader.borrow_mut().get_or_insert(reader).clone())
     }
 
@@ -75,7 +75,26 @@ impl<D: Disk> ShardFile<D> {
         if let Some(reader) = lazy_reader.reader.borrow().as_ref() {
             return Ok(reader.clone());
         }
-        TsmReader::open(&lazy_reader.disk, &lazy_reader.path, lazy_reader.cache.clone()).await
+        self.open().await
+    }
+
+    async fn open(&self) -> Result<TsmReader<D>> {
+        let LazyReader { disk, path, cache, .. } = &*self.lazy_reader;
+        TsmReader::open(disk, path, cache.clone()).await.map_err(|error| self.missing_as_corrupt(error))
+    }
+
+    /// Turns the failure to find this file into corruption, because the manifest lists it.
+    pub(crate) fn missing_as_corrupt(&self, error: Error) -> Error {
+        match error {
+            Error::Io { errno: libc::ENOENT, .. } => self.corrupted(0, "the file is missing"),
+            error => error,
+        }
+    }
+
+    /// Records the file as corrupt and returns the corresponding error.
+    pub(crate) fn corrupted(&self, offset: u64, description: &str) -> Error {
+        self.lazy_reader.cache.record_corruption(self.path());
+        Error::Corrupted { file: self.path().to_owned(), offset, what: description.to_owned() }
     }
 
     pub(crate) fn path(&self) -> &str {

@@ -176,16 +176,25 @@ impl<D: Disk> CompactionInput<D> {
     }
 
     pub(crate) fn decode(&self, block: &BlockEntry, bytes: &[u8]) -> Result<Rows> {
-        let decoded = self.reader.decode_block(block, bytes, ColumnSelection::All)?;
-        let mut rows = Rows { times: decoded.times, ..Rows::default() };
-        for (field, column) in decoded.columns {
-            let entry = self
-                .schema
-                .field(field)
-                .ok_or_else(|| self.reader.corrupted(block.page_offset(), "block entry: unknown field"))?;
-            rows.fields.push(Field { name: entry.name.clone(), field_type: column.field_type() });
-            rows.columns.push(column);
-        }
-        Ok(rows)
+        decode_rows(&self.reader, &self.schema, block, bytes)
     }
+}
+
+/// Decodes all columns of a block from its verified data.
+pub(super) fn decode_rows<D: Disk>(
+    reader: &TsmReader<D>,
+    schema: &Schema,
+    block: &BlockEntry,
+    bytes: &[u8],
+) -> Result<Rows> {
+    let decoded = reader.decode_block(block, bytes, ColumnSelection::All)?;
+    let mut rows = Rows { times: decoded.times, ..Rows::default() };
+    for (field, column) in decoded.columns {
+        let entry = schema
+            .field(field)
+            .ok_or_else(|| reader.corrupted(block.page_offset(), "block entry: unknown field"))?;
+        rows.fields.push(Field { name: entry.name.clone(), field_type: column.field_type() });
+        rows.columns.push(column);
+    }
+    Ok(rows)
 }

@@ -4,11 +4,13 @@
 //! * [`plan`] chooses which files to compact next. It performs no I/O.
 //! * [`merge`] incrementally merges several files into one and applies tombstones. Series with only a few
 //!   rows take a fast path.
+//! * `content` reads all rows of a replica, to compare it with another or to merge the two.
 //! * `ordering` sorts and deduplicates rows, yielding periodically on large inputs.
 //! * [`tombstone`] represents deletes as predicates.
 //! * [`manifest`] lists a shard's files. Replacing it atomically switches from the old files to the new.
 
 mod cache_input;
+pub(crate) mod content;
 pub mod file;
 mod input;
 pub mod manifest;

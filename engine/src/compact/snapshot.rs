@@ -136,7 +136,7 @@ pub(crate) async fn read_chunk(
 /// Appends rows to the writer's current series. A column whose values were all replaced or deleted is omitted
 /// from the file's schema. Otherwise, if the field also exists with another type, the empty column's type
 /// could take precedence.
-pub(super) async fn write_rows<D: Disk>(writer: &mut TsmWriter<D>, rows: &Rows) -> Result<()> {
+pub(crate) async fn write_rows<D: Disk>(writer: &mut TsmWriter<D>, rows: &Rows) -> Result<()> {
     let columns: SmallVec<[(FieldId, &Column); 16]> = rows
         .fields
         .iter()

@@ -17,6 +17,7 @@
 
 mod cache_view;
 mod directory;
+mod range_writes;
 mod reorder_buffer;
 mod replica;
 
@@ -42,6 +43,8 @@ use crate::tsm::BlockCache;
 
 pub use self::cache_view::CacheView;
 pub(crate) use self::directory::remove_directory;
+pub use self::range_writes::DIGEST_RANGES;
+pub(crate) use self::range_writes::RangeWrites;
 pub(crate) use self::replica::ChangeLog;
 
 /// The index is shrunk only if the hot generation has at most this many series, because shrinking moves them
@@ -81,8 +84,8 @@ pub(crate) struct Shard<D: Disk> {
     /// Bytes of rows that were snapshotted to free memory or WAL space since the last snapshot due to
     /// idleness.
     pub(crate) spilled_bytes: Cell<u64>,
-    /// True if anti-entropy is waiting for the shard to be compacted into one file.
-    pub(crate) is_digest_requested: Cell<bool>,
+    /// Set once anti-entropy has asked for a digest.
+    pub(crate) range_writes: RefCell<Option<Box<RangeWrites>>>,
     /// True if the files may need compaction.
     pub(crate) needs_planning: Cell<bool>,
     /// The current estimate of how many files fit in a compaction's memory.
@@ -241,7 +244,7 @@ impl<D: Disk> Shard<D> {
             late_window: Cell::new(None),
             written_at_ns: Cell::new(0),
             spilled_bytes: Cell::new(0),
-            is_digest_requested: Cell::new(false),
+            range_writes: RefCell::default(),
             needs_planning: Cell::new(true),
             merge_files_max: Cell::new(COMPACTION_FILES_MAX),
             is_dropped: Cell::new(false),
@@ -400,6 +403,7 @@ impl<D: Disk> Shard<D> {
     /// in the index.
     fn register_batch(&self, batch: &Batch, wal_id: u64, sequence: u64) -> BatchPositions {
         self.record_sequence(wal_id, sequence);
+        self.range_writes.borrow_mut().iter_mut().for_each(|writes| writes.record(batch.times()));
         let cache = self.cache.borrow();
         let newest = self
             .reorder_buffer

@@ -55,8 +55,7 @@ impl<D: Disk> Store<D> {
         // sooner.
         let is_early = uncompacted_bytes == 0
             || uncompacted_bytes >= EARLY_COMPACTION_BYTES
-            || !file_set.tombstones.is_empty()
-            || shard.is_digest_requested.get();
+            || !file_set.tombstones.is_empty();
         let wait_ns = if is_early { self.early_compaction_ns() } else { self.0.options.full_cold_ns };
         let idle_ns = now_ns.saturating_sub(shard.written_at_ns.get());
         ShardSummary {
@@ -86,8 +85,7 @@ impl<D: Disk> Store<D> {
     /// Returns the time at which the shard is due for a snapshot, assuming no further writes.
     fn snapshot_due(&self, shard: &Shard<D>, pinning_shard: Option<ShardId>) -> u64 {
         let is_early = shard.charged_size.get().row_bytes + shard.spilled_bytes.get() >= EARLY_SNAPSHOT_BYTES
-            || pinning_shard == Some(shard.id)
-            || shard.is_digest_requested.get();
+            || pinning_shard == Some(shard.id);
         let configured_ns = self.0.options.cache_cold_ns;
         let mut wait_ns = if is_early { configured_ns.min(EARLY_SNAPSHOT_NS) } else { configured_ns };
         if self.should_compact_cache(shard) {

@@ -1,102 +1,141 @@
-//! Computes a shard's digest, which is equal on all replicas with the same data, regardless of file layout.
+//! Computes a shard's digests, one per time range. They depend only on what a query would return, so they are
+//! equal on replicas with the same data, however it is divided among files, tombstones and the cache.
+//!
+//! A digest is the sum of parts that each cover some series. Nothing is held between two parts, so a slow
+//! computation keeps neither replaced files nor flushed caches alive. Nothing is written.
 
 use super::Store;
 use crate::binary_struct;
+use crate::compact::content::{Content, ContentReader};
 use crate::disk::Disk;
 use crate::error::Result;
 use crate::model::column::{Column, ColumnData};
+use crate::model::coverage::Span;
 use crate::model::versions::is_version_column;
-use crate::model::{ShardRef, series_key};
-use crate::tsm::{BlockRows, ColumnSelection, Schema, SeriesCursor, SeriesEntry, TsmReader};
+use crate::model::{Rows, ShardRef, TimeRange, series_key};
+use crate::shard::{DIGEST_RANGES, RangeWrites, Shard};
 
-/// The number of values in a shard and the wrapping sum of their hashes.
+/// A part ends with the first series after this much CPU time, not counting the time to open the files.
+const PART_WORK_NS: u64 = 10_000_000;
+
+/// The number of values in a time range and the wrapping sum of their hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ShardDigest {
+pub struct RangeDigest {
     pub values: u64,
     pub sum: u64,
 }
 
-binary_struct!(ShardDigest { values, sum });
+binary_struct!(RangeDigest { values, sum });
 
-/// Computes a shard's digest incrementally. Keeps the shard's file open until dropped.
-pub struct DigestReader<D: Disk> {
-    /// `None` if the shard is empty.
-    file: Option<(TsmReader<D>, SeriesCursor<D>)>,
-    series: SeriesEntry,
-    /// Number of blocks of the current series that have been read.
-    blocks_read: usize,
-    digest: ShardDigest,
+/// The state of a replica, as far as it decides whether its digests can be compared.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct DigestContext {
+    /// The number of batches written to each range since the process first computed a digest of the shard.
+    pub writes: Vec<u64>,
+    pub watermark: u64,
+    /// All writes and deletes in the replica have a lower timestamp.
+    pub coverage_end: u64,
+    pub imports: u64,
+    /// Whether the replica has rows that coverage cannot vouch for: imported, or from an earlier release.
+    pub has_untracked_rows: bool,
+    /// Whether the replica is corrupt or being repaired.
+    pub is_unsound: bool,
+}
+
+binary_struct!(DigestContext { writes, watermark, coverage_end, imports, has_untracked_rows, is_unsound });
+
+/// The digests of consecutive series of a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Digest {
+    pub ranges: Vec<RangeDigest>,
+    /// The key of the first series that is not included, or `None` if there is none.
+    pub next_key: Option<Vec<u8>>,
+    /// The replica's state before the first series was read, and after the last.
+    pub before: DigestContext,
+    pub after: DigestContext,
+}
+
+binary_struct!(Digest { ranges, next_key, before, after });
+
+impl Digest {
+    /// Adds the part that starts at `next_key`.
+    pub fn append(&mut self, part: Self) {
+        for (range, added) in self.ranges.iter_mut().zip(part.ranges) {
+            range.values = range.values.wrapping_add(added.values);
+            range.sum = range.sum.wrapping_add(added.sum);
+        }
+        (self.next_key, self.after) = (part.next_key, part.after);
+    }
 }
 
 impl<D: Disk> Store<D> {
-    /// Starts computing a shard's digest. If the shard still has cached rows, tombstones or more than one
-    /// file, requests an early snapshot and full compaction and returns `None`. The caller should retry
-    /// later.
-    pub async fn start_digest(&self, shard: ShardRef) -> Result<Option<DigestReader<D>>> {
+    /// Returns the part of a shard's digest that starts at `first_key`, and an estimate of the CPU time that
+    /// it took in nanoseconds. `time` is the time range of the shard's group.
+    pub async fn digest_part(
+        &self,
+        shard: ShardRef,
+        time: TimeRange,
+        first_key: &[u8],
+    ) -> Result<(Digest, u64)> {
         self.wait_for_wal_replay().await?;
-        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
+        let (inner, shard, ranges) = (&*self.0, self.writable_shard(shard)?, RangeWrites::new(time));
         let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
-        let needs_compaction =
-            shard.needs_snapshot() || file_set.files.len() > 1 || !file_set.tombstones.is_empty();
-        shard.is_digest_requested.set(needs_compaction);
-        if needs_compaction {
-            inner.background_signal.raise();
-            return Ok(None);
+        // Do not await before taking the cache, because a snapshot moves its rows to another file set.
+        let (cache, before) = (shard.cache(), digest_context(&shard, time));
+        let mut content = Content::new(file_set.tombstones.clone());
+        for file in file_set.files.iter() {
+            content.add_file(file.entry, file.temporary_reader().await, first_key).await?;
         }
-        let file = match file_set.files.first() {
-            Some(file) => {
-                let reader = file.temporary_reader().await?;
-                let cursor = reader.cursor(b"");
-                Some((reader, cursor))
+        content.add_cache(cache, first_key, &inner.yield_budget).await;
+        let until_ns = content.work_ns + PART_WORK_NS;
+        let (mut reader, mut digests) =
+            (ContentReader([content]), vec![RangeDigest::default(); DIGEST_RANGES]);
+        while let Some(key) = reader.next_key().filter(|_| reader.0[0].work_ns < until_ns) {
+            while let Some([rows]) = reader.next_rows(&key, &inner.yield_budget).await? {
+                add_rows(&mut digests, &ranges, &key, &rows);
             }
-            None => None,
-        };
-        Ok(Some(DigestReader {
-            file,
-            series: SeriesEntry::default(),
-            blocks_read: 0,
-            digest: ShardDigest::default(),
-        }))
+        }
+        let (next_key, after) = (reader.next_key(), digest_context(&shard, time));
+        Ok((Digest { ranges: digests, next_key, before, after }, reader.0[0].work_ns))
+    }
+
+    /// Counts time ranges in which anti-entropy has found a replica of this node to need repair.
+    pub fn count_differing_ranges(&self, ranges: u64) {
+        let mut stats = self.0.stats.borrow_mut();
+        stats.differing_ranges = stats.differing_ranges.saturating_add(ranges);
     }
 }
 
-impl<D: Disk> DigestReader<D> {
-    /// Reads the next few blocks. Returns the digest once all blocks have been read.
-    pub async fn step(&mut self) -> Result<Option<ShardDigest>> {
-        let Some((reader, cursor)) = &mut self.file else { return Ok(Some(self.digest)) };
-        if self.blocks_read == self.series.blocks.len() {
-            self.blocks_read = 0;
-            if !cursor.next_into(&mut self.series).await? {
-                return Ok(Some(self.digest));
-            }
-        }
-        let blocks =
-            reader.read_blocks(&self.series.blocks[self.blocks_read..], ColumnSelection::All).await?;
-        let schema = reader.schema().await?;
-        self.blocks_read += blocks.len();
-        blocks.iter().for_each(|rows| self.digest.add(&self.series.key, &schema, rows));
-        Ok(None)
+fn digest_context<D: Disk>(shard: &Shard<D>, time: TimeRange) -> DigestContext {
+    let (state, mut writes) = (shard.replica_state(), shard.range_writes.borrow_mut());
+    DigestContext {
+        writes: writes.get_or_insert_with(|| Box::new(RangeWrites::new(time))).counts.to_vec(),
+        watermark: state.watermark,
+        coverage_end: state.coverage.end(),
+        imports: state.imports,
+        has_untracked_rows: state.imports > 0 || state.coverage.spans().iter().any(Span::is_untracked),
+        is_unsound: state.is_corrupt || state.is_repairing,
     }
 }
 
-impl ShardDigest {
-    fn add(&mut self, key: &[u8], schema: &Schema, rows: &BlockRows) {
-        let series = series_key::hash(key);
-        for (field, column) in &rows.columns {
-            let field = &schema.fields[field.0 as usize];
-            if is_version_column(&field.name) {
-                continue;
-            }
-            let column_hash = mix(series, series_key::hash(&field.name) ^ field.field_type as u64);
-            for (at, time) in rows.times.iter().enumerate().filter(|(at, _)| column.is_present(*at)) {
-                self.values += 1;
-                self.sum = self.sum.wrapping_add(mix(mix(column_hash, *time as u64), value_bits(column, at)));
-            }
+fn add_rows(digests: &mut [RangeDigest], ranges: &RangeWrites, key: &[u8], rows: &Rows) {
+    let series = series_key::hash(key);
+    let row_ranges: Vec<usize> = rows.times.iter().map(|time| ranges.range_of(*time)).collect();
+    for (field, column) in rows.fields.iter().zip(&rows.columns) {
+        if is_version_column(&field.name) {
+            continue;
+        }
+        let column_hash = mix(series, series_key::hash(&field.name) ^ field.field_type as u64);
+        for (at, time) in rows.times.iter().enumerate().filter(|(at, _)| column.is_present(*at)) {
+            let digest = &mut digests[row_ranges[at]];
+            digest.values += 1;
+            digest.sum = digest.sum.wrapping_add(mix(mix(column_hash, *time as u64), value_bits(column, at)));
         }
     }
 }
 
-fn value_bits(column: &Column, at: usize) -> u64 {
+/// Returns the bits of a value, or its hash if it is a string.
+pub(super) fn value_bits(column: &Column, at: usize) -> u64 {
     match &column.data {
         ColumnData::Float(values) => values[at].to_bits(),
         ColumnData::Integer(values) => values[at] as u64,

@@ -34,6 +34,11 @@ const EXPORTS_MAX: usize = 4;
 /// Input bytes per call to `Merge::step` when writing a temporary file.
 const STEP_BYTES: u64 = 1 << 20;
 
+/// Returns the ID of the temporary file for a request with this token.
+pub(super) fn temporary_id(token: u64) -> u64 {
+    TEMPORARY_ID_BIT | token >> 2
+}
+
 impl<D: Disk> Store<D> {
     /// Flushes the shard's cache, pins its files, and returns the encoded manifest that lists them.
     ///
@@ -74,7 +79,10 @@ impl<D: Disk> Store<D> {
     }
 
     /// Flushes a shard, and returns its files and an up-to-date manifest for them.
-    async fn flush_for_export(&self, shard: ShardRef) -> Result<(Rc<Shard<D>>, FileSet<D>, Manifest)> {
+    pub(super) async fn flush_for_export(
+        &self,
+        shard: ShardRef,
+    ) -> Result<(Rc<Shard<D>>, FileSet<D>, Manifest)> {
         self.wait_for_wal_replay().await?;
         let shard = self.writable_shard(shard)?;
         let _guard = self.0.shard_files_lock.lock().await;
@@ -108,7 +116,7 @@ impl<D: Disk> Store<D> {
         if free / 2 < bytes {
             return Err(Error::DiskFull { free_bytes: free });
         }
-        let id = TEMPORARY_ID_BIT | token >> 2;
+        let id = temporary_id(token);
         let mut merge = Merge::start(
             &inner.disk,
             &inner.pools.compaction,
@@ -181,20 +189,25 @@ impl<D: Disk> Store<D> {
         length: usize,
         now_ns: u64,
     ) -> Result<Vec<u8>> {
-        let path = {
+        let pinned = {
             let mut exports = self.0.exports.borrow_mut();
             let shard_exports = exports.iter_mut().filter(|export| export.shard == shard.shard);
-            let mut paths = shard_exports.filter_map(|export| {
+            let mut files = shard_exports.filter_map(|export| {
                 let file = export.files.iter().find(|pinned| pinned.entry.id == file)?;
                 export.expires_at_ns = now_ns + EXPORT_TTL_NS;
-                Some(file.path().to_owned())
+                Some(Rc::clone(file))
             });
-            paths.next().ok_or(Error::Closed)?
+            files.next().ok_or(Error::Closed)?
         };
-        let file = self.0.disk.open(&path, OpenMode::Read).await?;
+        let opened = self.0.disk.open(pinned.path(), OpenMode::Read).await;
+        let file = opened.map_err(|error| pinned.missing_as_corrupt(error))?;
         let bytes = file.read_at(offset, length).await;
         file.close().await?;
-        bytes
+        let bytes = bytes?;
+        match bytes.len() < length && offset.saturating_add(bytes.len() as u64) < pinned.entry.bytes {
+            true => Err(pinned.corrupted(offset, "the file is truncated")),
+            false => Ok(bytes),
+        }
     }
 
     /// Cancels the exports of a dropped shard.

@@ -40,10 +40,12 @@ mod state;
 mod stats;
 mod sweep;
 mod unapplied;
+mod union;
 mod versions;
 
+pub use crate::shard::DIGEST_RANGES;
 pub use background::Step;
-pub use digest::{DigestReader, ShardDigest};
+pub use digest::{Digest, DigestContext, RangeDigest};
 pub use options::{Placement, StoreOptions};
 pub use repair::Transfer;
 pub use replay::{EntryKind, ForeignEntry};

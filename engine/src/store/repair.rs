@@ -229,13 +229,16 @@ impl<D: Disk> Store<D> {
     }
 }
 
-fn refusal(reason: &str) -> Error {
+pub(super) fn refusal(reason: &str) -> Error {
     Error::Invalid(format!("cannot install the data from the other replica: {reason}"))
 }
 
 /// Returns the tombstones of `manifest` that are deletes in `coverage`. Any other tombstone is meant only for
 /// the files that it lists, like the one that [`keep_rows_from`] adds.
-fn deletes<'m>(manifest: &'m Manifest, coverage: &'m Coverage) -> impl Iterator<Item = &'m Predicate> {
+pub(super) fn deletes<'m>(
+    manifest: &'m Manifest,
+    coverage: &'m Coverage,
+) -> impl Iterator<Item = &'m Predicate> {
     let predicates = manifest.tombstones.iter().map(|(predicate, _)| predicate);
     predicates.filter(|predicate| predicate.span().is_some_and(|span| coverage.contains(&span)))
 }

@@ -8,6 +8,7 @@ use super::state::scrub::ScrubState;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::ShardRef;
+use crate::shard::FileSet;
 use crate::tsm::Scrub;
 
 /// At this rate a core scrubs a terabyte in three days, using about 1% of its time.
@@ -117,14 +118,31 @@ impl<D: Disk> Store<D> {
         bytes.max(CHUNK_BYTES_MIN).saturating_mul(1_000_000_000) / BYTES_PER_SECOND
     }
 
-    /// Returns the shards in which any reader has found a corrupt file since the last call.
+    /// Verifies all files of a shard at once, because another node has received corrupt data from it.
+    pub async fn verify_shard(&self, shard: ShardRef) -> Result<()> {
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        for file in file_set.files.iter() {
+            let mut scrub = Scrub::new(file.temporary_reader().await?);
+            while let Some(chunk_result) = scrub.step(&inner.yield_budget).await {
+                chunk_result?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until a reader has found a corrupt file. See [`take_corrupt_shards`](Self::take_corrupt_shards).
+    pub async fn wait_for_corruption(&self) {
+        self.0.block_cache.wait_for_corruption().await;
+    }
+
+    /// Returns the shards in which any reader has found a corrupt file since the last call. A file that has
+    /// been replaced does not count.
     pub fn take_corrupt_shards(&self) -> Vec<ShardRef> {
-        let (files, shards) = (self.0.block_cache.take_corrupt_files(), self.0.shards.borrow());
-        let is_corrupt = |dir: &str| {
-            files.iter().any(|file| file.rsplit_once('/').is_some_and(|(parent, _)| parent == dir))
-        };
-        let corrupt = shards.values().filter(|shard| !files.is_empty() && is_corrupt(&shard.dir));
-        corrupt.map(|shard| ShardRef { shard: shard.id, group: shard.group }).collect()
+        let (paths, shards) = (self.0.block_cache.take_corrupt_files(), self.0.shards.borrow());
+        let is_corrupt = |set: FileSet<D>| set.files.iter().any(|file| paths.contains(file.path()));
+        let corrupt = shards.values().filter(|shard| shard.loaded_files().is_some_and(is_corrupt));
+        corrupt.map(|shard| shard.reference()).collect()
     }
 
     /// Removes and returns the oldest unread error found by scrubbing.

@@ -12,6 +12,7 @@ use hashbrown::HashMap;
 use super::index::IndexPage;
 use super::open_file::OpenFiles;
 use super::tag_page::TagPage;
+use crate::task::Signal;
 
 /// Cached data of a file. Pages and chunks have passed their checksums before they are cached. The chunks of
 /// a whole block are verified one by one, when they are first read.
@@ -81,6 +82,7 @@ pub struct BlockCache {
     open_files: Rc<OpenFiles>,
     /// Paths of files in which corruption was detected.
     corrupt_files: RefCell<BTreeSet<String>>,
+    corruption_found: Signal,
 }
 
 #[derive(Debug, Default)]
@@ -120,6 +122,12 @@ impl BlockCache {
         if corrupt_files.len() < CORRUPT_FILES_MAX {
             corrupt_files.insert(path.to_owned());
         }
+        self.corruption_found.raise();
+    }
+
+    /// Waits until [`take_corrupt_files`](Self::take_corrupt_files) has something to return.
+    pub(crate) async fn wait_for_corruption(&self) {
+        self.corruption_found.until(|| !self.corrupt_files.borrow().is_empty()).await;
     }
 
     /// Returns the files in which corruption was detected since the last call.

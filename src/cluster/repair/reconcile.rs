@@ -13,6 +13,7 @@ use tidemark_engine::task::notify::Signal;
 use tidemark_meta::{ClusterMeta, Command, Leader, LossCause, MetaStore};
 use tidemark_runtime::Priority;
 
+use super::anti_entropy::AntiEntropy;
 use super::transfer;
 use crate::cluster::Nodes;
 use crate::cluster::replication::status::{ReplicationStatus, local_status, peer_status};
@@ -38,6 +39,8 @@ struct Inbox {
     /// Each finished repair with whether it succeeded.
     repairs: RefCell<Vec<(ShardId, bool)>>,
     repair_finished: Signal,
+    /// Each shard with an owner that cannot supply the rows that are unreadable here.
+    exhausted_sources: RefCell<Vec<(ShardId, NodeId)>>,
 }
 
 struct Reconciler {
@@ -45,6 +48,7 @@ struct Reconciler {
     nodes: Rc<dyn Nodes>,
     meta_store: MetaStore,
     tracker: Tracker,
+    anti_entropy: AntiEntropy,
     inbox: Rc<Inbox>,
     /// The peers whose status has been requested but not recorded.
     polled: BTreeSet<NodeId>,
@@ -53,9 +57,16 @@ struct Reconciler {
 /// Runs on core 0 until shutdown.
 pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore) {
     let (runtime, tracker) = (cores.runtime().clone(), Tracker::new(NodeId(cores.node())));
-    let inbox = Rc::<Inbox>::default();
-    let mut reconciler =
-        Reconciler { cores, nodes, meta_store, tracker, inbox: Rc::clone(&inbox), polled: BTreeSet::new() };
+    let (inbox, anti_entropy) = (Rc::<Inbox>::default(), AntiEntropy::new(cores.clone(), Rc::clone(&nodes)));
+    let mut reconciler = Reconciler {
+        cores,
+        nodes,
+        meta_store,
+        tracker,
+        anti_entropy,
+        inbox: Rc::clone(&inbox),
+        polled: BTreeSet::new(),
+    };
     loop {
         let meta = reconciler.cores.view().current();
         if meta.nodes.len() < 2 {
@@ -89,6 +100,12 @@ impl Reconciler {
         for (shard, has_succeeded) in self.inbox.repairs.take() {
             self.tracker.finish_repair(shard, has_succeeded, self.now_ns());
         }
+        for (shard, source) in self.inbox.exhausted_sources.take() {
+            self.tracker.exhaust_source(shard, source);
+        }
+        for (shard, request) in self.cores.repair_requests().take() {
+            self.tracker.request_repair(shard, request);
+        }
         // The local state goes last, so that it includes the writes that were in flight when peers reported.
         if !self.poll_local().await {
             return true;
@@ -98,7 +115,7 @@ impl Reconciler {
         while self.tracker.evaluate(&mut evaluation, REPLICAS_PER_YIELD) {
             yield_now().await;
         }
-        let Plan { progress, advances, repairs, is_urgent } = self.tracker.finish_step(evaluation);
+        let Plan { progress, advances, repairs, activity, is_urgent } = self.tracker.finish_step(evaluation);
         let has_leader = self.meta_store.leader() != Leader::Unknown;
         self.publish(ClusterProgress { has_leader, unreachable: self.unreachable(&meta), ..progress }).await;
         let mut by_core = vec![Vec::new(); self.cores.count()];
@@ -111,6 +128,7 @@ impl Reconciler {
         // Errors can be ignored, because the process exits if a core stops.
         let _ = join_all(requests.collect()).await;
         repairs.into_iter().for_each(|(shard, repair)| self.spawn_repair(shard, repair));
+        self.anti_entropy.step(activity);
         is_urgent
     }
 
@@ -178,7 +196,7 @@ impl Reconciler {
     fn spawn_repair(&self, shard: ShardRef, repair: Repair) {
         let (cores, nodes, inbox) = (self.cores.clone(), Rc::clone(&self.nodes), Rc::clone(&self.inbox));
         self.cores.runtime().spawn(Priority::Background, async move {
-            let result = run_repair(&cores, &*nodes, shard, repair).await;
+            let result = run_repair(&cores, &*nodes, &inbox, shard, repair).await;
             if let Err(reason) = &result {
                 tracing::warn!(shard = shard.shard.0, reason, "failed to repair a replica; will retry");
             }
@@ -188,10 +206,31 @@ impl Reconciler {
     }
 }
 
-async fn run_repair(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, repair: Repair) -> Result<(), String> {
+async fn run_repair(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    inbox: &Inbox,
+    shard: ShardRef,
+    repair: Repair,
+) -> Result<(), String> {
     let (source, cause) = match repair {
         Repair::CatchUp(source) => (source, None),
         Repair::Rebuild(source, cause) => (source, Some(cause)),
+        Repair::Merge(source) => {
+            match transfer::merge(cores, nodes, shard, source).await? {
+                true => tracing::warn!(shard = shard.shard.0, %source, "merged a replica with another one"),
+                false => inbox.exhausted_sources.borrow_mut().push((shard.shard, source)),
+            }
+            return Ok(());
+        }
+        Repair::ReportLoss => {
+            tracing::error!(
+                shard = shard.shard.0,
+                "no other replica can supply the rows of a corrupt file; restore the shard from a backup"
+            );
+            cores.report_loss(nodes.local_id(), LossCause::CorruptFile, vec![shard.shard]);
+            return Ok(());
+        }
         Repair::FinishJoining => {
             let command =
                 Command::FinishCopy { group: shard.group, shard: shard.shard, node: nodes.local_id() };
@@ -216,6 +255,7 @@ async fn run_repair(cores: &Cores, nodes: &dyn Nodes, shard: ShardRef, repair: R
         None => "it had lost writes, as after a rollback or a corrupt WAL",
         Some(RebuildCause::Corrupt) => "it had a corrupt file",
         Some(RebuildCause::Diverged) => "one of the two had a write that the other could no longer accept",
+        Some(RebuildCause::Outvoted) => "its content differed from that of the majority",
         Some(RebuildCause::MissingImport) => "it lacked imported data",
     };
     tracing::warn!(shard, %source, bytes, reason, "rebuilt a replica that differed from another one");

@@ -9,9 +9,11 @@
 //! 1    read a chunk         file, offset, length        bytes
 //! 2    export a transfer    optional replica state,     optional first timestamp, manifest
 //!                           unique request token
-//! 3    get the digest                                   u8 0 (being computed), 1 (not fully compacted),
-//!                                                       or 2 with the value count and the checksum
+//! 3    get part of a digest first series key            optional digest (absent if the core is busy)
 //! 4    confirm health                                   empty
+//! 5    request a repair     source node, range count,   empty
+//!                           u8 whether to rebuild
+//! 6    verify the files                                 empty
 //! ```
 
 use std::time::Duration;
@@ -24,7 +26,7 @@ use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 
 use super::departure;
 use crate::cluster::{Nodes, RpcError, RpcMethod};
-use crate::cores::{Cores, FileRequest};
+use crate::cores::{Cores, FileRequest, RepairRequest};
 
 /// Long, because the source may have to flush a large cache first.
 const RPC_TIMEOUT: Duration = Duration::from_secs(60);
@@ -40,8 +42,11 @@ pub(crate) enum ShardFilesOp {
     ReadChunk(u64, u64, u64),
     /// Exports what a replica in this state lacks, or everything. The second value is unique per request.
     Export(Option<ReplicaState>, u64),
-    /// Returns the replica's value count and checksum, for comparison with other replicas.
-    Digest,
+    /// Returns the part of the replica's digest that starts at this series key.
+    Digest(Vec<u8>),
+    RequestRepair(RepairRequest),
+    /// Starts verifying the replica's files, because the caller has received a corrupt one.
+    Verify,
     /// Succeeds if the replica is healthy enough for a leaving owner to delete its own.
     ConfirmHealthy,
 }
@@ -59,8 +64,16 @@ impl BinaryCodec for ShardFilesOp {
                 receiver.put(out);
                 token.put(out);
             }
-            Self::Digest => out.push(3),
+            Self::Digest(first_key) => {
+                out.push(3);
+                first_key.put(out);
+            }
             Self::ConfirmHealthy => out.push(4),
+            Self::RequestRepair(request) => {
+                out.push(5);
+                request.put(out);
+            }
+            Self::Verify => out.push(6),
         }
     }
 
@@ -73,8 +86,10 @@ impl BinaryCodec for ShardFilesOp {
                 BinaryCodec::take(bytes)?,
             ),
             2 => Self::Export(BinaryCodec::take(bytes)?, BinaryCodec::take(bytes)?),
-            3 => Self::Digest,
+            3 => Self::Digest(BinaryCodec::take(bytes)?),
             4 => Self::ConfirmHealthy,
+            5 => Self::RequestRepair(BinaryCodec::take(bytes)?),
+            6 => Self::Verify,
             _ => return Err(Malformed("unknown shard file operation")),
         })
     }
@@ -111,6 +126,20 @@ pub(crate) async fn call_owner(
     decode_response(owner, response)
 }
 
+/// Like [`call_owner`], but `owner` may be this node.
+pub(super) async fn call_replica(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    owner: NodeId,
+    shard: ShardRef,
+    op: ShardFilesOp,
+) -> Result<Vec<u8>, ReplicaError> {
+    match owner == nodes.local_id() {
+        true => run(cores, shard, op).await.map_err(|error| ReplicaError::Rejected(owner, error)),
+        false => call_owner(nodes, owner, shard, op).await,
+    }
+}
+
 /// Decodes a response produced by [`encode_response`].
 pub(crate) fn decode_response(
     node: NodeId,
@@ -139,25 +168,25 @@ pub(crate) fn encode_response(response: FileResult) -> Vec<u8> {
 /// Handles [`RpcMethod::ShardFiles`]. Returns `None` if the request cannot be decoded.
 pub(crate) async fn serve(cores: &Cores, body: &[u8]) -> Option<Vec<u8>> {
     let (shard, group, op): ShardFilesRequest = decode_prefix(body).ok()?;
-    let response: FileResult = match local_core(cores, shard, group) {
-        None => Err(tidemark_engine::Error::Closed),
-        Some(core) => {
-            let shard = ShardRef { shard, group };
-            match op {
-                ShardFilesOp::ListFiles => cores.run_file_request(core, FileRequest::List { shard }).await,
-                ShardFilesOp::Digest => cores.run_file_request(core, FileRequest::Digest { shard }).await,
-                ShardFilesOp::ConfirmHealthy => departure::confirm_healthy(cores, shard).await,
-                ShardFilesOp::ReadChunk(file, offset, length) => {
-                    cores.run_file_request(core, FileRequest::Read { shard, file, offset, length }).await
-                }
-                ShardFilesOp::Export(receiver, token) => {
-                    let request = FileRequest::Export { shard, receiver: receiver.map(Box::new), token };
-                    cores.run_file_request(core, request).await
-                }
-            }
+    Some(encode_response(run(cores, ShardRef { shard, group }, op).await))
+}
+
+async fn run(cores: &Cores, shard: ShardRef, op: ShardFilesOp) -> FileResult {
+    let core = local_core(cores, shard.shard, shard.group).ok_or(tidemark_engine::Error::Closed)?;
+    let request = match op {
+        ShardFilesOp::ListFiles => FileRequest::List { shard },
+        ShardFilesOp::ReadChunk(file, offset, length) => FileRequest::Read { shard, file, offset, length },
+        ShardFilesOp::Export(receiver, token) => {
+            FileRequest::Export { shard, receiver: receiver.map(Box::new), token }
+        }
+        ShardFilesOp::Digest(first_key) => FileRequest::Digest { shard, first_key },
+        ShardFilesOp::Verify => FileRequest::Verify { shard },
+        ShardFilesOp::ConfirmHealthy => return departure::confirm_healthy(cores, shard).await,
+        ShardFilesOp::RequestRepair(request) => {
+            return cores.run_file_request(0, FileRequest::RequestRepair { shard, request }).await;
         }
     };
-    Some(encode_response(response))
+    cores.run_file_request(core, request).await
 }
 
 /// Returns the local core that holds a shard, if any.

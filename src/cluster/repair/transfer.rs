@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use tidemark_engine::Error;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::model::binary::{decode_exact, decode_prefix};
@@ -43,39 +44,89 @@ pub(super) async fn fetch(
     source: NodeId,
     is_rebuild: bool,
 ) -> Result<Installed, String> {
-    let core =
-        local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
-    let replica = SourceReplica { cores, nodes, node: source, shard, core };
-    let before = replica.run_locally(FileRequest::BeginRepair { shard }).await?;
-    let installed = async {
-        let before: ReplicaState = decode_exact(&before).map_err(|malformed| malformed.0)?;
-        let receiver = (!is_rebuild).then(|| before.clone());
-        let response = replica.call(ShardFilesOp::Export(receiver, cores.runtime().random())).await?;
-        let transfer: Transfer = decode_prefix(&response).map_err(|malformed| malformed.0)?;
+    let replica = SourceReplica::new(cores, nodes, shard, source)?;
+    let fetch = async |before: ReplicaState| {
+        let transfer = replica.export((!is_rebuild).then(|| before.clone())).await?;
         let installed = Installed {
             bytes: replica.fetch_files(&transfer.manifest).await?,
             is_whole: transfer.since.is_none(),
         };
-        let (transfer, before) = (Box::new(transfer), Box::new(before));
-        replica.run_locally(FileRequest::InstallTransfer { shard, transfer, before }).await?;
-        Ok(installed)
+        replica.install(transfer, before).await.map(|()| installed)
     };
-    let installed = installed.await;
-    replica.run_locally(FileRequest::EndRepair { shard }).await?;
-    installed
+    replica.repair(fetch).await
+}
+
+/// Replaces the local replica with its union with the one on `source`. Either may be corrupt. Returns false,
+/// and changes nothing, if some rows are unreadable in both. It counts as a [`fetch`] of the shard.
+pub(super) async fn merge(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    shard: ShardRef,
+    source: NodeId,
+) -> Result<bool, String> {
+    let replica = SourceReplica { may_be_corrupt: true, ..SourceReplica::new(cores, nodes, shard, source)? };
+    let merge = async |before: ReplicaState| {
+        let source = Box::new(replica.export(None).await?.manifest);
+        replica.fetch_files(&source).await?;
+        let union = replica.run_locally(FileRequest::Unite { shard, source }).await?;
+        match decode_exact::<Option<Transfer>>(&union).map_err(|malformed| malformed.0)? {
+            Some(union) => replica.install(union, before).await.map(|()| true),
+            None => Ok(false),
+        }
+    };
+    replica.repair(merge).await
 }
 
 /// A remote replica to fetch from, and the local core that stores the files.
-pub(crate) struct SourceReplica<'a> {
-    pub cores: &'a Cores,
-    pub nodes: &'a dyn Nodes,
-    pub node: NodeId,
-    pub shard: ShardRef,
-    pub core: usize,
+struct SourceReplica<'a> {
+    cores: &'a Cores,
+    nodes: &'a dyn Nodes,
+    node: NodeId,
+    shard: ShardRef,
+    core: usize,
+    /// If set, the missing parts of its files arrive as zeros, which fail their checksums.
+    may_be_corrupt: bool,
 }
 
-impl SourceReplica<'_> {
-    pub(crate) async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
+impl<'a> SourceReplica<'a> {
+    fn new(cores: &'a Cores, nodes: &'a dyn Nodes, shard: ShardRef, node: NodeId) -> Result<Self, String> {
+        let core =
+            local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
+        Ok(Self { cores, nodes, node, shard, core, may_be_corrupt: false })
+    }
+
+    /// Calls `work` with the local replica's state, and holds its watermark meanwhile.
+    async fn repair<T>(
+        &self,
+        work: impl AsyncFnOnce(ReplicaState) -> Result<T, String>,
+    ) -> Result<T, String> {
+        let before = self.run_locally(FileRequest::BeginRepair { shard: self.shard }).await?;
+        let result = match decode_exact(&before) {
+            Ok(before) => work(before).await,
+            Err(malformed) => Err(malformed.0.to_owned()),
+        };
+        self.run_locally(FileRequest::EndRepair { shard: self.shard }).await?;
+        result
+    }
+
+    async fn export(&self, receiver: Option<ReplicaState>) -> Result<Transfer, String> {
+        let response = self.call(ShardFilesOp::Export(receiver, self.cores.runtime().random())).await?;
+        decode_prefix(&response).map_err(|malformed| malformed.0.to_owned())
+    }
+
+    async fn install(&self, transfer: Transfer, before: ReplicaState) -> Result<(), String> {
+        let (shard, transfer, before) = (self.shard, Box::new(transfer), Box::new(before));
+        let request = FileRequest::InstallTransfer { shard, transfer, before };
+        let installed = self.cores.run_file_request(self.core, request).await;
+        if let Err(Error::Corrupted { .. }) = installed {
+            // The source sends its files without verifying them, so it may not know. If this request fails,
+            // the next attempt repeats it.
+            let _ = self.call(ShardFilesOp::Verify).await;
+        }
+        installed.map(drop).map_err(|error| error.to_string())
+    }
+
+    async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
         let response = call_owner(self.nodes, self.node, self.shard, op).await;
         response.map_err(|failure| failure.to_string())
     }
@@ -85,7 +136,7 @@ impl SourceReplica<'_> {
     }
 
     /// Fetches all files in a manifest and returns their total size in bytes.
-    pub(crate) async fn fetch_files(&self, manifest: &Manifest) -> Result<u64, String> {
+    async fn fetch_files(&self, manifest: &Manifest) -> Result<u64, String> {
         let (shard, mut fetched_bytes) = (self.shard, 0);
         let free_space = self.run_locally(FileRequest::FreeSpace).await?;
         // Use at most half of the free space, to leave the rest for client writes.
@@ -110,9 +161,12 @@ impl SourceReplica<'_> {
                     call_owner(self.nodes, self.node, shard, ShardFilesOp::ReadChunk(file.id, offset, length))
                         .await
                 };
-                let mut bytes = fetch_chunk(runtime, started_ns, is_reachable, read_chunk)
-                    .await
-                    .map_err(|failure| failure.to_string())?;
+                let mut bytes = match fetch_chunk(runtime, started_ns, is_reachable, read_chunk).await {
+                    Err(ReplicaError::Rejected(_, Error::Corrupted { .. })) if self.may_be_corrupt => {
+                        vec![0; length as usize]
+                    }
+                    chunk => chunk.map_err(|failure| failure.to_string())?,
+                };
                 if bytes.len() as u64 != length {
                     return Err(format!(
                         "node {} returned {} bytes instead of {length}",

@@ -8,6 +8,7 @@ use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{ShardRef, binary};
 use tidemark_engine::store::Transfer;
+use tidemark_runtime::Priority;
 
 use super::Server;
 use crate::cores::file_request::{FileRequest, READ_BYTES_MAX};
@@ -35,13 +36,38 @@ impl<D: Disk> Server<D> {
                 let length = length.min(READ_BYTES_MAX) as usize;
                 return self.store.read_export(shard, file, offset, length, self.now_ns()).await;
             }
-            FileRequest::Digest { shard } => return Ok(binary::encode(&self.poll_digest(shard)?)),
+            FileRequest::Digest { shard, first_key } => {
+                return Ok(binary::encode(&self.digest_part(shard, &first_key).await?));
+            }
+            FileRequest::RequestRepair { shard, request } => {
+                self.store.count_differing_ranges(request.ranges);
+                self.cores.repair_requests().borrow_mut().insert(shard.shard, request);
+            }
+            FileRequest::Unite { shard, source } => {
+                let token = self.cores.runtime().random();
+                return Ok(binary::encode(&self.store.unite(shard, &source, token).await?));
+            }
+            FileRequest::Verify { shard } => self.spawn_verification(shard),
             FileRequest::WalPosition { shard } => {
                 return Ok(binary::encode(&self.store.replay_position(shard)));
             }
             FileRequest::FreeSpace => return Ok(binary::encode(&self.store.free_bytes().await?)),
         }
         Ok(Vec::new())
+    }
+
+    /// Verifies a shard in the background, unless that is already under way.
+    fn spawn_verification(self: &Rc<Self>, shard: ShardRef) {
+        if !self.verifying.borrow_mut().insert(shard.shard) {
+            return;
+        }
+        let server = Rc::clone(self);
+        self.cores.runtime().spawn(Priority::Background, async move {
+            if let Err(error) = server.store.verify_shard(shard).await {
+                tracing::warn!(shard = shard.shard.0, %error, "failed to verify a shard");
+            }
+            server.verifying.borrow_mut().remove(&shard.shard);
+        });
     }
 
     async fn install_transfer(

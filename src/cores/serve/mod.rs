@@ -7,7 +7,8 @@
 //! Only this module and [`super::start`] access a [`Store`].
 
 mod background;
-pub(crate) mod digest;
+mod corruption;
+mod digest;
 pub(crate) mod files;
 pub(crate) mod observer;
 mod replication;
@@ -30,6 +31,7 @@ use super::message::Message;
 use super::{CoreRequest, Cores};
 
 pub(super) use background::{log_field_corruption, log_file_cleanup_problem, run_background_work};
+pub(super) use corruption::watch_for_corruption;
 pub(crate) use server::Server;
 pub use services::NodeServices;
 

@@ -79,16 +79,6 @@ impl<D: Disk> Server<D> {
         }
     }
 
-    /// Marks the replicas in which readers have found corruption, so that they are rebuilt.
-    pub(super) fn mark_corrupt_replicas(&self) {
-        for shard in self.store.mark_corrupt_replicas() {
-            tracing::warn!(
-                shard = shard.shard.0,
-                "shard has a corrupt file; it will be rebuilt if another replica is sound"
-            );
-        }
-    }
-
     /// Returns whether the write rate is at least [`BUSY_VALUES_PER_SECOND`]. Resamples it when due.
     fn is_busy(&self) -> bool {
         let (now_ns, values, sample) =

@@ -1,6 +1,7 @@
 //! [`Server`], which executes each request and scan against the core's store.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes, fetch_types};
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardRef};
+use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
 use tidemark_engine::scan::Scan;
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::store::{ShardWrite, Store, WriteOutcome};
@@ -17,7 +18,7 @@ use tidemark_engine::{Error, Result};
 use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, ProposalResult};
 use tidemark_runtime::{LocalFuture, Priority};
 
-use super::digest::Digests;
+use super::digest::DigestThrottle;
 use super::replication::ReportState;
 use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
@@ -35,7 +36,9 @@ pub(crate) struct Server<D: Disk> {
     /// Set only on core 0.
     meta_store: Option<MetaStore>,
     pub(super) services: Rc<dyn NodeServices>,
-    pub(super) digests: RefCell<Digests>,
+    pub(super) digest_throttle: DigestThrottle,
+    /// The shards whose files are being verified at another node's request.
+    pub(super) verifying: RefCell<BTreeSet<ShardId>>,
     pub(super) reports: ReportState,
 }
 
@@ -75,8 +78,8 @@ impl<D: Disk> Server<D> {
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
     ) -> Self {
-        let (digests, reports) = Default::default();
-        Self { store, cores, meta_store: meta, services, digests, reports }
+        let (digest_throttle, verifying, reports) = Default::default();
+        Self { store, cores, meta_store: meta, services, digest_throttle, verifying, reports }
     }
 
     pub(super) async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {
@@ -132,7 +135,6 @@ impl<D: Disk> Server<D> {
                 CoreReply::Done(Ok(()))
             }
             CoreRequest::UpdateProgress(progress) => {
-                self.mark_corrupt_replicas();
                 self.cores.set_cluster_progress(*progress);
                 CoreReply::Done(Ok(()))
             }

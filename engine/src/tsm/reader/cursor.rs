@@ -36,7 +36,12 @@ pub struct SeriesCursor<D: Disk> {
 impl<D: Disk> TsmReader<D> {
     /// Returns a cursor over all series that reads each page once and bypasses the block cache.
     pub fn uncached_cursor(&self) -> SeriesCursor<D> {
-        SeriesCursor { use_cache: false, ..self.cursor(b"") }
+        self.uncached_cursor_from(b"")
+    }
+
+    /// Like [`uncached_cursor`](Self::uncached_cursor), but skips the series with keys below `from`.
+    pub(crate) fn uncached_cursor_from(&self, from: &[u8]) -> SeriesCursor<D> {
+        SeriesCursor { use_cache: false, ..self.cursor(from) }
     }
 
     /// Returns a cursor that starts at the first series whose key is at least `from`.

@@ -22,7 +22,7 @@ use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_meta::{ClusterMeta, OwnerState, ShardOwner};
 
 use super::status::{ReplicationStatus, StatusRequest};
-use crate::cores::{ClusterProgress, ReplicaHealth};
+use crate::cores::{ClusterProgress, RepairRequest, ReplicaHealth};
 use member::{Contact, Member};
 use owners::Owner;
 pub(crate) use replica::{RebuildCause, Repair};
@@ -51,8 +51,22 @@ pub(crate) struct Plan {
     pub advances: Vec<(ShardRef, ShardOwner, WatermarkAdvance)>,
     /// The repairs to start. Each must be followed by a call to [`Tracker::finish_repair`].
     pub repairs: Vec<(ShardRef, Repair)>,
+    /// The replicas that anti-entropy checks from this node, and that may have changed.
+    pub activity: Vec<ReplicaActivity>,
     /// Whether the next step should follow sooner than usual.
     pub is_urgent: bool,
+}
+
+/// A summary of a local replica that changes when its content or its owners do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ReplicaActivity {
+    pub shard: ShardRef,
+    pub epoch: u64,
+    /// All of its writes and deletes have a lower timestamp.
+    pub newest: u64,
+    pub imports: u64,
+    /// When an owner was last seen to start, possibly with other files than it had before.
+    pub started_ns: u64,
 }
 
 pub(crate) struct Tracker {
@@ -129,6 +143,21 @@ impl Tracker {
         if let Some((repair, replica)) = self.running.remove(&shard).zip(self.replicas.get_mut(&shard)) {
             replica.finish_repair(repair, has_succeeded, now_ns);
             self.active.insert(shard);
+        }
+    }
+
+    /// Runs a repair that anti-entropy has asked for, unless another repair of the replica comes first.
+    pub(crate) fn request_repair(&mut self, shard: ShardId, request: RepairRequest) {
+        if let Some(replica) = self.replicas.get_mut(&shard) {
+            replica.requested = Some(request);
+            self.active.insert(shard);
+        }
+    }
+
+    /// Records that a merge has found `source` unable to supply the rows that are unreadable here.
+    pub(crate) fn exhaust_source(&mut self, shard: ShardId, source: NodeId) {
+        if let Some(replica) = self.replicas.get_mut(&shard) {
+            replica.exhausted_sources.insert(source);
         }
     }
 
@@ -287,10 +316,18 @@ impl Tracker {
         if !verdict.is_active {
             self.active.remove(&shard);
         }
+        if replica.info.checker() == Some(self.local_node) {
+            let state = self.members.get(&self.local_node).and_then(|member| member.replicas.get(&shard));
+            let (state, shard, epoch) = (state.unwrap_or(&self.empty), replica.shard, replica.info.epoch);
+            let (newest, imports) = (state.coverage.end().max(state.watermark), state.imports);
+            let owners = replica.info.owners.iter().filter_map(|owner| self.members.get(&owner.node));
+            let started_ns = owners.map(|member| member.incarnation_ns).max().unwrap_or(0);
+            evaluation.plan.activity.push(ReplicaActivity { shard, epoch, newest, imports, started_ns });
+        }
         evaluation.promise_wanted = evaluation.promise_wanted.max(verdict.promise_wanted);
         evaluation.plan.is_urgent |= verdict.is_catching_up;
         evaluation.plan.advances.extend(verdict.advance.map(|advance| (replica.shard, owner, advance)));
-        let is_rebuild = |repair: &Repair| matches!(repair, Repair::Rebuild(..));
+        let is_rebuild = |repair: &Repair| matches!(repair, Repair::Rebuild(..) | Repair::Merge(_));
         let has_room = |repair: &Repair| {
             let rebuilds = self.running.values().filter(|repair| is_rebuild(repair)).count();
             self.running.len() < REPAIRS_MAX && (!is_rebuild(repair) || rebuilds < REBUILDS_MAX)

@@ -42,6 +42,11 @@ impl Owner<'_> {
         self.rank() < other.rank() && self.diverges_from(other)
     }
 
+    /// Returns whether the union of the two is safe, because neither lacks what the other has settled.
+    pub(super) fn can_merge_with(&self, other: &Self) -> bool {
+        !self.was_rolled_back(other) && !other.was_rolled_back(self) && !self.diverges_from(other)
+    }
+
     /// Of replicas that diverge, the one with the highest rank is kept.
     fn rank(&self) -> (bool, u64, NodeId) {
         (!self.is_joining, self.state.watermark, self.node)

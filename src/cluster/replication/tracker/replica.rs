@@ -3,7 +3,7 @@
 //! Under continuous writes, two replicas are never equal at any one moment. A replica is therefore *current*
 //! if it has caught up with a recent state of every reachable owner, even though they have moved on since.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
@@ -13,7 +13,7 @@ use tidemark_meta::ShardInfo;
 use super::member::{Contact, Snapshot};
 use super::owners::Owner;
 use super::round::{self, Round};
-use crate::cores::ClusterProgress;
+use crate::cores::{ClusterProgress, RepairRequest};
 
 /// A replica is not current unless it has everything that its peers had this long ago. It allows two polls.
 const LAG_MAX_NS: u64 = 2_500_000_000;
@@ -37,6 +37,10 @@ pub(crate) enum Repair {
     CatchUp(NodeId),
     /// Replaces the local replica with the one on this node.
     Rebuild(NodeId, RebuildCause),
+    /// Replaces the local replica with its union with the one on this node.
+    Merge(NodeId),
+    /// Records in the metadata that no owner can supply the rows of a corrupt file.
+    ReportLoss,
     /// Records in the metadata that a joining replica is complete.
     FinishJoining,
 }
@@ -47,6 +51,7 @@ pub(crate) enum RebuildCause {
     Corrupt,
     Diverged,
     MissingImport,
+    Outvoted,
 }
 
 /// What the tracker's step has in common for all replicas.
@@ -90,6 +95,12 @@ pub(super) struct TrackedReplica {
     /// The version of the newest delete in the shard's group.
     pub last_delete: Version,
     pub is_repair_running: bool,
+    /// The repair that anti-entropy has asked for.
+    pub requested: Option<RepairRequest>,
+    /// While the replica is corrupt: the owners that are corrupt in the same place, and whether the loss has
+    /// been reported.
+    pub exhausted_sources: BTreeSet<NodeId>,
+    is_loss_reported: bool,
     backlogs: BTreeMap<NodeId, Backlog>,
     round: Option<Round>,
     failures: u32,
@@ -107,6 +118,9 @@ impl TrackedReplica {
             info,
             last_delete,
             is_repair_running: false,
+            requested: None,
+            exhausted_sources: BTreeSet::new(),
+            is_loss_reported: false,
             backlogs: BTreeMap::new(),
             round: None,
             failures: 0,
@@ -127,7 +141,8 @@ impl TrackedReplica {
     }
 
     pub(super) fn finish_repair(&mut self, repair: Repair, has_succeeded: bool, now_ns: u64) {
-        self.is_repair_running = false;
+        (self.is_repair_running, self.requested) = (false, None);
+        self.is_loss_reported |= repair == Repair::ReportLoss;
         if !has_succeeded {
             let delay_ns = RETRY_DELAY_MIN_NS.saturating_mul(2u64.saturating_pow(self.failures));
             (self.failures, self.retry_at_ns) =
@@ -136,7 +151,7 @@ impl TrackedReplica {
         }
         self.failures = 0;
         self.is_copied = match repair {
-            Repair::CatchUp(_) => self.is_copied,
+            Repair::CatchUp(_) | Repair::Merge(_) | Repair::ReportLoss => self.is_copied,
             Repair::Rebuild(..) => true,
             Repair::FinishJoining => false,
         };
@@ -152,6 +167,12 @@ impl TrackedReplica {
     pub(super) fn evaluate(&mut self, local: &Owner<'_>, owners: &[Owner<'_>], step: &Step) -> Verdict {
         let peers = || owners.iter().filter(|owner| owner.node != local.node);
         peers().for_each(|peer| self.update_backlog(local, peer));
+        if !local.state.is_corrupt {
+            (self.exhausted_sources, self.is_loss_reported) = Default::default();
+        }
+        self.requested.take_if(|request| {
+            local.is_joining || !peers().any(|peer| peer.node == request.source && peer.is_sound_source())
+        });
         let lacks_delete = self.lacks_last_delete(local);
         let is_damaged = lacks_delete && !step.excused_deletes.contains(&self.last_delete)
             || peers().any(|peer| local.was_rolled_back(peer) || local.must_yield_to(peer))
@@ -168,7 +189,8 @@ impl TrackedReplica {
         let is_due = !self.is_repair_running && step.now_ns >= self.retry_at_ns;
         let repair = match is_due {
             true if local.is_joining => self.next_step_of_joining(local, owners, is_damaged, step),
-            true => self.choose_repair(local, owners, step),
+            true if self.has_unreported_loss(local, owners) => Some(Repair::ReportLoss),
+            true => self.choose_repair(local, owners, step).or_else(|| self.requested_repair()),
             false => None,
         };
 
@@ -191,6 +213,8 @@ impl TrackedReplica {
                 && (local.is_joining && self.is_copied || staleness > 0 && !self.backlogs.is_empty()),
             is_active: is_damaged
                 || lacks_delete
+                || self.requested.is_some()
+                || local.state.is_corrupt && !self.is_loss_reported
                 || local.is_joining
                 || !self.backlogs.is_empty()
                 || is_unsettled && all_are_fresh,
@@ -218,6 +242,30 @@ impl TrackedReplica {
             && !local.state.coverage.contains_delete(self.last_delete)
     }
 
+    /// Returns whether the replica is corrupt, and every other owner is known to be unable to repair it.
+    fn has_unreported_loss(&self, local: &Owner<'_>, owners: &[Owner<'_>]) -> bool {
+        let mut peers = owners.iter().filter(|owner| owner.node != local.node && !owner.is_joining);
+        let is_useless = |peer: &Owner<'_>| match peer.state.is_corrupt {
+            true => !self.can_salvage_from(local, peer),
+            false => peer.was_rolled_back(local),
+        };
+        local.state.is_corrupt
+            && !self.is_loss_reported
+            && peers.all(|peer| peer.is_in_step && is_useless(peer))
+    }
+
+    /// Returns whether a merge with a corrupt peer may repair the replica.
+    fn can_salvage_from(&self, local: &Owner<'_>, peer: &Owner<'_>) -> bool {
+        !peer.is_joining && local.can_merge_with(peer) && !self.exhausted_sources.contains(&peer.node)
+    }
+
+    fn requested_repair(&self) -> Option<Repair> {
+        self.requested.map(|request| match request.is_outvoted {
+            true => Repair::Rebuild(request.source, RebuildCause::Outvoted),
+            false => Repair::Merge(request.source),
+        })
+    }
+
     fn choose_repair(&self, local: &Owner<'_>, owners: &[Owner<'_>], step: &Step) -> Option<Repair> {
         let peers = owners.iter().filter(|owner| owner.node != local.node && owner.is_available());
         let repairs = peers.filter_map(|peer| {
@@ -241,6 +289,8 @@ impl TrackedReplica {
                 && (has_waited(IMPORT_WAIT_NS) || is_empty && backlog?.caught_up_with.is_none())
             {
                 rebuild(RebuildCause::MissingImport)
+            } else if local.state.is_corrupt && !owners.iter().any(Owner::is_sound_source) {
+                self.can_salvage_from(local, peer).then_some(Repair::Merge(peer.node))
             } else {
                 None
             }

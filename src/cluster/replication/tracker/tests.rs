@@ -245,6 +245,11 @@ fn divergent_replica_is_rebuilt_from_an_owner_that_need_not_be_rebuilt() {
 fn corrupt_replica_is_rebuilt_only_from_a_sound_one() {
     let mut cluster = Cluster::new(2);
     cluster.nodes.iter_mut().for_each(|node| node.state.is_corrupt = true);
+    assert_eq!(cluster.steps(2), (0, vec![Repair::Merge(NodeId(2))]));
+    cluster.tracker.exhaust_source(cluster.shard().id, NodeId(2));
+    cluster.tracker.finish_repair(cluster.shard().id, true, cluster.now_ns);
+    assert_eq!(cluster.steps(1), (0, vec![Repair::ReportLoss]));
+    cluster.tracker.finish_repair(cluster.shard().id, true, cluster.now_ns);
     assert_eq!(cluster.steps(2), (0, vec![]));
     cluster.nodes[1].state.is_corrupt = false;
     assert_eq!(cluster.steps(1), (2, vec![Repair::Rebuild(NodeId(2), RebuildCause::Corrupt)]));
