@@ -2,7 +2,7 @@
 //! and response bodies use the binary codec.
 //!
 //! ```text
-//! GET  `catalogue`                                      returns the cluster metadata
+//! GET  `catalogue`?format=                              returns the cluster metadata
 //! POST `catalogue`                                      applies a metadata command, returns any new ID
 //! GET  room                                             returns the free disk space in bytes
 //! GET  moment                                           waits for replication, returns a timestamp
@@ -14,15 +14,17 @@
 //! ```
 //! `group` and `shard` are the IDs of a shard group and a shard. `node` is the ID of any node that owns the
 //! shard. `name` is a file's number. `clock` is the hybrid logical clock timestamp that `moment` returned;
-//! the listed files contain all writes before it.
+//! the listed files contain all writes before it. `format` is the newest metadata format that the client
+//! reads. Earlier releases do not send it, and read format 3.
 
 use std::rc::Rc;
 
 use http::{HeaderValue, Method, Response};
 use tidemark_engine::Error as EngineError;
+use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::model::binary::{self, Malformed};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_meta::codec::{decode_command, encode_meta};
+use tidemark_meta::codec::{FORMAT, decode_command, encode_meta, encode_meta_format_3};
 use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::{RequestBody, ResponseBody};
 
@@ -55,16 +57,20 @@ impl Http {
         let payload = match head.parts.uri.path().rsplit('/').next().unwrap_or_default() {
             "catalogue" if is_get => {
                 self.cores.catch_up().await;
-                encode_meta(&self.cores.view().current())
+                let meta = self.cores.view().current();
+                match head.parameters.find("format") {
+                    Some(_) if number_parameter(head, "format")? >= FORMAT.into() => encode_meta(&meta),
+                    _ => encode_meta_format_3(&meta),
+                }
             }
             "catalogue" => self.apply_meta_command(&self.read_body(head, body).await?).await?,
             "room" => self.file_request(0, FileRequest::FreeSpace).await?,
             "moment" => binary::encode(&backup_source::backup_point(&self.cores, self.nodes()).await),
             "files" => {
                 let (shard, timestamp) = (shard_parameter(head)?, number_parameter(head, "clock")?);
-                binary::encode(
-                    &backup_source::flush_and_list_files(&self.cores, self.nodes(), shard, timestamp).await?,
-                )
+                let (node, manifest) =
+                    backup_source::flush_and_list_files(&self.cores, self.nodes(), shard, timestamp).await?;
+                binary::encode(&(node, without_coverage(manifest)))
             }
             _ if is_get => {
                 let (shard, node) = (shard_parameter(head)?, NodeId(number_parameter(head, "node")?));
@@ -146,6 +152,12 @@ impl From<ReplicaError> for ApiError {
             ReplicaError::Rejected(_, error) => error.into(),
         }
     }
+}
+
+/// Removes the coverage from an encoded manifest. A backup has no use for it, and the tools of earlier
+/// releases cannot read it.
+fn without_coverage(bytes: Vec<u8>) -> Vec<u8> {
+    Manifest::from_bytes(&bytes).map_or(bytes, |manifest| Manifest { coverage: None, ..manifest }.to_bytes())
 }
 
 fn shard_parameter(head: &Head) -> Result<ShardRef> {

@@ -18,7 +18,7 @@ pub use tidemark_engine::model::binary::Malformed;
 
 /// Current format version. Format 1 has no continuous query runs. Formats 1 and 2 have no Raft members and no
 /// `ShardOwner::slot`, which selects the core that holds a replica. Format 3 has no [`Additions`].
-const FORMAT: u8 = 4;
+pub const FORMAT: u8 = 4;
 const FORMAT_WITHOUT_ADDITIONS: u8 = 3;
 const FORMAT_WITHOUT_SLOTS: u8 = 2;
 const FORMAT_WITHOUT_RUNS: u8 = 1;
@@ -36,6 +36,16 @@ pub fn encode_meta(meta: &ClusterMeta) -> Vec<u8> {
     let mut out = vec![FORMAT];
     meta.put(&mut out);
     Additions::of(meta).put(&mut out);
+    out
+}
+
+/// Encodes the metadata in format 3, which the tools of earlier releases read. Backups use it too.
+pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
+    let (mut meta, mut out) = (meta.clone(), vec![FORMAT_WITHOUT_ADDITIONS]);
+    for run in &mut meta.continuous_query_runs {
+        run.recompute.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
+    }
+    meta.put(&mut out);
     out
 }
 

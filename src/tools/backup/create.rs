@@ -21,7 +21,7 @@ use tidemark_engine::disk::file_system::sync_dir;
 use tidemark_engine::model::{NodeId, TimeRange};
 use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
-use tidemark_meta::codec::encode_meta;
+use tidemark_meta::codec::encode_meta_format_3;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::portable;
@@ -513,7 +513,7 @@ impl<'a> Backup<'a> {
         // Write the metadata last, after the shards that it describes.
         let mut meta = meta.clone();
         retain_groups(&mut meta, |group| !dropped_groups.contains(&group.id));
-        save(self.directory.path(), METADATA_FILE, &encode_meta(&meta))?;
+        save(self.directory.path(), METADATA_FILE, &encode_meta_format_3(&meta))?;
         self.remove_obsolete_shards(known_shards, &meta)?;
         let current_groups: HashSet<_> = live_groups(&meta).map(|(_, _, group)| group.id).collect();
         let previous_groups = previous.into_iter().flat_map(live_groups);

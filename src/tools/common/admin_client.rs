@@ -10,7 +10,7 @@ use std::time::Duration;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec};
-use tidemark_meta::codec::{decode_meta, encode_command};
+use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 
@@ -34,7 +34,7 @@ pub(crate) struct AdminClient {
 
 impl AdminClient {
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
-        let bytes = request(&self.connection, "GET", "catalogue", &[], None)?;
+        let bytes = request(&self.connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
     }
 
