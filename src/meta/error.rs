@@ -25,6 +25,7 @@ pub enum MetaError {
     SubscriptionExists,
     SubscriptionNotFound,
     NodeNotFound,
+    LossNotFound(u64),
     TooManyNodes,
     /// The node cannot be removed because it has the only replica of some shards.
     OnlyReplica {
@@ -69,6 +70,7 @@ impl fmt::Display for MetaError {
             Self::SubscriptionExists => f.write_str("subscription already exists"),
             Self::SubscriptionNotFound => f.write_str("subscription not found"),
             Self::NodeNotFound => f.write_str("node not found"),
+            Self::LossNotFound(id) => write!(f, "loss report not found: {id}"),
             Self::TooManyNodes => write!(f, "a cluster cannot have more than {NODES_MAX} nodes"),
             Self::OnlyReplica { node, shards, first_shard: first } => write!(
                 f,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hashbrown::HashSet;
 use tidemark_engine::model::{NodeId, ShardId};
 
-use crate::{ClusterMeta, LossCause, LossReport, LostShard, Outcome};
+use crate::{ClusterMeta, LossCause, LossReport, LostShard, MetaError, Outcome};
 
 /// Limit on the shards of all reports together. It keeps them below 1 MiB with names of ordinary length.
 const LISTED_SHARDS_MAX: usize = 10_000;
@@ -63,13 +63,16 @@ fn describe(meta: &ClusterMeta, ids: &HashSet<ShardId>) -> Vec<LostShard> {
 }
 
 /// Removes the report with this id, or all reports.
-pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Outcome {
+pub(super) fn acknowledge(meta: &mut ClusterMeta, id: Option<u64>) -> Result<Outcome, MetaError> {
+    if let Some(id) = id.filter(|id| meta.losses.reports.iter().all(|report| report.id != *id)) {
+        return Err(MetaError::LossNotFound(id));
+    }
     let losses = Arc::make_mut(&mut meta.losses);
     losses.reports.retain(|report| id.is_some_and(|id| id != report.id));
     if id.is_none() {
         losses.unlisted_shards = 0;
     }
-    Outcome::default()
+    Ok(Outcome::default())
 }
 
 #[cfg(test)]
@@ -92,7 +95,7 @@ mod tests {
             report(&mut meta, NodeId(1), LossCause::CorruptFile, &shards, 5);
         }
         assert_eq!(listed(&meta), [(1, vec![1, 2]), (2, vec![3])]);
-        acknowledge(&mut meta, Some(1));
+        assert!(acknowledge(&mut meta, Some(1)).is_ok());
         report(&mut meta, NodeId(1), LossCause::CorruptFile, &[ShardId(1)], 6);
         apply(&mut meta, &Command::DropDatabase { name: "db".to_owned() }).expect("failed to drop");
         assert_eq!(listed(&meta), [(2, vec![3]), (3, vec![1])]);
@@ -107,7 +110,7 @@ mod tests {
         }
         let listed: usize = listed(&meta).iter().map(|(_, shards)| shards.len()).sum();
         assert_eq!((listed, meta.losses.unlisted_shards), (LISTED_SHARDS_MAX, 2_000));
-        acknowledge(&mut meta, None);
+        assert!(acknowledge(&mut meta, None).is_ok());
         assert_eq!(meta.losses.count(), 0);
     }
 }

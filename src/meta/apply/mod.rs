@@ -222,7 +222,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::ReportLoss { node, cause, shards, now } => {
             Ok(losses::report(meta, *node, *cause, shards, *now))
         }
-        Command::AcknowledgeLoss { id } => Ok(losses::acknowledge(meta, *id)),
+        Command::AcknowledgeLoss { id } => losses::acknowledge(meta, *id),
     }
 }
 
