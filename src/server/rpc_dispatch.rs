@@ -91,6 +91,7 @@ impl RpcDispatcher {
             RpcMethod::ReadIndex => self.forward_to_raft(from, RaftRpc::ReadIndex, body).await?,
             RpcMethod::Lease => self.forward_to_raft(from, RaftRpc::Lease, body).await?,
             RpcMethod::LeaseReport => self.forward_to_raft(from, RaftRpc::LeaseReport, body).await?,
+            RpcMethod::Survey => self.forward_to_raft(from, RaftRpc::Survey, body).await?,
             RpcMethod::Join => self.forward(async move |meta| meta.serve_join(&body).await).await?,
             RpcMethod::Identify => self.forward(async |meta| Some(meta.serve_identify())).await?,
             RpcMethod::SyncClock => {

@@ -379,3 +379,45 @@ fn interrupted_first_join_resumes() {
     node.restart();
     assert!(first.client().query("", "SHOW SERVERS").contains(&node.bind_address));
 }
+
+#[test]
+fn wal_that_is_recreated_next_to_its_label_is_reported() {
+    let mut node = node_with_point();
+    node.kill();
+    let wal = node.data_root().join("wal/0");
+    for entry in fs::read_dir(node.data_root().join("wal")).expect("failed to list the WAL").flatten() {
+        if entry.file_name().to_string_lossy().parse::<u16>().is_ok() {
+            fs::remove_dir_all(entry.path()).expect("failed to remove the WAL");
+        }
+    }
+    assert_refuses(&mut node, "create a directory named 0");
+    fs::create_dir(wal).expect("failed to create the directory");
+    node.restart();
+    acknowledge_loss(&node, "lost WAL");
+}
+
+#[test]
+fn unknown_loss_report_cannot_be_dropped() {
+    let reply = Node::start("").client().request("POST", "/query?q=DROP+LOSS+99", &[], b"");
+    assert!(reply.body.contains("loss report not found: 99"), "{}", reply.body);
+}
+
+#[test]
+fn backup_of_a_cluster_has_the_formats_of_the_last_release() {
+    let nodes = cluster_with_point();
+    wait_for_three_replicas(&nodes[0]);
+    let format = |path: &str| nodes[0].client().request("GET", path, &[], b"").body.as_bytes()[0];
+    assert_eq!([format("/move/catalogue"), format("/move/catalogue?format=4")], [3, 4]);
+    let backup = tempfile::tempdir().expect("failed to create a directory");
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
+    let output =
+        command.args(["backup", "-db", "d", "-host", &nodes[0].client().address]).arg(backup.path()).output();
+    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
+    let read = |path: std::path::PathBuf| fs::read(path).expect("failed to read the backup");
+    let list = |path: std::path::PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
+    assert_eq!(read(backup.path().join("catalogue"))[0], 3);
+    let shards = list(backup.path().join("data")).flat_map(|group| list(group.path()));
+    // The format follows four magic bytes.
+    let formats = shards.map(|shard| read(shard.path().join("manifest"))[4]);
+    assert!(matches!(formats.max(), Some(1 | 2)));
+}

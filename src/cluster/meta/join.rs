@@ -19,7 +19,7 @@ pub(crate) struct JoinRequest {
     pub cluster: u64,
     pub registration: Registration,
     /// The index of the node's metadata, and the node's incarnation in it. `None` if that metadata does not
-    /// list the node's Raft member ID, which has then never voted.
+    /// list the node's Raft member ID, which has then never voted, or if the node knows of its rollback.
     pub local_meta: Option<(u64, u64)>,
 }
 
@@ -108,7 +108,9 @@ pub(super) fn objection(
     let (index, incarnation) = request.local_meta.unwrap_or((0, registered.incarnation));
     let knows_last_run = incarnation == registered.incarnation
         || request.registration.predecessors.contains(&registered.incarnation);
-    if meta.index > index && !knows_last_run {
+    // The last run may have registered a new member ID and stopped before it could adopt it.
+    let is_replaced = request.local_meta.is_some() && request.registration.member != registered.member;
+    if meta.index > index && (!knows_last_run || is_replaced) {
         return Some(JoinResponse::RolledBack);
     }
     match apply(&mut meta.clone(), command) {

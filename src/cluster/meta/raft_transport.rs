@@ -43,6 +43,7 @@ impl RaftTransport for RpcRaftTransport {
             RaftRpc::ReadIndex => RpcMethod::ReadIndex,
             RaftRpc::Lease => RpcMethod::Lease,
             RaftRpc::LeaseReport => RpcMethod::LeaseReport,
+            RaftRpc::Survey => RpcMethod::Survey,
         };
         let timeout = if body.len() > LARGE_REQUEST_BYTES { LARGE_REQUEST_TIMEOUT } else { RPC_TIMEOUT };
         let response = self.nodes.call(node, method, body, timeout);

@@ -26,6 +26,8 @@ pub enum RpcMethod {
     Lease,
     /// Returns how long the metadata leases that the node granted may still last.
     LeaseReport,
+    /// Returns the node's position in Raft to a member that was rolled back.
+    Survey,
     /// Writes batches to the node's shards.
     Write,
     /// Assigns the types of new fields in a shard group.
@@ -50,7 +52,7 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 20] = [
+    pub(crate) const ALL: [Self; 21] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -61,6 +63,7 @@ impl RpcMethod {
         Self::Identify,
         Self::Lease,
         Self::LeaseReport,
+        Self::Survey,
         Self::Write,
         Self::RegisterFields,
         Self::Delete,
@@ -85,6 +88,7 @@ impl RpcMethod {
             Self::Lease => 0x008,
             Self::LeaseReport => 0x009,
             Self::Identify => 0x00a,
+            Self::Survey => 0x00b,
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
@@ -114,6 +118,7 @@ impl RpcMethod {
             | Self::Identify
             | Self::Lease
             | Self::LeaseReport
+            | Self::Survey
             | Self::RegisterFields
             | Self::ReplicationStatus
             | Self::KnownFields
@@ -132,6 +137,7 @@ impl RpcMethod {
                 | Self::CheckMembership
                 | Self::Identify
                 | Self::LeaseReport
+                | Self::Survey
                 | Self::ReplicationStatus
                 | Self::KnownFields
                 | Self::ShardFiles

@@ -15,7 +15,7 @@ pub(super) const ELECTION_TICKS: usize = 5;
 pub(super) const HEARTBEAT_TICKS: usize = 2;
 
 /// Limits on entry bytes per message, messages in flight per member, and uncommitted bytes.
-const MESSAGE_BYTES: u64 = 64 * 1024;
+pub(super) const MESSAGE_BYTES: u64 = 64 * 1024;
 const MESSAGES_IN_FLIGHT: usize = 32;
 const UNCOMMITTED_BYTES: u64 = 1024 * 1024;
 

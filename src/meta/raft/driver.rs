@@ -25,7 +25,7 @@ use super::log::Log;
 use super::message::{self, decode_message, encode_message};
 use super::proposals::Proposals;
 use super::reads::Reads;
-use super::rollback::{self, Rollback, Verdict};
+use super::recovery::{Status, Survey};
 use super::state_machine::{Proposal, StateMachine, decode_changes, to_conf_change};
 use super::{Leader, MetaUpdate, ProposalResult, RaftRpc, Shared};
 use crate::Command;
@@ -53,9 +53,13 @@ pub(crate) enum Input {
     },
     /// Requests the read index. The sender is dropped if this node cannot provide one.
     ReadIndex(flume::Sender<u64>),
-    ReplaceMember {
+    RolledBack {
         member: u64,
-        reply: flume::Sender<Result<()>>,
+        reply: flume::Sender<()>,
+    },
+    Survey {
+        last_applied: (u64, u64),
+        reply: flume::Sender<Status>,
     },
     Stop(flume::Sender<Result<()>>),
 }
@@ -72,12 +76,12 @@ struct DeliveryReport {
 /// node id.
 pub(crate) struct Driver<D: Disk> {
     pub(super) raw_node: RawNode<Log>,
-    store: Store<D>,
+    pub(super) store: Store<D>,
     pub(super) state_machine: StateMachine,
     /// The configuration as of the last applied entry.
     pub(super) members: ConfState,
     /// Log index of the last applied entry.
-    applied: u64,
+    pub(super) applied: u64,
     pub(super) shared: Rc<Shared>,
     inbox: flume::Receiver<Input>,
     updates: flume::Sender<MetaUpdate>,
@@ -85,7 +89,8 @@ pub(crate) struct Driver<D: Disk> {
     deliveries: (flume::Sender<DeliveryReport>, flume::Receiver<DeliveryReport>),
     proposals: Proposals,
     reads: Reads,
-    rollback: Rollback,
+    /// The survey in progress, during the recovery from a rollback.
+    pub(super) survey: Option<Survey>,
     /// Node ids learned from incoming messages, for members that the state machine does not list yet.
     routes: HashMap<u64, NodeId>,
     /// Monotonic time of the last message from each member.
@@ -130,7 +135,7 @@ impl<D: Disk> Driver<D> {
             deliveries: flume::unbounded(),
             proposals: Proposals::new(shared.runtime.random()),
             reads: Reads::default(),
-            rollback: Rollback::default(),
+            survey: None,
             routes: HashMap::new(),
             last_contact_ns: HashMap::new(),
             last_tick_ns: now_ns,
@@ -152,10 +157,8 @@ impl<D: Disk> Driver<D> {
 
     pub(crate) async fn run(mut self) {
         while self.receive().await {
-            if self.rollback.is_detected() {
-                let result = self.replace_member().await;
-                self.rollback.finish(&result);
-                result.unwrap_or_else(|error| self.handle_error(error));
+            if !self.has_failed() {
+                self.recover().await.unwrap_or_else(|error| self.handle_error(error));
             }
             self.tick();
             self.send_proposals();
@@ -239,7 +242,7 @@ impl<D: Disk> Driver<D> {
             && self.state_machine.meta.members.len() <= 1
     }
 
-    fn has_failed(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         self.shared.fatal_error.borrow().is_some()
     }
 
@@ -247,7 +250,7 @@ impl<D: Disk> Driver<D> {
         self.shared.runtime.monotonic_ns()
     }
 
-    fn is_leader(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.raw_node.raft.state == StateRole::Leader
     }
 
@@ -271,9 +274,13 @@ impl<D: Disk> Driver<D> {
             Input::Messages { from, messages } => messages.iter().for_each(|bytes| self.step(from, bytes)),
             Input::ReadIndex(_) if self.has_failed() => {}
             Input::ReadIndex(reply) => self.reads.add(reply),
-            Input::ReplaceMember { member, reply } => {
-                self.rollback.request(member == self.shared.member.get(), reply)
+            Input::RolledBack { member, reply } => {
+                if member == self.shared.member.get() && self.shared.recovery.get().is_none() {
+                    self.abstain();
+                }
+                let _ = reply.send(());
             }
+            Input::Survey { last_applied, reply } => _ = reply.send(self.status(last_applied)),
             Input::Stop(reply) => self.stop_request = Some((reply, self.now_ns())),
         }
     }
@@ -283,15 +290,12 @@ impl<D: Disk> Driver<D> {
         let message = match decode_message(bytes, self.shared.member.get()) {
             Ok(message) => message,
             Err(malformed) => {
+                self.check_admission(bytes);
                 tracing::debug!(node = from.0, reason = malformed.0, "ignoring malformed Raft message");
                 return;
             }
         };
-        if self.has_failed() {
-            return;
-        }
-        let may_vote = self.shared.electorate.borrow().as_ref().is_none_or(|nodes| nodes.contains(&from));
-        if self.rollback.inspect(&self.raw_node, &message, may_vote) == Verdict::Ignore {
+        if self.has_failed() || !self.admit(from, &message) {
             return;
         }
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.is_log_persisted() {
@@ -336,7 +340,8 @@ impl<D: Disk> Driver<D> {
         }
         self.proposals.expire(now_ns);
         let elapsed_ticks = self.take_ticks();
-        if elapsed_ticks == 0 || self.has_failed() {
+        let is_held = self.shared.is_starting.get() && is_only_voter(&self.members, self.shared.member.get());
+        if elapsed_ticks == 0 || self.has_failed() || self.is_abstaining() || is_held {
             return;
         }
         // A leader that stalled on its disk must notice that it lost contact with the followers. A follower
@@ -354,7 +359,7 @@ impl<D: Disk> Driver<D> {
 
     /// Starts an election if this node is the only voter and is not the leader yet.
     fn campaign_if_only_voter(&mut self) {
-        let is_sole_voter = is_only_voter(&self.members, self.shared.member.get());
+        let is_sole_voter = is_only_voter(&self.members, self.shared.member.get()) && !self.is_abstaining();
         if is_sole_voter && !self.has_failed() && !self.is_leader() && self.is_log_persisted() {
             let _ = self.raw_node.campaign();
             self.randomize_election_timeout();
@@ -477,7 +482,7 @@ impl<D: Disk> Driver<D> {
     }
 
     /// Returns the state as of the last applied entry.
-    fn snapshot_state(&self) -> SnapshotState {
+    pub(super) fn snapshot_state(&self) -> SnapshotState {
         let (index, log) = (self.applied, self.raw_node.store());
         SnapshotState {
             raft_id: self.shared.member.get(),
@@ -619,7 +624,7 @@ impl<D: Disk> Driver<D> {
         }
     }
 
-    fn restart_raft(&mut self) -> Result<()> {
+    pub(super) fn restart_raft(&mut self) -> Result<()> {
         let mut log = std::mem::take(self.raw_node.mut_store());
         log.members = self.members.clone();
         self.raw_node = new_raw_node(self.shared.member.get(), self.applied, log)?;
@@ -627,21 +632,8 @@ impl<D: Disk> Driver<D> {
         Ok(())
     }
 
-    /// Continues with the same log under a new member id. See [`super::rollback`].
-    async fn replace_member(&mut self) -> Result<()> {
-        if is_only_voter(&self.members, self.shared.member.get()) || self.is_leader() {
-            return Err(rollback::only_voter_error());
-        }
-        let state = SnapshotState { raft_id: self.shared.runtime.random() | 1, ..self.snapshot_state() };
-        let log = self.raw_node.store();
-        self.store.replace(&state, log.base(), &log.hard_state, log.all_entries()).await?;
-        tracing::warn!("the meta directory was rolled back; this node rejoins as a Raft learner");
-        self.shared.member.set(state.raft_id);
-        self.restart_raft()
-    }
-
     /// Stops taking part in Raft until the next restart.
-    fn halt(&mut self, error: Error) {
+    pub(super) fn halt(&mut self, error: Error) {
         tracing::error!(%error, "meta store failed; this node cannot change metadata until it restarts");
         self.proposals.fail_all(&error);
         self.shared.fatal_error.borrow_mut().get_or_insert(error);

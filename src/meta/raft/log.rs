@@ -45,6 +45,11 @@ impl Log {
         &self.entries
     }
 
+    /// Returns the entry at `index`, unless it was compacted or does not exist yet.
+    pub(crate) fn entry(&self, index: u64) -> Option<&Entry> {
+        self.entries.get(index.checked_sub(self.base.0 + 1)? as usize)
+    }
+
     /// Appends entries, first truncating any existing ones at or after their first index. Returns `false` if
     /// they are not contiguous with the log.
     #[must_use]

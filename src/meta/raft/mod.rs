@@ -13,8 +13,10 @@ mod members;
 pub mod message;
 mod proposals;
 mod reads;
+mod recovery;
 mod rollback;
 pub(crate) mod state_machine;
+mod survey;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -33,6 +35,7 @@ use super::lease::Grants;
 use super::store::{StartMode, Store};
 use super::{ClusterMeta, Command, MetaError, Outcome};
 use driver::{Driver, Input};
+use recovery::Recovery;
 
 /// Delay between attempts to get the read index from the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -74,6 +77,8 @@ pub enum RaftRpc {
     Lease,
     /// Asks how long the leases that the node granted may still last.
     LeaseReport,
+    /// Requests the node's position in Raft, for a member that was rolled back.
+    Survey,
 }
 
 /// A transport that reaches no other node.
@@ -143,6 +148,10 @@ struct Shared {
     incarnation: u64,
     /// The only nodes with which this node holds elections, or `None` for all.
     electorate: RefCell<Option<Vec<NodeId>>>,
+    /// See [`MetaStore::set_starting`].
+    is_starting: Cell<bool>,
+    recovery: Cell<Option<Recovery>>,
+    rollbacks: Cell<u64>,
     transport: Rc<dyn RaftTransport>,
     runtime: Runtime,
 }
@@ -171,6 +180,9 @@ impl MetaStore {
             // The member id is stored only if the journal is new, and may then equal the incarnation.
             incarnation: member,
             electorate: RefCell::default(),
+            is_starting: Cell::new(false),
+            recovery: Cell::new(None),
+            rollbacks: Cell::new(0),
             transport,
             runtime: runtime.clone(),
         });
@@ -209,12 +221,36 @@ impl MetaStore {
         *self.shared.electorate.borrow_mut() = electorate;
     }
 
-    /// Gives up the Raft member id `member` because the log was rolled back, unless that has happened
-    /// already. The node must then register its new id. Fails if the node is the only voter.
-    pub async fn replace_member(&self, member: u64) -> Result<()> {
-        let (reply, result) = flume::bounded(1);
-        let _ = self.inbox.send(Input::ReplaceMember { member, reply });
-        result.recv_async().await.unwrap_or(Err(Error::Closed))
+    /// While set, an only voter does not elect itself. A restarted node first asks its peers whether it was
+    /// rolled back, because a new term would fork its log from theirs.
+    pub fn set_starting(&self, is_starting: bool) {
+        self.shared.is_starting.set(is_starting);
+    }
+
+    /// Stops acting as `member` because its log was rolled back, unless that is known already. The node must
+    /// then register its [`successor`](Self::successor).
+    pub async fn report_rollback(&self, member: u64) {
+        let (reply, done) = flume::bounded(1);
+        let _ = self.inbox.send(Input::RolledBack { member, reply });
+        let _ = done.recv_async().await;
+    }
+
+    /// Returns the member id that replaces a rolled-back one once it is registered.
+    pub fn successor(&self) -> Option<u64> {
+        match self.shared.recovery.get()? {
+            Recovery::Abstaining { successor, .. } => Some(successor),
+            Recovery::Resumed { .. } => None,
+        }
+    }
+
+    /// Returns whether this node was rolled back and has not heard from a leader since.
+    pub fn is_recovering(&self) -> bool {
+        self.shared.recovery.get().is_some()
+    }
+
+    /// Returns how many rollbacks this process has detected.
+    pub fn rollbacks(&self) -> u64 {
+        self.shared.rollbacks.get()
     }
 
     pub fn leader(&self) -> Leader {
@@ -331,6 +367,12 @@ impl MetaStore {
                 Err(_) => Vec::new(),
             },
             RaftRpc::LeaseReport => binary::encode(&self.lease_report()),
+            RaftRpc::Survey => {
+                let Ok(last_applied) = binary::decode_prefix(&body) else { return Vec::new() };
+                let (reply, status) = flume::bounded(1);
+                let _ = self.inbox.send(Input::Survey { last_applied, reply });
+                status.recv_async().await.map_or(Vec::new(), |status| binary::encode(&status))
+            }
             RaftRpc::ReadIndex => {
                 self.local_read_index().await.map_or(Vec::new(), |index| binary::encode(&index))
             }

@@ -1,77 +1,161 @@
-//! Detects that this node's Raft log is an older copy, for example from a VM snapshot.
+//! Recovers a member whose Raft log is an older copy, for example from a VM snapshot.
 //!
-//! Such a member has forgotten votes and acknowledgments, so it must never act under its id again. It keeps
-//! its log, which is still a valid prefix, and takes a new id. The leader adds that id as a learner, and
-//! swaps it for the old voter once it has caught up.
+//! Such a member has forgotten votes and acknowledgments, so it *abstains*: it neither sends nor handles Raft
+//! messages. It keeps its log and its id on disk, and registers a new id. That ends in one of two ways:
+//! - A message arrives for the new id, so the registration has committed. The member adopts that id as a
+//!   learner, and the leader swaps it for the old voter once it has caught up.
+//! - A [`survey`](super::survey) shows that no leader can be elected without the rolled-back voters. The
+//!   member *resumes* under its old id, and helps to elect only the voter with the most recent log.
 
 use ::raft::eraftpb::{Message, MessageType};
 use ::raft::{RawNode, StateRole};
+use tidemark_engine::disk::Disk;
+use tidemark_engine::model::{NodeId, binary};
 use tidemark_engine::{Error, Result};
+use tidemark_runtime::Priority;
 
+use super::RaftRpc;
+use super::config::TICK;
+use super::driver::Driver;
 use super::log::Log;
+use super::message::decode_message;
+use super::recovery::Recovery;
+use super::state_machine::{Proposal, ProposalId};
+use crate::store::SnapshotState;
+use crate::{Command, LossCause};
 
-#[derive(Default)]
-pub(super) struct Rollback {
-    is_detected: bool,
-    replies: Vec<flume::Sender<Result<()>>>,
-}
+/// How often a diverged node tries to deliver its loss report, one tick apart.
+const REPORT_ATTEMPTS: usize = 50;
 
-#[derive(PartialEq, Eq)]
-pub(super) enum Verdict {
-    Step,
-    Ignore,
-}
-
-impl Rollback {
-    /// Returns whether the member id has to be replaced.
-    pub(super) fn is_detected(&self) -> bool {
-        self.is_detected
+impl<D: Disk> Driver<D> {
+    pub(super) fn is_abstaining(&self) -> bool {
+        matches!(self.shared.recovery.get(), Some(Recovery::Abstaining { .. }))
     }
 
-    /// Records evidence from outside Raft. `is_current` is false if it concerns an earlier member id.
-    pub(super) fn request(&mut self, is_current: bool, reply: flume::Sender<Result<()>>) {
-        if is_current {
-            self.is_detected = true;
-            self.replies.push(reply);
-        } else {
-            let _ = reply.send(Ok(()));
-        }
+    /// Starts to abstain, with a new successor id.
+    pub(super) fn abstain(&mut self) {
+        tracing::warn!("the meta directory was rolled back; this node does not vote until it is readmitted");
+        let successor = self.shared.runtime.random() | 1;
+        self.shared.recovery.set(Some(Recovery::Abstaining { successor, is_admitted: false }));
+        self.shared.rollbacks.set(self.shared.rollbacks.get() + 1);
+        self.restart_raft().unwrap_or_else(|error| self.halt(error));
     }
 
-    /// Checks a message for evidence of a rollback, on which the library would panic.
-    pub(super) fn inspect(&mut self, raw_node: &RawNode<Log>, message: &Message, may_vote: bool) -> Verdict {
+    /// Returns whether the message may be passed to the library, which panics on evidence of a rollback.
+    pub(super) fn admit(&mut self, from: NodeId, message: &Message) -> bool {
         use MessageType::*;
-        let (raft, last_index) = (&raw_node.raft, raw_node.raft.raft_log.last_index());
-        match message.get_msg_type() {
+        let may_vote = match self.shared.recovery.get() {
+            Some(Recovery::Abstaining { .. }) => return false,
+            Some(Recovery::Resumed { candidate }) => candidate.is_none_or(|node| node == from),
+            None => self.shared.electorate.borrow().as_ref().is_none_or(|nodes| nodes.contains(&from)),
+        };
+        let (raft, last_index) = (&self.raw_node.raft, self.raw_node.raft.raft_log.last_index());
+        let is_rolled_back = match message.get_msg_type() {
             // The leader remembers that this member has acknowledged more entries than it has.
-            MsgHeartbeat if message.term >= raft.term => self.is_detected |= message.commit > last_index,
+            MsgHeartbeat if message.term >= raft.term => message.commit > last_index,
             // A follower has committed more entries than this leader has.
             MsgAppendResponse if raft.state == StateRole::Leader && message.term == raft.term => {
-                self.is_detected |= !message.reject && message.index > last_index;
+                !message.reject && message.index > last_index
             }
-            MsgRequestVote | MsgRequestVoteResponse | MsgRequestPreVote | MsgRequestPreVoteResponse
-                if !may_vote =>
-            {
-                return Verdict::Ignore;
+            MsgAppend | MsgSnapshot if message.term >= raft.term && contradicts(&self.raw_node, message) => {
+                self.report_divergence(from);
+                self.halt(diverged_error());
+                return false;
             }
-            _ => {}
+            MsgRequestVote | MsgRequestVoteResponse | MsgRequestPreVote | MsgRequestPreVoteResponse => {
+                return may_vote;
+            }
+            _ => false,
+        };
+        if is_rolled_back {
+            self.abstain();
         }
-        if self.is_detected { Verdict::Ignore } else { Verdict::Step }
+        !is_rolled_back
     }
 
-    /// Ends an attempt to replace the member id.
-    pub(super) fn finish(&mut self, result: &Result<()>) {
-        self.is_detected = false;
-        self.replies.drain(..).for_each(|reply| _ = reply.send(result.clone()));
+    /// Checks whether a message that is not for the current member id is for its successor.
+    pub(super) fn check_admission(&self, bytes: &[u8]) {
+        if let Some(Recovery::Abstaining { successor, .. }) = self.shared.recovery.get()
+            && decode_message(bytes, successor).is_ok()
+        {
+            self.shared.recovery.set(Some(Recovery::Abstaining { successor, is_admitted: true }));
+        }
+    }
+
+    /// Takes the next step of a recovery, if there is one.
+    pub(super) async fn recover(&mut self) -> Result<()> {
+        match self.shared.recovery.get() {
+            None => return Ok(()),
+            Some(Recovery::Abstaining { successor, is_admitted: true }) => {
+                let state = SnapshotState { raft_id: successor, ..self.snapshot_state() };
+                let log = self.raw_node.store();
+                self.store.replace(&state, log.base(), &log.hard_state, log.all_entries()).await?;
+                self.shared.member.set(successor);
+                self.restart_raft()?;
+            }
+            Some(Recovery::Resumed { .. })
+                if self.raw_node.raft.leader_id != 0 && self.raw_node.raft.apply_to_current_term() => {}
+            Some(_) => return self.poll_survey(),
+        }
+        self.shared.recovery.set(None);
+        self.survey = None;
+        Ok(())
+    }
+
+    /// Sends a loss report for this node's shards straight to the leader, since this node is leaving Raft.
+    fn report_divergence(&self, leader: NodeId) {
+        let Some(node) = self.node_for_member(self.shared.member.get()) else { return };
+        let (transport, runtime) = (self.shared.transport.clone(), self.shared.runtime.clone());
+        let shards = self.state_machine.meta.shards_on(node).map(|(_, shard, _)| shard.id).collect();
+        let proposal = binary::encode(&Proposal {
+            id: ProposalId { proposer: runtime.random(), sequence: 0 },
+            command: Command::ReportLoss {
+                node,
+                cause: LossCause::RolledBack,
+                shards,
+                now: runtime.wall_ns(),
+            },
+        });
+        self.shared.runtime.spawn(Priority::Control, async move {
+            for _ in 0..REPORT_ATTEMPTS {
+                if transport.call(leader, RaftRpc::Propose, proposal.clone()).await.is_some() {
+                    return;
+                }
+                runtime.sleep(TICK).await;
+            }
+        });
     }
 }
 
-/// The error of a rolled-back node that no other voter can readmit.
-pub(super) fn only_voter_error() -> Error {
+/// Returns whether a leader's append or snapshot contradicts an entry that this member has committed. A
+/// leader with a shorter log does too, because it starts its term with an entry of its own.
+fn contradicts(raw_node: &RawNode<Log>, message: &Message) -> bool {
+    let (log, stored) = (&raw_node.raft.raft_log, raw_node.store());
+    // The library returns term 0 for a compacted entry. Terms never decrease along a log.
+    let has_other_term = |index: u64, term: u64| match log.term(index) {
+        _ if index > log.committed => false,
+        Ok(own) if own != 0 => own != term,
+        _ => term > stored.base().1,
+    };
+    if message.get_msg_type() == MessageType::MsgSnapshot {
+        let snapshot = message.get_snapshot().get_metadata();
+        return has_other_term(snapshot.index, snapshot.term);
+    }
+    let mut committed = message.entries.iter().take_while(|entry| entry.index <= log.committed);
+    has_other_term(message.index, message.log_term)
+        || committed.any(|entry| {
+            // Voters that have forgotten a term can elect a second leader in it.
+            let own = stored.entry(entry.index).filter(|own| own.term == entry.term);
+            has_other_term(entry.index, entry.term) || own.is_some_and(|own| own.data != entry.data)
+        })
+}
+
+fn diverged_error() -> Error {
     Error::Invalid(
-        "meta.dir is an older copy, and lists no other voter that could bring it up to date: mount the \
-         current meta.dir. If it is lost and the cluster has three or more meta nodes, move the contents of \
-         meta.dir aside and start with -join. Otherwise restore a backup into a new cluster"
+        "the cluster has lost metadata changes that this node has committed, because other nodes were \
+         restored from older copies. This node's files are kept, and may hold the only copy of some writes. \
+         Stop it, save those writes with `tidemarkd inspect export`, and replace it: run DROP SERVER on \
+         another node, move the contents of its directories aside, and start it with -join"
             .to_owned(),
     )
 }

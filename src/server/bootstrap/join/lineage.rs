@@ -59,6 +59,12 @@ impl Lineage {
         next.save(disk).await
     }
 
+    /// Records that the metadata at `index` is a rolled-back copy, so that a restart does not serve it.
+    pub(super) async fn record_outdated_meta<D: Disk>(disk: &D, index: u64) -> Result<()> {
+        let saved = Self::load(disk).await?;
+        Self { meta_index: saved.meta_index.max(index + 1), ..saved }.save(disk).await
+    }
+
     /// Steps 3 and 4. `label` is the path of the WAL's label.
     pub(super) async fn confirm<D: Disk>(
         disk: &D,

@@ -100,7 +100,11 @@ pub(crate) async fn open_meta<D: Disk>(
         return Err(MetaError::FeatureLevel { supported: FEATURE_LEVEL, required }.to_string());
     }
     let mut found = observe::directories(runtime, &meta, data_disk, joins).await.map_err(error_text)?;
-    let action = decide(found.state).map_err(|refusal| refusal.message(found.identity.node))?;
+    let decision = decide(found.state);
+    if matches!(decision, Err(Refusal::StandaloneWalMissing | Refusal::OnlyReplicaWalMissing)) {
+        observe::record_missing_wal(data_disk, &found.identity).await;
+    }
+    let action = decision.map_err(|refusal| refusal.message(found.identity.node))?;
     if action == Action::JoinAsNewNode {
         found.identity = Identity { cluster: 0, node: NodeId(0), ..found.identity };
     }
@@ -128,12 +132,15 @@ impl<D: Disk> Startup<'_, D> {
     /// Carries out `action`, and returns this node's ID and whether its metadata is known to be up to date.
     async fn run(&self, action: Action, peers: Option<&BootstrapPeers>) -> Result<(NodeId, bool)> {
         let (meta, member) = (self.meta, self.meta.member());
+        // The last process adopted a new member ID, and stopped before it had caught up.
+        let is_unlisted = !meta.current().members.iter().any(|info| info.member == member);
         let is_member = matches!(action, Action::ResumeMember | Action::ReadmitWithoutData);
         if is_member && peers.is_some() {
             meta.restrict_elections(Some(Vec::new()));
             if self.found.is_meta_outdated {
-                meta.replace_member(member).await.map_err(error_text)?;
+                meta.report_rollback(member).await;
             }
+            meta.set_starting(action == Action::ResumeMember);
         }
         // These actions can still be refused, and the disk may then be mounted.
         if !matches!(action, Action::JoinAsSameNode | Action::ReadmitWithoutData) {
@@ -158,16 +165,17 @@ impl<D: Disk> Startup<'_, D> {
             match action {
                 Action::Bootstrap | Action::ResumeStandalone => {}
                 Action::ResumeMember => {
-                    _ = registrar.wait_for(FIRST_CONTACT_TIMEOUT, Registrar::has_asked_peers).await?
+                    registrar.wait_for(FIRST_CONTACT_TIMEOUT, Registrar::has_asked_peers).await?;
+                    meta.set_starting(false);
                 }
-                _ => wait_until_registered(registrar).await?,
+                _ => wait_until_registered(registrar, meta).await?,
             }
         }
         self.complete_directories(action, identity).await?;
         let mut read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
-        if let Some(registrar) = registrar.filter(|_| meta.member() != member) {
+        if let Some(registrar) = registrar.filter(|_| meta.rollbacks() > 0 || is_member && is_unlisted) {
             // The metadata was rolled back, so it may have users and databases that were dropped long ago.
-            wait_until_registered(&registrar).await?;
+            wait_until_registered(&registrar, meta).await?;
             read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         }
         Ok((identity.node, read_index.is_some_and(|index| index <= meta.current().index)))
@@ -184,6 +192,9 @@ impl<D: Disk> Startup<'_, D> {
                 losses::record(self.disk, cause).await.map_err(error_text)?;
             }
         }
+        if self.found.was_wal_missing {
+            self.disk.remove_dir(observe::WAL_WAS_MISSING).await.map_err(error_text)?;
+        }
         observe::create_wal(self.disk, self.found.state).await.map_err(error_text)
     }
 
@@ -193,6 +204,7 @@ impl<D: Disk> Startup<'_, D> {
             let has_only_replica =
                 self.meta.current().irreplaceable_shards_on(identity.node).next().is_some();
             if has_only_replica && self.found.state.wal == Wal::Missing {
+                observe::record_missing_wal(self.disk, &identity).await;
                 return Err(Refusal::OnlyReplicaWalMissing.message(identity.node));
             }
             self.prepare_wal().await?;
@@ -345,12 +357,12 @@ impl<D: Disk> Startup<'_, D> {
     }
 }
 
-async fn wait_until_registered<D: Disk>(registrar: &Registrar<D>) -> Result<()> {
-    match registrar.wait_for(JOIN_TIMEOUT, Registrar::is_registered).await? {
-        true => Ok(()),
+async fn wait_until_registered<D: Disk>(registrar: &Registrar<D>, meta: &MetaStore) -> Result<()> {
+    match registrar.wait_for(JOIN_TIMEOUT, Registrar::has_finished).await? {
+        true => meta.fatal_error().map_or(Ok(()), |error| Err(error_text(error))),
         false => Err(format!(
             "this node needs current metadata from its cluster, but did not receive it within \
-             {JOIN_TIMEOUT:?}: start a majority of the voters, and then start this node again"
+             {JOIN_TIMEOUT:?}: start the other nodes, and then start this node again"
         )),
     }
 }

@@ -19,6 +19,9 @@ use crate::server::bootstrap::wal_link::LABEL_PREFIX;
 /// The operator creates this directory in an empty data directory to confirm that the old one is lost.
 pub(super) const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
+/// Exists in the data directory after a startup was refused because a labeled WAL directory had no WAL.
+pub(super) const WAL_WAS_MISSING: &str = "wal-was-missing";
+
 /// What startup found in the directories.
 pub(super) struct Observation {
     pub state: State,
@@ -28,6 +31,7 @@ pub(super) struct Observation {
     pub accepts_data_loss: bool,
     /// Whether the node has run before, and its WAL is missing or was replaced by the operator.
     pub has_lost_wal: bool,
+    pub was_wal_missing: bool,
     /// Whether the WAL and the data directory are from different runs, so that one is an older copy.
     pub is_wal_mismatched: bool,
     /// Whether the meta directory is older than the data directory.
@@ -76,10 +80,13 @@ pub(super) async fn directories<D: Disk>(
     let has_only_replica =
         !accepts_data_loss && metadata.irreplaceable_shards_on(identity.node).next().is_some();
     let is_labeled = disk.list("wal").await?.iter().any(|entry| entry.name == label(&identity));
+    let was_wal_missing = disk.list("").await?.iter().any(|entry| entry.name == WAL_WAS_MISSING);
+    let is_wal_replaced = wal == Wal::Empty && (!is_labeled || was_wal_missing);
     let has_points = has_shards || metadata.shards_on(identity.node).next().is_some();
     Ok(Observation {
         state: State { meta, data, wal, joins: joins && !is_last_node, has_only_replica },
-        has_lost_wal: has_data && (wal == Wal::Missing || wal == Wal::Empty && !is_labeled && has_points),
+        has_lost_wal: has_data && (wal == Wal::Missing || is_wal_replaced && has_points),
+        was_wal_missing,
         is_wal_mismatched: has_data && lineage.differs_from_wal(disk, &label_path(&identity)).await?,
         identity,
         lineage,
@@ -148,6 +155,17 @@ fn label(identity: &Identity) -> String {
 
 pub(super) fn label_path(identity: &Identity) -> String {
     format!("wal/{}", label(identity))
+}
+
+/// Records that the WAL is missing although its label is left. An empty replacement would otherwise look like
+/// a WAL that was never written to.
+pub(super) async fn record_missing_wal<D: Disk>(disk: &D, identity: &Identity) {
+    let entries = disk.list("wal").await.unwrap_or_default();
+    if entries.iter().any(|entry| entry.name == label(identity))
+        && let Err(error) = disk.create_dir_all(WAL_WAS_MISSING).await
+    {
+        tracing::warn!(%error, "failed to record that the WAL is missing; SHOW LOSS may not list it");
+    }
 }
 
 /// Step 1: creates the WAL directory of core 0 if the node has no WAL yet.

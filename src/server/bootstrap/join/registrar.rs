@@ -61,18 +61,18 @@ pub(super) struct Registrar<D> {
     contacts: RefCell<BTreeMap<String, Contact>>,
     /// The peers that know of no later run of this node.
     electorate: RefCell<Vec<NodeId>>,
-    /// The Raft member ID as of the last rollback that has been accounted for.
-    member: Cell<u64>,
+    /// How many of the meta store's rollbacks have been accounted for.
+    rollbacks: Cell<u64>,
     /// Set while the incarnation cannot be saved, and therefore cannot be registered.
     is_blocked: Cell<bool>,
     has_registered: Cell<bool>,
     refusal: RefCell<Option<String>>,
 }
 
-/// Builds a request with the current Raft member ID.
+/// Builds a request with the Raft member ID that the node is going to use.
 pub(super) fn request(meta: &MetaStore, cluster: u64, registration: &Registration) -> JoinRequest {
-    let (current, member) = (meta.current(), meta.member());
-    let listed = current.members.iter().find(|info| info.member == member);
+    let (current, member) = (meta.current(), meta.successor().unwrap_or(meta.member()));
+    let listed = current.members.iter().find(|info| info.member == member && !meta.is_recovering());
     let local_meta = listed.map(|info| (current.index, info.incarnation));
     JoinRequest { cluster, registration: Registration { member, ..registration.clone() }, local_meta }
 }
@@ -92,9 +92,9 @@ pub(super) async fn send(
 impl<D: Disk> Registrar<D> {
     pub(super) fn start(context: Context<D>) -> Rc<Self> {
         let (contacts, electorate, is_blocked, has_registered, refusal) = Default::default();
-        let member = Cell::new(context.meta.member());
+        let rollbacks = Cell::new(context.meta.rollbacks());
         let registrar =
-            Rc::new(Self { context, contacts, electorate, member, is_blocked, has_registered, refusal });
+            Rc::new(Self { context, contacts, electorate, rollbacks, is_blocked, has_registered, refusal });
         registrar.context.runtime.spawn(Priority::Control, Rc::clone(&registrar).run());
         registrar
     }
@@ -103,9 +103,16 @@ impl<D: Disk> Registrar<D> {
     pub(super) fn is_registered(&self) -> bool {
         let Context { meta, registration, .. } = &self.context;
         let expected = (meta.incarnation(), meta.member());
-        meta.current()
-            .member(registration.node.id)
-            .is_some_and(|info| (info.incarnation, info.member) == expected)
+        !meta.is_recovering()
+            && meta
+                .current()
+                .member(registration.node.id)
+                .is_some_and(|info| (info.incarnation, info.member) == expected)
+    }
+
+    /// Returns whether the process is registered, or never will be because its meta store has failed.
+    pub(super) fn has_finished(&self) -> bool {
+        self.is_registered() || self.context.meta.fatal_error().is_some()
     }
 
     /// Returns whether a peer has accepted this process, or none can be asked now.
@@ -147,7 +154,14 @@ impl<D: Disk> Registrar<D> {
         }
         let (announce_until_ns, mut is_confirmed) =
             (runtime.monotonic_ns() + ANNOUNCE_PERIOD.as_nanos() as u64, false);
+        let mut recorded_rollbacks = 0;
         while self.refusal.borrow().is_none() {
+            let rollbacks = meta.rollbacks();
+            if recorded_rollbacks < rollbacks
+                && Lineage::record_outdated_meta(disk, meta.current().index).await.is_ok()
+            {
+                (recorded_rollbacks, is_confirmed) = (rollbacks, false);
+            }
             let is_registered = self.is_registered();
             if is_registered && !self.has_registered.replace(true) {
                 meta.restrict_elections(None);
@@ -164,7 +178,7 @@ impl<D: Disk> Registrar<D> {
                 if cores.fence_reason().is_some() {
                     return;
                 }
-                if self.member.replace(meta.member()) != meta.member() {
+                if self.rollbacks.replace(meta.rollbacks()) != meta.rollbacks() {
                     // Raft has found a rollback, which may have included the other directories.
                     losses::record_and_report(cores, disk, LossCause::RolledBack).await;
                 }
@@ -217,11 +231,9 @@ impl<D: Disk> Registrar<D> {
             // Such a peer has older metadata. The membership check covers a registered process.
             Some(_) if self.has_registered.get() => {}
             Some((_, JoinResponse::RolledBack)) => {
-                if let Err(error) = meta.replace_member(request.registration.member).await {
-                    self.refuse(error.to_string());
-                }
+                meta.report_rollback(request.registration.member).await;
                 // The registration reports the loss.
-                self.member.set(meta.member());
+                self.rollbacks.set(meta.rollbacks());
                 delay = Duration::ZERO;
             }
             Some((_, JoinResponse::Removed)) => self.refuse(self.message(Refusal::Removed)),

@@ -339,3 +339,115 @@ fn rolled_back_voter_does_not_help_to_forget_a_committed_command() {
         assert!(initial_state.cluster_meta.database("db").is_some() && restored.member() != third.member());
     });
 }
+
+impl TestCluster {
+    /// Stops the nodes without letting them tell each other.
+    async fn stop_all(&self, nodes: &[MetaStore]) {
+        self.disconnect_all();
+        for node in nodes {
+            node.close().await.unwrap();
+        }
+    }
+
+    /// Stops, copies and restarts each node in turn. Then starts all nodes from the copies.
+    async fn restore_rolling_copies(&self, mut nodes: Vec<MetaStore>, dirs: &[Dirs]) -> Vec<MetaStore> {
+        let (addresses, mut copies) = (["a", "b", "c"], Vec::new());
+        for (at, dirs) in dirs.iter().enumerate() {
+            nodes[at].propose(create(addresses[at])).await.outcome.unwrap();
+            nodes[at].close().await.unwrap();
+            copies.push(dirs.after_power_cut());
+            nodes[at] = self.start(addresses[at], &[], &dirs.after_power_cut()).await.unwrap().0;
+            self.runtime.sleep(Duration::from_secs(5)).await;
+        }
+        self.stop_all(&nodes).await;
+        let starts = addresses.iter().zip(&copies).map(|(address, dirs)| self.start(address, &[], dirs));
+        let started = tidemark_engine::task::join::join_all(starts.collect()).await;
+        started.into_iter().map(|started| started.unwrap().0).collect()
+    }
+
+    /// Checks that a new command reaches all nodes, and that they have these databases.
+    async fn assert_recovers(&self, nodes: &[MetaStore], databases: &[&str]) {
+        self.runtime.sleep(Duration::from_secs(15)).await;
+        nodes[0].propose(create("new")).await.outcome.unwrap();
+        self.runtime.sleep(Duration::from_secs(1)).await;
+        for node in nodes {
+            let meta = node.current();
+            assert!(databases.iter().chain(&["new"]).all(|name| meta.database(name).is_some()));
+            assert!(meta.members.iter().any(|info| info.member == node.member()));
+        }
+    }
+}
+
+#[test]
+fn cluster_recovers_from_copies_that_were_taken_in_turn() {
+    for seed in 0..20 {
+        with_cluster(seed, |cluster| async move {
+            let dirs = [10, 20, 30].map(Dirs::new);
+            let nodes = cluster.restore_rolling_copies(three_voters(&cluster, &dirs).await, &dirs).await;
+            cluster.assert_recovers(&nodes, &["a", "b", "c"]).await;
+        });
+    }
+}
+
+#[test]
+fn rolled_back_only_voter_catches_up_from_its_learner() {
+    with_cluster(8, |cluster| async move {
+        let dirs = [10, 20].map(Dirs::new);
+        let (first, _) = cluster.start("a", &[], &dirs[0]).await.unwrap();
+        let (second, _) = cluster.start("b", &["a"], &dirs[1]).await.unwrap();
+        cluster.runtime.sleep(Duration::from_secs(5)).await;
+        let nodes = cluster.restore_rolling_copies(vec![first, second], &dirs).await;
+        cluster.assert_recovers(&nodes, &["a", "b"]).await;
+    });
+}
+
+#[test]
+fn rolled_back_node_does_not_serve_after_an_interrupted_recovery() {
+    for interrupted_after in (200..2_000).step_by(100).map(Duration::from_millis) {
+        with_cluster(9, |cluster| async move {
+            let dirs = [10, 20, 30].map(Dirs::new);
+            let mut nodes = three_voters(&cluster, &dirs).await;
+            nodes[2].close().await.unwrap();
+            let copy = dirs[2].after_power_cut();
+            nodes[2] = cluster.start("c", &[], &dirs[2].after_power_cut()).await.unwrap().0;
+            cluster.runtime.sleep(Duration::from_secs(3)).await;
+            nodes[2].close().await.unwrap();
+            nodes[0].propose(create("db")).await.outcome.unwrap();
+            cluster.runtime.timeout(interrupted_after, cluster.start("c", &[], &copy)).await;
+            let copy = copy.after_power_cut();
+            cluster.disconnect_all();
+            if let Ok((_, state)) = cluster.start("c", &[], &copy).await {
+                assert!(state.cluster_meta.database("db").is_some(), "{interrupted_after:?}");
+            }
+        });
+    }
+}
+
+#[test]
+fn node_stops_if_the_leader_lacks_its_committed_commands() {
+    for seed in 0..10 {
+        with_cluster(seed, move |cluster| async move {
+            let dirs = [10, 20, 30].map(Dirs::new);
+            let mut nodes = three_voters(&cluster, &dirs).await;
+            cluster.runtime.sleep(Duration::from_secs(3)).await;
+            // Only a learns of the next run of b, so c cannot recognize the copy.
+            nodes[2].close().await.unwrap();
+            nodes[1].close().await.unwrap();
+            let copy = dirs[1].after_power_cut();
+            nodes[1] = cluster.start("b", &[], &dirs[1].after_power_cut()).await.unwrap().0;
+            nodes[0].propose(create("forgotten")).await.outcome.unwrap();
+            cluster.stop_all(&nodes).await;
+            let third = dirs[2].after_power_cut();
+            let (second, third) = zip(cluster.start("b", &[], &copy), cluster.start("c", &[], &third)).await;
+            let others = [second.unwrap().0, third.unwrap().0];
+            for number in 0..seed % 5 {
+                others[0].propose(create(&number.to_string())).await.outcome.unwrap();
+            }
+            cluster.runtime.sleep(Duration::from_secs(5)).await;
+            let (first, _) = cluster.start("a", &[], &dirs[0].after_power_cut()).await.unwrap();
+            cluster.assert_recovers(&others, &[]).await;
+            assert!(first.fatal_error().is_some_and(|error| error.to_string().contains("DROP SERVER")));
+            assert!(first.current().database("forgotten").is_some());
+        });
+    }
+}
