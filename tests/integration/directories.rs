@@ -190,6 +190,13 @@ fn restart_and_register(node: &mut Node) {
     let before = marks(node);
     node.restart();
     wait_until("the process is registered", || matches!(&marks(node)[..], [mark] if !before.contains(mark)));
+    // The data directory forgets the earlier processes only after the WAL has been marked.
+    let modified = |entry: fs::DirEntry| entry.metadata().and_then(|metadata| metadata.modified()).ok();
+    let list = |name: &str| fs::read_dir(node.data_root().join(name)).into_iter().flatten().flatten();
+    let is_label = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("tidemark-node-");
+    wait_until("the data directory names only this process", || {
+        list("data/incarnations").map(modified).min() >= list("wal").find(is_label).map(modified)
+    });
 }
 
 #[test]
@@ -291,6 +298,7 @@ fn member_restored_from_a_snapshot_rejoins_with_current_metadata() {
             acknowledge_loss(&first, "rolled-back directory");
         }
     }
+    wait_for_three_voters([&first, &third]);
     second.kill();
     assert!(!third.client().query("", "CREATE DATABASE last").contains("error"), "the node does not vote");
 }

@@ -7,6 +7,7 @@ use ::raft::{Config, RawNode};
 use tidemark_engine::{Error, Result};
 
 use super::log::Log;
+use super::state_machine::StateMachine;
 
 /// The Raft tick interval. The election timeout is between one and two times [`ELECTION_TICKS`]. Every
 /// heartbeat wakes all nodes.
@@ -37,10 +38,16 @@ pub(super) fn new_raw_node(member: u64, applied: u64, log: Log) -> Result<RawNod
         .map_err(|error| Error::Invalid(format!("failed to start Raft: {error}")))
 }
 
-/// Counts the voters, except those that a joint configuration is still adding.
-pub(super) fn stable_voters(members: &ConfState) -> usize {
+/// Counts the voters, except those that a joint configuration is still adding, and those whose node has
+/// registered another member id.
+pub(super) fn stable_voters(members: &ConfState, state: &StateMachine) -> usize {
     let before = &members.voters_outgoing;
-    members.voters.iter().filter(|voter| before.is_empty() || before.contains(voter)).count()
+    let is_replaced = |voter: u64| {
+        let registered = state.node_for_member(voter).and_then(|node| state.meta.member(node));
+        registered.is_some_and(|info| info.member != voter)
+    };
+    let stable = members.voters.iter().filter(|voter| before.is_empty() || before.contains(voter));
+    stable.filter(|voter| !is_replaced(**voter)).count()
 }
 
 pub(super) fn is_only_voter(members: &ConfState, member: u64) -> bool {

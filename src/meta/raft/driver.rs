@@ -653,6 +653,6 @@ impl<D: Disk> Driver<D> {
         }
         self.shared.leader.set(leader);
         self.shared.is_single_node.set(self.is_single_node());
-        self.shared.voters.set(stable_voters(&self.members));
+        self.shared.voters.set(stable_voters(&self.members, &self.state_machine));
     }
 }

@@ -274,7 +274,8 @@ impl MetaStore {
     }
 
     /// Returns the number of Raft voters in the configuration that this node has applied. During a
-    /// membership change, only members that vote both before and after it are counted.
+    /// membership change, only members that vote both before and after it are counted. Replaced member
+    /// ids are not.
     pub fn voters(&self) -> usize {
         self.shared.voters.get()
     }
