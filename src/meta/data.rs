@@ -56,6 +56,8 @@ pub struct MemberInfo {
     /// The random id of the process that registered last, or 0 if none has. A node without peers does not
     /// register its processes.
     pub incarnation: u64,
+    /// The last few incarnations that were registered before it, oldest first.
+    pub superseded: Vec<u64>,
     /// The highest feature level that the node supports.
     pub feature_level: u32,
 }

@@ -52,7 +52,7 @@ fn perform_handshake<S: Read + Write>(mut stream: S, secret: &str) -> Result<(S,
     let wall_ns =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("system time is before 1970").as_nanos() as i64;
     let limits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 20 };
-    let identity = HandshakeInfo { cluster: 0, node: 0, wall_ns, limits, nonce: [1; 16] };
+    let identity = HandshakeInfo { cluster: 0, node: 0, incarnation: 0, wall_ns, limits, nonce: [1; 16] };
     let secret = (!secret.is_empty()).then(|| Secret::new(secret.as_bytes()));
     let mut handshake = Handshake::dial(identity, secret, TrafficClass::LowLatency, 0);
     loop {
@@ -162,7 +162,7 @@ fn peer_that_stops_during_the_handshake_is_not_blamed_for_its_secret() {
     let limits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 20 };
     let wall_ns =
         SystemTime::now().duration_since(UNIX_EPOCH).expect("invalid system time").as_nanos() as i64;
-    let identity = HandshakeInfo { cluster: 0, node: 0, wall_ns, limits, nonce: [1; 16] };
+    let identity = HandshakeInfo { cluster: 0, node: 0, incarnation: 0, wall_ns, limits, nonce: [1; 16] };
     let secret = Some(Secret::new(SECRET.as_bytes()));
     let hello = Handshake::dial(identity, secret, TrafficClass::LowLatency, 0).take_output();
     let mut stream = connect(rpc_port(&node));

@@ -19,7 +19,7 @@
 //! 72  u32 limit on in-flight request bytes
 //! 76  u32 limit on in-flight urgent request bytes
 //! 80  u32 n: length of the extension, at most 1,024
-//! 84  n   extension, reserved for later versions
+//! 84  n   extension: the sender's incarnation as a u64, if it has one. Further bytes are ignored.
 //! 84+n u32 crc32c of all preceding bytes
 //! ```
 //!
@@ -67,6 +67,8 @@ pub struct HandshakeInfo {
     pub cluster: u64,
     /// 0 if the node has no ID yet.
     pub node: u64,
+    /// The random ID of the sender's process, or 0 if it has none yet.
+    pub incarnation: u64,
     pub wall_ns: i64,
     pub limits: RequestLimits,
     pub nonce: [u8; 16],
@@ -168,9 +170,11 @@ impl Hello {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.extend_from_slice(&identity.nonce);
-        for number in [identity.limits.request_bytes, identity.limits.urgent_bytes, 0] {
+        let extension = if identity.incarnation == 0 { &[][..] } else { &identity.incarnation.to_le_bytes() };
+        for number in [identity.limits.request_bytes, identity.limits.urgent_bytes, extension.len() as u32] {
             out.extend_from_slice(&number.to_le_bytes());
         }
+        out.extend_from_slice(extension);
         let checksum = crc32c::crc32c(&out);
         out.extend_from_slice(&checksum.to_le_bytes());
         out
@@ -198,7 +202,8 @@ impl Hello {
         nonce[..8].copy_from_slice(&read_int(8)?.to_le_bytes());
         nonce[8..].copy_from_slice(&read_int(8)?.to_le_bytes());
         let limits = RequestLimits { request_bytes: read_int(4)? as u32, urgent_bytes: read_int(4)? as u32 };
-        let identity = HandshakeInfo { cluster, node, wall_ns, limits, nonce };
+        let incarnation = if read_int(4)? >= 8 { read_int(8)? } else { 0 };
+        let identity = HandshakeInfo { cluster, node, incarnation, wall_ns, limits, nonce };
         Ok(Self { versions, traffic_class, has_proof, rejection_code, expected_node, identity })
     }
 }
@@ -417,7 +422,7 @@ mod tests {
 
     fn identity(cluster: u64, node: u64) -> HandshakeInfo {
         let limits = RequestLimits { request_bytes: 1 << 20, urgent_bytes: 1 << 16 };
-        HandshakeInfo { cluster, node, wall_ns: 1_000, limits, nonce: [node as u8; 16] }
+        HandshakeInfo { cluster, node, incarnation: 0, wall_ns: 1_000, limits, nonce: [node as u8; 16] }
     }
 
     fn secret(text: &str) -> Option<Secret> {

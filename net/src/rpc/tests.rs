@@ -60,8 +60,14 @@ fn with_connection<F: Future>(
         let (client_stream, server_stream) = pair(seed, faults);
         let (mut client_stream, mut server_stream): (BoxStream, BoxStream) =
             (Box::new(client_stream), Box::new(server_stream));
-        let identity =
-            |node| HandshakeInfo { cluster: 1, node, wall_ns: 0, limits: LIMITS, nonce: [node as u8; 16] };
+        let identity = |node| HandshakeInfo {
+            cluster: 1,
+            node,
+            incarnation: 0,
+            wall_ns: 0,
+            limits: LIMITS,
+            nonce: [node as u8; 16],
+        };
         let secret = Secret::new(b"secret");
         let dial = Handshake::dial(identity(1), Some(secret.clone()), TrafficClass::LowLatency, 2);
         let accept = Handshake::accept(identity(2), Some(secret));

@@ -19,17 +19,22 @@ pub struct RpcAuth {
     pub identity: NodeIdentity,
 }
 
-/// The cluster ID and this node's ID, each 0 until assigned. All cores share them, because any core may have
-/// to perform a handshake. Each `SharedAtomics` has one element and serves as an atomic integer.
+/// The IDs of the cluster, the node and the process, each 0 until assigned. All cores share them, because any
+/// core may have to perform a handshake. Each `SharedAtomics` has one element and serves as an atomic.
 #[derive(Clone)]
 pub struct NodeIdentity {
     cluster: SharedAtomics,
     node: SharedAtomics,
+    pub(super) incarnation: SharedAtomics,
 }
 
 impl Default for NodeIdentity {
     fn default() -> Self {
-        Self { cluster: SharedAtomics::new(1), node: SharedAtomics::new(1) }
+        Self {
+            cluster: SharedAtomics::new(1),
+            node: SharedAtomics::new(1),
+            incarnation: SharedAtomics::new(1),
+        }
     }
 }
 

@@ -54,6 +54,9 @@ pub trait Nodes: 'static {
     /// every metadata change. On the meta store's core, it is called before the cores start serving.
     fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta);
 
+    /// Sets the ID of this process, by which peers recognize it once it has been superseded.
+    fn set_incarnation(&self, _: u64) {}
+
     /// Sends an RPC with a streamed, flow-controlled response. `timeout` applies to each chunk.
     fn stream(
         &self,

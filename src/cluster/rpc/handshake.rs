@@ -1,5 +1,6 @@
 //! Establishes connections between nodes: name resolution, TLS and the authentication handshake.
 
+use std::cell::RefCell;
 use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
@@ -33,16 +34,26 @@ pub struct Handshaker {
     pub runtime: Runtime,
     pub auth: RpcAuth,
     connector: Rc<dyn Connector>,
+    /// The incarnations whose nodes another process has taken over.
+    superseded: Rc<RefCell<Vec<u64>>>,
 }
 
 impl Handshaker {
     pub fn new(runtime: Runtime, connector: Rc<dyn Connector>, auth: RpcAuth) -> Self {
-        Self { runtime, auth, connector }
+        Self { runtime, auth, connector, superseded: Rc::default() }
     }
 
     /// Sets the IDs that this node presents in later handshakes.
     pub(crate) fn set_identity(&self, cluster: u64, node: NodeId) {
         self.auth.identity.set(cluster, node);
+    }
+
+    pub(crate) fn set_superseded(&self, incarnations: Vec<u64>) {
+        self.superseded.replace(incarnations);
+    }
+
+    pub(crate) fn is_superseded(&self, incarnation: u64) -> bool {
+        self.superseded.borrow().contains(&incarnation)
     }
 
     /// Spawns a connection's I/O task. It does not run at control priority, because a burst of data must not
@@ -70,6 +81,7 @@ impl Handshaker {
         Ok(HandshakeInfo {
             cluster,
             node,
+            incarnation: self.auth.identity.incarnation.max(),
             wall_ns: self.runtime.wall_ns(),
             limits: REQUEST_WINDOW,
             nonce: nonce()?,
@@ -104,6 +116,11 @@ impl Handshaker {
         let connected = self.runtime.timeout(HANDSHAKE_TIMEOUT, connected).await;
         let (stream, negotiated) =
             connected.unwrap_or(Err(Error::Timeout("timed out connecting to the node")))?;
+        if expected != NodeId(0) && self.is_superseded(negotiated.peer.incarnation) {
+            return Err(
+                std::io::Error::other("another process has taken over the node at this address").into()
+            );
+        }
         Ok(Client::new(stream, &negotiated, self.clock()))
     }
 

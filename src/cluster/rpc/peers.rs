@@ -58,6 +58,8 @@ impl Inner {
 
     fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta) {
         self.handshaker.set_identity(meta.cluster_id, local_node);
+        self.handshaker
+            .set_superseded(meta.members.iter().flat_map(|info| &info.superseded).copied().collect());
         let others = meta.nodes.iter().filter(|info| info.id != local_node && !info.tcp_address.is_empty());
         let others = others.map(|info| (info.id, info.tcp_address.clone())).collect();
         let previous = self.addresses.replace(others);
@@ -192,6 +194,10 @@ impl Nodes for Peers {
 
     fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta) {
         self.0.update_membership(local_node, meta);
+    }
+
+    fn set_incarnation(&self, incarnation: u64) {
+        self.0.handshaker.auth.identity.incarnation.set(0, incarnation);
     }
 
     fn stream(

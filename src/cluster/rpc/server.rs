@@ -118,16 +118,17 @@ impl Server {
         self.pending_handshakes.set(self.pending_handshakes.get() - 1);
         match result {
             Ok((stream, negotiated)) => {
-                let serving = Rc::clone(&self).serve(stream, NodeId(negotiated.peer.node));
+                let serving =
+                    Rc::clone(&self).serve(stream, NodeId(negotiated.peer.node), negotiated.peer.incarnation);
                 self.handshaker.spawn(negotiated.traffic_class, serving);
             }
             Err(error) => self.log_rejection(&peer.to_string(), &error.to_string()),
         }
     }
 
-    async fn serve(self: Rc<Self>, stream: BoxStream, from: NodeId) {
+    async fn serve(self: Rc<Self>, stream: BoxStream, from: NodeId, incarnation: u64) {
         let (clock, memory, server) = (self.handshaker.clock(), self.memory.clone(), Rc::clone(&self));
-        let serve = move |request| server.dispatch(from, request);
+        let serve = move |request| server.dispatch(from, incarnation, request);
         let (connection, io_task) = server::Server::new(stream, REQUEST_WINDOW, memory, clock, serve);
         let connection = Rc::new(connection);
         self.connections.borrow_mut().push(Rc::downgrade(&connection));
@@ -137,11 +138,16 @@ impl Server {
     }
 
     /// Spawns the handler for a request.
-    fn dispatch(&self, from: NodeId, request: Request) {
+    fn dispatch(&self, from: NodeId, incarnation: u64, request: Request) {
         let Request { method: method_number, body, responder, memory } = request;
         let Some(method) = RpcMethod::from_number(method_number) else {
             return responder.sender().reject_unsupported();
         };
+        // A superseded process may only find out that it is. Callers treat a missing response as a failure.
+        let is_inquiry = matches!(method, RpcMethod::CheckMembership | RpcMethod::Join | RpcMethod::Identify);
+        if !is_inquiry && self.handshaker.is_superseded(incarnation) {
+            return responder.end();
+        }
         let handler = self.service.serve(from, method, body, Box::new(StreamResponder(responder.sender())));
         let runtime = self.handshaker.runtime.clone();
         self.handshaker.runtime.spawn(method.priority(), async move {

@@ -9,6 +9,9 @@ use crate::data::*;
 use crate::error::MetaError;
 use crate::loss::LossCause;
 
+/// How many superseded incarnations are kept for each node. An older process still fences itself.
+const SUPERSEDED_MAX: usize = 8;
+
 /// Adds a node or updates an existing one, and returns its id. `token` identifies the node across retries and
 /// restarts, `member` is its Raft member id, and `version` is the release that it runs.
 pub(super) fn join(
@@ -41,6 +44,7 @@ pub(super) fn join(
         member,
         version: version.to_owned(),
         incarnation: 0,
+        superseded: Vec::new(),
         feature_level: 0,
     });
     meta.members.sort_by_key(|info| info.node);
@@ -58,6 +62,7 @@ pub(super) fn register(
     if feature_level < meta.feature_level {
         return Err(MetaError::FeatureLevel { supported: feature_level, required: meta.feature_level });
     }
+    let mut superseded = Vec::new();
     if let Some(previous) = meta.members.iter().find(|info| info.token == token).cloned() {
         if ![replaces, (incarnation, member)].contains(&(previous.incarnation, previous.member)) {
             return Err(MetaError::Conflict);
@@ -65,10 +70,15 @@ pub(super) fn register(
         if previous.incarnation != incarnation {
             check_data_directory(meta, &previous, registration, now)?;
         }
+        superseded = previous.superseded;
+        superseded.push(previous.incarnation);
+        superseded.retain(|old| ![0, incarnation].contains(old));
+        superseded.drain(..superseded.len().saturating_sub(SUPERSEDED_MAX));
     }
     let outcome = join(meta, &registration.node, token, member, &registration.version)?;
     for info in meta.members.iter_mut().filter(|info| info.token == token) {
         (info.incarnation, info.feature_level) = (incarnation, feature_level);
+        info.superseded.clone_from(&superseded);
     }
     Ok(outcome)
 }

@@ -228,8 +228,15 @@ mod tests {
         // Index, cluster id, eight empty lists and counters, and one member.
         let meta = decode_meta(&[3, 1, 7, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 5, 6, 0]).expect("failed to decode");
         let (node, version) = (NodeId(1), String::new());
-        let members =
-            vec![MemberInfo { node, token: 5, member: 6, version, incarnation: 0, feature_level: 0 }];
+        let members = vec![MemberInfo {
+            node,
+            token: 5,
+            member: 6,
+            version,
+            incarnation: 0,
+            superseded: Vec::new(),
+            feature_level: 0,
+        }];
         assert_eq!(meta, ClusterMeta { index: 1, cluster_id: 7, members, ..ClusterMeta::default() });
     }
 

@@ -13,8 +13,8 @@ use crate::loss::{LossCause, LossReport, Losses, LostShard};
 
 pub(super) struct Additions {
     feature_level: u32,
-    /// The incarnation and feature level of each member, in order.
-    members: Vec<(u64, u32)>,
+    /// The incarnation, feature level and superseded incarnations of each member, in order.
+    members: Vec<((u64, u32), Vec<u64>)>,
     /// The groups that have a `last_delete`.
     last_deletes: Vec<(ShardGroupId, Version)>,
     losses: Arc<Losses>,
@@ -88,7 +88,11 @@ impl Additions {
         let last_deletes = groups.map(|group| (group.id, group.last_delete));
         Self {
             feature_level: meta.feature_level,
-            members: meta.members.iter().map(|info| (info.incarnation, info.feature_level)).collect(),
+            members: meta
+                .members
+                .iter()
+                .map(|info| ((info.incarnation, info.feature_level), info.superseded.clone()))
+                .collect(),
             last_deletes: last_deletes.filter(|(_, version)| *version != (0, 0)).collect(),
             losses: Arc::clone(&meta.losses),
             removals: Arc::clone(&meta.removals),
@@ -99,7 +103,7 @@ impl Additions {
     pub(super) fn add_to(self, mut meta: ClusterMeta) -> ClusterMeta {
         (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
         for (info, added) in meta.members.iter_mut().zip(self.members) {
-            (info.incarnation, info.feature_level) = added;
+            ((info.incarnation, info.feature_level), info.superseded) = added;
         }
         for (run, ranges) in meta.continuous_query_runs.iter_mut().zip(self.replica_ranges) {
             run.replica_ranges = ranges;

@@ -121,7 +121,7 @@ format_3_struct!(ClusterMeta {
     losses,
     removals
 });
-format_3_struct!(MemberInfo { node, token, member, version; incarnation, feature_level });
+format_3_struct!(MemberInfo { node, token, member, version; incarnation, superseded, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });
 binary_enum!(DataDirectory { 0 => Present, 1 => Missing, 2 => Abandoned });
 binary_struct!(GroupPlan { basis, time, shards, type_authority });

@@ -22,7 +22,8 @@ const POOL_BYTES: u64 = 1 << 20;
 const EXTENSION_LENGTH_OFFSET: usize = 80;
 
 fn handshakes() -> [Handshake; 2] {
-    let identity = || HandshakeInfo { cluster: 1, node: 2, wall_ns: 0, limits: LIMITS, nonce: [7; 16] };
+    let identity =
+        || HandshakeInfo { cluster: 1, node: 2, incarnation: 3, wall_ns: 0, limits: LIMITS, nonce: [7; 16] };
     let secret = Some(Secret::new(b"secret"));
     [
         Handshake::dial(identity(), secret.clone(), TrafficClass::Bulk, 2),

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
-use tidemark_meta::{ClusterMeta, NodeInfo};
+use tidemark_meta::{ClusterMeta, MemberInfo, NodeInfo};
 use tidemark_net::mux::handshake::Secret;
 use tidemark_net::socket::sim::{Faults, Network};
 use tidemark_runtime::sim::Simulation;
@@ -97,6 +97,7 @@ fn start(simulation: &Simulation, network: &Network, node: u64, secret: &str) ->
     let listener = network.listen(SocketAddr::new(host(node), 8088));
     runtime.spawn(Priority::Control, Rc::clone(&server).accept(listener));
     let peers = Peers::start(handshaker, node == 1);
+    peers.set_incarnation(10 * node);
     peers.update_membership(NodeId(node), &ClusterMeta { cluster_id: 1, nodes, ..ClusterMeta::default() });
     Node { peers, echo, server }
 }
@@ -223,5 +224,32 @@ fn rpc_by_address_needs_no_node_id() {
         let unreachable =
             node_1.peers.call_at("10.0.0.9:1".to_owned(), RpcMethod::Join, vec![1], TIMEOUT).await;
         assert!(matches!(unreachable, Err(RpcError::NotSent(_))), "{unreachable:?}");
+    });
+}
+
+#[test]
+fn superseded_process_can_only_ask_for_its_standing() {
+    simulate(5, SECRET, |_, _, node_1, node_2| async move {
+        let call = async |method| node_1.peers.call(NodeId(2), method, vec![5], TIMEOUT).await;
+        assert_eq!(call(RpcMethod::Raft).await, Ok(vec![5]));
+        let nodes = [1, 2].map(|node| member(node, SocketAddr::new(host(node), 8088))).to_vec();
+        let members = vec![MemberInfo {
+            node: NodeId(1),
+            token: 1,
+            member: 1,
+            version: String::new(),
+            incarnation: 11,
+            superseded: vec![10],
+            feature_level: 0,
+        }];
+        let meta = ClusterMeta { cluster_id: 1, nodes, members, ..ClusterMeta::default() };
+        node_2.peers.update_membership(NodeId(2), &meta);
+        for method in [RpcMethod::Raft, RpcMethod::Write] {
+            assert_eq!(call(method).await, Ok(Vec::new()));
+        }
+        assert_eq!(node_2.echo.callers.borrow().len(), 1);
+        assert_eq!(call(RpcMethod::CheckMembership).await, Ok(vec![5]));
+        let write = node_2.peers.call(NodeId(1), RpcMethod::Write, vec![5], TIMEOUT).await;
+        assert!(matches!(write, Err(RpcError::NotSent(_))), "{write:?}");
     });
 }

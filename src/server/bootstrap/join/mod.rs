@@ -147,6 +147,7 @@ impl<D: Disk> Startup<'_, D> {
             self.prepare_wal().await?;
         }
         let peers = peers.map(|peers| {
+            peers.nodes.set_incarnation(meta.incarnation());
             let (nodes, address) = (Rc::clone(&peers.nodes), self.descriptor.tcp_address.clone());
             let service = Rc::new(MetaService::new(meta.clone(), nodes, self.runtime.clone(), address));
             let _ = peers.meta_service.set(Rc::clone(&service));

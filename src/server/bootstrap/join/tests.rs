@@ -323,6 +323,7 @@ fn rolled_back_voter_does_not_help_to_forget_a_committed_command() {
         let (snapshot, current) = (dirs[2].after_power_cut(), dirs[2].after_power_cut());
         let (third, _) = cluster.start("c", &[], &current).await.unwrap();
         cluster.runtime.sleep(Duration::from_secs(3)).await;
+        assert_eq!(nodes[0].current().member(NodeId(3)).unwrap().superseded, [nodes[2].incarnation()]);
         // Only a and c store this command, and then c is rolled back while a is down.
         nodes[1].close().await.unwrap();
         nodes[0].propose(create("db")).await.outcome.unwrap();
