@@ -202,6 +202,30 @@ fn rolled_back_replica_keeps_a_result_from_before_a_delete() {
 }
 
 #[test]
+fn window_that_was_computed_from_a_stale_replica_is_computed_again() {
+    let (mut leader, mut follower) = start_pair("", "time(1m)");
+    leader.stop();
+    let saved = SavedDirectories::new(&leader, &["data", "wal"]);
+    restart_leader(&mut leader);
+    write(&leader, "db=db&consistency=all", &format!("m v=1 {0}\nunread v=1 {0}", 300 * MINUTE));
+    // After the rollback, the missing delete shows that the replica is stale.
+    leader.client().query("db", "DELETE FROM unread");
+    follower.stop();
+    leader.stop();
+    saved.restore();
+    restart_leader(&mut leader);
+    wait_until("the query reads the stale replica", || {
+        run_query_at(&leader.client(), "cq", 400 * MINUTE);
+        leader.log().contains("its windows will be computed again")
+    });
+    follower.restart();
+    wait_until("the window is complete", || {
+        run_query_at(&leader.client(), "cq", 400 * MINUTE);
+        windows(&leader.client(), "n").contains(&(300, 1.0))
+    });
+}
+
+#[test]
 fn new_leader_does_not_repeat_a_recomputation() {
     let (mut leader, follower) = start_pair("", "time(1m)");
     // Let the leader acknowledge the earlier reports.

@@ -115,6 +115,12 @@ impl Coverage {
             .any(|span| span.stream.issuer == issuer && (span.start, span.end - 1) == (timestamp, timestamp))
     }
 
+    /// Returns whether a row with this version may be from a batch in the set.
+    pub fn may_contain(&self, (timestamp, issuer): Version) -> bool {
+        let is_issuer = |span: &&Span| span.stream.issuer == issuer || span.is_untracked();
+        self.0.iter().filter(is_issuer).any(|span| (span.start..span.end).contains(&timestamp))
+    }
+
     /// Returns the parts of this set that are not in `other`.
     pub fn without(&self, other: &Self) -> Self {
         let mut rest = Vec::new();
@@ -209,6 +215,8 @@ mod tests {
             prop_assert_eq!(points(a.without(&b).spans()), &one - &other);
             prop_assert_eq!(points(a.intersection(&b).spans()), &one & &other);
             prop_assert_eq!(a.contains(&probe), points(&[probe]).is_subset(&one));
+            let version = (probe.start, probe.stream.issuer);
+            prop_assert_eq!(a.may_contain(version), one.contains(&(probe.stream, probe.start)));
             // Decoding also checks that the spans are sorted and merged.
             for set in [a.without(&b), a.intersection(&b), a] {
                 prop_assert_eq!(decode_exact(&encode(&set)), Ok(set));

@@ -6,7 +6,7 @@ use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
 use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{ShardRef, binary};
+use tidemark_engine::model::{ShardRef, Version, binary};
 use tidemark_engine::store::Transfer;
 use tidemark_runtime::Priority;
 
@@ -76,14 +76,19 @@ impl<D: Disk> Server<D> {
         transfer: &Transfer,
         before: &ReplicaState,
     ) -> Result<()> {
-        let mut observers = Vec::new();
+        let missing = transfer.manifest.coverage.as_ref().map(|saved| before.missing(&saved.coverage));
+        let (missing, mut observers) = (missing.unwrap_or_default(), Vec::new());
         for file in &transfer.manifest.files {
             self.verify_and_register_fields(shard, file.id).await?;
-            // Rows without versions have been on every replica, so they are not new to continuous queries.
+            // Only the rows that this replica lacked can be new to continuous queries, and only if they still
+            // have versions. The others have been on every replica.
             if file.versions.is_some()
                 && let Some(mut observer) = self.services.observe_write(shard.group, file.time_min)
             {
-                let visit = |measurement: &[u8], rows: &[_]| observer.add_rows(measurement, rows);
+                let visit = |measurement: &[u8], rows: &[(i64, Version)]| {
+                    let new = rows.iter().filter(|(_, version)| missing.may_contain(*version));
+                    observer.add_rows(measurement, &new.copied().collect::<Vec<_>>());
+                };
                 self.store.visit_uploaded_rows(shard, file.id, transfer.manifest.watermark, visit).await?;
                 observers.push(observer);
             }

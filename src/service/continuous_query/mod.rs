@@ -41,7 +41,7 @@ use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, counters};
-use crate::statement::executor::{Executor, RequestContext};
+use crate::statement::executor::{Executor, MISSING_ROWS_WARNING, RequestContext};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
 use late_reports::ReportCollector;
@@ -367,7 +367,14 @@ impl Service {
             match futures_lite::future::or(self.until_overtaken(job, part), statement).await {
                 None => continue,
                 Some(Err(error)) => return self.record_failure(&job.key, &job.database, error),
-                Some(Ok(())) => {}
+                Some(Ok(false)) => {
+                    return tracing::info!(
+                        name = %job.key.1,
+                        database = %job.database,
+                        "continuous query read a stale replica; its windows will be computed again"
+                    );
+                }
+                Some(Ok(true)) => {}
             }
             if let Some(progress) = self.progress.get_mut(&job.key) {
                 progress.remove_computed(part);
@@ -410,8 +417,8 @@ impl Service {
         progress.all_ranges().as_slice().last().map(|range| job.definition.widen(*range))
     }
 
-    /// Runs the query's `SELECT INTO` over `range`.
-    async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<(), String> {
+    /// Runs the query's `SELECT INTO` over `range`. Returns false if it may have missed rows.
+    async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<bool, String> {
         let statement = job.definition.select_over(range, now)?;
         let context = RequestContext { database: job.database.clone(), ..RequestContext::default() };
         let statement = context.resolve(statement);
@@ -435,7 +442,7 @@ impl Service {
             );
         }
         self.write_statistics(job, range, written, duration_ns).await;
-        Ok(())
+        Ok(!result.messages.iter().any(|(_, text)| text.starts_with(MISSING_ROWS_WARNING)))
     }
 
     /// Writes a `cq_query` point if `query-stats-enabled` is set.
