@@ -244,6 +244,23 @@ fn rolled_back_replica_is_rebuilt_and_keeps_its_newer_writes() {
 }
 
 #[test]
+fn catching_up_does_not_apply_an_old_delete_to_restored_rows() {
+    let (replicas, backup, shard) = ([1, 2].map(Replica::new), Replica::new(3), shards()[0]);
+    backup.deliver(0, &write(1, 1));
+    let restored =
+        run(&backup.store, backup.store.export_transfer(shard, None, 1, NOW)).expect("export failed");
+    for replica in &replicas {
+        replica.deliver(2, &Event::Delete { tag: None, start: 0, end: 9 });
+        replica.receive(&backup, shard, &restored);
+        let imported = replica.store.import_as_oldest(shard, restored.manifest.files[0].id);
+        run(&replica.store, imported).expect("import failed");
+    }
+    replicas[0].deliver(4, &write(2, 1));
+    assert_eq!(replicas[1].repair(&replicas[0], false), Ok(false));
+    assert_eq!(replicas[1].contents(), model_of(&[write(1, 1), write(2, 1)]));
+}
+
+#[test]
 fn rebuild_from_a_replica_that_lacks_data_is_refused() {
     let events = [write(1, 1), write(2, 1)];
     let [complete, _] = settled_pair(&events);

@@ -74,10 +74,14 @@ impl<D: Disk> Store<D> {
             let lookups = shards.iter().map(|shard| self.files_to_mask(shard, &predicate)).collect();
             files.extend(join_all(lookups).await);
         }
-        // A delete below the watermark was applied before or was never acknowledged. Applying it now could
-        // remove newer rows, whose versions are gone. The lookups above have loaded the watermarks.
+        // Applying a delete again could remove rows that were restored since. One below the watermark was
+        // applied before or was never acknowledged, and could remove newer rows, whose versions are gone. The
+        // lookups above have loaded the replicas' states.
+        let span = predicate.span();
         let is_obsolete = |shard: &Shard<D>| {
-            self.has_peers() && version.is_some_and(|version| version.0 < shard.watermark())
+            shard.replica().zip(span).is_some_and(|(replica, span)| {
+                span.start < replica.state().watermark || replica.state().coverage.contains(&span)
+            })
         };
         let files: Vec<_> = files.into_iter().zip(&shards).filter(|(_, shard)| !is_obsolete(shard)).collect();
         let files: Vec<_> = files.into_iter().map(|(files, _)| files).collect();
