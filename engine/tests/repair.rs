@@ -294,6 +294,26 @@ fn rows_from_a_standalone_server_count_as_an_import() {
 }
 
 #[test]
+fn older_copy_of_a_standalone_server_is_rebuilt() {
+    let (events, disk) = ([write(1, 1), write(2, 1)], SimDisk::new(1));
+    let mut copies = Vec::new();
+    for (number, event) in events.iter().enumerate() {
+        let options = StoreOptions { cluster_node: None, ..replica_options() };
+        let store = block_on(open(&disk, options)).expect("open failed");
+        run(&store, async {
+            deliver(&store, event, version(number), NOW).await.expect("delivery failed");
+            store.close(true).await.expect("close failed");
+        });
+        copies.push(Replica::open(disk.fork()));
+    }
+    let (older, current, joining) = (&copies[0], &copies[1], Replica::new(2));
+    run(&current.store, current.store.mark_baseline(shards()[0], 7)).expect("failed to mark the baseline");
+    joining.repair(current, true).expect("repair failed");
+    assert_eq!(older.repair(&joining, false), Ok(true));
+    assert_eq!(older.contents(), model_of(&events));
+}
+
+#[test]
 fn export_during_writes_has_all_rows_that_it_claims() {
     let (source, joining, shard) = (Replica::new(1), Replica::new(2), shards()[0]);
     let events: Vec<Event> = (0..100).map(|time| write(time, 7)).collect();

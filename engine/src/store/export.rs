@@ -16,6 +16,7 @@ use crate::compact::merge::{Merge, VersionFilter};
 use crate::compact::plan::LEVEL_SNAPSHOT;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
+use crate::model::coverage::Span;
 use crate::model::replica_state::ReplicaState;
 use crate::model::{ShardId, ShardRef};
 use crate::shard::{FileSet, Shard};
@@ -76,6 +77,28 @@ impl<D: Disk> Store<D> {
         manifest.files =
             self.export_rows(&shard, &file_set, since, token, now_ns).await?.into_iter().collect();
         Ok(Transfer { since: Some(since), manifest })
+    }
+
+    /// Gives a span to data that has none, before the shard's only replica is copied. An older copy of that
+    /// replica then lacks the span, and is found to be stale. `token` must be unique for each call.
+    pub async fn mark_baseline(&self, shard: ShardRef, token: u64) -> Result<()> {
+        let inner = &*self.0;
+        self.wait_for_wal_replay().await?;
+        let shard = self.writable_shard(shard)?;
+        let _guard = inner.shard_files_lock.lock().await;
+        let (file_set, state) = (self.flush_shard(&shard).await?, shard.replica_state());
+        let is_tracked = state.base > 0 || !state.coverage.spans().iter().all(Span::is_untracked);
+        if is_tracked || file_set.files.is_empty() {
+            return Ok(());
+        }
+        let span = Span::standalone((inner.fence.get().max(state.watermark), 0), &token.to_le_bytes());
+        let mut manifest = (*file_set.manifest).clone();
+        if let Some(replica) = shard.replica() {
+            let saved = replica.save_to(&mut manifest, false);
+            saved.coverage.add(span);
+            saved.required.add(span);
+        }
+        self.stop_on_write_error(self.replace_files(&shard, &file_set, manifest).await)
     }
 
     /// Flushes a shard, and returns its files and an up-to-date manifest for them.

@@ -29,6 +29,11 @@ impl<D: Disk> Server<D> {
             FileRequest::EndRepair { shard } => self.store.end_repair(shard),
             FileRequest::List { shard } => return self.store.export_files(shard, self.now_ns()).await,
             FileRequest::Export { shard, receiver, token } => {
+                let meta = self.cores.view().current();
+                let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
+                if receiver.is_none() && info.is_some_and(|info| info.serving_replicas().count() == 1) {
+                    self.store.mark_baseline(shard, token).await?;
+                }
                 let transfer = self.store.export_transfer(shard, receiver.as_deref(), token, self.now_ns());
                 return Ok(binary::encode(&transfer.await?));
             }
