@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::model::binary::{BinaryCodec, Malformed};
 use crate::model::coverage::Coverage;
 use crate::model::replica_state::{ReplicaState, SavedCoverage};
-use crate::model::{ShardRef, TimeRange};
+use crate::model::{ShardRef, TimeRange, Version};
 use crate::shard::{FileSet, Shard};
 use crate::wal::Wal;
 
@@ -182,7 +182,11 @@ impl<D: Disk> Store<D> {
 
         let local_only = source_state.missing(&saved.coverage);
         let local_deletes: Vec<Predicate> = deletes(&manifest, &local_only).cloned().collect();
-        keep_rows_from(&mut manifest, source.watermark.0, !local_only.is_empty());
+        keep_rows_from(
+            &mut manifest,
+            source.watermark.0,
+            local_only.spans().iter().map(|span| span.start).min(),
+        );
         let (mut entries, mut ids) = (Vec::with_capacity(source.files.len()), HashMap::new());
         for file in &source.files {
             let id = self.install_incoming(shard, &mut manifest, file.id).await?;
@@ -243,10 +247,12 @@ pub(super) fn deletes<'m>(
     predicates.filter(|predicate| predicate.span().is_some_and(|span| coverage.contains(&span)))
 }
 
-/// Removes the rows below `watermark` from `manifest`, or all rows unless `keeps_newer` is set.
-fn keep_rows_from(manifest: &mut Manifest, watermark: u64, keeps_newer: bool) {
+/// Removes the rows below `watermark` from `manifest`. Also removes the files, which may be corrupt, that have
+/// no row from `needed_since` on.
+fn keep_rows_from(manifest: &mut Manifest, watermark: u64, needed_since: Option<u64>) {
     let before = (watermark, 0).max((0, 1));
-    manifest.files.retain(|file| keeps_newer && file.versions.is_some_and(|(_, max)| max >= before));
+    let is_needed = |max: Version| max >= before && needed_since.is_some_and(|since| max.0 >= since);
+    manifest.files.retain(|file| file.versions.is_some_and(|(_, max)| is_needed(max)));
     let mut kept: Vec<u64> = manifest.files.iter().map(|file| file.id).collect();
     kept.sort_unstable();
     manifest.tombstones.iter_mut().for_each(|(_, files)| files.retain(|file| kept.contains(file)));
