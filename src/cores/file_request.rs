@@ -9,76 +9,37 @@ use tidemark_engine::store::Transfer;
 /// An operation on shard files. The response is a byte string whose encoding depends on the operation.
 pub enum FileRequest {
     /// Writes a byte range of an incoming file. `name` is an id that the sender chooses for the file.
-    Put {
-        shard: ShardRef,
-        name: u64,
-        offset: u64,
-        bytes: Vec<u8>,
-    },
+    Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
     /// Installs a fully received file as the oldest file of its shard.
-    Install {
-        shard: ShardRef,
-        name: u64,
-    },
+    Install { shard: ShardRef, name: u64 },
     /// Holds the replica's watermark until [`EndRepair`](Self::EndRepair), and returns its state.
-    BeginRepair {
-        shard: ShardRef,
-    },
+    BeginRepair { shard: ShardRef },
     /// Installs another node's response to [`Export`](Self::Export), whose files were sent under their ids on
     /// that node. `before` is the response to [`BeginRepair`](Self::BeginRepair).
-    InstallTransfer {
-        shard: ShardRef,
-        transfer: Box<Transfer>,
-        before: Box<ReplicaState>,
-    },
-    EndRepair {
-        shard: ShardRef,
-    },
+    InstallTransfer { shard: ShardRef, transfer: Box<Transfer>, before: Box<ReplicaState> },
+    /// Also removes the incoming files in `uploads` that were not installed.
+    EndRepair { shard: ShardRef, uploads: Vec<u64> },
     /// Returns the free disk space in bytes.
     FreeSpace,
     /// Flushes a shard and returns its manifest. The listed files stay readable for a limited time.
-    List {
-        shard: ShardRef,
-    },
+    List { shard: ShardRef },
     /// Returns a [`Transfer`] with what `receiver` lacks, or with the whole replica. Its files stay readable
     /// for a limited time. `token` must be unique per call.
-    Export {
-        shard: ShardRef,
-        receiver: Option<Box<ReplicaState>>,
-        token: u64,
-    },
+    Export { shard: ShardRef, receiver: Option<Box<ReplicaState>>, token: u64 },
     /// Returns the core's WAL id and the position up to which the shard no longer needs that WAL.
-    WalPosition {
-        shard: ShardRef,
-    },
+    WalPosition { shard: ShardRef },
     /// Returns the part of the shard's digest that starts at a series key, or `None` if the core is busy with
     /// other digests.
-    Digest {
-        shard: ShardRef,
-        first_key: Vec<u8>,
-    },
+    Digest { shard: ShardRef, first_key: Vec<u8> },
     /// Passes a request to the replication tracker. Must be sent to core 0.
-    RequestRepair {
-        shard: ShardRef,
-        request: RepairRequest,
-    },
+    RequestRepair { shard: ShardRef, request: RepairRequest },
     /// Returns a [`Transfer`] with the union of the local replica and another, whose files were sent. Returns
     /// `None` if some rows are unreadable in both.
-    Unite {
-        shard: ShardRef,
-        source: Box<Manifest>,
-    },
+    Unite { shard: ShardRef, source: Box<Manifest> },
     /// Starts verifying the shard's files.
-    Verify {
-        shard: ShardRef,
-    },
+    Verify { shard: ShardRef },
     /// Reads a byte range of a listed file.
-    Read {
-        shard: ShardRef,
-        file: u64,
-        offset: u64,
-        length: u64,
-    },
+    Read { shard: ShardRef, file: u64, offset: u64, length: u64 },
 }
 
 /// Tells a node that anti-entropy has found its replica to differ from the one on `source`.

@@ -64,6 +64,14 @@ impl<D: Disk> Store<D> {
         }
     }
 
+    /// Removes the uploaded files that were not installed. The next startup removes any that remain.
+    pub async fn discard_uploads(&self, shard: ShardRef, upload_ids: &[u64]) {
+        let Some(shard) = self.0.shards.borrow().get(&shard.shard).cloned() else { return };
+        for upload_id in upload_ids {
+            let _ = self.0.disk.remove_file(&shard.incoming_path(*upload_id)).await;
+        }
+    }
+
     /// Returns the ID of this core's WAL and a sequence number. None of the entries for `shard` up to and
     /// including that number need replay.
     pub fn replay_position(&self, shard: ShardRef) -> (u64, u64) {

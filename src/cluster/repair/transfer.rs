@@ -1,6 +1,7 @@
 //! Fetches data from another replica and installs it in the local one, for every kind of repair and for new
 //! owners. `engine/src/store/repair.rs` describes the installation.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use tidemark_engine::Error;
@@ -86,13 +87,15 @@ struct SourceReplica<'a> {
     core: usize,
     /// If set, the missing parts of its files arrive as zeros, which fail their checksums.
     may_be_corrupt: bool,
+    /// The IDs of the files whose download has begun.
+    uploads: RefCell<Vec<u64>>,
 }
 
 impl<'a> SourceReplica<'a> {
     fn new(cores: &'a Cores, nodes: &'a dyn Nodes, shard: ShardRef, node: NodeId) -> Result<Self, String> {
         let core =
             local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
-        Ok(Self { cores, nodes, node, shard, core, may_be_corrupt: false })
+        Ok(Self { cores, nodes, node, shard, core, may_be_corrupt: false, uploads: RefCell::default() })
     }
 
     /// Calls `work` with the local replica's state, and holds its watermark meanwhile.
@@ -105,7 +108,8 @@ impl<'a> SourceReplica<'a> {
             Ok(before) => work(before).await,
             Err(malformed) => Err(malformed.0.to_owned()),
         };
-        self.run_locally(FileRequest::EndRepair { shard: self.shard }).await?;
+        let uploads = if result.is_ok() { Vec::new() } else { self.uploads.take() };
+        self.run_locally(FileRequest::EndRepair { shard: self.shard, uploads }).await?;
         result
     }
 
@@ -154,6 +158,7 @@ impl<'a> SourceReplica<'a> {
         let (started_ns, is_reachable) =
             (runtime.monotonic_ns(), || self.nodes.state(self.node) != NodeState::Unreachable);
         for file in &manifest.files {
+            self.uploads.borrow_mut().push(file.id);
             let mut offset = 0;
             while offset < file.bytes {
                 let length = CHUNK_BYTES.min(file.bytes - offset);

@@ -26,7 +26,10 @@ impl<D: Disk> Server<D> {
             FileRequest::InstallTransfer { shard, transfer, before } => {
                 self.install_transfer(shard, &transfer, &before).await?;
             }
-            FileRequest::EndRepair { shard } => self.store.end_repair(shard),
+            FileRequest::EndRepair { shard, uploads } => {
+                self.store.discard_uploads(shard, &uploads).await;
+                self.store.end_repair(shard);
+            }
             FileRequest::List { shard } => return self.store.export_files(shard, self.now_ns()).await,
             FileRequest::Export { shard, receiver, token } => {
                 let meta = self.cores.view().current();
