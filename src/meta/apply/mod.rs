@@ -216,6 +216,16 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             Ok(Outcome::default())
         }
         Command::FinishDelete { id } => {
+            // No replica needs to have a delete that is discarded.
+            let version =
+                meta.pending_deletes.iter().find(|delete| delete.id == *id).map(|delete| delete.version);
+            if let Some(version) = version.filter(|_| meta.nodes.len() > 1) {
+                for_each_live_group(meta, |_, group| {
+                    if group.last_delete == version {
+                        Arc::make_mut(group).last_delete = (0, 0);
+                    }
+                });
+            }
             meta.pending_deletes.retain(|delete| delete.id != *id);
             Ok(Outcome::default())
         }

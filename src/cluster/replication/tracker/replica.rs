@@ -95,6 +95,10 @@ pub(super) struct TrackedReplica {
     /// The version of the newest delete in the shard's group.
     pub last_delete: Version,
     pub is_repair_running: bool,
+    /// The delete that the replica should have had in the last step, but did not.
+    missed_delete: Option<Version>,
+    /// See [`update_suspicion`](Self::update_suspicion).
+    is_suspect: bool,
     /// The repair that anti-entropy has asked for.
     pub requested: Option<RepairRequest>,
     /// While the replica is corrupt: the owners that are corrupt in the same place, and whether the loss has
@@ -118,6 +122,8 @@ impl TrackedReplica {
             info,
             last_delete,
             is_repair_running: false,
+            missed_delete: None,
+            is_suspect: false,
             requested: None,
             exhausted_sources: BTreeSet::new(),
             is_loss_reported: false,
@@ -174,7 +180,10 @@ impl TrackedReplica {
             local.is_joining || !peers().any(|peer| peer.node == request.source && peer.is_sound_source())
         });
         let lacks_delete = self.lacks_last_delete(local);
-        let is_damaged = lacks_delete && !step.excused_deletes.contains(&self.last_delete)
+        let misses_delete = lacks_delete && !step.excused_deletes.contains(&self.last_delete);
+        self.update_suspicion(local, owners, misses_delete);
+        // A joining replica cannot get a delete that no owner has, and the watermark waits for it to finish.
+        let is_damaged = (misses_delete || self.is_suspect) && !local.is_joining
             || peers().any(|peer| local.was_rolled_back(peer) || local.must_yield_to(peer))
             || local.state.is_corrupt && peers().any(Owner::is_sound_source);
         let lag = |backlog: &Backlog| match backlog.caught_up_with {
@@ -233,6 +242,23 @@ impl TrackedReplica {
             Some(backlog) => backlog,
         };
         self.backlogs.insert(peer.node, backlog);
+    }
+
+    /// A replica that has missed a delete may have missed earlier ones, so applying a later delete does not
+    /// make it current. Only catching up with another serving replica does.
+    fn update_suspicion(&mut self, local: &Owner<'_>, owners: &[Owner<'_>], misses_delete: bool) {
+        // The local state may be a moment older than the metadata, so once is not enough.
+        let missed = misses_delete.then_some(self.last_delete);
+        let missed_before = std::mem::replace(&mut self.missed_delete, missed);
+        let peers = || owners.iter().filter(|owner| owner.node != local.node && !owner.is_joining);
+        let has_caught_up = |peer: &Owner<'_>| {
+            peer.member.contact == Contact::Fresh
+                && self.backlogs.get(&peer.node).is_none_or(|backlog| backlog.caught_up_with.is_some())
+        };
+        self.is_suspect = match missed {
+            Some(_) => self.is_suspect || missed == missed_before,
+            None => self.is_suspect && peers().next().is_some() && !peers().any(has_caught_up),
+        };
     }
 
     /// Returns whether the replica lacks a delete. This shows a rollback even if no other owner is reachable.

@@ -3,9 +3,10 @@
 
 use std::ops::Range;
 
+use tidemark_engine::model::TimeRange;
 use tidemark_engine::model::coverage::{Span, Stream};
 use tidemark_meta::apply::apply;
-use tidemark_meta::{Command, RetentionPolicySpec, ShardInfo};
+use tidemark_meta::{Command, DeleteTarget, RetentionPolicySpec, ShardInfo};
 
 use super::super::status::Cursor;
 use super::*;
@@ -261,4 +262,44 @@ fn missing_import_is_copied_after_the_restore_has_had_time() {
     cluster.nodes[1].state.imports = 1;
     assert_eq!(cluster.steps(29), (1, vec![]));
     assert_eq!(cluster.steps(2).1, [Repair::Rebuild(NodeId(2), RebuildCause::MissingImport)]);
+}
+
+/// Starts a delete with this timestamp, and returns its ID.
+fn start_delete(cluster: &mut Cluster, timestamp: u64) -> u64 {
+    let target = DeleteTarget {
+        database: cluster.meta.databases[0].id,
+        retention_policy: None,
+        measurements: None,
+        series: None,
+        time: TimeRange::ALL,
+        drops_measurements: false,
+    };
+    let command = Command::StartDelete { version: (timestamp, 2), coordinator: NodeId(2), target };
+    apply(&mut cluster.meta, &command).expect("failed to start the delete").id
+}
+
+#[test]
+fn later_delete_does_not_hide_a_missed_one() {
+    let mut cluster = Cluster::new(2);
+    cluster.nodes[1].incarnation = None;
+    for timestamp in [20, 30] {
+        let (id, applied_by) = (start_delete(&mut cluster, timestamp), vec![NodeId(1), NodeId(2)]);
+        apply(&mut cluster.meta, &Command::AcknowledgeDelete { id, applied_by })
+            .expect("failed to acknowledge");
+        if timestamp == 30 {
+            cluster.nodes[0].state.coverage.add(Span::standalone((30, 2), b""));
+        }
+        assert_eq!(cluster.steps(5).0, ClusterProgress::MAX_STALENESS);
+    }
+    cluster.nodes[1].incarnation = Some(2);
+    assert_eq!(cluster.steps(1).0, 0);
+}
+
+#[test]
+fn discarded_delete_does_not_make_replicas_stale() {
+    let mut cluster = Cluster::new(3);
+    cluster.nodes[2].incarnation = None;
+    let id = start_delete(&mut cluster, 20);
+    apply(&mut cluster.meta, &Command::FinishDelete { id }).expect("failed to discard the delete");
+    assert_eq!(cluster.steps(5).0, 0);
 }
