@@ -99,7 +99,9 @@ pub(crate) async fn peer_status(
     node: NodeId,
     request: &StatusRequest,
 ) -> Option<ReplicationStatus> {
-    let response = nodes.call(node, RpcMethod::ReplicationStatus, encode(request), STATUS_TIMEOUT).await;
+    // The call's own timeout does not include the time that it takes to connect.
+    let call = nodes.call(node, RpcMethod::ReplicationStatus, encode(request), STATUS_TIMEOUT);
+    let response = cores.runtime().timeout(STATUS_TIMEOUT, call).await?;
     let status = decode_prefix::<Option<ReplicationStatus>>(&response.ok()?).ok()??;
     cores.observe_timestamp(status.clock);
     Some(status)
