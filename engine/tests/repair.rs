@@ -304,7 +304,7 @@ fn older_copy_of_a_standalone_server_is_rebuilt() {
             deliver(&store, event, version(number), NOW).await.expect("delivery failed");
             store.close(true).await.expect("close failed");
         });
-        copies.push(Replica::open(disk.fork()));
+        copies.push(Replica::open(disk.durable_copy()));
     }
     let (older, current, joining) = (&copies[0], &copies[1], Replica::new(2));
     run(&current.store, current.store.mark_baseline(shards()[0], 7)).expect("failed to mark the baseline");

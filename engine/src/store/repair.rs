@@ -255,8 +255,8 @@ pub(super) fn deletes<'m>(
     predicates.filter(|predicate| predicate.span().is_some_and(|span| coverage.contains(&span)))
 }
 
-/// Removes the rows below `watermark` from `manifest`. Also removes the files, which may be corrupt, that have
-/// no row from `needed_since` on.
+/// Removes the rows below `watermark` from `manifest`. Also removes the files, which may be corrupt, that
+/// have no row from `needed_since` on.
 fn keep_rows_from(manifest: &mut Manifest, watermark: u64, needed_since: Option<u64>) {
     let before = (watermark, 0).max((0, 1));
     let is_needed = |max: Version| max >= before && needed_since.is_some_and(|since| max.0 >= since);
