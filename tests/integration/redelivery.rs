@@ -204,6 +204,7 @@ fn rolled_back_replica_keeps_a_result_from_before_a_delete() {
 #[test]
 fn window_that_was_computed_from_a_stale_replica_is_computed_again() {
     let (mut leader, mut follower) = start_pair("", "time(1m)");
+    write(&leader, "db=db&consistency=all", &format!("m v=2 {}", 301 * MINUTE));
     leader.stop();
     let saved = SavedDirectories::new(&leader, &["data", "wal"]);
     restart_leader(&mut leader);

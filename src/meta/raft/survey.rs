@@ -17,14 +17,40 @@ use tidemark_engine::task::join::join_all;
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;
 
-use super::RaftRpc;
 use super::config::{MESSAGE_BYTES, is_only_voter};
 use super::driver::Driver;
 use super::message::{decode_entries, encode_entries};
 use super::recovery::{Recovery, Status, Survey};
+use super::{Input, MetaStore, RaftRpc};
 
 /// Delay before each survey. It exceeds a heartbeat interval, so that Raft usually acts first.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
+/// A request whose response carries no entries.
+const NO_ENTRIES: (u64, u64) = (u64::MAX, 0);
+
+impl MetaStore {
+    /// Returns whether this node is the only voter in its own log, and a peer has applied entries beyond that
+    /// log. No entry commits without an only voter, so its log was rolled back.
+    ///
+    /// Call this before the node can elect itself. It finds a copy of a running node, whose incarnation is
+    /// still the registered one.
+    pub async fn is_only_voter_behind_peer(&self, timeout: Duration) -> bool {
+        let (reply, local) = flume::bounded(1);
+        let _ = self.inbox.send(Input::Survey { last_applied: NO_ENTRIES, reply });
+        let Ok(local) = local.recv_async().await else { return false };
+        let [voters] = &local.quorums[..] else { return false };
+        let [(member, node)] = voters[..] else { return false };
+        if member != local.member || local.is_leader {
+            return false;
+        }
+        let (meta, shared) = (self.current(), &self.shared);
+        let requests = meta.nodes.iter().filter(|peer| peer.id != node).map(async |peer| {
+            let call = shared.transport.call(peer.id, RaftRpc::Survey, binary::encode(&NO_ENTRIES));
+            binary::decode_prefix::<Status>(&shared.runtime.timeout(timeout, call).await??).ok()
+        });
+        join_all(requests.collect()).await.into_iter().flatten().any(|peer| peer.applied > local.last_entry.1)
+    }
+}
 
 impl<D: Disk> Driver<D> {
     /// Returns this node's status for a caller whose last applied entry has this index and term.

@@ -146,8 +146,17 @@ impl<D: Disk> Startup<'_, D> {
         if !matches!(action, Action::JoinAsSameNode | Action::ReadmitWithoutData) {
             self.prepare_wal().await?;
         }
-        let peers = peers.map(|peers| {
+        if let Some(peers) = peers {
             peers.nodes.set_incarnation(meta.incarnation());
+            if is_member {
+                peers.nodes.update_membership(self.found.identity.node, &meta.current());
+                // This must precede the meta service, because a forwarded proposal starts an election.
+                if meta.is_only_voter_behind_peer(FIRST_CONTACT_TIMEOUT).await {
+                    meta.report_rollback(member).await;
+                }
+            }
+        }
+        let peers = peers.map(|peers| {
             let (nodes, address) = (Rc::clone(&peers.nodes), self.descriptor.tcp_address.clone());
             let service = Rc::new(MetaService::new(meta.clone(), nodes, self.runtime.clone(), address));
             let _ = peers.meta_service.set(Rc::clone(&service));
@@ -156,8 +165,7 @@ impl<D: Disk> Startup<'_, D> {
         let identity = match (action, &peers) {
             (Action::Bootstrap | Action::ResumeStandalone, _) | (_, None) => self.bootstrap().await?,
             (Action::JoinAsNewNode | Action::JoinAsSameNode, Some((peers, _))) => self.join(peers).await?,
-            (Action::ResumeMember | Action::ReadmitWithoutData, Some((peers, _))) => {
-                peers.nodes.update_membership(self.found.identity.node, &meta.current());
+            (Action::ResumeMember | Action::ReadmitWithoutData, Some(_)) => {
                 Identity { cluster: meta.current().cluster_id, ..self.found.identity }
             }
         };
