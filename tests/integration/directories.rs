@@ -224,7 +224,7 @@ fn dead_member_is_removed_after_its_only_replicas_are_dropped() {
     third.kill();
     wait_until("the node is removed", || {
         let (shards, owners) = rows(&first, "SHOW SHARDS", "owners");
-        for shard in shards.iter().filter(|shard| shard[owners] == id.to_string()) {
+        for shard in shards.iter().filter(|shard| shard[owners].as_str() == Some(&id.to_string())) {
             first.client().request("POST", &format!("/query?q=DROP+SHARD+{}", shard[0]), &[], b"");
         }
         !first

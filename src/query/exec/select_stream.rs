@@ -302,7 +302,7 @@ impl<'a, D: DataSource> SelectStream<'a, D> {
             aux = aux.into_iter().map(|column| fill::fill_absent(column, self.plan.fill)).collect();
         }
         let (times, mut columns) =
-            join(call_results, &mut self.terminations, &self.plan, &self.context).await?;
+            join(call_results, &mut self.terminations, self.plan, &self.context).await?;
         columns.extend(aux);
         if self.plan.fill == Fill::Previous {
             columns = columns.iter().map(|column| carry_forward(column, &mut None)).collect();

@@ -7,7 +7,7 @@
 //!    authority, assigns the types of new fields. A client's retry is rejected early while too few owners are
 //!    reachable for its consistency level ([`retry_filter`]).
 //! 3. The batches get a version and a place in their [`streams`], and are tracked as in flight to each owner
-//! (`cores/in_flight.rs`).
+//!    (`cores/in_flight.rs`).
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others.
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running, and local queries avoid the owners that lack the write ([`deliveries`]).
