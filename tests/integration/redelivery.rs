@@ -201,10 +201,11 @@ fn rolled_back_replica_keeps_a_result_from_before_a_delete() {
     assert_results(&leader, &follower, &[(20, 3.0)]);
 }
 
-#[test]
-fn window_that_was_computed_from_a_stale_replica_is_computed_again() {
+/// Returns a leader that has computed minutes 300 and 301 from its stale replica, and the stopped follower.
+/// The replica has both points of minute 301, but not the point of minute 300.
+fn compute_from_a_stale_replica() -> (Node, Node) {
     let (mut leader, mut follower) = start_pair("", "time(1m)");
-    write(&leader, "db=db&consistency=all", &format!("m v=2 {}", 301 * MINUTE));
+    write(&leader, "db=db&consistency=all", &format!("m v=2 {}\nm v=3 {}", 301 * MINUTE, 301 * MINUTE + 1));
     leader.stop();
     let saved = SavedDirectories::new(&leader, &["data", "wal"]);
     restart_leader(&mut leader);
@@ -219,6 +220,35 @@ fn window_that_was_computed_from_a_stale_replica_is_computed_again() {
         run_query_at(&leader.client(), "cq", 400 * MINUTE);
         leader.log().contains("its windows will be computed again")
     });
+    (leader, follower)
+}
+
+#[test]
+fn delete_cancels_the_recomputation_after_a_stale_read() {
+    let (leader, mut follower) = compute_from_a_stale_replica();
+    follower.restart();
+    wait_for_handoff(&leader, &follower);
+    leader.client().query("db", "DELETE FROM m WHERE time = 301m");
+    wait_until("the other window is complete", || {
+        run_query_at(&leader.client(), "cq", 400 * MINUTE);
+        windows(&leader.client(), "n").contains(&(300, 1.0))
+    });
+    assert!(windows(&leader.client(), "n").contains(&(301, 5.0)));
+}
+
+#[test]
+fn stale_window_does_not_delay_older_windows() {
+    let (leader, _follower) = compute_from_a_stale_replica();
+    write(&leader, "db=db&consistency=one", &format!("m v=7 {}", 30 * MINUTE));
+    wait_until("the late point is included", || {
+        run_query_at(&leader.client(), "cq", 400 * MINUTE);
+        windows(&leader.client(), "n").contains(&(30, 7.0))
+    });
+}
+
+#[test]
+fn window_that_was_computed_from_a_stale_replica_is_computed_again() {
+    let (leader, mut follower) = compute_from_a_stale_replica();
     follower.restart();
     wait_until("the window is complete", || {
         run_query_at(&leader.client(), "cq", 400 * MINUTE);

@@ -357,32 +357,37 @@ impl Service {
             progress.pending_ranges.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
         progress.pending_ranges = TimeRangeSet::new(&widened);
         progress.has_backlog = false;
+        let mut deferred = TimeRangeSet::default();
         for _ in 0..STATEMENTS_MAX {
-            let Some(range) = self.prune_and_pick_range(job, now) else { break };
+            let Some(range) = self.prune_and_pick_range(job, &deferred, now) else { break };
             let part = job.definition.newest_part(range, WINDOWS_MAX);
             // Overlap consecutive statements, because a function such as `moving_average` produces no result
             // for the first windows of a statement (its warm-up).
             let start = job.definition.warm_up_start(part.start).max(range.start);
             let statement = async { Some(self.execute(job, TimeRange::new(start, part.end), now).await) };
-            match futures_lite::future::or(self.until_overtaken(job, part), statement).await {
+            let meta = self.cores.view().current();
+            let is_complete = match futures_lite::future::or(self.until_overtaken(job, part), statement).await
+            {
                 None => continue,
                 Some(Err(error)) => return self.record_failure(&job.key, &job.database, error),
-                Some(Ok(false)) => {
-                    return tracing::info!(
-                        name = %job.key.1,
-                        database = %job.database,
-                        "continuous query read a stale replica; its windows will be computed again"
-                    );
-                }
-                Some(Ok(true)) => {}
-            }
-            if let Some(progress) = self.progress.get_mut(&job.key) {
+                Some(Ok(is_complete)) => is_complete,
+            };
+            let Some(progress) = self.progress.get_mut(&job.key) else { return };
+            progress.error.clear();
+            if is_complete {
                 progress.remove_computed(part);
-                progress.error.clear();
+            } else {
+                progress.defer(part, &meta);
+                deferred.add(part);
+                tracing::info!(
+                    name = %job.key.1,
+                    database = %job.database,
+                    "continuous query read a stale replica; its windows will be computed again"
+                );
             }
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
-            progress.has_backlog = !progress.all_ranges().is_empty();
+            progress.has_backlog = !progress.ranges_except(&deferred).is_empty();
         }
     }
 
@@ -409,12 +414,12 @@ impl Service {
 
     /// Returns the newest range to compute. Expiry and deletes are checked before each statement, because a
     /// late point may have waited long for its run.
-    fn prune_and_pick_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
+    fn prune_and_pick_range(&mut self, job: &Job, deferred: &TimeRangeSet, now: i64) -> Option<TimeRange> {
         let (progress, meta) = (self.progress.get_mut(&job.key)?, self.cores.view().current());
         // Retention uses the wall clock, even if a run request specifies an earlier time.
         progress.remove_expired(&job.definition, &meta, now.max(self.cores.runtime().wall_ns()));
         progress.remove_deleted(&job.definition, &meta);
-        progress.all_ranges().as_slice().last().map(|range| job.definition.widen(*range))
+        progress.ranges_except(deferred).as_slice().last().map(|range| job.definition.widen(*range))
     }
 
     /// Runs the query's `SELECT INTO` over `range`. Returns false if it may have missed rows.

@@ -85,6 +85,21 @@ impl Progress {
         self.remove(range);
     }
 
+    /// Keeps `range`, which was computed from a stale replica under the metadata `read_with`, for a later
+    /// run. Its result is stored, so expiry and any newer removal cancel that recomputation.
+    pub(super) fn defer(&mut self, range: TimeRange, read_with: &ClusterMeta) {
+        let newest_removal = read_with.removals.iter().map(|removal| removal.version).max();
+        self.remove_computed(range);
+        self.replica_ranges.add(range, newest_removal.unwrap_or_default());
+    }
+
+    /// Returns the windows that are still to compute, except for `deferred`.
+    pub(super) fn ranges_except(&self, deferred: &TimeRangeSet) -> TimeRangeSet {
+        let mut ranges = self.all_ranges();
+        deferred.as_slice().iter().for_each(|range| ranges.remove(*range));
+        ranges
+    }
+
     fn remove(&mut self, range: TimeRange) {
         self.pending_ranges.remove(range);
         self.replica_ranges.remove(range, |_| true);
