@@ -140,7 +140,7 @@ impl<D: Disk> Startup<'_, D> {
             if self.found.is_meta_outdated {
                 meta.report_rollback(member).await;
             }
-            meta.set_starting(action == Action::ResumeMember);
+            meta.set_starting(true);
         }
         // These actions can still be refused, and the disk may then be mounted.
         if !matches!(action, Action::JoinAsSameNode | Action::ReadmitWithoutData) {
@@ -152,8 +152,13 @@ impl<D: Disk> Startup<'_, D> {
                 peers.nodes.update_membership(self.found.identity.node, &meta.current());
                 // This must precede the meta service, because a forwarded proposal starts an election.
                 if meta.is_only_voter_behind_peer(FIRST_CONTACT_TIMEOUT).await {
+                    // Unless the data directory is known to be newer, it was restored too.
+                    if !self.found.is_meta_outdated {
+                        losses::record(self.disk, LossCause::RolledBack).await.map_err(error_text)?;
+                    }
                     meta.report_rollback(member).await;
                 }
+                meta.set_starting(action == Action::ResumeMember);
             }
         }
         let peers = peers.map(|peers| {
