@@ -202,7 +202,7 @@ fn rolled_back_replica_keeps_a_result_from_before_a_delete() {
 }
 
 /// Returns a leader that has computed minutes 300 and 301 from its stale replica, and the stopped follower.
-/// The replica has both points of minute 301, but not the point of minute 300.
+/// The replica lacks one point of minute 300.
 fn compute_from_a_stale_replica() -> (Node, Node) {
     let (mut leader, mut follower) = start_pair("", "time(1m)");
     write(&leader, "db=db&consistency=all", &format!("m v=2 {}\nm v=3 {}", 301 * MINUTE, 301 * MINUTE + 1));
@@ -216,10 +216,16 @@ fn compute_from_a_stale_replica() -> (Node, Node) {
     leader.stop();
     saved.restore();
     restart_leader(&mut leader);
+    write(
+        &leader,
+        "db=db&consistency=one",
+        &format!("m v=10 {}\nm v=4 {}", 300 * MINUTE + 1, 301 * MINUTE + 2),
+    );
     wait_until("the query reads the stale replica", || {
         run_query_at(&leader.client(), "cq", 400 * MINUTE);
-        leader.log().contains("its windows will be computed again")
+        windows(&leader.client(), "n").ends_with(&[(300, 10.0), (301, 9.0)])
     });
+    assert!(leader.log().contains("its windows will be computed again"));
     (leader, follower)
 }
 
@@ -231,9 +237,9 @@ fn delete_cancels_the_recomputation_after_a_stale_read() {
     leader.client().query("db", "DELETE FROM m WHERE time = 301m");
     wait_until("the other window is complete", || {
         run_query_at(&leader.client(), "cq", 400 * MINUTE);
-        windows(&leader.client(), "n").contains(&(300, 1.0))
+        windows(&leader.client(), "n").contains(&(300, 11.0))
     });
-    assert!(windows(&leader.client(), "n").contains(&(301, 5.0)));
+    assert!(windows(&leader.client(), "n").contains(&(301, 9.0)));
 }
 
 #[test]
@@ -252,7 +258,7 @@ fn window_that_was_computed_from_a_stale_replica_is_computed_again() {
     follower.restart();
     wait_until("the window is complete", || {
         run_query_at(&leader.client(), "cq", 400 * MINUTE);
-        windows(&leader.client(), "n").contains(&(300, 1.0))
+        windows(&leader.client(), "n").contains(&(300, 11.0))
     });
 }
 
