@@ -17,6 +17,9 @@ use super::history::{Action, Cause, History, Key, OperationId, Written};
 use super::run::Run;
 use super::world::address;
 
+/// Damage to two disks within this time counts as simultaneous, because a repair may not have finished.
+const OVERLAP_NS: u64 = 10_000_000_000;
+
 /// What is known about one node's disk.
 #[derive(Default)]
 pub struct DiskRecord {
@@ -207,7 +210,12 @@ impl Run {
         }
         let meta = Arc::clone(&audit.meta);
         for (_, shard) in meta.live_shards() {
-            if audit.serving(shard).all(|owner| audit.disks[owner].contents.unreadable.contains(&shard.id)) {
+            // The rows of a corrupt file may be on no other replica if all of those were damaged too.
+            let is_corrupt = |owner: usize| audit.disks[owner].contents.unreadable.contains(&shard.id);
+            let since_ns = self.now_ns().saturating_sub(OVERLAP_NS);
+            if audit.serving(shard).all(|owner| is_corrupt(owner) || audit.was_damaged_since(owner, since_ns))
+                && audit.serving(shard).any(is_corrupt)
+            {
                 audit.beyond_repair.insert(shard.id);
             }
             for operation in &mut history.operations {

@@ -1,9 +1,11 @@
 //! G8: `SHOW LOSS` covers every acknowledged write that is gone, within the limits of decision 014.
 
+use tidemark::write::Consistency;
 use tidemark_meta::ShardInfo;
 
 use super::Verdict;
 use crate::cluster::audit::Audit;
+use crate::cluster::faults::Fault;
 use crate::cluster::history::{Action, Cause, History, Operation, Written};
 use crate::cluster::run::Run;
 
@@ -37,11 +39,25 @@ fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {
         let is_undetectable = matches!(cause, Cause::Rollback | Cause::DeletedHints | Cause::CorruptWalTail)
             && (run.replicas == 1 && cause != Cause::DeletedHints
                 || !has_witness(run, audit, history, written, shard));
-        if !is_reported && !is_undetectable {
+        if !is_reported && !is_undetectable && !is_documented_limit(run, written, cause) {
             return Err(format!("{written} was lost through {cause:?}, but no loss is reported"));
         }
     }
     Ok(())
+}
+
+/// Returns whether docs/cluster.md lists the unreported loss under "Limits".
+fn is_documented_limit(run: &Run, written: Written<'_>, cause: Cause) -> bool {
+    match cause {
+        // A removed node takes its hints for other nodes' shards with it.
+        Cause::Removal => written.write.has_level(Consistency::Any) && written.point.stored_on.is_empty(),
+        // Restoring the only replica from a snapshot also removes the corrupt file, before it is found.
+        Cause::CorruptBlock if run.replicas == 1 => {
+            let since_write = written.write.start_ns..=run.now_ns();
+            run.timeline.borrow().during(&since_write).any(|episode| episode.fault == Fault::Rollback)
+        }
+        _ => false,
+    }
 }
 
 fn survives(audit: &Audit, history: &History, written: Written<'_>, shard: &ShardInfo) -> bool {
