@@ -232,7 +232,8 @@ impl<D: Disk> Driver<D> {
     }
 
     fn needs_ticks(&self) -> bool {
-        !self.has_failed() && !self.is_single_node() || self.stop_request.is_some()
+        let is_recovering = self.shared.recovery.get().is_some();
+        !self.has_failed() && (!self.is_single_node() || is_recovering) || self.stop_request.is_some()
     }
 
     /// Returns whether this is the only node in the cluster.

@@ -59,5 +59,9 @@ pub fn raft_seeds() -> Vec<Vec<u8>> {
     let early_election =
         vec![message(MessageType::MsgAppend, vec![entry]), message(MessageType::MsgTimeoutNow, Vec::new())];
     let single_messages = kinds.into_iter().map(|kind| bundle(&vec![message(kind, Vec::new())]));
-    single_messages.chain([bundle(&early_election)]).collect()
+    // Regression seed: a heartbeat that claims a rollback. Proposals must expire while the node abstains.
+    let mut heartbeat = Message { to: member, from: 3, term: 2, commit: 46, ..Message::default() };
+    heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+    let rollback = vec![encode_message(&heartbeat).expect("failed to encode the Raft message")];
+    single_messages.chain([bundle(&early_election), bundle(&rollback)]).collect()
 }
