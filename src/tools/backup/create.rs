@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
-use std::path::{Component, Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,10 +25,10 @@ use tidemark_meta::codec::encode_meta_format_3;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::portable;
+use super::target::{reject_foreign_shards, reject_server_directory};
 use crate::common::admin_client::{AdminClient, RetryPolicy, ShardReplica};
 use crate::common::backup_dir::{
-    MANIFEST, MARKER, METADATA_FILE, describe_group, is_backup, is_data_directory, live_groups,
-    read_metadata, shard_dir,
+    MANIFEST, MARKER, METADATA_FILE, describe_group, live_groups, read_metadata, shard_dir,
 };
 use crate::common::login::connect;
 use crate::common::owned_dir::{
@@ -52,9 +52,6 @@ const STAGING: &str = "tidemark-staging";
 
 /// The file that holds the cluster's id until the first backup has written its metadata.
 const FIRST_RUN_FILE: &str = ".tidemark-first-run";
-
-/// The file that a server creates in a separate `wal-dir` to link it to its data directory.
-const WAL_MARKER_FILE: &str = "tidemark-stamp";
 
 /// Regular expressions for the relative paths that a backup creates. `catalogue` is the metadata file.
 const BACKUP_FILES: &str = r"catalogue(\.new)?|data/[0-9]+/[0-9]+/(manifest(\.new)?|[0-9]{9,}\.(tsm|part))";
@@ -97,71 +94,6 @@ fn can_adopt(path: &Path, listing: &Listing) -> bool {
     // If `data` is a symlink, its shards may belong to another backup.
     let owns_files = listing.files.is_empty() || has_data(&listing.files) && !path.join("data").is_symlink();
     owns_files && !has_data(&listing.foreign)
-}
-
-/// Resolves the symbolic links in a path whose last components need not exist.
-fn resolve(path: &Path) -> Result<PathBuf> {
-    let mut resolved = PathBuf::new();
-    for component in std::path::absolute(path).map_err(failed_to("resolve", path))?.components() {
-        match component {
-            Component::ParentDir => _ = resolved.pop(),
-            other => resolved.push(other),
-        }
-        resolved = fs::canonicalize(&resolved).unwrap_or(resolved);
-    }
-    Ok(resolved)
-}
-
-/// Returns whether a directory has a WAL or Raft log segment or a snapshot, named `<16 digits>-<16
-/// digits>.<extension>`.
-fn has_log_files(dir: &Path) -> bool {
-    fs::read_dir(dir).into_iter().flatten().flatten().any(|entry| {
-        let name = entry.file_name();
-        let stem = name.to_str().and_then(|name| name.strip_suffix(".seg").or(name.strip_suffix(".snap")));
-        stem.and_then(|stem| stem.split_once('-')).is_some_and(|(a, b)| a.len() == 16 && b.len() == 16)
-    })
-}
-
-/// Fails if `path` is, or is inside, a server's data, WAL or meta directory.
-fn reject_server_directory(path: &Path) -> Result<()> {
-    for dir in resolve(path)?.ancestors() {
-        let kind = if is_data_directory(dir) {
-            "data"
-        } else if dir.join(WAL_MARKER_FILE).is_file() || has_log_files(&dir.join("0")) {
-            "WAL"
-        } else if has_log_files(&dir.join("journal")) {
-            "meta"
-        } else {
-            continue;
-        };
-        return Err(format!(
-            "cannot back up to {}: {} is the {kind} directory of a server; choose a directory outside it",
-            path.display(),
-            dir.display()
-        ));
-    }
-    Ok(())
-}
-
-/// Fails if `path/data` is a symbolic link into a server's directories or another backup. The shards there
-/// have the same names as this backup's, and would be replaced or deleted.
-fn reject_foreign_shards(path: &Path) -> Result<()> {
-    let link = path.join("data");
-    if !link.is_symlink() {
-        return Ok(());
-    }
-    let canonical_path = fs::canonicalize(path).map_err(failed_to("resolve", path))?;
-    let shards = fs::canonicalize(&link).map_err(failed_to("resolve", &link))?;
-    let mut roots =
-        shards.ancestors().filter(|root| *root != canonical_path && shards.starts_with(root.join("data")));
-    match roots.find(|root| is_data_directory(root) || is_backup(root)) {
-        None => reject_server_directory(&link),
-        Some(root) => Err(format!(
-            "{} links into {}, which belongs to a server or another backup: change the link",
-            link.display(),
-            root.display()
-        )),
-    }
 }
 
 struct Backup<'a> {

@@ -3,3 +3,4 @@
 pub(crate) mod create;
 pub(crate) mod portable;
 pub(crate) mod restore;
+mod target;
