@@ -310,13 +310,18 @@ fn member_restored_from_a_snapshot_of_its_last_run_catches_up() {
     third.signal(libc::SIGSTOP);
     copy_directories(&third, snapshot.path());
     third.signal(libc::SIGCONT);
-    first.client().query("", "CREATE DATABASE new");
-    third.client().query_until("", "SHOW DATABASES", "new");
+    // The leader detects the rollback by an acknowledged entry. A node can apply an entry before it has sent
+    // that acknowledgment, but a statement of its own commits only after the leader has heard from it.
+    first.client().query("", "CREATE DATABASE old");
+    third.client().query_until("", "SHOW DATABASES", "old");
+    for database in ["other", "new"] {
+        third.client().query("", &format!("CREATE DATABASE {database}"));
+    }
     third.kill();
     move_in(&third, &snapshot, &ALL);
     third.restart();
-    // The rollback is not always reported: the leader may repair the log before a heartbeat reveals it.
     third.client().query_until("", "SHOW DATABASES", "new");
+    acknowledge_loss(&first, "rolled-back directory");
     wait_until("the node has the point", || has_point(&third));
 }
 

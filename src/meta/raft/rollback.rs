@@ -53,9 +53,16 @@ impl<D: Disk> Driver<D> {
         let is_rolled_back = match message.get_msg_type() {
             // The leader remembers that this member has acknowledged more entries than it has.
             MsgHeartbeat if message.term >= raft.term => message.commit > last_index,
+            // A follower lacks entries that it has acknowledged. If they were sent again, it would not
+            // notice.
+            MsgAppendResponse if message.reject && message.term == raft.term => {
+                let matched = raft.prs().get(message.from).map_or(0, |progress| progress.matched);
+                let is_prefix = raft.raft_log.match_term(message.reject_hint, message.log_term);
+                return !is_prefix || message.reject_hint >= matched.min(raft.raft_log.committed);
+            }
             // A follower has committed more entries than this leader has.
             MsgAppendResponse if raft.state == StateRole::Leader && message.term == raft.term => {
-                !message.reject && message.index > last_index
+                message.index > last_index
             }
             MsgAppend | MsgSnapshot if message.term >= raft.term && contradicts(&self.raw_node, message) => {
                 self.report_divergence(from);
