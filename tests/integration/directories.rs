@@ -1,5 +1,6 @@
 //! Startup with lost or mixed-up directories. Each test follows the steps that the refusal names.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use serde_json::Value;
@@ -163,11 +164,17 @@ fn member_without_metadata_recovers_with_join() {
 fn acknowledge_loss(node: &Node, expected: &str) {
     wait_until(expected, || !rows(node, "SHOW LOSS", "cause").0.is_empty());
     let (reports, cause) = rows(node, "SHOW LOSS", "cause");
-    assert!(reports.iter().all(|row| row[cause] == expected && row[1] == "d"), "{reports:?}");
-    let metrics = node.client().request("GET", "/metrics", &[], b"").body;
-    assert!(metrics.lines().any(|line| line.starts_with("tidemark_loss_reports{") && line.ends_with(" 1")));
-    let path = format!("/query?q=DROP+LOSS+{}", reports[0][0]);
-    assert_eq!(node.client().request("POST", &path, &[], b"").status, 200);
+    // A second report lists the shards for which the node may have had hints.
+    let is_expected = |row: &serde_json::Value| row[cause] == expected || row[cause] == "dropped hints";
+    assert!(reports[0][cause] == expected, "{reports:?}");
+    assert!(reports.iter().all(|row| is_expected(row) && row[1] == "d"), "{reports:?}");
+    let ids: BTreeSet<_> = reports.iter().map(|row| row[0].to_string()).collect();
+    let (metrics, count) =
+        (node.client().request("GET", "/metrics", &[], b"").body, format!(" {}", ids.len()));
+    assert!(metrics.lines().any(|line| line.starts_with("tidemark_loss_reports{") && line.ends_with(&count)));
+    for id in ids {
+        assert_eq!(node.client().request("POST", &format!("/query?q=DROP+LOSS+{id}"), &[], b"").status, 200);
+    }
     assert!(rows(node, "SHOW LOSS", "cause").0.is_empty());
 }
 

@@ -38,10 +38,18 @@ pub(super) fn report(
     Outcome::default()
 }
 
-/// Reports all shards of `node`.
+/// Reports all shards of `node`. Also reports all others, because it may have had hints for them, and a hint
+/// can be the only copy of a write at `any`.
 pub(super) fn report_node(meta: &mut ClusterMeta, node: NodeId, cause: LossCause, now: i64) {
-    let shards: Vec<ShardId> = meta.shards_on(node).map(|(_, shard, _)| shard.id).collect();
-    report(meta, node, cause, &shards, now);
+    let shards = |is_owned: bool| -> Vec<ShardId> {
+        let shards = meta.live_shards().filter(|(_, shard)| shard.has_replica_on(node) == is_owned);
+        shards.map(|(_, shard)| shard.id).collect()
+    };
+    let (owned, others) = (shards(true), shards(false));
+    report(meta, node, cause, &owned, now);
+    if meta.node(node).is_some_and(|info| info.is_data) {
+        report(meta, node, LossCause::DroppedHints, &others, now);
+    }
 }
 
 fn describe(meta: &ClusterMeta, ids: &HashSet<ShardId>) -> Vec<LostShard> {
@@ -99,6 +107,15 @@ mod tests {
         report(&mut meta, NodeId(1), LossCause::CorruptFile, &[ShardId(1)], 6);
         apply(&mut meta, &Command::DropDatabase { name: "db".to_owned() }).expect("failed to drop");
         assert_eq!(listed(&meta), [(2, vec![3]), (3, vec![1])]);
+    }
+
+    #[test]
+    fn removed_node_may_have_had_hints_for_every_other_shard() {
+        let mut meta = cluster(3);
+        apply(&mut meta, &Command::RemoveUnreachableNode { id: NodeId(3), now: 5 })
+            .expect("failed to remove");
+        let reports = meta.losses.reports.iter().map(|report| (report.cause, report.shards.len()));
+        assert_eq!(Vec::from_iter(reports), [(LossCause::RemovedNode, 2), (LossCause::DroppedHints, 1)]);
     }
 
     #[test]
