@@ -362,10 +362,10 @@ impl ClusterMeta {
         levels.min().unwrap_or(0)
     }
 
-    /// Returns the live shards that `node` owns and that no other node serves.
+    /// Returns the live shards that `node` owns and of which no other node has a copy.
     pub(crate) fn only_replicas_on(&self, node: NodeId) -> impl Iterator<Item = ShardId> {
         let shards = self.shards_on(node).map(|(_, shard, _)| shard);
-        shards.filter(move |shard| shard.serving_replicas().all(|owner| owner == node)).map(|shard| shard.id)
+        shards.filter(move |shard| !shard.has_copy_besides(node)).map(|shard| shard.id)
     }
 
     /// Like `only_replicas_on`, but without the server's own statistics. Those have
@@ -481,6 +481,12 @@ impl ShardInfo {
             OwnerState::Leaving => has_joining_owner(),
             OwnerState::Joining => false,
         }
+    }
+
+    /// Returns whether an owner other than `node` has a full copy. A leaving owner has one even if it no
+    /// longer serves queries.
+    pub fn has_copy_besides(&self, node: NodeId) -> bool {
+        self.owners.iter().any(|owner| owner.node != node && owner.state != OwnerState::Joining)
     }
 
     /// Returns whether any owner is joining or leaving.

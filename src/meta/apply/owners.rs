@@ -30,8 +30,7 @@ pub(crate) fn remove_node(meta: &mut ClusterMeta, id: NodeId) -> Result<Outcome,
         let group = Arc::make_mut(group);
         for shard in group.shards.iter_mut().filter(|shard| shard.has_replica_on(id)) {
             shard.owners.retain(|owner| owner.node != id);
-            // Cancel any move of this shard. The leaving owner still has a complete replica, so it serves
-            // again.
+            // Cancel any move of this shard. The leaving owner has kept its replica, so it serves again.
             let leaving = shard.owners.iter_mut().filter(|owner| owner.state == OwnerState::Leaving);
             leaving.for_each(|owner| owner.state = OwnerState::Serving);
             shard.epoch = epoch;
@@ -60,24 +59,19 @@ pub(super) fn refuse_only_replicas(
     Err(MetaError::OnlyReplica { node, shards: 1 + shards.count(), first_shard })
 }
 
-/// Makes `node`, which has lost its files, a joining owner of each of its shards that another node serves.
+/// Makes `node`, which has lost its files, a joining owner of each of its shards that another node has.
+/// A leaving owner then serves again.
 pub(super) fn restart_copies(meta: &mut ClusterMeta, node: NodeId) {
     let epoch = meta.index;
-    let can_copy =
-        |shard: &ShardInfo| shard.has_replica_on(node) && shard.serving_replicas().any(|id| id != node);
+    let can_copy = |shard: &ShardInfo| shard.has_replica_on(node) && shard.has_copy_besides(node);
     for_each_live_group(meta, |_, group| {
         if !group.shards.iter().any(can_copy) {
             return;
         }
         let group = Arc::make_mut(group);
         for shard in group.shards.iter_mut().filter(|shard| can_copy(shard)) {
-            // A leaving owner has no reason to copy the shard again. Any other leaving owner keeps serving
-            // only if it still does, because it misses writes afterwards.
-            let has_left = |owner: &&ShardOwner| {
-                owner.state == OwnerState::Leaving && (owner.node == node || !shard.serves(owner))
-            };
-            let left: Vec<NodeId> = shard.owners.iter().filter(has_left).map(|owner| owner.node).collect();
-            shard.owners.retain(|owner| !left.contains(&owner.node));
+            // A leaving owner has no reason to copy the shard again.
+            shard.owners.retain(|owner| owner.node != node || owner.state != OwnerState::Leaving);
             for owner in shard.owners.iter_mut().filter(|owner| owner.node == node) {
                 owner.state = OwnerState::Joining;
             }
@@ -183,7 +177,7 @@ pub(super) fn reassign(meta: &mut ClusterMeta, id: ShardId, planned_epoch: u64, 
 }
 
 /// Marks a joining owner as serving. The shard's epoch changes only if the shard has a leaving owner, which
-/// stops receiving writes at this point.
+/// stops serving at this point.
 pub(crate) fn finish_copy(meta: &mut ClusterMeta, id: ShardGroupId, shard: ShardId, node: NodeId) -> Outcome {
     let epoch = meta.index;
     for_each_live_group(meta, |_, group| {
@@ -283,6 +277,21 @@ pub(crate) mod tests {
             slots.dedup();
             assert_eq!(slots.len(), meta.shards_on(node).count());
         }
+    }
+
+    #[test]
+    fn leaving_owner_serves_again_if_its_replacement_is_lost() {
+        use OwnerState::{Joining, Leaving, Serving};
+
+        let mut meta = cluster(2);
+        for_each_live_group(&mut meta, |_, group| {
+            Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.owners[0].state = Leaving);
+        });
+        let mut emptied = meta.clone();
+        restart_copies(&mut emptied, NodeId(2));
+        assert!(owners(&emptied).iter().all(|owners| *owners == [(1, Leaving), (2, Joining)]));
+        assert_eq!(remove_node(&mut meta, NodeId(2)).map(drop), Ok(()));
+        assert!(owners(&meta).iter().all(|owners| *owners == [(1, Serving)]));
     }
 
     #[test]

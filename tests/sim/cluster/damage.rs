@@ -181,7 +181,7 @@ impl Run {
         self.restart(node, random.next()).await
     }
 
-    /// Removes a node from the cluster, after dropping the shards that no other node serves.
+    /// Removes a node from the cluster, after dropping the shards that no other node has.
     async fn drop_server(&self, node: usize, random: &mut Random) -> Verdict {
         let mut result = Ok(());
         for _ in 0..DROP_ATTEMPTS {
@@ -191,7 +191,7 @@ impl Run {
             let others: Vec<_> = self.data_nodes().filter(|other| *other != node).collect();
             if let Some(client) = self.connect(others[random.below(others.len() as u64) as usize], random) {
                 for (_, shard) in meta.live_shards() {
-                    if shard.has_replica_on(id) && shard.serving_replicas().all(|owner| owner == id) {
+                    if shard.has_replica_on(id) && !shard.has_copy_besides(id) {
                         let _ = self.execute_statement(&client, &format!("DROP SHARD {}", shard.id.0)).await;
                     }
                 }
