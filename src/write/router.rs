@@ -131,6 +131,13 @@ impl RoutedBatch {
         true
     }
 
+    /// Returns a copy of this batch for the shard's owners in `meta`, if they have changed.
+    pub(crate) fn for_new_owners(&self, meta: &ClusterMeta) -> Option<Self> {
+        let epoch = meta.live_group(self.group.id)?.shard(self.write.shard)?.epoch;
+        let mut copy = (epoch != self.shard().epoch).then(|| self.with_batch(self.write.batch.clone()))?;
+        copy.refresh_owners(meta).then_some(copy)
+    }
+
     pub(crate) fn is_dropped_in(&self, meta: &ClusterMeta) -> bool {
         meta.live_group(self.group.id).and_then(|group| group.shard(self.write.shard)).is_none()
     }

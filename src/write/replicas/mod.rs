@@ -11,6 +11,8 @@
 //! 4. Each owner is sent its batches from a separate task, so that a slow owner does not delay the others.
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running, and local queries avoid the owners that lack the write ([`deliveries`]).
+//!    If a shard's owners have changed by then, its batch is first sent again, because a new owner lacks it
+//!    and a removed one no longer counts.
 //! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
 //!    owners that accepted a batch keep it, and the others receive it later.
 //! 7. If the hint cannot be stored or is lost, the owner fetches the batch from the other owners.
@@ -43,7 +45,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::index::fields::{FieldDefinition, FieldTypes};
-use tidemark_engine::model::{NodeId, ShardGroupId};
+use tidemark_engine::model::{NodeId, ShardGroupId, Version};
 use tidemark_engine::store::{ShardWrite, WriteOutcome};
 use tidemark_engine::wal::Entry;
 use tidemark_meta::{ClusterMeta, MetaError};
@@ -247,7 +249,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             let WriteVersion { timestamp, issuer } = self.local.next_write_version();
             (timestamp, issuer)
         };
-        let (version, meta) = (next_version(), self.local.metadata());
+        let (version, mut meta) = (next_version(), self.local.metadata());
         let mut all_shards_exist = true;
         for routed in &mut to_send {
             // The shards may have changed owners while the request body was arriving.
@@ -260,7 +262,41 @@ impl<L: LocalReplica> WriteCoordinator<L> {
                 routed.write.batch.set_span(span);
             }
         }
-        let acks = Rc::new(AckTracker::new(to_send, consistency));
+        let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
+        while !to_send.is_empty() {
+            let acks = self.start_deliveries(peers, std::mem::take(&mut to_send), consistency, version);
+            let timeout = Duration::from_nanos(deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
+            let _ = peers.runtime.timeout(timeout, acks.changed.until(|| acks.is_decided())).await;
+            let sent_at = std::mem::replace(&mut meta, self.local.metadata()).index;
+            if !all_shards_exist || meta.index != sent_at {
+                acks.fail_dropped_shards(&meta);
+            }
+            let errors = acks.errors();
+            acks.deliveries.acknowledge(&acks.batches, |index| errors[index].is_none(), self.local.lagging());
+            let outcomes = std::mem::take(&mut result_indexes).into_iter().zip(errors);
+            for ((index, error), routed) in outcomes.zip(&acks.batches) {
+                if let Some(error) = error {
+                    results[index] = Err(error);
+                } else if meta.index != sent_at
+                    && let Some(rerouted) = routed.for_new_owners(&meta)
+                {
+                    to_send.push(rerouted);
+                    result_indexes.push(index);
+                }
+            }
+        }
+        results
+    }
+
+    /// Spawns a task for each owner of `batches`, none of which has a version below `version`.
+    fn start_deliveries(
+        &self,
+        peers: &PeerContext,
+        batches: Vec<RoutedBatch>,
+        consistency: Consistency,
+        version: Version,
+    ) -> Rc<AckTracker> {
+        let acks = Rc::new(AckTracker::new(batches, consistency));
         for (node, batches) in acks.batches_by_owner() {
             let (coordinator, acks) = (self.clone(), Rc::clone(&acks));
             let in_flight_guard = self.local.in_flight().begin(node, version);
@@ -272,20 +308,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
                 drop(in_flight_guard);
             });
         }
-        let decided = acks.changed.until(|| acks.is_decided());
-        let _ = peers.runtime.timeout(peers.write_timeout, decided).await;
-        let latest_meta = self.local.metadata();
-        if !all_shards_exist || latest_meta.index != meta.index {
-            acks.fail_dropped_shards(&latest_meta);
-        }
-        let errors = acks.errors();
-        acks.deliveries.acknowledge(&acks.batches, |index| errors[index].is_none(), self.local.lagging());
-        for (index, error) in result_indexes.into_iter().zip(errors) {
-            if let Some(error) = error {
-                results[index] = Err(error);
-            }
-        }
-        results
+        acks
     }
 
     /// Delivers batches to one owner, and stores hints for those that it does not accept. Here and in

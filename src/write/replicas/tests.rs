@@ -39,6 +39,8 @@ enum Condition {
     RejectsAsTooLarge,
     /// Rejects a write as too large if it has a row with one of these timestamps.
     RejectsRows(&'static [i64]),
+    /// Stores a write, but is meanwhile replaced as its shard's only owner by this node.
+    ReplacedBy(u64),
 }
 
 impl Condition {
@@ -143,6 +145,12 @@ impl Nodes for Node {
             let requests = decode_batches(&body).expect("failed to decode the batches");
             if requests.iter().any(|request| condition.is_too_large(&request.write.batch)) {
                 return Err(RpcError::TooLarge);
+            }
+            if let Condition::ReplacedBy(successor) = condition {
+                let mut meta = (*metadata_with(&[(successor, OwnerState::Serving)], 1)).clone();
+                let policy = Arc::make_mut(&mut Arc::make_mut(&mut meta.databases[0]).retention_policies[0]);
+                (Arc::make_mut(&mut policy.shard_groups[0]).shards[0].epoch, meta.index) = (2, 2);
+                cluster.meta.replace(Arc::new(meta));
             }
             for request in requests {
                 match condition {
@@ -450,6 +458,16 @@ fn hung_owner_delays_only_levels_that_need_it() {
     assert_eq!(report.result, Ok(WriteSummary { points: 1 }));
     assert!(report.elapsed <= Duration::from_millis(60), "took {:?}", report.elapsed);
     assert_eq!(*report.cluster.hinted.borrow(), [3], "the write must be hinted exactly once");
+}
+
+#[test]
+fn write_is_acknowledged_only_once_the_new_owner_has_it() {
+    let meta = || metadata_with(&[(2, OwnerState::Serving)], 1);
+    let replaced = (2, Condition::ReplacedBy(3));
+    let report = write_to(meta(), &[replaced], Consistency::One, "m v=1 1");
+    assert_eq!((report.status, report.cluster.nodes_with_data()), (204, vec![2, 3]));
+    let report = write_to(meta(), &[replaced, (3, Condition::Unreachable)], Consistency::One, "m v=1 1");
+    assert_eq!((report.status, &report.cluster.hinted.borrow()[..]), (503, &[3][..]));
 }
 
 #[test]
