@@ -73,6 +73,9 @@ const INDEX_BUILD_BACKOFF_FACTOR: u64 = 20;
 const OWN_WRITE_WAIT_MAX: Duration = Duration::from_secs(2);
 const OWN_WRITE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// The error of a read that [needs current replicas](FanOut::for_statement).
+pub(crate) const STALE_REPLICA_ERROR: &str = "a replica may lack rows";
+
 /// Local shards, grouped by owning core.
 type ShardsByCore = BTreeMap<usize, Vec<ShardRef>>;
 
@@ -108,6 +111,7 @@ pub(crate) struct FanOut {
     /// yet confirmed as current.
     assumptions: Rc<SchemaAssumptions>,
     own_writes: Rc<OwnWrites>,
+    needs_current_replicas: bool,
 }
 
 impl FanOut {
@@ -122,13 +126,15 @@ impl FanOut {
             stale_range,
             assumptions,
             own_writes: Rc::default(),
+            needs_current_replicas: false,
         }
     }
 
-    /// Returns a copy with fresh per-statement state that reaches the cores through `cores`.
-    pub(crate) fn for_statement(&self, cores: Cores) -> Self {
+    /// Returns a copy with fresh per-statement state that reaches the cores through `cores`. If
+    /// `needs_current_replicas` is set, a read that may miss rows fails before it returns any.
+    pub(crate) fn for_statement(&self, cores: Cores, needs_current_replicas: bool) -> Self {
         let (stale_range, assumptions, own_writes) = Default::default();
-        Self { cores, stale_range, assumptions, own_writes, ..self.clone() }
+        Self { cores, stale_range, assumptions, own_writes, needs_current_replicas, ..self.clone() }
     }
 
     /// Returns the time range in which the statement's results may be missing writes, if there is one.
@@ -300,6 +306,9 @@ impl FanOut {
             let result = read(shards, &selector).await;
             let stale_ranges = [self.stale_range(), local_stale_range, selector.take_stale_range()];
             match result {
+                Ok(_) if self.needs_current_replicas && stale_ranges.iter().any(Option::is_some) => {
+                    return Err(Error::Invalid(STALE_REPLICA_ERROR.to_owned()));
+                }
                 Ok(result) => {
                     self.stale_range.set(covering_range(stale_ranges.into_iter().flatten()));
                     return Ok(result);

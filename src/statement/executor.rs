@@ -39,8 +39,7 @@ use crate::write::{WriteBackend, Writer};
 const QUERY_POOL_DIVISOR: u64 = 2;
 
 /// The warning for a query that read a stale replica. Clients match this text and the next.
-pub(crate) const MISSING_ROWS_WARNING: &str =
-    "recently written rows may be missing: no replica has caught up yet";
+const MISSING_ROWS_WARNING: &str = "recently written rows may be missing: no replica has caught up yet";
 
 /// The warning for a read on a node that does not hold the metadata lease.
 const NO_LEASE_WARNING: &str =
@@ -66,6 +65,8 @@ pub struct RequestContext {
     /// Monotonic arrival time of the request, whose statements share one `query-timeout`. If `None`, each
     /// statement gets the full timeout.
     pub received_ns: Option<u64>,
+    /// Makes a statement fail, instead of warning, if it may miss rows.
+    pub needs_current_replicas: bool,
 }
 
 impl RequestContext {
@@ -309,7 +310,7 @@ impl Executor {
             sink.message("warning", &warning).await?;
         }
         let cores = inner.cores.for_statement();
-        let source = inner.fan_out.for_statement(cores.clone());
+        let source = inner.fan_out.for_statement(cores.clone(), request.needs_current_replicas);
         let mut lacks_lease = false;
         let execution = async {
             lacks_lease = reads_cluster_state(statement) && !inner.cores.confirm_lease().await;

@@ -233,7 +233,8 @@ fn late_point_just_before_a_clean_shutdown_is_recomputed() {
     assert_eq!(node.client().write("db=db", &format!("m v=7 {}", 5 * MINUTE)).status, 204);
     node.stop();
     node.restart();
-    wait_until("the late point's window is computed", || windows(&node.client(), "n") == [(5, 7.0)]);
+    run_query_at(&node.client(), "cq", 20 * MINUTE);
+    assert_eq!(windows(&node.client(), "n"), [(5, 7.0)]);
 }
 
 #[test]
@@ -241,15 +242,16 @@ fn late_point_does_not_recompute_a_partly_expired_window() {
     let node = Node::start(MANUAL_RUNS);
     let client = node.client();
     client.query("", "CREATE DATABASE db WITH DURATION 1h");
-    create_sum(&client, "time(1m)");
-    let first = now() / MINUTE + 5;
-    run_query_at(&client, "cq", (first + 50) * MINUTE);
-    // Write a result for the first window (99) that stands for points that have since expired. Recomputing
-    // the window would overwrite it.
-    let points = format!("n sum=99 {0}\nm v=1 {0}\nm v=2 {1}", first * MINUTE, (first + 1) * MINUTE);
+    client.query("", "CREATE RETENTION POLICY forever ON db DURATION INF REPLICATION 1");
+    // The first half of the first window has expired.
+    let first = now() / MINUTE - 75;
+    let select = format!("SELECT sum(v) INTO forever.n FROM m GROUP BY time(30m, {}m)", first % 30);
+    create_query(&client, &select);
+    run_query_at(&client, "cq", 0);
+    let points = format!("m v=1 {}\nm v=2 {}", (first + 25) * MINUTE, (first + 30) * MINUTE);
     assert_eq!(client.write("db=db", &points).status, 204);
-    run_query_at(&client, "cq", (first + 60) * MINUTE + 30 * SECOND);
-    assert_eq!(windows(&client, "n"), [(first, 99.0), (first + 1, 2.0)]);
+    run_query_at(&client, "cq", 0);
+    assert_eq!(windows(&client, "forever.n"), [(first + 30, 2.0)]);
 }
 
 #[test]
@@ -378,4 +380,88 @@ fn late_point_keeps_the_results_of_a_dropped_shard_group() {
     run_query_at(&client, "cq", 12 * MINUTE);
     assert_eq!(windows(&client, "m"), [(10, 1.0)]);
     assert_eq!(windows(&client, "sums.n"), [(10, 5.0)]);
+}
+
+fn diagnostics(client: &Client) -> String {
+    client.query("", "SHOW DIAGNOSTICS FOR 'continuous_queries'")
+}
+
+#[test]
+fn manual_run_for_a_past_time_changes_no_other_window() {
+    let node = Node::start("[continuous_queries]\nrun-interval = \"100ms\"\n");
+    let (client, minute) = (node.client(), now() / MINUTE - 5);
+    client.query("", "CREATE DATABASE db; CREATE DATABASE other");
+    create_sum(&client, "time(1s)");
+    let write_late_points = |minute: i64| {
+        wait_until("the late points' window is computed", || {
+            client.write("db=db", &format!("m v=1 {}\nm v=2 {}", minute * MINUTE, minute * MINUTE + 1));
+            windows(&client, "n").contains(&(minute, 3.0))
+        });
+    };
+    write_late_points(minute);
+    // Windows are computed newest first, so these results show that the service has caught up.
+    write_late_points(minute - 20);
+    client.query("db", &format!("DELETE FROM m WHERE time = {}", minute * MINUTE));
+    for (database, older) in [("other", minute - 21), ("db", minute - 22)] {
+        let path = format!("/data/process_continuous_queries?db={database}&time={}", (minute - 10) * MINUTE);
+        assert_eq!(client.request("POST", &path, &[], b"").status, 204);
+        write_late_points(older);
+        assert!(windows(&client, "n").contains(&(minute, 3.0)), "after a run in {database}");
+    }
+}
+
+#[test]
+fn windows_that_together_exceed_a_query_limit_are_computed_in_parts() {
+    let node = Node::start(&format!("{MANUAL_RUNS}[coordinator]\nmax-select-buckets = 10\n"));
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    create_sum(&client, "time(1m)");
+    run_query_at(&client, "cq", 100 * MINUTE);
+    client.write("db=db", &String::from_iter((0..40).map(|minute| format!("m v=1 {}\n", minute * MINUTE))));
+    run_query_at(&client, "cq", 100 * MINUTE);
+    assert_eq!(windows(&client, "n").len(), 40);
+    assert!(!diagnostics(&client).contains("limit exceeded"));
+}
+
+#[test]
+fn window_that_always_fails_blocks_no_older_one_and_stays_reported() {
+    let node = Node::start(&format!("{MANUAL_RUNS}[coordinator]\nmax-select-series = 2\n"));
+    let client = node.client();
+    client.query("", "CREATE DATABASE db WITH SHARD DURATION 1h");
+    create_sum(&client, "time(1m), h");
+    run_query_at(&client, "cq", 500 * MINUTE);
+    client
+        .write("db=db", &String::from_iter((0..5).map(|host| format!("m,h={host} v=1 {}\n", 300 * MINUTE))));
+    client.write("db=db", &format!("m,h=0 v=7 {}", 10 * MINUTE));
+    run_query_at(&client, "cq", 500 * MINUTE);
+    assert!(client.query("db", "SELECT sum FROM n").contains("[[600000000000,7]]"));
+    assert!(diagnostics(&client).contains("limit exceeded"));
+}
+
+#[test]
+fn late_point_beyond_the_retention_of_the_target_is_not_retried() {
+    let node = Node::start(MANUAL_RUNS);
+    let client = node.client();
+    client.query("", "CREATE DATABASE db; CREATE RETENTION POLICY short ON db DURATION 3h REPLICATION 1");
+    create_query(&client, "SELECT sum(v) INTO short.n FROM m GROUP BY time(1h)");
+    run_query_at(&client, "cq", now());
+    let point = |hours: i64| format!("m v=1 {}\n", now() - hours * 60 * MINUTE);
+    client.write("db=db", &String::from_iter((1..7).map(point)));
+    run_query_at(&client, "cq", now());
+    assert_eq!(windows(&client, "short.n").len(), 2);
+    assert_eq!(pending_ranges(&client), 0, "{}", diagnostics(&client));
+}
+
+#[test]
+fn query_that_is_dropped_and_created_at_once_keeps_a_record_of_its_progress() {
+    let node = Node::start("[continuous_queries]\nrun-interval = \"500ms\"\n");
+    let client = node.client();
+    client.query("", "CREATE DATABASE db");
+    create_sum(&client, "time(1w)");
+    client.query(
+        "",
+        "DROP CONTINUOUS QUERY cq ON db; \
+         CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT sum(v) INTO n FROM m GROUP BY time(1w) END",
+    );
+    wait_until("the query has a record", || diagnostics(&client).contains("\"cq\""));
 }

@@ -201,8 +201,8 @@ fn rolled_back_replica_keeps_a_result_from_before_a_delete() {
     assert_results(&leader, &follower, &[(20, 3.0)]);
 }
 
-/// Returns a leader that has computed minutes 300 and 301 from its stale replica, and the stopped follower.
-/// The replica lacks one point of minute 300.
+/// Returns a leader that has tried to recompute minutes 300 and 301 from its stale replica, and the stopped
+/// follower. The replica lacks one point of minute 300.
 fn compute_from_a_stale_replica() -> (Node, Node) {
     let (mut leader, mut follower) = start_pair("", "time(1m)");
     write(&leader, "db=db&consistency=all", &format!("m v=2 {}\nm v=3 {}", 301 * MINUTE, 301 * MINUTE + 1));
@@ -210,6 +210,10 @@ fn compute_from_a_stale_replica() -> (Node, Node) {
     let saved = SavedDirectories::new(&leader, &["data", "wal"]);
     restart_leader(&mut leader);
     write(&leader, "db=db&consistency=all", &format!("m v=1 {0}\nunread v=1 {0}", 300 * MINUTE));
+    wait_until("both windows have a result", || {
+        run_query_at(&leader.client(), "cq", 400 * MINUTE);
+        windows(&leader.client(), "n").ends_with(&[(300, 1.0), (301, 5.0)])
+    });
     // After the rollback, the missing delete shows that the replica is stale.
     leader.client().query("db", "DELETE FROM unread");
     follower.stop();
@@ -223,33 +227,29 @@ fn compute_from_a_stale_replica() -> (Node, Node) {
     );
     wait_until("the query reads the stale replica", || {
         run_query_at(&leader.client(), "cq", 400 * MINUTE);
-        windows(&leader.client(), "n").ends_with(&[(300, 10.0), (301, 9.0)])
+        leader.log().contains("its windows will be computed again")
     });
-    assert!(leader.log().contains("its windows will be computed again"));
     (leader, follower)
 }
 
 #[test]
-fn delete_cancels_the_recomputation_after_a_stale_read() {
+fn stale_replica_replaces_no_result_and_an_unrelated_delete_cancels_no_retry() {
     let (leader, mut follower) = compute_from_a_stale_replica();
+    assert!(!windows(&leader.client(), "n").contains(&(300, 10.0)));
+    leader.client().query("db", "DROP MEASUREMENT unread; DELETE FROM m WHERE h = 'none'");
     follower.restart();
-    wait_for_handoff(&leader, &follower);
-    leader.client().query("db", "DELETE FROM m WHERE time = 301m");
-    wait_until("the other window is complete", || {
+    wait_until("the windows are complete", || {
         run_query_at(&leader.client(), "cq", 400 * MINUTE);
-        windows(&leader.client(), "n").contains(&(300, 11.0))
+        windows(&leader.client(), "n").ends_with(&[(300, 11.0), (301, 9.0)])
     });
-    assert!(windows(&leader.client(), "n").contains(&(301, 9.0)));
 }
 
 #[test]
-fn stale_window_does_not_delay_older_windows() {
+fn scheduled_window_gets_a_result_from_a_stale_replica_even_behind_newer_windows() {
     let (leader, _follower) = compute_from_a_stale_replica();
     write(&leader, "db=db&consistency=one", &format!("m v=7 {}", 30 * MINUTE));
-    wait_until("the late point is included", || {
-        run_query_at(&leader.client(), "cq", 400 * MINUTE);
-        windows(&leader.client(), "n").contains(&(30, 7.0))
-    });
+    run_query_at(&leader.client(), "cq", 31 * MINUTE);
+    assert!(windows(&leader.client(), "n").contains(&(30, 7.0)));
 }
 
 #[test]

@@ -20,15 +20,17 @@
 //! that affects the window ([`progress`]).
 //!
 //! A leader that shuts down cleanly persists its own ranges first. Otherwise, a node that stops loses the
-//! ranges that the leader has not collected. A scheduled window is never lost this way.
+//! ranges that the leader has not collected. A scheduled window is not lost this way, unless its source data
+//! starts to expire before a new leader has computed it.
 
 mod cycles;
 mod late_reports;
+mod pass;
 mod progress;
 pub(crate) mod schedule;
 mod watches;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
@@ -41,7 +43,8 @@ use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
 
 use crate::cores::{Cores, counters};
-use crate::statement::executor::{Executor, MISSING_ROWS_WARNING, RequestContext};
+use crate::read::STALE_REPLICA_ERROR;
+use crate::statement::executor::{Executor, RequestContext};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
 use late_reports::ReportCollector;
@@ -49,12 +52,11 @@ use progress::Progress;
 use schedule::Definition;
 pub(crate) use watches::initial_watches;
 
-/// Limit on the windows per statement, so that a long catch-up neither exhausts query memory nor delays other
-/// queries.
-const WINDOWS_MAX: i64 = 1_000;
-
 /// Limit on the statements per query and round. The next round continues the work.
 const STATEMENTS_MAX: usize = 20;
+
+/// A run ends after this many windows have failed, because the cause probably affects all of them.
+const FAILED_WINDOWS_MAX: usize = 2;
 
 /// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
 const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
@@ -75,9 +77,15 @@ pub(crate) struct RunRequest {
     pub database: String,
     /// Empty matches all queries.
     pub name: String,
-    /// The time to use as the current time, in nanoseconds.
+    /// The windows of a run at this time are computed. It is in nanoseconds.
     pub time: i64,
     pub reply: flume::Sender<Result<(), String>>,
+}
+
+impl RunRequest {
+    fn selects(&self, database: &str, name: &str) -> bool {
+        (self.database.is_empty() || self.database == database) && (self.name.is_empty() || self.name == name)
+    }
 }
 
 /// The `[continuous_queries]` configuration.
@@ -106,7 +114,7 @@ struct Job {
     key: QueryKey,
     database: String,
     definition: Definition,
-    /// Whether the schedule calls for a run in this round.
+    /// Whether the schedule or a request calls for a run in this round.
     is_due: bool,
 }
 
@@ -205,43 +213,32 @@ impl Service {
         self
     }
 
-    /// Runs the queries that match `request`, even if they are not due.
+    /// Runs the queries that match `request`, even if they are not due. Their schedules do not change.
     async fn run_now(&mut self, request: &RunRequest) -> Result<(), String> {
         let meta = self.cores.view().current();
         if !request.database.is_empty() && meta.database(&request.database).is_none() {
             return Err(format!("database not found: {}", request.database));
         }
-        for database in &meta.databases {
-            for query in &database.continuous_queries {
-                let is_selected = (request.database.is_empty() || request.database == database.name)
-                    && (request.name.is_empty() || request.name == query.name);
-                if is_selected
-                    && let Some(progress) = self.progress.get_mut(&(database.id, query.name.clone()))
-                {
-                    progress.last_run = None;
-                }
-            }
-        }
-        self.run_round(request.time).await;
+        self.run_round(self.cores.runtime().wall_ns(), Some(request)).await;
         Ok(())
     }
 
     async fn run_scheduled_round(&mut self, now: i64) {
-        self.run_round(now).await;
+        self.run_round(now, None).await;
         self.last_round_at = Some(now);
     }
 
     /// Performs steps 1 to 4 of a round.
-    async fn run_round(&mut self, now: i64) {
+    async fn run_round(&mut self, now: i64, request: Option<&RunRequest>) {
         let meta = self.cores.view().current();
-        let jobs = self.plan_jobs(&meta, now);
+        let jobs = self.plan_jobs(&meta, now, request);
         if jobs.is_empty() && !self.is_watching {
             return;
         }
         let members: Vec<_> = meta.nodes.iter().map(|node| node.id).collect();
         self.exchange_watches(&members, &jobs).await;
         for job in &jobs {
-            if job.is_due || self.progress[&job.key].has_backlog {
+            if job.is_due || self.progress[&job.key].pass.continues_at(now) {
                 self.run_job(job, now).await;
             }
         }
@@ -276,17 +273,19 @@ impl Service {
 
     /// Lists the queries and determines which are due (step 1). A query that cannot be parsed is marked as
     /// failed.
-    fn plan_jobs(&mut self, meta: &ClusterMeta, now: i64) -> Vec<Job> {
+    fn plan_jobs(&mut self, meta: &ClusterMeta, now: i64, request: Option<&RunRequest>) -> Vec<Job> {
         let mut jobs = Vec::new();
         for database in &meta.databases {
             for info in &database.continuous_queries {
                 let key = (database.id, info.name.clone());
+                // The query was dropped and created again since the last round.
+                if self.definitions.get(&key).is_some_and(|(text, _)| *text != info.query) {
+                    self.definitions.remove(&key);
+                    self.progress.remove(&key);
+                }
                 let is_new = !self.progress.contains_key(&key);
                 let progress = self.progress.entry(key.clone()).or_default();
-                let cached = self
-                    .definitions
-                    .get(&key)
-                    .filter(|(text, _)| *text == info.query && !depends_on_now(text));
+                let cached = self.definitions.get(&key).filter(|(text, _)| !depends_on_now(text));
                 let parsed = match cached {
                     Some((_, definition)) => Ok(definition.clone()),
                     None => Definition::parse(info, now),
@@ -306,15 +305,19 @@ impl Service {
                 }
                 let run = match self.last_round_at {
                     Some(last_round_at) if is_new => Some(definition.first_run(last_round_at, now)),
+                    _ if request.is_some() && progress.last_run.is_some() => None,
                     _ => definition.due_run(progress.last_run, now),
                 };
                 if let Some(run) = run {
-                    let range = limit_catch_up(&definition, definition.range(run, now), &info.name);
-                    progress.pending_ranges.add(range);
-                    progress.scheduled_ranges.add(range);
+                    progress.schedule(limit_catch_up(&definition, definition.range(run, now), &info.name));
                     progress.last_run = Some(definition.last_run(now));
                 }
-                jobs.push(Job { key, database: database.name.clone(), definition, is_due: run.is_some() });
+                let request = request.filter(|request| request.selects(&database.name, &info.name));
+                if let Some(RunRequest { time, .. }) = request {
+                    progress.schedule(definition.range(*time, *time));
+                }
+                let is_due = run.is_some() || request.is_some();
+                jobs.push(Job { key, database: database.name.clone(), definition, is_due });
             }
         }
         let exists = |key: &QueryKey| {
@@ -356,39 +359,71 @@ impl Service {
         let widened: Vec<_> =
             progress.pending_ranges.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
         progress.pending_ranges = TimeRangeSet::new(&widened);
-        progress.has_backlog = false;
-        let mut deferred = TimeRangeSet::default();
+        progress.pass.begin_run();
+        let mut failed_windows = 0;
         for _ in 0..STATEMENTS_MAX {
-            let Some(range) = self.prune_and_pick_range(job, &deferred, now) else { break };
-            let part = job.definition.newest_part(range, WINDOWS_MAX);
-            // Overlap consecutive statements, because a function such as `moving_average` produces no result
-            // for the first windows of a statement (its warm-up).
-            let start = job.definition.warm_up_start(part.start).max(range.start);
-            let statement = async { Some(self.execute(job, TimeRange::new(start, part.end), now).await) };
-            let meta = self.cores.view().current();
-            let is_complete = match futures_lite::future::or(self.until_overtaken(job, part), statement).await
-            {
-                None => continue,
-                Some(Err(error)) => return self.record_failure(&job.key, &job.database, error),
-                Some(Ok(is_complete)) => is_complete,
-            };
+            let Some(range) = self.prune_and_pick_range(job, now) else { break };
+            let part = job.definition.newest_part(range, self.progress[&job.key].pass.windows_max());
+            let Some(result) = self.compute(job, range, part, now).await else { continue };
             let Some(progress) = self.progress.get_mut(&job.key) else { return };
-            progress.error.clear();
-            if is_complete {
-                progress.remove_computed(part);
-            } else {
-                progress.defer(part, &meta);
-                deferred.add(part);
-                tracing::info!(
-                    name = %job.key.1,
-                    database = %job.database,
-                    "continuous query read a stale replica; its windows will be computed again"
-                );
+            match result {
+                Ok(true) => {
+                    progress.remove_computed(part);
+                }
+                Ok(false) => {
+                    progress.scheduled_ranges.remove(part);
+                    progress.pass.record_stale_read(part, now);
+                    tracing::info!(
+                        name = %job.key.1,
+                        database = %job.database,
+                        "continuous query read a stale replica; its windows will be computed again"
+                    );
+                }
+                Err(error) => {
+                    let windows = job.definition.window_count(part);
+                    progress.pass.record_failure(part, windows);
+                    failed_windows += usize::from(windows == 1);
+                    self.record_failure(&job.key, &job.database, error);
+                    if failed_windows == FAILED_WINDOWS_MAX {
+                        break;
+                    }
+                }
             }
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
-            progress.has_backlog = !progress.ranges_except(&deferred).is_empty();
+            progress.end_run(failed_windows > 0);
         }
+    }
+
+    /// Computes `part`, the newest windows of `range`. Returns whether every replica was current, or `None`
+    /// if a delete has canceled a window.
+    ///
+    /// What a stale replica returns must not replace an earlier result, so it is stored only for scheduled
+    /// windows. Those would otherwise have no result for as long as the replica stays stale.
+    async fn compute(
+        &self,
+        job: &Job,
+        range: TimeRange,
+        part: TimeRange,
+        now: i64,
+    ) -> Option<Result<bool, String>> {
+        let statements = async {
+            // Overlap consecutive statements, because a function such as `moving_average` produces no result
+            // for the first windows of a statement (its warm-up).
+            let start = job.definition.warm_up_start(part.start).max(range.start);
+            match self.execute(job, TimeRange::new(start, part.end), now, true).await {
+                Err(error) if error.contains(STALE_REPLICA_ERROR) => {}
+                result => return result.map(|()| true),
+            }
+            let scheduled = self.progress[&job.key].scheduled_ranges.as_slice().iter();
+            for windows in
+                scheduled.map(|windows| windows.intersect(&part)).filter(|windows| !windows.is_empty())
+            {
+                self.execute(job, windows, now, false).await?;
+            }
+            Ok(false)
+        };
+        futures_lite::future::or(self.until_overtaken(job, part), async { Some(statements.await) }).await
     }
 
     /// Completes with `None` once a new delete or drop cancels the recomputation of a window in `range`.
@@ -414,18 +449,27 @@ impl Service {
 
     /// Returns the newest range to compute. Expiry and deletes are checked before each statement, because a
     /// late point may have waited long for its run.
-    fn prune_and_pick_range(&mut self, job: &Job, deferred: &TimeRangeSet, now: i64) -> Option<TimeRange> {
+    fn prune_and_pick_range(&mut self, job: &Job, now: i64) -> Option<TimeRange> {
         let (progress, meta) = (self.progress.get_mut(&job.key)?, self.cores.view().current());
-        // Retention uses the wall clock, even if a run request specifies an earlier time.
         progress.remove_expired(&job.definition, &meta, now.max(self.cores.runtime().wall_ns()));
         progress.remove_deleted(&job.definition, &meta);
-        progress.ranges_except(deferred).as_slice().last().map(|range| job.definition.widen(*range))
+        progress.untried_ranges().as_slice().last().map(|range| job.definition.widen(*range))
     }
 
-    /// Runs the query's `SELECT INTO` over `range`. Returns false if it may have missed rows.
-    async fn execute(&self, job: &Job, range: TimeRange, now: i64) -> Result<bool, String> {
+    /// Runs the query's `SELECT INTO` over `range`.
+    async fn execute(
+        &self,
+        job: &Job,
+        range: TimeRange,
+        now: i64,
+        needs_current_replicas: bool,
+    ) -> Result<(), String> {
         let statement = job.definition.select_over(range, now)?;
-        let context = RequestContext { database: job.database.clone(), ..RequestContext::default() };
+        let context = RequestContext {
+            database: job.database.clone(),
+            needs_current_replicas,
+            ..RequestContext::default()
+        };
         let statement = context.resolve(statement);
         let started_ns = self.cores.runtime().monotonic_ns();
         let mut result = CollectingSink::default();
@@ -447,7 +491,7 @@ impl Service {
             );
         }
         self.write_statistics(job, range, written, duration_ns).await;
-        Ok(!result.messages.iter().any(|(_, text)| text.starts_with(MISSING_ROWS_WARNING)))
+        Ok(())
     }
 
     /// Writes a `cq_query` point if `query-stats-enabled` is set.
@@ -495,6 +539,11 @@ impl Service {
     async fn persist_progress(&mut self) -> bool {
         let current: BTreeMap<_, _> =
             self.progress.iter().map(|(key, progress)| (key.clone(), progress.to_run(key))).collect();
+        // Dropping a query removes its record, even if it is created again at once.
+        let meta = self.cores.view().current();
+        let recorded: BTreeSet<_> =
+            meta.continuous_query_runs.iter().map(|run| (run.database, &run.name)).collect();
+        self.persisted_runs.retain(|(database, name), _| recorded.contains(&(*database, name)));
         let changed = current.iter().filter(|(key, run)| self.persisted_runs.get(*key) != Some(run));
         let runs: Vec<_> = changed.map(|(_, run)| RunProgress(run.clone())).collect();
         if !runs.is_empty()

@@ -11,6 +11,7 @@ use tidemark_engine::model::TimeRange;
 use tidemark_meta::{ClusterMeta, ContinuousQueryRun, Removal};
 
 use super::QueryKey;
+use super::pass::Pass;
 use super::schedule::{Definition, QualifiedMeasurement};
 use crate::cores::LatePointRanges;
 use crate::write::late_points::TimeRangeSet;
@@ -32,10 +33,9 @@ pub(super) struct Progress {
     pub scheduled_ranges: TimeRangeSet,
     /// The windows to recompute because a replica stored a late row, with the row's version.
     replica_ranges: VersionedRanges,
-    /// The error of the last statement, or empty if it succeeded.
+    /// The error of the last statement that failed, or empty if all windows have been computed since.
     pub error: String,
-    /// Whether the last round left work unfinished.
-    pub has_backlog: bool,
+    pub pass: Pass,
 }
 
 impl Progress {
@@ -85,19 +85,24 @@ impl Progress {
         self.remove(range);
     }
 
-    /// Keeps `range`, which was computed from a stale replica under the metadata `read_with`, for a later
-    /// run. Its result is stored, so expiry and any newer removal cancel that recomputation.
-    pub(super) fn defer(&mut self, range: TimeRange, read_with: &ClusterMeta) {
-        let newest_removal = read_with.removals.iter().map(|removal| removal.version).max();
-        self.remove_computed(range);
-        self.replica_ranges.add(range, newest_removal.unwrap_or_default());
+    pub(super) fn schedule(&mut self, range: TimeRange) {
+        self.pending_ranges.add(range);
+        self.scheduled_ranges.add(range);
     }
 
-    /// Returns the windows that are still to compute, except for `deferred`.
-    pub(super) fn ranges_except(&self, deferred: &TimeRangeSet) -> TimeRangeSet {
+    /// Returns the windows that are still to compute and that the current pass has not tried.
+    pub(super) fn untried_ranges(&self) -> TimeRangeSet {
         let mut ranges = self.all_ranges();
-        deferred.as_slice().iter().for_each(|range| ranges.remove(*range));
+        self.pass.tried().iter().for_each(|range| ranges.remove(*range));
         ranges
+    }
+
+    pub(super) fn end_run(&mut self, has_failed: bool) {
+        let is_finished = self.untried_ranges().is_empty();
+        self.pass.end_run(is_finished, has_failed);
+        if is_finished && !self.pass.has_failed_windows() {
+            self.error.clear();
+        }
     }
 
     fn remove(&mut self, range: TimeRange) {
@@ -135,7 +140,8 @@ impl Progress {
         canceled.as_slice().iter().any(|windows| windows.overlaps(&range))
     }
 
-    /// Cancels the recomputation of every window whose source data may be incomplete because of retention.
+    /// Cancels the recomputation of every window whose source data may be incomplete because of retention,
+    /// and the computation of every window whose result is too old for the target.
     pub(super) fn remove_expired(&mut self, definition: &Definition, meta: &ClusterMeta, now: i64) {
         for source in definition.sources() {
             let Some(policy) = meta.retention_policy(&source.database, &source.retention_policy) else {
@@ -155,6 +161,20 @@ impl Progress {
             }
         }
         self.scheduled_ranges.as_slice().iter().for_each(|range| self.pending_ranges.add(*range));
+        let target = definition.target();
+        let policy =
+            target.and_then(|target| meta.retention_policy(&target.database, &target.retention_policy));
+        if let Some(cutoff) = policy.map(|policy| policy.retention_cutoff(now)).filter(|at| *at > i64::MIN) {
+            // A result is stored at the start of its window.
+            let expired = TimeRange::new(i64::MIN, definition.widen(TimeRange::new(cutoff - 1, cutoff)).end);
+            if self.scheduled_ranges.as_slice().iter().any(|range| range.overlaps(&expired)) {
+                tracing::warn!(
+                    before = expired.end,
+                    "continuous query skips windows that are beyond the retention policy of its target"
+                );
+            }
+            self.remove_computed(expired);
+        }
     }
 }
 

@@ -221,9 +221,18 @@ impl Definition {
 
     /// Returns the newest windows of `range`, at most `windows_max`.
     pub(crate) fn newest_part(&self, range: TimeRange, windows_max: i64) -> TimeRange {
-        let span = self.interval.saturating_mul(windows_max);
-        let start = self.windows.start_of(range.end.saturating_sub(span));
+        let span = self.interval.saturating_mul(windows_max - 1);
+        let start = self.windows.start_of(self.windows.start_of(range.end - 1).saturating_sub(span));
         TimeRange::new(start.max(range.start), range.end)
+    }
+
+    /// Returns the number of windows in `range`, which must be aligned to them. It is approximate, but 1 only
+    /// for a single window.
+    pub(crate) fn window_count(&self, range: TimeRange) -> i64 {
+        match self.windows.bounds(range.start).1 >= range.end {
+            true => 1,
+            false => (range.end.saturating_sub(range.start) / self.interval).max(2),
+        }
     }
 
     /// Returns the `SELECT` with its time condition replaced by `range`.

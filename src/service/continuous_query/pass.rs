@@ -1,0 +1,77 @@
+//! One pass over a query's pending windows, newest first. It can take several rounds.
+//!
+//! A window that fails, or that is read from a stale replica, waits for the next pass, so that it neither
+//! blocks older windows nor is retried in every round.
+
+use tidemark_engine::model::TimeRange;
+
+use crate::write::late_points::TimeRangeSet;
+
+/// Limit on the windows per statement, so that a long catch-up neither exhausts query memory nor delays other
+/// queries.
+const WINDOWS_MAX: i64 = 1_000;
+
+/// The delay before the next pass if a replica was stale, unless the query is due earlier.
+const STALE_RETRY_NS: i64 = 10_000_000_000;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Pass {
+    /// The pending windows that this pass has tried.
+    tried: TimeRangeSet,
+    has_failed_windows: bool,
+    /// Set after a statement has failed, which may be because it exceeded a query limit.
+    windows_max: Option<i64>,
+    is_unfinished: bool,
+    /// Whether the next round continues the pass. After a failure, it waits until the query is due.
+    has_backlog: bool,
+    /// When to retry after a stale read, in wall-clock nanoseconds.
+    retry_at: Option<i64>,
+}
+
+impl Pass {
+    /// Returns whether the query must run at `now` even if it is not due.
+    pub(super) fn continues_at(&self, now: i64) -> bool {
+        self.has_backlog || !self.is_unfinished && self.retry_at.is_some_and(|retry_at| retry_at <= now)
+    }
+
+    /// Starts the next pass, unless the current one is unfinished.
+    pub(super) fn begin_run(&mut self) {
+        if !self.is_unfinished {
+            *self = Self { windows_max: self.windows_max, ..Self::default() };
+        }
+    }
+
+    pub(super) fn end_run(&mut self, is_finished: bool, has_failed: bool) {
+        (self.is_unfinished, self.has_backlog) = (!is_finished, !is_finished && !has_failed);
+        if is_finished && self.tried.is_empty() {
+            self.windows_max = None;
+        }
+    }
+
+    pub(super) fn tried(&self) -> &[TimeRange] {
+        self.tried.as_slice()
+    }
+
+    pub(super) fn has_failed_windows(&self) -> bool {
+        self.has_failed_windows
+    }
+
+    pub(super) fn windows_max(&self) -> i64 {
+        self.windows_max.unwrap_or(WINDOWS_MAX)
+    }
+
+    pub(super) fn record_stale_read(&mut self, range: TimeRange, now: i64) {
+        self.tried.add(range);
+        self.retry_at = Some(now.saturating_add(STALE_RETRY_NS));
+    }
+
+    /// Records that the statement for `range`, which has `windows` windows, has failed.
+    pub(super) fn record_failure(&mut self, range: TimeRange, windows: i64) {
+        if windows > 1 {
+            self.windows_max = Some(windows.min(self.windows_max()).max(2) / 2);
+        } else {
+            self.tried.add(range);
+            self.has_failed_windows = true;
+        }
+    }
+}
