@@ -10,6 +10,9 @@ use std::rc::Rc;
 
 use tidemark_engine::model::{NodeId, Version};
 
+/// The destination of deletes. No member has this id.
+const NO_NODE: NodeId = NodeId(0);
+
 /// One core's in-flight writes and deletes. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct InFlightWrites(Rc<Inner>);
@@ -28,6 +31,12 @@ impl InFlightWrites {
         let entry = (timestamp, self.0.next_id.replace(self.0.next_id.get() + 1));
         self.0.timestamps.borrow_mut().entry(node).or_default().insert(entry);
         InFlightGuard { tracker: self.clone(), node, entry }
+    }
+
+    /// Like [`begin`](Self::begin), for a delete. The metadata lists the nodes that have yet to apply it, so
+    /// it does not make any node count as behind, however long it takes.
+    pub(crate) fn begin_delete(&self, version: Version) -> InFlightGuard {
+        self.begin(NO_NODE, version)
     }
 
     /// Returns the oldest in-flight HLC timestamp per destination node.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_lite::future::zip;
 use tidemark::write::Consistency::{All, One};
 use tidemark_engine::task::join::join_all;
 use tidemark_query::result::CollectingSink;
@@ -67,6 +68,26 @@ fn reads_right_after_a_cluster_restart_wait_instead_of_warning() {
             join_all((0..NODES).map(restart_and_read).collect()).await;
         });
     }
+}
+
+#[test]
+fn delete_that_waits_for_an_unreachable_node_causes_no_warnings() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let runtime = world.simulation.runtime();
+        let delete = async {
+            runtime.sleep(Duration::from_secs(3)).await;
+            query(&world, 0, "DROP MEASUREMENT other").await;
+        };
+        let read = async {
+            runtime.sleep(Duration::from_secs(5)).await;
+            for _ in 0..20 {
+                assert_eq!(warnings(&query(&world, 1, "SELECT count(v) FROM m").await), [""; 0]);
+                runtime.sleep(Duration::from_millis(250)).await;
+            }
+        };
+        zip(world.isolate(2, Duration::from_secs(15)), zip(delete, read)).await;
+    });
 }
 
 #[test]

@@ -100,12 +100,7 @@ impl Deletes {
 
     async fn run_on_cluster(&self, target: DeleteTarget) -> Result<()> {
         let (coordinator, version) = (self.local_node(), self.cores.next_version());
-        // The nodes that hold data are not known until the delete commits, so track it as an in-flight write
-        // to every node. This keeps this node's promise below the delete's version until the
-        // delete is done.
-        let nodes = self.cores.view().current().nodes.iter().map(|node| node.id).collect::<Vec<_>>();
-        let in_flight: Vec<_> =
-            nodes.into_iter().map(|node| self.cores.in_flight().begin(node, version)).collect();
+        let in_flight = self.cores.in_flight().begin_delete(version);
         let start_command = Command::StartDelete { version, coordinator, target: target.clone() };
         let id = self.cores.propose(start_command).await?.id;
         let meta = self.cores.view().current();
@@ -137,7 +132,7 @@ impl Deletes {
         let recorded = self.cores.propose(end_command.clone()).await;
         if recorded.is_err() && !is_single_node {
             // Nodes that missed the delete do not apply it until the outcome is recorded.
-            let (cores, guard) = (self.cores.clone(), self.cores.in_flight().begin(coordinator, version));
+            let (cores, guard) = (self.cores.clone(), self.cores.in_flight().begin_delete(version));
             self.cores.runtime().spawn(Priority::Ingest, async move {
                 while cores.propose(end_command.clone()).await.is_err() {
                     cores.runtime().sleep(RETRY_DELAY).await;

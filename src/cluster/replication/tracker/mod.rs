@@ -177,6 +177,9 @@ impl Tracker {
         });
         let pending =
             delivering.filter_map(|member| member.status.as_ref()?.oldest_pending_for(self.local_node));
+        let own_deletes =
+            meta.pending_deletes.iter().filter(|delete| delete.remaining.contains(&self.local_node));
+        let pending = pending.chain(own_deletes.map(|delete| delete.version.0));
         // Reads wait for an acknowledged delete that is pending on this node, and need no other.
         let excused = meta.pending_deletes.iter();
         let excused =
