@@ -20,6 +20,8 @@ pub struct ClusterProgress {
     pub behind: Vec<NodeId>,
     /// The state of each node's replicas. A node that is not listed is assumed to be current.
     pub health: BTreeMap<NodeId, ReplicaHealth>,
+    /// The nodes that have been responding to this one for a few seconds, including itself.
+    pub steady: Vec<NodeId>,
     /// The metadata index that all reachable nodes have applied.
     pub reachable_applied_index: u64,
     /// The highest metadata index on any node.
@@ -66,30 +68,23 @@ impl ClusterProgress {
     /// Ranks `node`'s replica of a shard: 0 if it is current, 1 if it may lack recent writes, and
     /// `MAX_STALENESS` if it is damaged or has not been compared with the other replicas.
     pub fn replica_staleness(&self, node: NodeId, shard: &ShardInfo) -> u64 {
+        self.staleness_for_reader(node, shard, &self.steady)
+    }
+
+    /// Like [`replica_staleness`](Self::replica_staleness), for a query whose node reaches the `steady`
+    /// nodes. A replica that is cut off from one of them may lack writes that the query must return.
+    pub(crate) fn staleness_for_reader(&self, node: NodeId, shard: &ShardInfo, steady: &[NodeId]) -> u64 {
         let Some(health) = self.health.get(&node) else { return 0 };
         if shard.serving_replicas().any(|owner| health.awaited.contains(&owner)) {
             return Self::MAX_STALENESS;
         }
         // A write at `quorum` may be only on the absent owners if there are that many of them.
-        let absent = shard.serving_replicas().filter(|owner| health.absent.contains(owner)).count();
-        let may_lack_quorum_writes = absent > 0 && absent > shard.serving_replicas().count() / 2;
+        let absent = || shard.serving_replicas().filter(|owner| health.absent.contains(owner));
+        let may_lack_writes = absent().count() > shard.serving_replicas().count() / 2
+            || absent().any(|owner| steady.contains(&owner));
         let position = health.stale_shards.binary_search_by_key(&shard.id, |(id, _)| *id);
         let of_shard = position.map_or(0, |at| health.stale_shards[at].1);
-        health.staleness.max(of_shard).max(u64::from(may_lack_quorum_writes)).min(Self::MAX_STALENESS)
-    }
-
-    /// Returns whether a shard's two owners both respond to this node, but not to each other. Each then takes
-    /// the other for down and itself for current. A third owner would pass the writes on.
-    pub(crate) fn are_owners_cut_off(&self, shard: &ShardInfo) -> bool {
-        let misses = |node: NodeId, peer: NodeId| {
-            let health = self.health.get(&node);
-            health.is_some_and(|health| health.absent.contains(&peer) || health.awaited.contains(&peer))
-        };
-        let mut owners = shard.serving_replicas();
-        match (owners.next(), owners.next(), owners.next()) {
-            (Some(first), Some(second), None) => misses(first, second) && misses(second, first),
-            _ => false,
-        }
+        health.staleness.max(of_shard).max(u64::from(may_lack_writes)).min(Self::MAX_STALENESS)
     }
 
     /// Returns whether `node`'s replica of a shard is current, and was compared with every other owner.

@@ -47,7 +47,7 @@ impl FanOut {
         limits: &ReadLimits,
     ) -> Result<ShardStaleness, ShardStaleness> {
         let check = |staleness_min: u64| {
-            let stale = self.local_staleness(shards, limits.meta_index, staleness_min);
+            let stale = self.local_staleness(shards, limits, staleness_min);
             if stale.is_within(&limits.staleness_max) { Ok(stale) } else { Err(stale) }
         };
         // The coordinator may know of shards and owners that this node has not heard of yet.
@@ -66,15 +66,20 @@ impl FanOut {
         check(if self.wait_for_deletes().await { u64::from(!is_meta_current) } else { NOT_SERVING })
     }
 
-    /// Returns the staleness of the local replicas of `shards`, raised to `staleness_min`. The list of shards
-    /// comes from the metadata at `meta_index`.
-    fn local_staleness(&self, shards: &[ShardRef], meta_index: u64, staleness_min: u64) -> ShardStaleness {
+    /// Returns the staleness of the local replicas of `shards`, raised to `staleness_min`.
+    fn local_staleness(
+        &self,
+        shards: &[ShardRef],
+        limits: &ReadLimits,
+        staleness_min: u64,
+    ) -> ShardStaleness {
         let (progress, node) = (self.cores.cluster_progress(), self.local_node());
         // An unknown shard was dropped, unless the local metadata is too old to have it.
-        let is_meta_older = self.cores.view().current().index < meta_index;
+        let is_meta_older = self.cores.view().current().index < limits.meta_index;
         let if_unknown = if is_meta_older { ClusterProgress::MAX_STALENESS } else { 0 };
         let staleness = |shard: &ShardRef| -> (ShardId, u64) {
-            let known = self.with_shard(*shard, |info| serving_staleness(&progress, node, info));
+            let known =
+                self.with_shard(*shard, |info| serving_staleness(&progress, node, info, &limits.steady));
             (shard.shard, known.unwrap_or(if_unknown).max(staleness_min))
         };
         shards.iter().map(staleness).collect()
@@ -89,7 +94,7 @@ impl FanOut {
 
     /// Waits until the local replicas of `shards` are found to be current, if that is expected shortly.
     pub(super) async fn wait_for_comparison(&self, shards: &[ShardRef]) {
-        let are_current = || self.local_staleness(shards, 0, 0).is_empty();
+        let are_current = || self.local_staleness(shards, &ReadLimits::default(), 0).is_empty();
         self.wait_until(COMPARISON_WAIT_MAX, || !self.expects_comparison() || are_current()).await;
     }
 
@@ -141,8 +146,8 @@ pub(super) fn serves(shard: &ShardInfo, node: NodeId) -> bool {
 }
 
 /// Returns the staleness of a node's replica, or [`NOT_SERVING`].
-fn serving_staleness(progress: &ClusterProgress, node: NodeId, shard: &ShardInfo) -> u64 {
-    if serves(shard, node) { progress.replica_staleness(node, shard) } else { NOT_SERVING }
+fn serving_staleness(progress: &ClusterProgress, node: NodeId, shard: &ShardInfo, steady: &[NodeId]) -> u64 {
+    if serves(shard, node) { progress.staleness_for_reader(node, shard, steady) } else { NOT_SERVING }
 }
 
 #[cfg(test)]
@@ -161,7 +166,7 @@ mod tests {
         ] {
             let owners = (1..).zip(states).map(|(id, state)| ShardOwner { node: NodeId(id), slot: 0, state });
             let shard = ShardInfo { id: ShardId(1), epoch: 1, owners: owners.collect() };
-            let staleness = |id| serving_staleness(&ClusterProgress::default(), NodeId(id), &shard);
+            let staleness = |id| serving_staleness(&ClusterProgress::default(), NodeId(id), &shard, &[]);
             assert_eq!([1, 2, 3].map(|id| staleness(id) < NOT_SERVING), expected, "{states:?}");
         }
     }

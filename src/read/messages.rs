@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use tidemark_engine::model::binary::{BinaryCodec, Malformed, encode, take_byte};
-use tidemark_engine::model::{ShardId, ShardRef};
+use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_engine::scan::request::{ScanChunk, ScanRequest, SchemaQuery, SchemaQueryReply};
 use tidemark_engine::{Error, binary_struct};
 use tidemark_runtime::Runtime;
@@ -63,13 +63,15 @@ impl BinaryCodec for ShardStaleness {
 }
 
 /// The conditions under which a node may serve a read.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct ReadLimits {
     /// The index of the metadata from which the coordinator took the shards and their owners. It is at least
     /// the epoch of each shard.
     pub meta_index: u64,
     /// The highest staleness at which the node may serve each shard.
     pub staleness_max: ShardStaleness,
+    /// The coordinator's [steady nodes](crate::cores::ClusterProgress::steady).
+    pub steady: Vec<NodeId>,
 }
 
 /// The body of [`RpcMethod::Scan`](crate::cluster::RpcMethod::Scan).
@@ -103,7 +105,7 @@ pub(crate) struct RemoteSchemaResponse {
     pub stale: ShardStaleness,
 }
 
-binary_struct!(ReadLimits { meta_index, staleness_max });
+binary_struct!(ReadLimits { meta_index, staleness_max, steady });
 binary_struct!(RemoteScanRequest { is_long, limits, request });
 binary_struct!(RemoteSchemaRequest { cached_version, limits, request });
 binary_struct!(RemoteSchemaResponse { schema_version, replies, stale });

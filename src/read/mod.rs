@@ -258,13 +258,13 @@ impl FanOut {
                     }
                     _ => {
                         let (owners, time) = (others().collect(), group.range());
-                        if progress.are_owners_cut_off(info) {
-                            shards.stale_range = covering_range(shards.stale_range.into_iter().chain([time]));
-                        }
                         shards.remote.shards.push(RemoteShard { shard, owners, local_staleness, time });
                     }
                 }
             }
+        }
+        if !shards.remote.shards.is_empty() {
+            shards.remote.steady.clone_from(&progress.steady);
         }
         shards
     }

@@ -115,6 +115,8 @@ pub(crate) struct RemoteShards {
     pub shards: Vec<RemoteShard>,
     /// See [`ReadLimits::meta_index`].
     pub meta_index: u64,
+    /// See [`ReadLimits::steady`].
+    pub steady: Vec<NodeId>,
 }
 
 /// A node's response, and the stale shards that it is based on.
@@ -197,7 +199,7 @@ impl Peers {
     /// node, its shards and their limits. Returns one response per successful request.
     async fn send_with_failover<T, F>(
         &self,
-        RemoteShards { mut shards, meta_index }: RemoteShards,
+        RemoteShards { mut shards, meta_index, steady }: RemoteShards,
         selector: &ReplicaSelector,
         send: impl Fn(NodeId, Vec<RemoteShard>, ReadLimits) -> F,
     ) -> Result<Vec<T>>
@@ -209,7 +211,8 @@ impl Peers {
             let by_node = self.assign_replicas(std::mem::take(&mut shards), selector)?;
             let requests = by_node.iter().map(|(node, assigned)| {
                 let limits = assigned.iter().map(|shard| (shard.remote.shard.shard, shard.staleness_max));
-                let limits = ReadLimits { meta_index, staleness_max: limits.collect() };
+                let limits =
+                    ReadLimits { meta_index, staleness_max: limits.collect(), steady: steady.clone() };
                 send(*node, assigned.iter().map(|shard| shard.remote.clone()).collect(), limits)
             });
             for (response, (node, node_shards)) in join_all(requests.collect()).await.into_iter().zip(by_node)

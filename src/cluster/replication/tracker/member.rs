@@ -15,6 +15,11 @@ const STATUS_TTL_NS: u64 = 3_000_000_000;
 /// A request that failed after this long says nothing about the peer, because this process was paused.
 const FAILURE_DELAY_MAX_NS: u64 = STATUS_TIMEOUT.as_nanos() as u64 + 1_000_000_000;
 
+/// A node is *steady* if it has responded to every poll for this long, the last time within
+/// `STEADY_AGE_MAX_NS`. Its other peers have then had time to reach it too.
+const STEADY_AFTER_NS: u64 = 3_000_000_000;
+const STEADY_AGE_MAX_NS: u64 = 1_500_000_000;
+
 /// Whether a node's replicas can be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Contact {
@@ -50,6 +55,8 @@ pub(super) struct Member {
     pub incarnation_ns: u64,
     /// When the last request failed, unless a later one succeeded.
     pub failed_ns: Option<u64>,
+    /// Since when the current incarnation has responded to every request.
+    responsive_since_ns: u64,
     /// As of the tracker's current step.
     pub contact: Contact,
     /// The changes from incomplete statuses, which are applied together with the last one.
@@ -74,6 +81,9 @@ impl Member {
     ) -> Vec<ShardId> {
         if self.status.as_ref().is_none_or(|last| last.cursor.incarnation != status.cursor.incarnation) {
             (self.snapshot, self.previous, self.incarnation_ns) = (None, None, now_ns);
+        }
+        if self.snapshot.is_none() || self.failed_ns.is_some() || self.contact != Contact::Fresh {
+            self.responsive_since_ns = now_ns;
         }
         if self.cursor.incarnation != status.cursor.incarnation {
             (self.unfinished, self.is_resyncing) = (Vec::new(), true);
@@ -119,6 +129,12 @@ impl Member {
         } else {
             Contact::Awaited
         };
+    }
+
+    pub(super) fn is_steady(&self, now_ns: u64) -> bool {
+        self.failed_ns.is_none()
+            && now_ns >= self.responsive_since_ns + STEADY_AFTER_NS
+            && self.snapshot.is_some_and(|snapshot| now_ns < snapshot.requested_ns + STEADY_AGE_MAX_NS)
     }
 
     pub(super) fn fresh_snapshot(&self) -> Option<Snapshot> {

@@ -215,7 +215,7 @@ impl Tracker {
     }
 
     pub(crate) fn finish_step(&mut self, evaluation: Evaluation) -> Plan {
-        let Evaluation { mut plan, stale_shards, promise_wanted, complete_until, verified_ns, .. } =
+        let Evaluation { step, mut plan, stale_shards, promise_wanted, complete_until, verified_ns, .. } =
             evaluation;
         self.promise_wanted = promise_wanted;
         self.complete_until = self.complete_until.max(complete_until);
@@ -228,6 +228,8 @@ impl Tracker {
         };
         let (absent, awaited) = (with_contact(Contact::Absent), with_contact(Contact::Awaited));
         plan.progress = self.progress(ReplicaHealth { staleness: 0, stale_shards, absent, awaited });
+        let steady = self.members.iter().filter(|(_, member)| member.is_steady(step.now_ns));
+        plan.progress.steady = steady.map(|(node, _)| *node).collect();
         plan.progress.valid_until_ns = Some(verified_ns + VISIBLE_AFTER_NS);
         let is_waiting = |health: &ReplicaHealth| health.staleness > 0 || !health.awaited.is_empty();
         plan.is_urgent |= plan.progress.health.get(&self.local_node).is_some_and(is_waiting);

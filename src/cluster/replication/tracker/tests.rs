@@ -257,6 +257,33 @@ fn corrupt_replica_is_rebuilt_only_from_a_sound_one() {
 }
 
 #[test]
+fn unreadable_rows_are_given_up_only_after_the_report_and_the_last_hint() {
+    let mut cluster = Cluster::new(2);
+    cluster.nodes[0].state = ReplicaState { is_corrupt: true, ..up_to(20) };
+    assert_eq!(cluster.steps(3).1, [], "a hint may still bring the other replica up to date");
+    cluster.promise(20);
+    for expected in [Repair::Merge(NodeId(2)), Repair::ReportLoss, Repair::Salvage(NodeId(2))] {
+        assert_eq!(cluster.steps(2).1, [expected]);
+        cluster.tracker.exhaust_source(cluster.shard().id, NodeId(2));
+        cluster.tracker.finish_repair(cluster.shard().id, true, cluster.now_ns);
+    }
+}
+
+#[test]
+fn replica_is_stale_for_a_reader_that_reaches_an_owner_that_it_does_not() {
+    let mut cluster = Cluster::new(2);
+    cluster.steps(3);
+    assert_eq!(cluster.step().progress.steady, [LOCAL, NodeId(2)]);
+    cluster.nodes[1].incarnation = None;
+    cluster.steps(3);
+    let progress = cluster.step().progress;
+    assert_eq!(progress.replica_staleness(LOCAL, cluster.shard()), 0);
+    assert_eq!(progress.staleness_for_reader(LOCAL, cluster.shard(), &[NodeId(2)]), 1);
+    cluster.nodes[1].incarnation = Some(1);
+    assert_eq!(cluster.step().progress.steady, [LOCAL], "other nodes may not have reached it yet");
+}
+
+#[test]
 fn missing_import_is_copied_after_the_restore_has_had_time() {
     let mut cluster = Cluster::new(2);
     cluster.nodes[1].state.imports = 1;
