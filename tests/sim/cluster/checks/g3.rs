@@ -52,7 +52,8 @@ impl Query<'_> {
             audit.held_since_ns(*owner, written).is_some_and(|since_ns| since_ns <= *window.start())
                 && timeline.was_reachable(response.node, *owner, window)
         };
-        if written.write.acknowledged_by(*window.start())
+        if response.start_ns >= GRACE_NS
+            && written.write.acknowledged_by(*window.start())
             && self.had_same_owners(shard)
             && let Some(owner) = audit.serving(shard).find(holds)
         {
@@ -60,7 +61,8 @@ impl Query<'_> {
         }
         let write = written.write;
         let is_intact = !(0..audit.disks.len()).any(|node| audit.was_damaged_since(node, write.start_ns));
-        if !is_intact || !write.acknowledged_by(response.start_ns.saturating_sub(1)) {
+        if !is_intact || !write.acknowledged_by(response.start_ns) || write.end_ns == Some(response.start_ns)
+        {
             return None;
         }
         if write.has_level(Consistency::All) {
