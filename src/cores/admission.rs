@@ -74,7 +74,12 @@ impl Cores {
         self.admission().fence_reason.get().map(String::as_str)
     }
 
-    /// Returns whether this node holds the metadata lease. Waits briefly if a renewal is expected.
+    /// Returns whether this node holds the metadata lease, or needs none.
+    pub(crate) fn has_lease(&self) -> bool {
+        self.runtime().monotonic_ns() < self.admission().lease_expiry_ns.get(0)
+    }
+
+    /// Like [`has_lease`](Self::has_lease), but waits briefly if a renewal is expected.
     pub(crate) async fn confirm_lease(&self) -> bool {
         let (admission, runtime) = (self.admission(), self.runtime());
         if admission.lease_expiry_ns.get(0) == NEVER {

@@ -34,8 +34,10 @@ pub enum FileRequest {
     /// Passes a request to the replication tracker. Must be sent to core 0.
     RequestRepair { shard: ShardRef, request: RepairRequest },
     /// Returns a [`Transfer`] with the union of the local replica and another, whose files were sent. Returns
-    /// `None` if some rows are unreadable in both.
+    /// `None` if neither can supply some rows.
     Unite { shard: ShardRef, source: Box<Manifest> },
+    /// Like [`Unite`](Self::Unite), but gives up those rows.
+    Salvage { shard: ShardRef, donor: Box<Manifest> },
     /// Starts verifying the shard's files.
     Verify { shard: ShardRef },
     /// Reads a byte range of a listed file.

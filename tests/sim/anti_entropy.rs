@@ -15,12 +15,12 @@ use crate::node::{Node, Topology};
 use crate::owners::row;
 use crate::repair::{ROWS, data_files, simulate_cluster, start_with_data, wait_for_rows};
 
-async fn sleep(world: &World, seconds: u64) {
+pub async fn sleep(world: &World, seconds: u64) {
     world.simulation.runtime().sleep(Duration::from_secs(seconds)).await;
 }
 
 /// Returns the indexes of the nodes that own the shard with the data.
-fn owners(world: &World) -> Vec<usize> {
+pub fn owners(world: &World) -> Vec<usize> {
     let cores = |index| world.running(index).expect("node is not running").node.cores().clone();
     let meta = cores(0).view().current();
     let policy = meta.retention_policy("db", "").expect("no default retention policy");

@@ -24,6 +24,8 @@ mod peers;
 mod read_your_writes;
 mod repair;
 mod replica_safety;
+mod rollbacks;
+mod salvage;
 mod stale_reads;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -34,6 +34,7 @@ const READ_COST_NS: u64 = 20_000;
 const GAPS_MAX: usize = 10_000;
 
 /// The rows that an unreadable part of a file may have held.
+#[derive(Clone)]
 pub(crate) struct Gap {
     pub file: FileEntry,
     /// The first and the last series key, both inclusive. There is no upper bound without a last key.

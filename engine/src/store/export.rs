@@ -68,7 +68,7 @@ impl<D: Disk> Store<D> {
         let Some(receiver) = receiver.filter(|receiver| !receiver.is_stale(manifest.watermark.0, saved))
         else {
             self.pin_export(&shard, false, file_set.files, now_ns);
-            return Ok(Transfer { since: None, manifest });
+            return Ok(Transfer { since: None, manifest, superseded: Vec::new() });
         };
         // Everything from the first missing batch on is needed, because a compaction may have replaced its
         // rows with later writes of the same points.
@@ -76,7 +76,7 @@ impl<D: Disk> Store<D> {
         let since = first_missing.unwrap_or(u64::MAX).max(receiver.watermark).max(1);
         manifest.files =
             self.export_rows(&shard, &file_set, since, token, now_ns).await?.into_iter().collect();
-        Ok(Transfer { since: Some(since), manifest })
+        Ok(Transfer { since: Some(since), manifest, superseded: Vec::new() })
     }
 
     /// Gives a span to data that has none, before the shard's only replica is copied. An older copy of that

@@ -33,6 +33,7 @@ mod repair;
 mod replay;
 mod replication;
 mod request;
+mod salvage;
 mod scrub;
 mod shard_stats;
 mod shards;

@@ -34,17 +34,20 @@ pub struct Transfer {
     pub since: Option<u64>,
     /// Lists the files, and has the source's tombstones and coverage.
     pub manifest: Manifest,
+    /// The receiver's own files that the transfer replaces, because it was made from them.
+    pub superseded: Vec<u64>,
 }
 
 impl BinaryCodec for Transfer {
     fn put(&self, out: &mut Vec<u8>) {
         (self.since, self.manifest.to_bytes()).put(out);
+        self.superseded.put(out);
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
         let (since, manifest): (Option<u64>, Vec<u8>) = BinaryCodec::take(bytes)?;
         let manifest = Manifest::from_bytes(&manifest).map_err(|(_, reason)| Malformed(reason))?;
-        Ok(Self { since, manifest })
+        Ok(Self { since, manifest, superseded: BinaryCodec::take(bytes)? })
     }
 }
 
@@ -108,7 +111,7 @@ impl<D: Disk> Store<D> {
             }
             match transfer.since {
                 Some(since) => self.add_missing_rows(&shard, source, saved, since).await,
-                None => self.rebuild(&shard, source, saved, before.imports, replayed).await,
+                None => self.rebuild(&shard, transfer, saved, before.imports, replayed).await,
             }
         };
         self.stop_on_write_error(installed.await)
@@ -154,7 +157,7 @@ impl<D: Disk> Store<D> {
     async fn rebuild(
         &self,
         shard: &Rc<Shard<D>>,
-        source: &Manifest,
+        Transfer { manifest: source, superseded, .. }: &Transfer,
         source_saved: &SavedCoverage,
         imports: u64,
         replayed: &[(u64, u64)],
@@ -190,6 +193,7 @@ impl<D: Disk> Store<D> {
 
         let local_only = source_state.missing(&saved.coverage);
         let local_deletes: Vec<Predicate> = deletes(&manifest, &local_only).cloned().collect();
+        manifest.files.retain(|file| !superseded.contains(&file.id));
         keep_rows_from(
             &mut manifest,
             source.watermark.0,
@@ -257,7 +261,7 @@ pub(super) fn deletes<'m>(
 
 /// Removes the rows below `watermark` from `manifest`. Also removes the files, which may be corrupt, that
 /// have no row from `needed_since` on.
-fn keep_rows_from(manifest: &mut Manifest, watermark: u64, needed_since: Option<u64>) {
+pub(super) fn keep_rows_from(manifest: &mut Manifest, watermark: u64, needed_since: Option<u64>) {
     let before = (watermark, 0).max((0, 1));
     let is_needed = |max: Version| max >= before && needed_since.is_some_and(|since| max.0 >= since);
     manifest.files.retain(|file| file.versions.is_some_and(|(_, max)| is_needed(max)));

@@ -32,45 +32,95 @@ use crate::pool::MemoryCharge;
 use crate::shard::{FileSet, Shard};
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
+/// Which of two values without a version wins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Conflicts {
+    /// Rules 2 and 3 decide.
+    Ranked,
+    /// The local one, because the other replica is stale.
+    LocalWins,
+}
+
+/// The readable rows of two replicas.
+pub(super) struct Union {
+    /// An uploaded file, or `None` if there are no rows.
+    pub file: Option<FileEntry>,
+    /// The unreadable parts of the local replica, and those of the other.
+    pub gaps: [Vec<Gap>; 2],
+}
+
 impl<D: Disk> Store<D> {
     /// Returns the union of the local replica and a whole other one, whose files must have been uploaded and
-    /// may be corrupt. Returns `None` if some rows may be unreadable in both. Removes the uploaded files.
+    /// may be corrupt. Returns `None` if the other cannot supply some rows that are unreadable here. Removes
+    /// the uploaded files.
     ///
     /// Call this between [`begin_repair`](Self::begin_repair) and
     /// [`install_transfer`](Self::install_transfer). `token` must be unique for each call.
     pub async fn unite(&self, shard: ShardRef, source: &Manifest, token: u64) -> Result<Option<Transfer>> {
         let shard = self.writable_shard(shard)?;
-        let united = self.write_union(&shard, source, temporary_id(token)).await;
-        for file in &source.files {
-            self.0.disk.remove_file(&shard.incoming_path(file.id)).await?;
-        }
+        let united = self.write_complete_union(&shard, source, temporary_id(token)).await;
+        self.remove_uploads(&shard, source).await?;
         self.stop_on_write_error(united)
     }
 
-    async fn write_union(&self, shard: &Shard<D>, source: &Manifest, id: u64) -> Result<Option<Transfer>> {
-        let (inner, state) = (&*self.0, shard.replica_state());
+    pub(super) async fn remove_uploads(&self, shard: &Shard<D>, source: &Manifest) -> Result<()> {
+        for file in &source.files {
+            self.0.disk.remove_file(&shard.incoming_path(file.id)).await?;
+        }
+        Ok(())
+    }
+
+    async fn write_complete_union(
+        &self,
+        shard: &Shard<D>,
+        source: &Manifest,
+        id: u64,
+    ) -> Result<Option<Transfer>> {
+        let state = shard.replica_state();
         let (_, file_set, local) = self.flush_for_export(shard.reference()).await?;
-        let (local_only, source_only) = differences(&state, &local, source)?;
+        let (local_only, source_only) = match differences(&state, &local, source) {
+            // The source is stale, which its reported state does not always show.
+            Err(_) if state.is_corrupt && source.watermark.0 <= state.watermark => return Ok(None),
+            differences => differences?,
+        };
         let settled = source.watermark.max((state.watermark, 0));
-        let files = || local.files.iter().chain(&source.files);
+        let union = self.write_union(shard, &file_set, source, id, settled, Conflicts::Ranked).await?;
+        let [local_gaps, source_gaps] = &union.gaps;
+        let is_lost = local_gaps.iter().any(|gap| source_gaps.iter().any(|other| gap.overlaps(other)))
+            || may_hide(local_gaps, &local_only, settled);
+        if !is_lost && !may_hide(source_gaps, &source_only, settled) {
+            return Ok(Some(transfer_of(union.file, source, &local, settled)));
+        }
+        self.0.disk.remove_file(&shard.incoming_path(id)).await?;
+        match is_lost {
+            true => Ok(None),
+            false => Err(refusal("it has a corrupt file with writes that the local replica lacks")),
+        }
+    }
+
+    /// Writes the readable rows of `file_set` and `source` to the upload `id`, without the versions below
+    /// `settled`.
+    pub(super) async fn write_union(
+        &self,
+        shard: &Shard<D>,
+        file_set: &FileSet<D>,
+        source: &Manifest,
+        id: u64,
+        settled: Version,
+        conflicts: Conflicts,
+    ) -> Result<Union> {
+        let inner = &*self.0;
+        let files = || file_set.manifest.files.iter().chain(&source.files);
         let free_bytes = self.free_bytes().await?;
         if free_bytes < files().map(|file| file.bytes).fold(0, u64::saturating_add) {
             return Err(Error::DiskFull { free_bytes });
         }
-        let mut reader = self.open_both(shard, &file_set, source).await?;
+        let mut reader = self.open_both(shard, file_set, source).await?;
         inner.disk.create_dir_all(&shard.dir).await?;
         let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), CompressionTier::Hot).await?;
-        let written = self.copy_union(&mut reader, &mut writer, settled).await;
-        let [local_gaps, source_gaps] = [reader.0[0].gaps(), reader.0[1].gaps()];
-        let is_lost = local_gaps.iter().any(|gap| source_gaps.iter().any(|other| gap.overlaps(other)))
-            || may_hide(local_gaps, &local_only, settled);
-        let written = written.and_then(|()| match !is_lost && may_hide(source_gaps, &source_only, settled) {
-            true => Err(refusal("it has a corrupt file with writes that the local replica lacks")),
-            false => Ok(()),
-        });
-        if written.is_err() || is_lost {
+        if let Err(error) = self.copy_union(&mut reader, &mut writer, settled, conflicts).await {
             writer.abandon().await?;
-            return written.map(|()| None);
+            return Err(error);
         }
         let newest = files().filter_map(|file| file.versions).map(|(_, max)| max).max().unwrap_or_default();
         let meta = writer.finish((0, 0), newest).await?;
@@ -78,7 +128,7 @@ impl<D: Disk> Store<D> {
             inner.disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
         }
         let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..settled)));
-        Ok(Some(transfer_of(file, source, settled)))
+        Ok(Union { file, gaps: reader.0.each_ref().map(|content| content.gaps().to_vec()) })
     }
 
     async fn open_both(
@@ -100,12 +150,12 @@ impl<D: Disk> Store<D> {
         Ok(ContentReader([local, other]))
     }
 
-    /// Writes the union of both replicas, without the versions below `settled`.
     async fn copy_union(
         &self,
         reader: &mut ContentReader<D, 2>,
         writer: &mut TsmWriter<D>,
         settled: Version,
+        conflicts: Conflicts,
     ) -> Result<()> {
         let (yield_budget, mut charge) = (&self.0.yield_budget, MemoryCharge::new(&self.0.pools.compaction));
         while let Some(key) = reader.next_key() {
@@ -116,7 +166,10 @@ impl<D: Disk> Store<D> {
                     content.gaps().iter().filter(|gap| gap.has_key(&key)).map(|gap| gap.time).collect()
                 });
                 // Among values without a version, the last one wins.
-                let winners = local_winners(&chunks, &gaps);
+                let winners = match conflicts {
+                    Conflicts::Ranked => local_winners(&chunks, &gaps),
+                    Conflicts::LocalWins => std::mem::take(&mut chunks[0]),
+                };
                 let sources = chunks.into_iter().chain([winners]).filter(|rows| !rows.is_empty());
                 write_rows(writer, &merge_rows(sources.collect(), yield_budget).await).await?;
             }
@@ -128,7 +181,11 @@ impl<D: Disk> Store<D> {
 
 /// Returns the batches that only the local files have, and those that only the source's have. Fails if one
 /// replica lacks something that the other has settled, because their union could undo a delete.
-fn differences(state: &ReplicaState, local: &Manifest, source: &Manifest) -> Result<(Coverage, Coverage)> {
+pub(super) fn differences(
+    state: &ReplicaState,
+    local: &Manifest,
+    source: &Manifest,
+) -> Result<(Coverage, Coverage)> {
     let saved = local.coverage.as_ref().zip(source.coverage.as_ref());
     let (local_saved, source_saved) = saved.ok_or_else(|| refusal("it has no coverage"))?;
     let source_state = ReplicaState {
@@ -154,15 +211,22 @@ fn may_hide(gaps: &[Gap], batches: &Coverage, settled: Version) -> bool {
     gaps.iter().filter_map(|gap| gap.file.versions.zip(first)).any(|((_, newest), first)| newest.0 >= first)
 }
 
-/// Returns the source's transfer with `file` in place of its files.
-fn transfer_of(file: Option<FileEntry>, source: &Manifest, settled: Version) -> Transfer {
-    // The local rows in the file may not have seen the source's recent deletes.
+/// Returns a transfer that has the coverage of `source`, and `file` in place of its files and those of
+/// `local`.
+pub(super) fn transfer_of(
+    file: Option<FileEntry>,
+    source: &Manifest,
+    local: &Manifest,
+    settled: Version,
+) -> Transfer {
+    // The other replica's rows in the file may not have seen the source's recent deletes.
     let deletes = source.coverage.iter().flat_map(|saved| deletes(source, &saved.coverage));
     let recent = deletes.filter(|delete| delete.before >= Some(settled));
     let tombstones =
         recent.map(|delete| (delete.clone(), file.iter().map(|file| file.id).collect())).collect();
-    let files = file.into_iter().collect();
-    Transfer { since: None, manifest: Manifest { files, tombstones, watermark: settled, ..source.clone() } }
+    let manifest =
+        Manifest { files: file.into_iter().collect(), tombstones, watermark: settled, ..source.clone() };
+    Transfer { since: None, manifest, superseded: local.files.iter().map(|file| file.id).collect() }
 }
 
 /// Returns the local values that beat a value of the source by rules 2 and 3, without versions. Both

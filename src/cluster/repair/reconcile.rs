@@ -110,6 +110,9 @@ impl Reconciler {
         if !self.poll_local().await {
             return true;
         }
+        if self.cores.has_lease() {
+            self.tracker.record_lease();
+        }
         let meta = self.cores.view().current();
         let mut evaluation = self.tracker.begin_step(&meta, self.now_ns());
         while self.tracker.evaluate(&mut evaluation, REPLICAS_PER_YIELD) {
@@ -228,7 +231,18 @@ async fn run_repair(
                 shard = shard.shard.0,
                 "no other replica can supply the rows of a corrupt file; restore the shard from a backup"
             );
-            cores.report_loss(nodes.local_id(), LossCause::CorruptFile, vec![shard.shard]);
+            let (node, now) = (nodes.local_id(), cores.runtime().wall_ns());
+            let command =
+                Command::ReportLoss { node, cause: LossCause::CorruptFile, shards: vec![shard.shard], now };
+            return cores.propose(command).await.map(drop).map_err(|error| error.to_string());
+        }
+        Repair::Salvage(donor) => {
+            transfer::salvage(cores, nodes, shard, donor).await?;
+            tracing::error!(
+                shard = shard.shard.0,
+                %donor,
+                "gave up the unreadable rows of a shard; its corrupt files are in quarantine/ in data.dir"
+            );
             return Ok(());
         }
         Repair::FinishJoining => {
@@ -239,8 +253,12 @@ async fn run_repair(
     };
     let transfer::Installed { bytes, is_whole } =
         transfer::fetch(cores, nodes, shard, source, cause.is_some()).await?;
-    if is_whole && matches!(cause, None | Some(RebuildCause::Diverged)) {
-        report_rollback(cores, shard.shard);
+    match cause {
+        // Whatever rolled back this replica has probably affected the others too. Those whose peers have
+        // lost the same writes would never show it.
+        None if is_whole => report_rollback(cores, shard.shard, |_| true),
+        Some(RebuildCause::Diverged) => report_rollback(cores, shard.shard, |other| other == shard.shard),
+        _ => {}
     }
     let shard = shard.shard.0;
     let reason = match cause {
@@ -262,12 +280,13 @@ async fn run_repair(
     Ok(())
 }
 
-/// Reports that the local replica may have lost writes that only it had, unless the cause was already
-/// reported at startup.
-fn report_rollback(cores: &Cores, shard: ShardId) {
+/// Reports that the local replicas that match `is_affected` may have lost writes that only they had, unless
+/// the damage to the `rebuilt` one was already reported.
+fn report_rollback(cores: &Cores, rebuilt: ShardId, is_affected: impl Fn(ShardId) -> bool) {
     let (node, meta) = (NodeId(cores.node()), cores.view().current());
     let mut reports = meta.losses.reports.iter().filter(|report| report.node == node);
-    if !reports.any(|report| report.shards.iter().any(|lost| lost.id == shard)) {
-        cores.report_loss(node, LossCause::RolledBack, vec![shard]);
+    if !reports.any(|report| report.shards.iter().any(|lost| lost.id == rebuilt)) {
+        let shards = meta.shards_on(node).map(|(_, shard, _)| shard.id).filter(|shard| is_affected(*shard));
+        cores.report_loss(node, LossCause::RolledBack, shards.collect());
     }
 }

@@ -58,7 +58,7 @@ pub(super) async fn fetch(
 }
 
 /// Replaces the local replica with its union with the one on `source`. Either may be corrupt. Returns false,
-/// and changes nothing, if some rows are unreadable in both. It counts as a [`fetch`] of the shard.
+/// and changes nothing, if neither can supply some rows. It counts as a [`fetch`] of the shard.
 pub(super) async fn merge(
     cores: &Cores,
     nodes: &dyn Nodes,
@@ -76,6 +76,23 @@ pub(super) async fn merge(
         }
     };
     replica.repair(merge).await
+}
+
+/// Like [`merge`], but gives up the rows that neither replica can supply.
+pub(super) async fn salvage(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    shard: ShardRef,
+    donor: NodeId,
+) -> Result<(), String> {
+    let replica = SourceReplica { may_be_corrupt: true, ..SourceReplica::new(cores, nodes, shard, donor)? };
+    let salvage = async |before: ReplicaState| {
+        let donor = Box::new(replica.export(None).await?.manifest);
+        replica.fetch_files(&donor).await?;
+        let salvaged = replica.run_locally(FileRequest::Salvage { shard, donor }).await?;
+        replica.install(decode_exact(&salvaged).map_err(|malformed| malformed.0)?, before).await
+    };
+    replica.repair(salvage).await
 }
 
 /// A remote replica to fetch from, and the local core that stores the files.

@@ -2,12 +2,12 @@
 
 use std::rc::Rc;
 
-use tidemark_engine::Result;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{ShardRef, Version, binary};
 use tidemark_engine::store::Transfer;
+use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;
 
 use super::Server;
@@ -54,6 +54,12 @@ impl<D: Disk> Server<D> {
             FileRequest::Unite { shard, source } => {
                 let token = self.cores.runtime().random();
                 return Ok(binary::encode(&self.store.unite(shard, &source, token).await?));
+            }
+            FileRequest::Salvage { shard, donor } => {
+                let meta = self.cores.view().current();
+                let last_delete = meta.live_group(shard.group).ok_or(Error::Closed)?.last_delete;
+                let token = self.cores.runtime().random();
+                return Ok(binary::encode(&self.store.salvage(shard, &donor, last_delete, token).await?));
             }
             FileRequest::Verify { shard } => self.spawn_verification(shard),
             FileRequest::WalPosition { shard } => {

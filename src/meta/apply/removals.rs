@@ -1,4 +1,4 @@
-//! Records the history of deletes and drops for continuous queries.
+//! Records the history of deletes and drops, for continuous queries and to find rolled-back replicas.
 //!
 //! Replicas may receive a row long after it was written, or more than once. The leader uses this history to
 //! keep such a row from recomputing a window that has lost points since. The history covers every database,

@@ -17,9 +17,6 @@ use super::history::{Action, Cause, History, Key, OperationId, Written};
 use super::run::Run;
 use super::world::address;
 
-/// Damage to two disks within this time counts as simultaneous, because a repair may not have finished.
-const OVERLAP_NS: u64 = 10_000_000_000;
-
 /// What is known about one node's disk.
 #[derive(Default)]
 pub struct DiskRecord {
@@ -46,8 +43,6 @@ pub struct Audit {
     pub disks: Vec<DiskRecord>,
     /// When any disk last had a corrupt block. `None` if no block was ever corrupted.
     pub corrupt_ns: Option<u64>,
-    /// Corrupt shards that have had no sound replica.
-    pub beyond_repair: BTreeSet<ShardId>,
 }
 
 impl Audit {
@@ -79,11 +74,36 @@ impl Audit {
         self.disks[node].damaged_ns.is_some_and(|damaged_ns| damaged_ns >= time_ns)
     }
 
+    /// Returns whether a shard's only replica is corrupt, so that only a backup can repair it.
+    pub fn is_beyond_repair(&self, shard: &ShardInfo) -> bool {
+        shard.owners.len() == 1
+            && self.serving(shard).any(|node| self.disks[node].contents.unreadable.contains(&shard.id))
+    }
+
+    /// Notes the deletes that no serving owner of a shard has kept since.
+    fn mark_undone_deletes(&self, history: &mut History) {
+        for operation in &mut history.operations {
+            if let Action::Delete { undone, .. } = &mut operation.action {
+                let is_forgotten = |shard: &&ShardInfo| {
+                    self.serving(shard).all(|owner| self.was_damaged_since(owner, operation.start_ns))
+                };
+                let shards = self.meta.live_shards().map(|(_, shard)| shard);
+                undone.extend(shards.filter(is_forgotten).map(|shard| shard.id));
+            }
+        }
+    }
+
     /// Returns whether a copy exists that G1 protects: on a serving owner, or in an undelivered hint.
     fn has_protected_copy(&self, history: &History, written: Written<'_>, shard: &ShardInfo) -> bool {
+        let is_corrupt = |node: usize| self.disks[node].contents.unreadable.contains(&shard.id);
+        // A replica that has not kept its disk may be rebuilt from what is left of a corrupt one.
+        let may_be_replaced = |node: usize| {
+            self.was_damaged_since(node, written.write.start_ns) && self.serving(shard).any(is_corrupt)
+        };
         let is_stored = self.serving(shard).any(|node| {
-            let contents = &self.disks[node].contents;
-            !contents.unreadable.contains(&shard.id) && history.contains(&contents.values, written)
+            !is_corrupt(node)
+                && !may_be_replaced(node)
+                && history.contains(&self.disks[node].contents.values, written)
         });
         let is_pending =
             |target: NodeId| shard.has_replica_on(target) && !written.point.stored_on.contains(&target);
@@ -134,6 +154,7 @@ impl Run {
         }
         if previous.nodes.iter().any(|info| meta.node(info.id).is_none()) {
             audit.last_removal_ns = Some(now_ns);
+            audit.mark_undone_deletes(&mut self.history.borrow_mut());
         }
         for (group, shard) in meta.live_shards() {
             let before = previous.live_group(group.id).and_then(|group| group.shard(shard.id));
@@ -191,6 +212,9 @@ impl Run {
         self.world.set_disk(node, damaged.clone());
         let (audit, history) = (&mut *self.audit.borrow_mut(), &mut *self.history.borrow_mut());
         let previous = audit.reread(node, &damaged, history, self.now_ns());
+        if cause != Cause::DeletedHints {
+            audit.disks[node].damaged_ns = Some(self.now_ns());
+        }
         let is_destroyed = |written: Written<'_>, shard: &ShardInfo| {
             let contents = &audit.disks[node].contents;
             let had_copy = history.may_contain(&previous.values, written)
@@ -201,31 +225,10 @@ impl Run {
         };
         let destroyed = select_points(audit, history, is_destroyed);
         self.mark_destroyed(history, destroyed, cause);
-        if cause == Cause::DeletedHints {
-            return;
-        }
-        audit.disks[node].damaged_ns = Some(self.now_ns());
         if cause == Cause::CorruptBlock {
             audit.corrupt_ns = Some(self.now_ns());
         }
-        let meta = Arc::clone(&audit.meta);
-        for (_, shard) in meta.live_shards() {
-            // The rows of a corrupt file may be on no other replica if all of those were damaged too.
-            let is_corrupt = |owner: usize| audit.disks[owner].contents.unreadable.contains(&shard.id);
-            let since_ns = self.now_ns().saturating_sub(OVERLAP_NS);
-            if audit.serving(shard).all(|owner| is_corrupt(owner) || audit.was_damaged_since(owner, since_ns))
-                && audit.serving(shard).any(is_corrupt)
-            {
-                audit.beyond_repair.insert(shard.id);
-            }
-            for operation in &mut history.operations {
-                if let Action::Delete { undone, .. } = &mut operation.action
-                    && audit.serving(shard).all(|owner| audit.was_damaged_since(owner, operation.start_ns))
-                {
-                    undone.insert(shard.id);
-                }
-            }
-        }
+        audit.mark_undone_deletes(history);
     }
 
     fn mark_destroyed(&self, history: &mut History, points: Vec<(OperationId, Key)>, cause: Cause) {

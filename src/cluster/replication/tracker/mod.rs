@@ -9,11 +9,14 @@
 //!
 //! Timestamps are those of the hybrid logical clock (HLC). Names that end in `_ns` are local monotonic times.
 
+mod corruption;
+mod deletes;
 mod member;
 mod owners;
 mod replica;
 mod round;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -82,6 +85,9 @@ pub(crate) struct Tracker {
     fence: u64,
     promise_wanted: u64,
     complete_until: u64,
+    has_had_lease: bool,
+    /// Whether `replicas` has every replica that existed before this node started.
+    knows_old_replicas: bool,
     empty: Rc<ReplicaState>,
 }
 
@@ -113,6 +119,8 @@ impl Tracker {
             fence,
             promise_wanted,
             complete_until,
+            has_had_lease: false,
+            knows_old_replicas: false,
             empty,
         }
     }
@@ -138,6 +146,11 @@ impl Tracker {
         }
     }
 
+    /// Records that this node holds the metadata lease. Later steps must use metadata from after this call.
+    pub(crate) fn record_lease(&mut self) {
+        self.has_had_lease = true;
+    }
+
     /// Records the end of a repair. The local status must be requested again before the next step.
     pub(crate) fn finish_repair(&mut self, shard: ShardId, has_succeeded: bool, now_ns: u64) {
         if let Some((repair, replica)) = self.running.remove(&shard).zip(self.replicas.get_mut(&shard)) {
@@ -156,8 +169,10 @@ impl Tracker {
 
     /// Records that a merge has found `source` unable to supply the rows that are unreadable here.
     pub(crate) fn exhaust_source(&mut self, shard: ShardId, source: NodeId) {
-        if let Some(replica) = self.replicas.get_mut(&shard) {
-            replica.exhausted_sources.insert(source);
+        if let Some(corruption) =
+            self.replicas.get_mut(&shard).and_then(|replica| replica.corruption.as_mut())
+        {
+            corruption.exhausted_sources.insert(source);
         }
     }
 
@@ -169,6 +184,7 @@ impl Tracker {
         if self.index.replace(meta.index) != Some(meta.index) {
             self.update_replicas(meta);
         }
+        self.knows_old_replicas = self.has_had_lease;
         self.update_contacts(now_ns);
         self.fence = self.fence.max(self.lowest_promise(meta, &members).unwrap_or(0));
         let delivering = self.members.values().filter(|member| {
@@ -188,6 +204,7 @@ impl Tracker {
             now_ns,
             oldest_pending: pending.min().unwrap_or(u64::MAX),
             excused_deletes: excused.map(|delete| delete.version).collect(),
+            has_had_lease: self.has_had_lease,
         };
         let snapshots = || self.members.values().map(Member::fresh_snapshot);
         Evaluation {
@@ -242,20 +259,28 @@ impl Tracker {
     /// Starts and stops tracking replicas as the metadata requires, and activates those that it has changed.
     fn update_replicas(&mut self, meta: &ClusterMeta) {
         let mut previous = std::mem::take(&mut self.replicas);
+        let earlier_deletes = LazyCell::new(|| deletes::earlier_deletes(meta));
         for (group, info, _) in meta.shards_on(self.local_node) {
             let known = previous.remove(&info.id);
             if known
                 .as_ref()
-                .is_none_or(|known| known.info != *info || known.last_delete != group.last_delete)
+                .is_none_or(|known| known.info != *info || known.deletes.last != group.last_delete)
             {
                 self.active.insert(info.id);
             }
-            let shard = ShardRef { shard: info.id, group: group.id };
-            let mut replica = known.unwrap_or_else(|| TrackedReplica::new(shard, info.clone(), (0, 0)));
+            let (shard, is_new) = (ShardRef { shard: info.id, group: group.id }, known.is_none());
+            let mut replica = known.unwrap_or_else(|| TrackedReplica::new(shard, info.clone()));
+            replica.deletes.is_verified |= is_new && self.knows_old_replicas;
             if replica.info != *info {
                 replica.set_owners(info.clone());
             }
-            replica.last_delete = group.last_delete;
+            replica.deletes.last = group.last_delete;
+            let is_verified = replica.deletes.is_verified;
+            replica.deletes.earlier =
+                if is_verified { None } else { earlier_deletes.get(&group.id).cloned() }.unwrap_or_default();
+            if !replica.deletes.earlier.is_empty() {
+                self.active.insert(info.id);
+            }
             replica.is_repair_running = self.running.contains_key(&info.id);
             self.replicas.insert(info.id, replica);
         }
@@ -332,7 +357,8 @@ impl Tracker {
         evaluation.promise_wanted = evaluation.promise_wanted.max(verdict.promise_wanted);
         evaluation.plan.is_urgent |= verdict.is_catching_up;
         evaluation.plan.advances.extend(verdict.advance.map(|advance| (replica.shard, owner, advance)));
-        let is_rebuild = |repair: &Repair| matches!(repair, Repair::Rebuild(..) | Repair::Merge(_));
+        let is_rebuild =
+            |repair: &Repair| matches!(repair, Repair::Rebuild(..) | Repair::Merge(_) | Repair::Salvage(_));
         let has_room = |repair: &Repair| {
             let rebuilds = self.running.values().filter(|repair| is_rebuild(repair)).count();
             self.running.len() < REPAIRS_MAX && (!is_rebuild(repair) || rebuilds < REBUILDS_MAX)

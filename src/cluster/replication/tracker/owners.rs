@@ -44,7 +44,19 @@ impl Owner<'_> {
 
     /// Returns whether the union of the two is safe, because neither lacks what the other has settled.
     pub(super) fn can_merge_with(&self, other: &Self) -> bool {
-        !self.was_rolled_back(other) && !other.was_rolled_back(self) && !self.diverges_from(other)
+        self.state.imports == other.state.imports
+            && !self.was_rolled_back(other)
+            && !other.was_rolled_back(self)
+            && !self.diverges_from(other)
+    }
+
+    /// Of two replicas that cannot be merged, returns whether the other is to be rebuilt from this one.
+    pub(super) fn outranks(&self, other: &Self) -> bool {
+        match self.diverges_from(other) {
+            true => other.must_yield_to(self),
+            false if self.was_rolled_back(other) => false,
+            false => other.was_rolled_back(self) || self.state.imports > other.state.imports,
+        }
     }
 
     /// Of replicas that diverge, the one with the highest rank is kept.

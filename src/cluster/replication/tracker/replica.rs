@@ -3,13 +3,15 @@
 //! Under continuous writes, two replicas are never equal at any one moment. A replica is therefore *current*
 //! if it has caught up with a recent state of every reachable owner, even though they have moved on since.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
 use tidemark_engine::model::{NodeId, ShardRef, Version};
 use tidemark_meta::ShardInfo;
 
+use super::corruption::Corruption;
+use super::deletes::{ExpectedDeletes, Peers};
 use super::member::{Contact, Snapshot};
 use super::owners::Owner;
 use super::round::{self, Round};
@@ -41,6 +43,8 @@ pub(crate) enum Repair {
     Merge(NodeId),
     /// Records in the metadata that no owner can supply the rows of a corrupt file.
     ReportLoss,
+    /// Replaces the corrupt local replica with the rows that it and the one on this node can supply.
+    Salvage(NodeId),
     /// Records in the metadata that a joining replica is complete.
     FinishJoining,
 }
@@ -61,6 +65,8 @@ pub(super) struct Step {
     pub oldest_pending: u64,
     /// The deletes that the metadata says this node need not have applied yet.
     pub excused_deletes: Vec<Version>,
+    /// Whether the metadata is known to have every delete that was acknowledged before this node started.
+    pub has_had_lease: bool,
 }
 
 /// The result of comparing a replica with the other owners.
@@ -92,19 +98,12 @@ struct Backlog {
 pub(super) struct TrackedReplica {
     pub shard: ShardRef,
     pub info: ShardInfo,
-    /// The version of the newest delete in the shard's group.
-    pub last_delete: Version,
+    pub deletes: ExpectedDeletes,
     pub is_repair_running: bool,
-    /// The delete that the replica should have had in the last step, but did not.
-    missed_delete: Option<Version>,
-    /// See [`update_suspicion`](Self::update_suspicion).
-    is_suspect: bool,
     /// The repair that anti-entropy has asked for.
     pub requested: Option<RepairRequest>,
-    /// While the replica is corrupt: the owners that are corrupt in the same place, and whether the loss has
-    /// been reported.
-    pub exhausted_sources: BTreeSet<NodeId>,
-    is_loss_reported: bool,
+    /// Set while the replica is corrupt.
+    pub corruption: Option<Corruption>,
     backlogs: BTreeMap<NodeId, Backlog>,
     round: Option<Round>,
     failures: u32,
@@ -116,17 +115,14 @@ pub(super) struct TrackedReplica {
 }
 
 impl TrackedReplica {
-    pub(super) fn new(shard: ShardRef, info: ShardInfo, last_delete: Version) -> Self {
+    pub(super) fn new(shard: ShardRef, info: ShardInfo) -> Self {
         Self {
             shard,
             info,
-            last_delete,
+            deletes: ExpectedDeletes::default(),
             is_repair_running: false,
-            missed_delete: None,
-            is_suspect: false,
             requested: None,
-            exhausted_sources: BTreeSet::new(),
-            is_loss_reported: false,
+            corruption: None,
             backlogs: BTreeMap::new(),
             round: None,
             failures: 0,
@@ -148,7 +144,6 @@ impl TrackedReplica {
 
     pub(super) fn finish_repair(&mut self, repair: Repair, has_succeeded: bool, now_ns: u64) {
         (self.is_repair_running, self.requested) = (false, None);
-        self.is_loss_reported |= repair == Repair::ReportLoss;
         if !has_succeeded {
             let delay_ns = RETRY_DELAY_MIN_NS.saturating_mul(2u64.saturating_pow(self.failures));
             (self.failures, self.retry_at_ns) =
@@ -156,11 +151,13 @@ impl TrackedReplica {
             return;
         }
         self.failures = 0;
-        self.is_copied = match repair {
-            Repair::CatchUp(_) | Repair::Merge(_) | Repair::ReportLoss => self.is_copied,
-            Repair::Rebuild(..) => true,
-            Repair::FinishJoining => false,
-        };
+        match (repair, &mut self.corruption) {
+            (Repair::Rebuild(..), _) => (self.is_copied, self.corruption) = (true, None),
+            (Repair::Salvage(_), _) => self.corruption = None,
+            (Repair::FinishJoining, _) => self.is_copied = false,
+            (Repair::ReportLoss, Some(corruption)) => corruption.is_loss_reported = true,
+            _ => {}
+        }
         // The source may have lost part of the backlog in the meantime. The rest has arrived.
         if let Repair::CatchUp(source) | Repair::Rebuild(source, _) = repair
             && let Some(backlog) = self.backlogs.get_mut(&source)
@@ -173,17 +170,16 @@ impl TrackedReplica {
     pub(super) fn evaluate(&mut self, local: &Owner<'_>, owners: &[Owner<'_>], step: &Step) -> Verdict {
         let peers = || owners.iter().filter(|owner| owner.node != local.node);
         peers().for_each(|peer| self.update_backlog(local, peer));
-        if !local.state.is_corrupt {
-            (self.exhausted_sources, self.is_loss_reported) = Default::default();
-        }
+        let known = self.corruption.take();
+        self.corruption = local.state.is_corrupt.then(|| known.unwrap_or_else(|| Corruption::new(local)));
         self.requested.take_if(|request| {
             local.is_joining || !peers().any(|peer| peer.node == request.source && peer.is_sound_source())
         });
-        let lacks_delete = self.lacks_last_delete(local);
-        let misses_delete = lacks_delete && !step.excused_deletes.contains(&self.last_delete);
-        self.update_suspicion(local, owners, misses_delete);
+        let lacks_delete = self.deletes.lacks_last(local.state);
+        let misses_delete =
+            self.deletes.may_have_missed(local.state, self.serving_peers(local, owners), step);
         // A joining replica cannot get a delete that no owner has, and the watermark waits for it to finish.
-        let is_damaged = (misses_delete || self.is_suspect) && !local.is_joining
+        let is_damaged = misses_delete && !local.is_joining
             || peers().any(|peer| local.was_rolled_back(peer) || local.must_yield_to(peer))
             || local.state.is_corrupt && peers().any(Owner::is_sound_source);
         let lag = |backlog: &Backlog| match backlog.caught_up_with {
@@ -198,13 +194,12 @@ impl TrackedReplica {
         let is_due = !self.is_repair_running && step.now_ns >= self.retry_at_ns;
         let repair = match is_due {
             true if local.is_joining => self.next_step_of_joining(local, owners, is_damaged, step),
-            true if self.has_unreported_loss(local, owners) => Some(Repair::ReportLoss),
             true => self.choose_repair(local, owners, step).or_else(|| self.requested_repair()),
             false => None,
         };
 
         let is_round_possible = round::is_possible(local, owners);
-        let after_delete = if lacks_delete { self.last_delete.0 + 1 } else { 0 };
+        let after_delete = if lacks_delete { self.deletes.last.0 + 1 } else { 0 };
         let goal = owners.iter().map(|owner| owner.state.coverage.end()).fold(after_delete, u64::max);
         self.round
             .take_if(|_| !is_round_possible || owners.iter().any(|owner| owner.member.previous.is_none()));
@@ -223,7 +218,7 @@ impl TrackedReplica {
             is_active: is_damaged
                 || lacks_delete
                 || self.requested.is_some()
-                || local.state.is_corrupt && !self.is_loss_reported
+                || self.corruption.as_ref().is_some_and(|found| !found.is_loss_reported || owners.len() > 1)
                 || local.is_joining
                 || !self.backlogs.is_empty()
                 || is_unsettled && all_are_fresh,
@@ -244,45 +239,17 @@ impl TrackedReplica {
         self.backlogs.insert(peer.node, backlog);
     }
 
-    /// A replica that has missed a delete may have missed earlier ones, so applying a later delete does not
-    /// make it current. Only catching up with another serving replica does.
-    fn update_suspicion(&mut self, local: &Owner<'_>, owners: &[Owner<'_>], misses_delete: bool) {
-        // The local state may be a moment older than the metadata, so once is not enough.
-        let missed = misses_delete.then_some(self.last_delete);
-        let missed_before = std::mem::replace(&mut self.missed_delete, missed);
+    fn serving_peers(&self, local: &Owner<'_>, owners: &[Owner<'_>]) -> Peers {
         let peers = || owners.iter().filter(|owner| owner.node != local.node && !owner.is_joining);
         let has_caught_up = |peer: &Owner<'_>| {
             peer.member.contact == Contact::Fresh
                 && self.backlogs.get(&peer.node).is_none_or(|backlog| backlog.caught_up_with.is_some())
         };
-        self.is_suspect = match missed {
-            Some(_) => self.is_suspect || missed == missed_before,
-            None => self.is_suspect && peers().next().is_some() && !peers().any(has_caught_up),
-        };
-    }
-
-    /// Returns whether the replica lacks a delete. This shows a rollback even if no other owner is reachable.
-    fn lacks_last_delete(&self, local: &Owner<'_>) -> bool {
-        self.last_delete > (0, 0)
-            && self.last_delete.0 >= local.state.watermark
-            && !local.state.coverage.contains_delete(self.last_delete)
-    }
-
-    /// Returns whether the replica is corrupt, and every other owner is known to be unable to repair it.
-    fn has_unreported_loss(&self, local: &Owner<'_>, owners: &[Owner<'_>]) -> bool {
-        let mut peers = owners.iter().filter(|owner| owner.node != local.node && !owner.is_joining);
-        let is_useless = |peer: &Owner<'_>| match peer.state.is_corrupt {
-            true => !self.can_salvage_from(local, peer),
-            false => peer.was_rolled_back(local),
-        };
-        local.state.is_corrupt
-            && !self.is_loss_reported
-            && peers.all(|peer| peer.is_in_step && is_useless(peer))
-    }
-
-    /// Returns whether a merge with a corrupt peer may repair the replica.
-    fn can_salvage_from(&self, local: &Owner<'_>, peer: &Owner<'_>) -> bool {
-        !peer.is_joining && local.can_merge_with(peer) && !self.exhausted_sources.contains(&peer.node)
+        match peers().next() {
+            None => Peers::None,
+            Some(_) if peers().any(has_caught_up) => Peers::CaughtUp,
+            Some(_) => Peers::NotCaughtUp,
+        }
     }
 
     fn requested_repair(&self) -> Option<Repair> {
@@ -293,6 +260,11 @@ impl TrackedReplica {
     }
 
     fn choose_repair(&self, local: &Owner<'_>, owners: &[Owner<'_>], step: &Step) -> Option<Repair> {
+        let corruption = self.corruption.as_ref();
+        if let Some(repair) = corruption.and_then(|corruption| corruption.give_up(local, owners)) {
+            return Some(repair);
+        }
+        let can_replace = |peer: &Owner<'_>| corruption.is_some_and(|found| found.can_rebuild_from(peer));
         let peers = owners.iter().filter(|owner| owner.node != local.node && owner.is_available());
         let repairs = peers.filter_map(|peer| {
             let backlog = self.backlogs.get(&peer.node);
@@ -304,7 +276,7 @@ impl TrackedReplica {
             let wait_ns = if step.oldest_pending < missing.end() { HINT_WAIT_NS } else { ARRIVAL_WAIT_NS };
             let is_empty = local.state.coverage.is_empty() && local.state.watermark == 0;
             let rebuild = |cause| peer.is_sound_source().then_some(Repair::Rebuild(peer.node, cause));
-            if local.state.is_corrupt && peer.is_sound_source() {
+            if can_replace(peer) {
                 rebuild(RebuildCause::Corrupt)
             } else if local.must_yield_to(peer) && !owners.iter().any(|owner| peer.must_yield_to(owner)) {
                 // A source that must itself be rebuilt could make this replica alternate between two.
@@ -315,10 +287,10 @@ impl TrackedReplica {
                 && (has_waited(IMPORT_WAIT_NS) || is_empty && backlog?.caught_up_with.is_none())
             {
                 rebuild(RebuildCause::MissingImport)
-            } else if local.state.is_corrupt && !owners.iter().any(Owner::is_sound_source) {
-                self.can_salvage_from(local, peer).then_some(Repair::Merge(peer.node))
             } else {
-                None
+                let should_merge =
+                    corruption?.should_merge_with(local, peer) && !owners.iter().any(can_replace);
+                should_merge.then_some(Repair::Merge(peer.node))
             }
         });
         self.rotate(repairs.collect())

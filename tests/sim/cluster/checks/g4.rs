@@ -23,7 +23,6 @@ pub fn check_owners(audit: &Audit, history: &History, now_ns: u64) -> Verdict {
             if let Some((written, delete)) = deleted_by(history, *key, *id, now_ns)
                 && let Some(shard) = key.shard(&audit.meta)
                 && audit.serving(shard).any(|owner| owner == node)
-                && !audit.beyond_repair.contains(&shard.id)
             {
                 return Err(format!(
                     "node {} still stores {written}, which delete #{delete} removed",

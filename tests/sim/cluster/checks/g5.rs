@@ -59,12 +59,12 @@ fn check_placement(run: &Run) -> Verdict {
     let waits_for_moves = run.seed % SEEDS_PER_FINISHED_MOVE == 1;
     let is_unfinished = |shard: &&ShardInfo| {
         let is_joining = shard.owners.iter().any(|owner| owner.state == OwnerState::Joining);
-        !audit.beyond_repair.contains(&shard.id) && (is_joining || waits_for_moves && shard.is_moving())
+        is_joining || waits_for_moves && shard.is_moving()
     };
     if let Some(shard) = audit.meta.live_shards().map(|(_, shard)| shard).find(is_unfinished) {
         return Err(format!("a shard is still being copied: {shard:?}"));
     }
-    if needs_owners(&audit.meta, &[]) && audit.beyond_repair.is_empty() {
+    if needs_owners(&audit.meta, &[]) {
         return Err("a shard has too few owners".to_owned());
     }
     Ok(())
@@ -80,10 +80,11 @@ async fn check_data(run: &Run, random: &mut Random) -> Verdict {
     run.audit_disks();
     let audit = run.audit.borrow();
     let mut stored = Values::new();
-    for (_, shard) in audit.meta.live_shards().filter(|(_, shard)| !audit.beyond_repair.contains(&shard.id)) {
+    for (_, shard) in audit.meta.live_shards().filter(|(_, shard)| !audit.is_beyond_repair(shard)) {
         stored.append(&mut equal_replicas(&audit, shard)?);
     }
-    for response in responses.iter().filter(|_| audit.beyond_repair.is_empty()) {
+    let is_readable = !audit.meta.live_shards().any(|(_, shard)| audit.is_beyond_repair(shard));
+    for response in responses.iter().filter(|_| is_readable) {
         if !response.is_clean() {
             return Err(format!("{response} is still incomplete"));
         }

@@ -1,6 +1,5 @@
 //! G8: `SHOW LOSS` covers every acknowledged write that is gone, within the limits of decision 014.
 
-use tidemark::write::Consistency;
 use tidemark_meta::ShardInfo;
 
 use super::Verdict;
@@ -39,25 +38,21 @@ fn check(run: &Run, audit: &Audit, history: &History) -> Verdict {
         let is_undetectable = matches!(cause, Cause::Rollback | Cause::DeletedHints | Cause::CorruptWalTail)
             && (run.replicas == 1 && cause != Cause::DeletedHints
                 || !has_witness(run, audit, history, written, shard));
-        if !is_reported && !is_undetectable && !is_documented_limit(run, written, cause) {
+        let is_overwritten = matches!(cause, Cause::CorruptBlock | Cause::CorruptWal)
+            && was_only_replica_rolled_back(run, written);
+        if !is_reported && !is_undetectable && !is_overwritten {
             return Err(format!("{written} was lost through {cause:?}, but no loss is reported"));
         }
     }
     Ok(())
 }
 
-/// Returns whether docs/cluster.md lists the unreported loss under "Limits".
-fn is_documented_limit(run: &Run, written: Written<'_>, cause: Cause) -> bool {
-    match cause {
-        // A removed node takes its hints for other nodes' shards with it.
-        Cause::Removal => written.write.has_level(Consistency::Any) && written.point.stored_on.is_empty(),
-        // Restoring the only replica from a snapshot also removes the corrupt file, before it is found.
-        Cause::CorruptBlock if run.replicas == 1 => {
-            let since_write = written.write.start_ns..=run.now_ns();
-            run.timeline.borrow().during(&since_write).any(|episode| episode.fault == Fault::Rollback)
-        }
-        _ => false,
-    }
+/// Returns whether a shard's only replica was rolled back after a write, which G8 need not detect. The
+/// rollback also removes the evidence of any earlier corruption.
+fn was_only_replica_rolled_back(run: &Run, written: Written<'_>) -> bool {
+    let since_write = written.write.start_ns..=run.now_ns();
+    run.replicas == 1
+        && run.timeline.borrow().during(&since_write).any(|episode| episode.fault == Fault::Rollback)
 }
 
 fn survives(audit: &Audit, history: &History, written: Written<'_>, shard: &ShardInfo) -> bool {

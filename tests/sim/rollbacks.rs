@@ -1,0 +1,59 @@
+//! Tests of replicas that are restored from a snapshot of their node's current process.
+
+use tidemark::write::Consistency;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_engine::model::NodeId;
+use tidemark_meta::LossCause;
+
+use crate::anti_entropy::{owners, sleep};
+use crate::cluster::World;
+use crate::outages::{node, start_stable_cluster};
+use crate::repair::simulate_cluster;
+use crate::stale_reads::warnings;
+
+/// Stops a node, and restores its data and WAL directories.
+fn roll_back(world: &World, index: usize, snapshot: &SimDisk) {
+    world.kill(index, false);
+    world.set_disk(index, world.disk(index).with_paths_from(snapshot, |path| !path.starts_with("journal")));
+}
+
+#[test]
+fn delete_that_is_applied_at_startup_does_not_hide_a_lost_one() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 2).await;
+        let [restored, other] = owners(&world)[..] else { panic!("the shard does not have two owners") };
+        let (snapshot, coordinator) = (world.disk(restored).durable_copy(), node(&world, other));
+        coordinator.query(0, "DELETE FROM m WHERE time < 5000").await.expect("delete failed");
+        roll_back(&world, restored, &snapshot);
+        coordinator.query(0, "DELETE FROM m WHERE time = 9000").await.expect("delete failed");
+        world.kill(other, false);
+        world.start(restored, 1).await.expect("failed to start the node");
+        for _ in 0..10 {
+            sleep(&world, 1).await;
+            if let Ok(result) = node(&world, restored).query(0, "SELECT v FROM m WHERE time < 5000").await {
+                assert!(result.series.is_empty() || !warnings(&result).is_empty(), "deleted rows returned");
+            }
+        }
+    });
+}
+
+#[test]
+fn rollback_that_one_shard_reveals_is_reported_for_all_shards_of_the_node() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 2).await;
+        let restored = owners(&world)[0];
+        let snapshot = world.disk(restored).durable_copy();
+        node(&world, 0).write_with_consistency(Consistency::All, 0, "m w=1i 1").await.expect("write failed");
+        sleep(&world, 10).await;
+        roll_back(&world, restored, &snapshot);
+        world.start(restored, 1).await.expect("failed to start the node");
+        sleep(&world, 10).await;
+        let cores = node(&world, restored).cores().clone();
+        let meta = cores.view().current();
+        let reports = meta.losses.reports.iter().filter(|report| report.cause == LossCause::RolledBack);
+        let reported: Vec<_> = reports.flat_map(|report| &report.shards).map(|shard| shard.id).collect();
+        let owned: Vec<_> = meta.shards_on(NodeId(cores.node())).map(|(_, shard, _)| shard.id).collect();
+        assert!(owned.len() > 1);
+        assert_eq!(reported, owned);
+    });
+}

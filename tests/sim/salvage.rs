@@ -1,0 +1,121 @@
+//! Tests of a corrupt replica whose rows the other owner lacks.
+
+use tidemark::write::Consistency;
+use tidemark_engine::disk::sim::SimDisk;
+use tidemark_meta::LossCause;
+
+use crate::anti_entropy::{owners, sleep};
+use crate::cluster::{NODES, World};
+use crate::outages::node;
+use crate::repair::{data_files, simulate_cluster};
+use crate::stale_reads::warnings;
+
+/// Enough for several blocks.
+const VALUES: i64 = 8_000;
+
+/// Starts a cluster whose database has two replicas, and returns the owners of the series `m`.
+async fn start(world: &World) -> [usize; 2] {
+    for index in 0..NODES {
+        world.start(index, 1).await.expect("failed to start the node");
+    }
+    node(world, 0).query(0, "CREATE DATABASE db WITH REPLICATION 2").await.expect("failed to create it");
+    write(world, 0, "first", 1).await;
+    sleep(world, 5).await;
+    owners(world).try_into().expect("the shard does not have two owners")
+}
+
+async fn write(world: &World, index: usize, field: &str, count: i64) {
+    let line = |row: i64| format!("m {field}={}i {row}\n", row.pow(3) * 7_919 % 1_000_000_007);
+    let lines: String = (0..count).map(line).collect();
+    node(world, index).write_with_consistency(Consistency::One, 0, &lines).await.expect("write failed");
+}
+
+/// Stops a node, corrupts a block of its largest file, and deletes its hints.
+fn corrupt(world: &World, index: usize) {
+    world.kill(index, false);
+    let disk = world.disk(index).with_paths_from(&SimDisk::new(0), |path| path.starts_with("hints"));
+    let (path, bytes) = data_files(&disk).into_iter().max_by_key(|(_, bytes)| bytes.len()).expect("no file");
+    disk.flip_bits(&path, bytes.len() / 2, 4);
+    world.set_disk(index, disk);
+}
+
+/// Starts both owners and waits for the repair. Returns the number of values of `v`, on which all nodes must
+/// agree without a warning.
+async fn recover(world: &World, owners: [usize; 2]) -> i64 {
+    for index in owners {
+        world.start(index, 1).await.expect("failed to start the node");
+    }
+    sleep(world, 60).await;
+    let meta = node(world, 0).cores().view().current();
+    assert!(meta.losses.reports.iter().any(|report| report.cause == LossCause::CorruptFile));
+    let mut counts = Vec::new();
+    for index in 0..NODES {
+        let result = node(world, index).query(0, "SELECT v FROM m").await.expect("query failed");
+        assert_eq!(warnings(&result), [""; 0]);
+        counts.push(result.series.iter().map(|series| series.rows() as i64).sum());
+    }
+    assert_eq!(counts, [counts[0]; NODES]);
+    counts[0]
+}
+
+/// Returns the extensions of the files that a node has put in quarantine.
+fn quarantined(world: &World, index: usize) -> Vec<String> {
+    let paths = world.disk(index).files().into_iter().map(|(path, _)| path);
+    let paths = paths.filter(|path| path.starts_with("quarantine/"));
+    let mut extensions: Vec<_> = paths.filter_map(|path| Some(path.rsplit_once('.')?.1.to_owned())).collect();
+    extensions.sort();
+    extensions.dedup();
+    extensions
+}
+
+#[test]
+fn intact_blocks_of_a_corrupt_file_reach_the_replica_that_was_down() {
+    simulate_cluster(async |world| {
+        let [first, second] = start(&world).await;
+        world.kill(second, false);
+        write(&world, first, "v", VALUES).await;
+        sleep(&world, 60).await;
+        corrupt(&world, first);
+        let count = recover(&world, [first, second]).await;
+        assert!((VALUES / 2..VALUES).contains(&count), "{count} values are left");
+        assert_eq!(quarantined(&world, first), ["corrupt"]);
+    });
+}
+
+/// Corrupts one replica, and rolls the other back to before `statement` and a later write.
+async fn corrupt_and_roll_back(world: &World, statement: &str) -> (i64, Vec<String>) {
+    let [first, second] = start(world).await;
+    write(world, first, "v", VALUES).await;
+    sleep(world, 60).await;
+    let snapshot = world.disk(second).durable_copy();
+    node(world, first).query(0, statement).await.expect(statement);
+    write(world, first, "later", 1).await;
+    sleep(world, 60).await;
+    world.kill(second, false);
+    world
+        .set_disk(second, world.disk(second).with_paths_from(&snapshot, |path| !path.starts_with("journal")));
+    corrupt(world, first);
+    let count = recover(world, [first, second]).await;
+    let later = node(world, second).query(0, "SELECT later FROM m").await.expect("query failed");
+    assert_eq!(later.series.len(), 1);
+    (count, quarantined(world, first))
+}
+
+#[test]
+fn rolled_back_replica_supplies_a_corrupt_block() {
+    simulate_cluster(async |world| {
+        let outcome = corrupt_and_roll_back(&world, "SHOW MEASUREMENTS").await;
+        assert_eq!(outcome, (VALUES, vec!["corrupt".to_owned()]));
+    });
+}
+
+#[test]
+fn rolled_back_replica_that_missed_a_delete_supplies_no_rows_but_its_files_are_kept() {
+    simulate_cluster(async |world| {
+        let (count, quarantined) = corrupt_and_roll_back(&world, "DELETE FROM m WHERE time < 3000").await;
+        assert!((1..VALUES - 3_000).contains(&count), "{count} values are left");
+        assert_eq!(quarantined, ["corrupt", "donor"]);
+        let deleted = node(&world, 0).query(0, "SELECT v FROM m WHERE time < 3000").await;
+        assert_eq!(deleted.map(|result| result.series.len()), Ok(0));
+    });
+}
