@@ -465,3 +465,28 @@ fn query_that_is_dropped_and_created_at_once_keeps_a_record_of_its_progress() {
     );
     wait_until("the query has a record", || diagnostics(&client).contains("\"cq\""));
 }
+
+#[test]
+fn failed_run_is_retried_with_the_windows_that_its_results_depend_on() {
+    for (resample, field, expected) in [
+        ("RESAMPLE FOR 4m", "cumulative_sum(sum(v))", [(12, 9.0), (13, 12.0)]),
+        ("", "moving_average(sum(v), 3)", [(12, 3.0), (13, 3.0)]),
+    ] {
+        let node = Node::start(MANUAL_RUNS);
+        let client = node.client();
+        client.query("", "CREATE DATABASE db; CREATE DATABASE other");
+        let select = format!("SELECT {field} INTO n FROM m, other.autogen.m GROUP BY time(1m)");
+        client.query("", &format!("CREATE CONTINUOUS QUERY cq ON db {resample} BEGIN {select} END"));
+        wait_until("the first run has finished", || diagnostics(&client).contains("\"cq\""));
+        client.write(
+            "db=db",
+            &String::from_iter((10..14).map(|minute| format!("m v=3 {}\n", minute * MINUTE))),
+        );
+        client.query("", "DROP DATABASE other");
+        run_query_at(&client, "cq", 14 * MINUTE);
+        assert!(diagnostics(&client).contains("database not found"));
+        client.query("", "CREATE DATABASE other");
+        run_query_at(&client, "cq", 100 * MINUTE);
+        assert!(windows(&client, "n").ends_with(&expected), "{field}: {:?}", windows(&client, "n"));
+    }
+}

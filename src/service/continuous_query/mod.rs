@@ -36,9 +36,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use tidemark_engine::Error;
 use tidemark_engine::model::{DatabaseId, NodeId, TimeRange};
 use tidemark_line_protocol::Precision;
 use tidemark_meta::{ClusterMeta, Command, ContinuousQueryRun, RunProgress};
+use tidemark_query::error::QueryError;
 use tidemark_query::result::{Cell, CollectingSink};
 use tidemark_runtime::Priority;
 
@@ -48,6 +50,7 @@ use crate::statement::executor::{Executor, RequestContext};
 use crate::write::late_points::TimeRangeSet;
 use crate::write::{Consistency, WriteBackend, WriteRequest, Writer};
 use late_reports::ReportCollector;
+use pass::Pass;
 use progress::Progress;
 use schedule::Definition;
 pub(crate) use watches::initial_watches;
@@ -55,8 +58,8 @@ pub(crate) use watches::initial_watches;
 /// Limit on the statements per query and round. The next round continues the work.
 const STATEMENTS_MAX: usize = 20;
 
-/// A run ends after this many windows have failed, because the cause probably affects all of them.
-const FAILED_WINDOWS_MAX: usize = 2;
+/// A run ends after this many ranges have failed, because the cause probably affects all of them.
+const FAILED_RANGES_MAX: usize = 2;
 
 /// Limit on the missed windows that are backfilled: one week of one-minute windows. Older ones are skipped.
 const CATCH_UP_WINDOWS_MAX: i64 = 10_080;
@@ -315,6 +318,7 @@ impl Service {
                 let request = request.filter(|request| request.selects(&database.name, &info.name));
                 if let Some(RunRequest { time, .. }) = request {
                     progress.schedule(definition.range(*time, *time));
+                    progress.pass = Pass::default();
                 }
                 let is_due = run.is_some() || request.is_some();
                 jobs.push(Job { key, database: database.name.clone(), definition, is_due });
@@ -360,19 +364,19 @@ impl Service {
             progress.pending_ranges.as_slice().iter().map(|range| job.definition.widen(*range)).collect();
         progress.pending_ranges = TimeRangeSet::new(&widened);
         progress.pass.begin_run();
-        let mut failed_windows = 0;
+        let mut failed_ranges = 0;
         for _ in 0..STATEMENTS_MAX {
             let Some(range) = self.prune_and_pick_range(job, now) else { break };
             let part = job.definition.newest_part(range, self.progress[&job.key].pass.windows_max());
             let Some(result) = self.compute(job, range, part, now).await else { continue };
             let Some(progress) = self.progress.get_mut(&job.key) else { return };
+            // A retry needs the windows before `part` if they are its warm-up.
+            let to_retry = if job.definition.warm_up_start(part.start) < part.start { range } else { part };
             match result {
-                Ok(true) => {
-                    progress.remove_computed(part);
-                }
+                Ok(true) => progress.remove_computed(part),
                 Ok(false) => {
                     progress.scheduled_ranges.remove(part);
-                    progress.pass.record_stale_read(part, now);
+                    progress.pass.record_stale_read(to_retry, now);
                     tracing::info!(
                         name = %job.key.1,
                         database = %job.database,
@@ -380,39 +384,43 @@ impl Service {
                     );
                 }
                 Err(error) => {
-                    let windows = job.definition.window_count(part);
-                    progress.pass.record_failure(part, windows);
-                    failed_windows += usize::from(windows == 1);
-                    self.record_failure(&job.key, &job.database, error);
-                    if failed_windows == FAILED_WINDOWS_MAX {
+                    match job.definition.smaller_size(part).filter(|_| exceeds_limit(&error)) {
+                        Some(windows) => progress.pass.limit_windows(windows),
+                        None => {
+                            progress.pass.record_failure(to_retry);
+                            failed_ranges += 1;
+                        }
+                    }
+                    self.record_failure(&job.key, &job.database, error.to_string());
+                    if failed_ranges == FAILED_RANGES_MAX {
                         break;
                     }
                 }
             }
         }
         if let Some(progress) = self.progress.get_mut(&job.key) {
-            progress.end_run(failed_windows > 0);
+            progress.end_run(failed_ranges > 0);
         }
     }
 
     /// Computes `part`, the newest windows of `range`. Returns whether every replica was current, or `None`
     /// if a delete has canceled a window.
     ///
-    /// What a stale replica returns must not replace an earlier result, so it is stored only for scheduled
-    /// windows. Those would otherwise have no result for as long as the replica stays stale.
+    /// What a stale replica returns is stored only for scheduled windows, which would otherwise have no
+    /// result for as long as the replica stays stale. A recomputation keeps the earlier result.
     async fn compute(
         &self,
         job: &Job,
         range: TimeRange,
         part: TimeRange,
         now: i64,
-    ) -> Option<Result<bool, String>> {
+    ) -> Option<Result<bool, QueryError>> {
         let statements = async {
             // Overlap consecutive statements, because a function such as `moving_average` produces no result
             // for the first windows of a statement (its warm-up).
             let start = job.definition.warm_up_start(part.start).max(range.start);
             match self.execute(job, TimeRange::new(start, part.end), now, true).await {
-                Err(error) if error.contains(STALE_REPLICA_ERROR) => {}
+                Err(error) if error.to_string().contains(STALE_REPLICA_ERROR) => {}
                 result => return result.map(|()| true),
             }
             let scheduled = self.progress[&job.key].scheduled_ranges.as_slice().iter();
@@ -463,8 +471,8 @@ impl Service {
         range: TimeRange,
         now: i64,
         needs_current_replicas: bool,
-    ) -> Result<(), String> {
-        let statement = job.definition.select_over(range, now)?;
+    ) -> Result<(), QueryError> {
+        let statement = job.definition.select_over(range, now).map_err(QueryError::Statement)?;
         let context = RequestContext {
             database: job.database.clone(),
             needs_current_replicas,
@@ -473,7 +481,7 @@ impl Service {
         let statement = context.resolve(statement);
         let started_ns = self.cores.runtime().monotonic_ns();
         let mut result = CollectingSink::default();
-        self.executor.execute(&statement, &context, &mut result).await.map_err(|error| error.to_string())?;
+        self.executor.execute(&statement, &context, &mut result).await?;
         let duration_ns = self.cores.runtime().monotonic_ns() - started_ns;
         let written = points_written(&result);
         let counters = self.cores.counters();
@@ -555,6 +563,19 @@ impl Service {
         self.persisted_runs = current;
         true
     }
+}
+
+/// Returns whether a statement over fewer windows may succeed.
+fn exceeds_limit(error: &QueryError) -> bool {
+    matches!(
+        error,
+        QueryError::TooManySeries { .. }
+            | QueryError::TooManyBuckets { .. }
+            | QueryError::TooManyPoints { .. }
+            | QueryError::MemoryLimitExceeded { .. }
+            | QueryError::Timeout
+            | QueryError::Engine(Error::Budget { .. } | Error::Limit { .. })
+    )
 }
 
 /// Returns whether a query uses `now()`, so that its parsed definition cannot be cached.

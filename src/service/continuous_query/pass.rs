@@ -19,7 +19,7 @@ pub(super) struct Pass {
     /// The pending windows that this pass has tried.
     tried: TimeRangeSet,
     has_failed_windows: bool,
-    /// Set after a statement has failed, which may be because it exceeded a query limit.
+    /// Set after a statement has exceeded a query limit.
     windows_max: Option<i64>,
     is_unfinished: bool,
     /// Whether the next round continues the pass. After a failure, it waits until the query is due.
@@ -34,18 +34,19 @@ impl Pass {
         self.has_backlog || !self.is_unfinished && self.retry_at.is_some_and(|retry_at| retry_at <= now)
     }
 
-    /// Starts the next pass, unless the current one is unfinished.
+    /// Starts the next pass, or continues an unfinished one with larger statements.
     pub(super) fn begin_run(&mut self) {
-        if !self.is_unfinished {
-            *self = Self { windows_max: self.windows_max, ..Self::default() };
+        match self.is_unfinished {
+            true => {
+                self.windows_max =
+                    self.windows_max.map(|windows| windows * 2).filter(|windows| *windows < WINDOWS_MAX)
+            }
+            false => *self = Self::default(),
         }
     }
 
     pub(super) fn end_run(&mut self, is_finished: bool, has_failed: bool) {
         (self.is_unfinished, self.has_backlog) = (!is_finished, !is_finished && !has_failed);
-        if is_finished && self.tried.is_empty() {
-            self.windows_max = None;
-        }
     }
 
     pub(super) fn tried(&self) -> &[TimeRange] {
@@ -65,13 +66,12 @@ impl Pass {
         self.retry_at = Some(now.saturating_add(STALE_RETRY_NS));
     }
 
-    /// Records that the statement for `range`, which has `windows` windows, has failed.
-    pub(super) fn record_failure(&mut self, range: TimeRange, windows: i64) {
-        if windows > 1 {
-            self.windows_max = Some(windows.min(self.windows_max()).max(2) / 2);
-        } else {
-            self.tried.add(range);
-            self.has_failed_windows = true;
-        }
+    pub(super) fn limit_windows(&mut self, windows: i64) {
+        self.windows_max = Some(windows);
+    }
+
+    pub(super) fn record_failure(&mut self, range: TimeRange) {
+        self.tried.add(range);
+        self.has_failed_windows = true;
     }
 }

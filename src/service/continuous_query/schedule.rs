@@ -226,13 +226,13 @@ impl Definition {
         TimeRange::new(start.max(range.start), range.end)
     }
 
-    /// Returns the number of windows in `range`, which must be aligned to them. It is approximate, but 1 only
-    /// for a single window.
-    pub(crate) fn window_count(&self, range: TimeRange) -> i64 {
-        match self.windows.bounds(range.start).1 >= range.end {
-            true => 1,
-            false => (range.end.saturating_sub(range.start) / self.interval).max(2),
-        }
+    /// Returns the number of windows to try after a statement over `range` has exceeded a limit, or `None` if
+    /// it was no larger than a scheduled run. Splitting such a run could change its results, for example
+    /// those of `cumulative_sum` or `fill`.
+    pub(crate) fn smaller_size(&self, range: TimeRange) -> Option<i64> {
+        let per_run = (self.look_back.saturating_add(self.interval - 1) / self.interval).max(1);
+        let half = range.end.saturating_sub(range.start) / self.interval / 2;
+        (self.newest_part(range, per_run) != range).then_some((half / per_run).max(1) * per_run)
     }
 
     /// Returns the `SELECT` with its time condition replaced by `range`.
