@@ -39,11 +39,11 @@ fn corrupt(world: &World, index: usize) {
     world.set_disk(index, disk);
 }
 
-/// Starts both owners and waits for the repair. Returns the number of values of `v`, on which all nodes must
+/// Starts the owners and waits for the repair. Returns the number of values of `v`, on which all nodes must
 /// agree without a warning.
-async fn recover(world: &World, owners: [usize; 2]) -> i64 {
+async fn recover(world: &World, owners: &[usize]) -> i64 {
     for index in owners {
-        world.start(index, 1).await.expect("failed to start the node");
+        world.start(*index, 1).await.expect("failed to start the node");
     }
     sleep(world, 60).await;
     let meta = node(world, 0).cores().view().current();
@@ -76,7 +76,7 @@ fn intact_blocks_of_a_corrupt_file_reach_the_replica_that_was_down() {
         write(&world, first, "v", VALUES).await;
         sleep(&world, 60).await;
         corrupt(&world, first);
-        let count = recover(&world, [first, second]).await;
+        let count = recover(&world, &[first, second]).await;
         assert!((VALUES / 2..VALUES).contains(&count), "{count} values are left");
         assert_eq!(quarantined(&world, first), ["corrupt"]);
     });
@@ -95,7 +95,7 @@ async fn corrupt_and_roll_back(world: &World, statement: &str) -> (i64, Vec<Stri
     world
         .set_disk(second, world.disk(second).with_paths_from(&snapshot, |path| !path.starts_with("journal")));
     corrupt(world, first);
-    let count = recover(world, [first, second]).await;
+    let count = recover(world, &[first, second]).await;
     let later = node(world, second).query(0, "SELECT later FROM m").await.expect("query failed");
     assert_eq!(later.series.len(), 1);
     (count, quarantined(world, first))
@@ -117,5 +117,27 @@ fn rolled_back_replica_that_missed_a_delete_supplies_no_rows_but_its_files_are_k
         assert_eq!(quarantined, ["corrupt", "donor"]);
         let deleted = node(&world, 0).query(0, "SELECT v FROM m WHERE time < 3000").await;
         assert_eq!(deleted.map(|result| result.series.len()), Ok(0));
+    });
+}
+
+#[test]
+fn every_block_that_is_intact_on_one_of_three_replicas_survives() {
+    simulate_cluster(async |world| {
+        for index in 0..NODES {
+            world.start(index, 1).await.expect("failed to start the node");
+        }
+        node(&world, 0).query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create it");
+        write(&world, 0, "v", VALUES).await;
+        sleep(&world, 60).await;
+        for (index, percentages) in [[15, 40], [40, 65], [15, 65]].into_iter().enumerate() {
+            world.kill(index, false);
+            let disk = world.disk(index);
+            let (path, bytes) =
+                data_files(&disk).into_iter().max_by_key(|(_, bytes)| bytes.len()).expect("no file");
+            percentages
+                .iter()
+                .for_each(|percentage| disk.flip_bits(&path, bytes.len() * percentage / 100, 4));
+        }
+        assert_eq!(recover(&world, &[0, 1, 2]).await, VALUES);
     });
 }

@@ -51,7 +51,7 @@ pub(super) struct Union {
 
 impl<D: Disk> Store<D> {
     /// Returns the union of the local replica and a whole other one, whose files must have been uploaded and
-    /// may be corrupt. Returns `None` if the other cannot supply some rows that are unreadable here. Removes
+    /// may be corrupt. Returns `None` if the union would lack rows that are unreadable in either one. Removes
     /// the uploaded files.
     ///
     /// Call this between [`begin_repair`](Self::begin_repair) and
@@ -92,7 +92,7 @@ impl<D: Disk> Store<D> {
             return Ok(Some(transfer_of(union.file, source, &local, settled)));
         }
         self.0.disk.remove_file(&shard.incoming_path(id)).await?;
-        match is_lost {
+        match is_lost || state.is_corrupt {
             true => Ok(None),
             false => Err(refusal("it has a corrupt file with writes that the local replica lacks")),
         }

@@ -240,7 +240,6 @@ async fn run_repair(
             transfer::salvage(cores, nodes, shard, donor).await?;
             tracing::error!(
                 shard = shard.shard.0,
-                %donor,
                 "gave up the unreadable rows of a shard; its corrupt files are in quarantine/ in data.dir"
             );
             return Ok(());

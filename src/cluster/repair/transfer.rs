@@ -2,6 +2,7 @@
 //! owners. `engine/src/store/repair.rs` describes the installation.
 
 use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use tidemark_engine::Error;
@@ -78,24 +79,38 @@ pub(super) async fn merge(
     replica.repair(merge).await
 }
 
-/// Like [`merge`], but gives up the rows that neither replica can supply.
+/// Like [`merge`], but with every other owner, and gives up the rows that none can supply. If their values
+/// conflict, those of `best` win.
 pub(super) async fn salvage(
     cores: &Cores,
     nodes: &dyn Nodes,
     shard: ShardRef,
-    donor: NodeId,
+    best: NodeId,
 ) -> Result<(), String> {
-    let replica = SourceReplica { may_be_corrupt: true, ..SourceReplica::new(cores, nodes, shard, donor)? };
+    let meta = cores.view().current();
+    let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
+    let owners = info.into_iter().flat_map(|info| &info.owners).map(|owner| owner.node);
+    let donors = [best].into_iter().chain(owners.filter(|node| ![best, nodes.local_id()].contains(node)));
+    let first = SourceReplica::new(cores, nodes, shard, best)?;
     let salvage = async |before: ReplicaState| {
-        let donor = Box::new(replica.export(None).await?.manifest);
-        replica.fetch_files(&donor).await?;
-        let salvaged = replica.run_locally(FileRequest::Salvage { shard, donor }).await?;
-        replica.install(decode_exact(&salvaged).map_err(|malformed| malformed.0)?, before).await
+        let mut salvaged: Option<Transfer> = None;
+        for node in donors {
+            let replica = SourceReplica { node, may_be_corrupt: true, ..first.clone() };
+            let donor = Box::new(replica.export(None).await?.manifest);
+            replica.fetch_files(&donor).await?;
+            let previous = salvaged.map(|transfer| Box::new(transfer.manifest));
+            let response = first.run_locally(FileRequest::Salvage { shard, donor, previous }).await?;
+            let transfer: Transfer = decode_exact(&response).map_err(|malformed| malformed.0)?;
+            first.uploads.borrow_mut().extend(transfer.manifest.files.iter().map(|file| file.id));
+            salvaged = Some(transfer);
+        }
+        first.install(salvaged.ok_or("the shard has no other owner")?, before).await
     };
-    replica.repair(salvage).await
+    first.repair(salvage).await
 }
 
 /// A remote replica to fetch from, and the local core that stores the files.
+#[derive(Clone)]
 struct SourceReplica<'a> {
     cores: &'a Cores,
     nodes: &'a dyn Nodes,
@@ -105,14 +120,14 @@ struct SourceReplica<'a> {
     /// If set, the missing parts of its files arrive as zeros, which fail their checksums.
     may_be_corrupt: bool,
     /// The IDs of the files whose download has begun.
-    uploads: RefCell<Vec<u64>>,
+    uploads: Rc<RefCell<Vec<u64>>>,
 }
 
 impl<'a> SourceReplica<'a> {
     fn new(cores: &'a Cores, nodes: &'a dyn Nodes, shard: ShardRef, node: NodeId) -> Result<Self, String> {
         let core =
             local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
-        Ok(Self { cores, nodes, node, shard, core, may_be_corrupt: false, uploads: RefCell::default() })
+        Ok(Self { cores, nodes, node, shard, core, may_be_corrupt: false, uploads: Rc::default() })
     }
 
     /// Calls `work` with the local replica's state, and holds its watermark meanwhile.

@@ -1,6 +1,5 @@
 //! Chooses how to repair a corrupt replica: by a rebuild, by a merge or, if neither can work, by a salvage.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -62,22 +61,14 @@ impl Corruption {
         if !peers().all(|peer| peer.is_in_step && self.expects_no_more_batches(peer)) {
             return None;
         }
-        let lacked = |peer: &Owner<'_>| peer.state.missing(&self.state.coverage);
-        let donor = peers().max_by_key(|peer| {
-            (
-                peer.is_sound_source(),
-                !peer.is_joining,
-                peer.state.watermark,
-                Reverse(lacked(peer).spans().len()),
-            )
-        })?;
-        // The other owners will take this replica's word for the batches that it covers, so the donor must
-        // first fetch what they have of them.
-        let has_more = |peer: &Owner<'_>| {
-            peer.is_sound_source()
-                && donor.can_merge_with(peer)
-                && !lacked(donor).intersection(&peer.state.coverage).is_empty()
+        // Of replicas that are equally good, one salvages first, and the others are then rebuilt from it.
+        let goes_first = |peer: &Owner<'_>| {
+            peer.state.is_corrupt
+                && local.can_merge_with(peer)
+                && (!peer.is_joining, peer.node) > (!local.is_joining, local.node)
         };
-        (!peers().any(has_more)).then_some(Repair::Salvage(donor.node))
+        let best = peers()
+            .max_by_key(|peer| (local.can_merge_with(peer), peer.is_sound_source(), peer.state.watermark))?;
+        (!peers().any(goes_first)).then_some(Repair::Salvage(best.node))
     }
 }

@@ -43,7 +43,8 @@ pub(crate) enum Repair {
     Merge(NodeId),
     /// Records in the metadata that no owner can supply the rows of a corrupt file.
     ReportLoss,
-    /// Replaces the corrupt local replica with the rows that it and the one on this node can supply.
+    /// Replaces the corrupt local replica with the rows that it and the other owners can supply. This
+    /// node has the best of them.
     Salvage(NodeId),
     /// Records in the metadata that a joining replica is complete.
     FinishJoining,
