@@ -17,7 +17,7 @@ use crate::error::{Error, Result};
 use crate::index::type_authority::read_types;
 use crate::journal::ReplayReport;
 use crate::limits::CACHE_GENERATION_BYTES_MAX;
-use crate::model::{Batch, ShardGroupId, ShardId, ShardRef};
+use crate::model::{Batch, BatchBuilder, ShardGroupId, ShardId, ShardRef};
 use crate::task::join_all;
 use crate::wal::{Entry, WalReplay};
 
@@ -230,7 +230,10 @@ impl<D: Disk> Store<D> {
                 // `snapshot_while_over_limit` keeps the caches far below their capacity. Any row that the
                 // cache rejects now was also rejected originally, and was never acknowledged.
                 let span = shard.replica().map(|replica| replica.span_of(&batch));
-                let batch = shard.without_deleted(batch);
+                let batch = match span.is_some_and(|span| shard.has_settled(&span)) {
+                    true => BatchBuilder::new().finish(batch.version().0, batch.version().1),
+                    false => shard.without_deleted(batch),
+                };
                 shard.record_coverage(span, shard.insert(&batch, wal_id, sequence).0);
                 self.charge(&shard);
                 body = batch.into_bytes();
@@ -241,7 +244,9 @@ impl<D: Disk> Store<D> {
                 let shard = self.shard(shard);
                 shard.record_delete(wal_id, sequence, tombstone.predicate.before);
                 self.delete_from_cache(&shard, &tombstone).await;
-                self.mask_files(&shard, &tombstone.predicate).await?;
+                if !tombstone.predicate.span().is_some_and(|span| shard.has_settled(&span)) {
+                    self.mask_files(&shard, &tombstone.predicate).await?;
+                }
             }
             EntryKind::ShardDropped => {
                 if let Some(shard) = inner.shards.borrow_mut().remove(&shard.shard) {

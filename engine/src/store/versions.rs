@@ -144,6 +144,18 @@ impl<D: Disk> Shard<D> {
         }
     }
 
+    /// Returns whether the files have a batch or a delete, and may have dropped the versions that order it.
+    /// Replaying it could then undo later ones. A WAL has such an entry if it comes from another snapshot
+    /// than the data directory.
+    pub(super) fn has_settled(&self, span: &Span) -> bool {
+        self.replica().is_some_and(|replica| {
+            let state = replica.state();
+            !span.is_untracked()
+                && span.end <= state.saved_watermark
+                && (span.end <= state.base || state.coverage.contains(span))
+        })
+    }
+
     /// Removes from `batch` the rows that match a newer delete that arrived earlier.
     pub(super) fn without_deleted(&self, batch: Batch) -> Batch {
         let version = batch.version();
