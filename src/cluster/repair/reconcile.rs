@@ -255,8 +255,8 @@ async fn run_repair(
     match cause {
         // Whatever rolled back this replica has probably affected the others too. Those whose peers have
         // lost the same writes would never show it.
-        None if is_whole => report_rollback(cores, shard.shard, |_| true),
-        Some(RebuildCause::Diverged) => report_rollback(cores, shard.shard, |other| other == shard.shard),
+        None if is_whole => report_rollback(cores, |_| true),
+        Some(RebuildCause::Diverged) => report_rollback(cores, |other| other == shard.shard),
         _ => {}
     }
     let shard = shard.shard.0;
@@ -279,13 +279,16 @@ async fn run_repair(
     Ok(())
 }
 
-/// Reports that the local replicas that match `is_affected` may have lost writes that only they had, unless
-/// the damage to the `rebuilt` one was already reported.
-fn report_rollback(cores: &Cores, rebuilt: ShardId, is_affected: impl Fn(ShardId) -> bool) {
+/// Reports that the local replicas that match `is_affected` may have lost writes that only they had. Skips
+/// those that a report already lists, as after a lost WAL.
+fn report_rollback(cores: &Cores, is_affected: impl Fn(ShardId) -> bool) {
     let (node, meta) = (NodeId(cores.node()), cores.view().current());
-    let mut reports = meta.losses.reports.iter().filter(|report| report.node == node);
-    if !reports.any(|report| report.shards.iter().any(|lost| lost.id == rebuilt)) {
-        let shards = meta.shards_on(node).map(|(_, shard, _)| shard.id).filter(|shard| is_affected(*shard));
-        cores.report_loss(node, LossCause::RolledBack, shards.collect());
+    let reports = meta.losses.reports.iter().filter(|report| report.node == node);
+    let listed: BTreeSet<ShardId> = reports.flat_map(|report| &report.shards).map(|lost| lost.id).collect();
+    let shards = meta.shards_on(node).map(|(_, shard, _)| shard.id);
+    let shards: Vec<ShardId> =
+        shards.filter(|shard| is_affected(*shard) && !listed.contains(shard)).collect();
+    if !shards.is_empty() {
+        cores.report_loss(node, LossCause::RolledBack, shards);
     }
 }

@@ -26,7 +26,9 @@ pub(super) fn report(
     let mut shards = describe(meta, &ids);
     let losses = Arc::make_mut(&mut meta.losses);
     let listed: usize = losses.reports.iter().map(|report| report.shards.len()).sum();
-    let room = LISTED_SHARDS_MAX.saturating_sub(listed);
+    // Every lost node reports dropped hints for most shards, which must leave room for the other causes.
+    let listed_max = if cause == LossCause::DroppedHints { LISTED_SHARDS_MAX / 2 } else { LISTED_SHARDS_MAX };
+    let room = listed_max.saturating_sub(listed);
     losses.unlisted_shards = losses.unlisted_shards.saturating_add(shards.len().saturating_sub(room) as u64);
     // Keep the newest shards, which are the most likely to lack writes.
     shards.sort_by_key(|shard| shard.id);
@@ -125,8 +127,12 @@ mod tests {
         for node in 0..2_000 {
             report(&mut meta, NodeId(node), LossCause::DroppedHints, &shards, 5);
         }
+        assert_eq!(meta.losses.unlisted_shards, 7_000);
+        for node in 0..1_000 {
+            report(&mut meta, NodeId(node), LossCause::CorruptFile, &shards, 5);
+        }
         let listed: usize = listed(&meta).iter().map(|(_, shards)| shards.len()).sum();
-        assert_eq!((listed, meta.losses.unlisted_shards), (LISTED_SHARDS_MAX, 2_000));
+        assert_eq!((listed, meta.losses.unlisted_shards), (LISTED_SHARDS_MAX, 8_000));
         assert!(acknowledge(&mut meta, None).is_ok());
         assert_eq!(meta.losses.count(), 0);
     }
