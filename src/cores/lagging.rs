@@ -11,8 +11,7 @@ use std::rc::Rc;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_runtime::SharedAtomics;
 
-/// How long a replica that missed a write without a hint counts as lagging. By then it has noticed the write
-/// on another owner, and reports itself as stale.
+/// A lost hint is remembered for at least this long, to include writes that have yet to be acknowledged.
 const UNHINTED_NS: u64 = 5_000_000_000;
 
 /// A shard and one of its owners.
@@ -37,7 +36,7 @@ struct Inner {
     next_id: Cell<u64>,
     /// The timestamp of the newest write that each replica missed.
     missed: RefCell<BTreeMap<Replica, u64>>,
-    /// For each node, the time at which a hint last could not be stored.
+    /// For each node, the time at which a hint was last dropped or could not be stored.
     unhinted: RefCell<BTreeMap<NodeId, u64>>,
     /// Each core's number of records.
     counts: SharedAtomics,
@@ -66,18 +65,22 @@ impl LaggingReplicas {
         self.publish_count();
     }
 
-    /// Records that a hint for `node` could not be stored. Returns false if that also happened recently.
+    /// Records that a hint for `node` is lost. Returns false if that also happened recently.
     pub(crate) fn record_unhinted(&self, node: NodeId, now: u64) -> bool {
         self.0.unhinted.borrow_mut().insert(node, now).is_none()
     }
 
     /// Removes the missed writes that are older than everything that this core has `pending` for their node.
-    pub(super) fn remove_delivered(&self, pending: &BTreeMap<NodeId, u64>, now: u64) {
-        let mut unhinted = self.0.unhinted.borrow_mut();
-        unhinted.retain(|_, failed| now < *failed + UNHINTED_NS);
-        self.0.missed.borrow_mut().retain(|(_, node), newest| {
-            unhinted.contains_key(node) || pending.get(node).is_some_and(|oldest| *oldest <= *newest)
+    /// If hints for that node were lost, a write stays until the cluster's `watermark` has passed it.
+    pub(super) fn remove_delivered(&self, pending: &BTreeMap<NodeId, u64>, watermark: u64, now: u64) {
+        let (mut unhinted, mut missed) = (self.0.unhinted.borrow_mut(), self.0.missed.borrow_mut());
+        missed.retain(|(_, node), newest| {
+            unhinted.contains_key(node) && *newest >= watermark
+                || pending.get(node).is_some_and(|oldest| *oldest <= *newest)
         });
+        unhinted
+            .retain(|node, lost| now < *lost + UNHINTED_NS || missed.keys().any(|(_, other)| other == node));
+        drop(missed);
         self.publish_count();
     }
 

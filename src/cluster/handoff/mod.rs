@@ -116,6 +116,8 @@ pub(crate) struct HintContext {
     pub write_locally: LocalWriteFn,
     /// Reports that hints for a node were lost, which may have been the only copy of writes to these shards.
     pub report_loss: ReportLossFn,
+    /// Tells this core's queries that a node will not receive some of its hints.
+    pub record_dropped: Rc<dyn Fn(NodeId)>,
     /// Returns the number of local replicas that lack writes.
     pub stale_replicas: Rc<dyn Fn() -> u64>,
 }
@@ -139,6 +141,10 @@ impl HintContext {
                 let replica_service = Rc::clone(&replica_service);
                 Box::pin(async move { replica_service.write(&body).await })
             }),
+            record_dropped: {
+                let cores = cores.clone();
+                Rc::new(move |node| _ = cores.lagging().record_unhinted(node, cores.next_version().0))
+            },
             report_loss: Rc::new(move |node, shards| {
                 loss_cores.report_loss(node, LossCause::DroppedHints, shards)
             }),
@@ -274,6 +280,7 @@ impl<D: Disk> HintQueues<D> {
         if !unstored.is_empty() {
             (self.0.context.report_loss)(queue.node, unstored);
         }
+        (self.0.context.record_dropped)(queue.node);
         queue.drop_oldest(first, reason).await
     }
 

@@ -185,6 +185,7 @@ impl Fixture {
                 let response = local.handle_write(1, &body);
                 Box::pin(async move { Some(response) })
             }),
+            record_dropped: Rc::new(|_| {}),
             report_loss: Rc::new(move |node, shards| loss_cluster.losses.borrow_mut().push((node, shards))),
             stale_replicas: Rc::new(|| 0),
         };

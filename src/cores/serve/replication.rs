@@ -63,7 +63,7 @@ impl<D: Disk> Server<D> {
         for (node, timestamp) in self.services.oldest_hints()? {
             pending.entry(node).and_modify(|oldest| *oldest = timestamp.min(*oldest)).or_insert(timestamp);
         }
-        self.cores.lagging().remove_delivered(&pending, clock);
+        self.cores.lagging().remove_delivered(&pending, self.cores.cluster_progress().watermark, clock);
         let shards = self.reports.shards.borrow();
         let is_shared = |shard| shards.get(&shard).is_none_or(|shard| shard.has_replica_on(request.caller));
         let spans_max = request.cursor.map_or(0, |_| STATUS_SPANS_MAX / self.cores.count());
