@@ -87,6 +87,21 @@ impl ClusterProgress {
         health.staleness.max(of_shard).max(u64::from(may_lack_writes)).min(Self::MAX_STALENESS)
     }
 
+    /// Returns whether a shard's two owners both respond to this node, but not to each other. Each then takes
+    /// the other for down and itself for current. A third owner would pass the writes on. Unlike `steady`,
+    /// this works right after this node has started.
+    pub(crate) fn are_owners_cut_off(&self, shard: &ShardInfo) -> bool {
+        let misses = |node: NodeId, peer: NodeId| {
+            let health = self.health.get(&node);
+            health.is_some_and(|health| health.absent.contains(&peer) || health.awaited.contains(&peer))
+        };
+        let mut owners = shard.serving_replicas();
+        match (owners.next(), owners.next(), owners.next()) {
+            (Some(first), Some(second), None) => misses(first, second) && misses(second, first),
+            _ => false,
+        }
+    }
+
     /// Returns whether `node`'s replica of a shard is current, and was compared with every other owner.
     pub(crate) fn is_verified(&self, node: NodeId, shard: &ShardInfo) -> bool {
         let was_compared = |health: &ReplicaHealth| {

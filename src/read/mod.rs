@@ -258,6 +258,9 @@ impl FanOut {
                     }
                     _ => {
                         let (owners, time) = (others().collect(), group.range());
+                        if progress.are_owners_cut_off(info) {
+                            shards.stale_range = covering_range(shards.stale_range.into_iter().chain([time]));
+                        }
                         shards.remote.shards.push(RemoteShard { shard, owners, local_staleness, time });
                     }
                 }
