@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use tidemark_engine::model::{NodeId, Version};
 
-/// The destination of deletes. No member has this id.
+/// The destination of a version that only holds the promise. No member has this id.
 const NO_NODE: NodeId = NodeId(0);
 
 /// One core's in-flight writes and deletes. Cheap to clone.
@@ -33,9 +33,9 @@ impl InFlightWrites {
         InFlightGuard { tracker: self.clone(), node, entry }
     }
 
-    /// Like [`begin`](Self::begin), for a delete. The metadata lists the nodes that have yet to apply it, so
-    /// it does not make any node count as behind, however long it takes.
-    pub(crate) fn begin_delete(&self, version: Version) -> InFlightGuard {
+    /// Like [`begin`](Self::begin), but makes no node count as behind, however long it takes. This suits a
+    /// delete, because the metadata lists the nodes that have yet to apply it.
+    pub(crate) fn hold_promise(&self, version: Version) -> InFlightGuard {
         self.begin(NO_NODE, version)
     }
 

@@ -100,14 +100,18 @@ impl Deletes {
 
     async fn run_on_cluster(&self, target: DeleteTarget) -> Result<()> {
         let (coordinator, version) = (self.local_node(), self.cores.next_version());
-        let in_flight = self.cores.in_flight().begin_delete(version);
+        let in_flight = self.cores.in_flight().hold_promise(version);
         let start_command = Command::StartDelete { version, coordinator, target: target.clone() };
         let id = self.cores.propose(start_command).await?.id;
         let meta = self.cores.view().current();
         let is_single_node = meta.nodes.len() < 2;
+        // This node may have been cut off while the database was dropped and created again. The error makes
+        // the statement run once more.
+        if meta.database_by_id(target.database).is_none() {
+            return Err(QueryError::statement("database not found: it was dropped during the statement"));
+        }
         let pending_nodes =
             meta.pending_deletes.iter().find(|delete| delete.id == id).map(|delete| &delete.remaining);
-        // If the delete is not pending, the database has been dropped.
         let pending_nodes = pending_nodes.map_or(&[][..], |remaining| remaining);
         let requests = pending_nodes.iter().map(|node| self.run_on_node(*node, version, &target)).collect();
         let (outcomes, ()) =
@@ -132,7 +136,7 @@ impl Deletes {
         let recorded = self.cores.propose(end_command.clone()).await;
         if recorded.is_err() && !is_single_node {
             // Nodes that missed the delete do not apply it until the outcome is recorded.
-            let (cores, guard) = (self.cores.clone(), self.cores.in_flight().begin_delete(version));
+            let (cores, guard) = (self.cores.clone(), self.cores.in_flight().hold_promise(version));
             self.cores.runtime().spawn(Priority::Ingest, async move {
                 while cores.propose(end_command.clone()).await.is_err() {
                     cores.runtime().sleep(RETRY_DELAY).await;

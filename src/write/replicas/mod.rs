@@ -263,6 +263,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             }
         }
         let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
+        let _promise = self.local.in_flight().hold_promise(version);
         while !to_send.is_empty() {
             let acks = self.start_deliveries(peers, std::mem::take(&mut to_send), consistency, version);
             let timeout = Duration::from_nanos(deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
