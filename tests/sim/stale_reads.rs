@@ -91,6 +91,24 @@ fn delete_that_waits_for_an_unreachable_node_causes_no_warnings() {
 }
 
 #[test]
+fn delete_through_a_node_that_was_cut_off_applies_to_the_recreated_database() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 2).await;
+        let recreate_and_delete = async {
+            query(&world, 0, "DROP DATABASE db").await;
+            query(&world, 0, "CREATE DATABASE db WITH REPLICATION 3").await;
+            node(&world, 0).write_with_consistency(One, 0, "m v=1i 1").await.expect("write failed");
+        };
+        let delete = async {
+            world.simulation.runtime().sleep(Duration::from_secs(19)).await;
+            query(&world, 2, "DROP MEASUREMENT m").await;
+        };
+        zip(world.isolate(2, Duration::from_secs(20)), zip(recreate_and_delete, delete)).await;
+        assert!(query(&world, 0, "SELECT v FROM m").await.series.is_empty());
+    });
+}
+
+#[test]
 fn drop_server_says_when_a_running_node_is_still_needed() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 2).await;
