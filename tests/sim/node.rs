@@ -178,11 +178,9 @@ impl NodeServices for CoreServices {
 }
 
 fn config(hint_max_age: Option<Duration>) -> Rc<Config> {
-    // With the default backoff, warnings could outlast a full disk by more than the checkers allow.
-    let mut hints = "[hinted-handoff]\nretry-max-interval = \"2s\"\n".to_owned();
-    if let Some(age) = hint_max_age {
-        hints += &format!("max-age = \"{}ms\"\npurge-interval = \"200ms\"\n", age.as_millis());
-    }
+    let hints = hint_max_age.map_or(String::new(), |age| {
+        format!("[hinted-handoff]\nmax-age = \"{}ms\"\npurge-interval = \"200ms\"\n", age.as_millis())
+    });
     let text = "[meta]\ndir = \"meta\"\n[data]\ndir = \"data\"\n".to_owned() + &hints;
     let effective =
         EffectiveConfig::from_text(&text, |_| None).expect("failed to parse the test configuration");

@@ -11,6 +11,9 @@ use crate::cluster::history::{Action, Written};
 use crate::cluster::run::Run;
 use crate::cluster::timeline::{Timeline, Window};
 
+/// The default `retry-max-interval`. A node that has rejected its hints may lack them for this much longer.
+const HINT_BACKOFF_NS: u64 = 10_000_000_000;
+
 pub fn check(run: &Run, response: &Response) -> Verdict {
     let (audit, history, timeline) = (run.audit.borrow(), run.history.borrow(), run.timeline.borrow());
     let window = response.start_ns.saturating_sub(GRACE_NS)..=response.end_ns;
@@ -107,6 +110,13 @@ impl Query<'_> {
         let Self { response, window, audit, timeline } = self;
         if *window.start() <= timeline.formed_ns
             || audit.corrupt_ns.is_some_and(|ns| ns + GRACE_NS >= *window.start())
+        {
+            return true;
+        }
+        let backoff = window.start().saturating_sub(HINT_BACKOFF_NS)..=*window.end();
+        if timeline
+            .during(&backoff)
+            .any(|episode| matches!(episode.fault, Fault::DiskFull | Fault::DiskFails))
         {
             return true;
         }
