@@ -184,6 +184,9 @@ pub struct Removal {
     pub measurement: Option<Vec<u8>>,
     pub time: TimeRange,
     pub version: Version,
+    /// For a delete, the newest shard at the time. The replicas of all matching shards up to it record
+    /// the delete. `None` for a drop, a discarded delete, and merged removals.
+    pub last_shard: Option<ShardId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -33,6 +33,8 @@ pub enum MetaError {
         shards: usize,
         first_shard: ShardId,
     },
+    /// This node would be the last one, and has yet to apply a delete.
+    DeletePending(NodeId),
     /// The node supports only a feature level below the cluster's.
     FeatureLevel {
         supported: u32,
@@ -77,6 +79,9 @@ impl fmt::Display for MetaError {
                 "node {node} has the only replica of {shards} shards, including shard {first}; list \
                  them with SHOW SHARDS, or use DROP SHARD to discard their data"
             ),
+            Self::DeletePending(node) => {
+                write!(f, "node {node} is still applying a delete that it missed; try again shortly")
+            }
             Self::FeatureLevel { supported, required } => write!(
                 f,
                 "the cluster uses feature level {required}, but this node's release supports only level \

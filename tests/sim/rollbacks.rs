@@ -38,6 +38,53 @@ fn delete_that_is_applied_at_startup_does_not_hide_a_lost_one() {
 }
 
 #[test]
+fn drops_and_deletes_from_before_a_shard_group_cause_no_warning_after_a_restart() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 2).await;
+        world.kill(2, false);
+        let (first, week) = (node(&world, 0), 7 * 86_400 * 1_000_000_000_i64);
+        first.query(0, "DROP MEASUREMENT other").await.expect("failed to drop the measurement");
+        first.write_with_consistency(Consistency::Any, 0, &format!("m v=1i {week}")).await.expect("failed");
+        first.query(0, "DROP SHARD 1").await.expect("failed to drop the shard");
+        first.query(0, "DROP MEASUREMENT other").await.expect("failed to drop the measurement");
+        world.kill(0, false);
+        world.start(0, 1).await.expect("failed to start the node");
+        sleep(&world, 10).await;
+        let result = node(&world, 0).query(0, "SELECT v FROM m").await.expect("query failed");
+        assert_eq!(warnings(&result), [""; 0]);
+    });
+}
+
+#[test]
+fn wal_of_an_abandoned_snapshot_brings_no_deleted_row_back() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let (first, early) = (node(&world, 0), world.disk(1).durable_copy());
+        for time in 0..20 {
+            first
+                .write_with_consistency(Consistency::All, 0, &format!("m w=1i {time}"))
+                .await
+                .expect("failed");
+        }
+        let late = world.disk(1).durable_copy();
+        first.query(0, "DELETE FROM m WHERE time < 20").await.expect("delete failed");
+        sleep(&world, 120).await;
+        // The replica is rebuilt at an early position of its WAL, and then gets the later entries back.
+        roll_back(&world, 1, &early);
+        world.start(1, 1).await.expect("failed to start the node");
+        sleep(&world, 5).await;
+        world.kill(1, false);
+        world.set_disk(1, world.disk(1).with_paths_from(&late, |path| path.starts_with("wal")));
+        world.start(1, 1).await.expect("failed to start the node");
+        for _ in 0..10 {
+            sleep(&world, 1).await;
+            let result = node(&world, 1).query(0, "SELECT w FROM m").await.expect("query failed");
+            assert!(result.series.is_empty(), "deleted rows returned");
+        }
+    });
+}
+
+#[test]
 fn rollback_that_one_shard_reveals_is_reported_for_all_shards_of_the_node() {
     simulate_cluster(async |world| {
         start_stable_cluster(&world, 2).await;

@@ -106,8 +106,15 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             }
             Ok(Outcome::default())
         }
-        Command::RemoveNode { id } => owners::remove_node(meta, *id),
+        Command::RemoveNode { id } => {
+            // Earlier releases did not count a leaving owner, and their logs must replay as they ran.
+            let shards = meta.shards_on(*id).map(|(_, shard, _)| shard);
+            let unserved = shards.filter(|shard| shard.serving_replicas().all(|owner| owner == *id));
+            owners::refuse_only_replicas(*id, unserved.map(|shard| shard.id))?;
+            owners::remove_node(meta, *id)
+        }
         Command::RemoveUnreachableNode { id, now } => {
+            close_deletes_before_last_removal(meta, *id)?;
             losses::report_node(meta, *id, crate::LossCause::RemovedNode, *now);
             owners::remove_node(meta, *id)
         }
@@ -220,11 +227,7 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             let version =
                 meta.pending_deletes.iter().find(|delete| delete.id == *id).map(|delete| delete.version);
             if let Some(version) = version.filter(|_| meta.nodes.len() > 1) {
-                for_each_live_group(meta, |_, group| {
-                    if group.last_delete == version {
-                        Arc::make_mut(group).last_delete = (0, 0);
-                    }
-                });
+                removals::discard_delete(meta, version);
             }
             meta.pending_deletes.retain(|delete| delete.id != *id);
             Ok(Outcome::default())
@@ -463,6 +466,27 @@ fn create_user(meta: &mut ClusterMeta, name: &str, hash: &str, admin: bool) -> R
     }
     meta.users.push(UserInfo { name: name.to_owned(), hash: hash.to_owned(), admin, privileges: Vec::new() });
     Ok(Outcome::default())
+}
+
+/// A single node stores no versions, so a delete that it applied later would remove newer rows. If `removed`
+/// leaves one node, discards the deletes that `removed` had not finished, and refuses while the other node
+/// has yet to apply an acknowledged one.
+fn close_deletes_before_last_removal(meta: &mut ClusterMeta, removed: NodeId) -> Result<(), MetaError> {
+    if meta.nodes.len() != 2 || meta.node(removed).is_none() {
+        return Ok(());
+    }
+    if let Some(last) =
+        meta.nodes.iter().find(|node| node.id != removed && meta.missed_delete(node.id).is_some())
+    {
+        return Err(MetaError::DeletePending(last.id));
+    }
+    let abandoned = meta
+        .pending_deletes
+        .extract_if(.., |delete| delete.coordinator == removed && !delete.is_acknowledged);
+    for version in Vec::from_iter(abandoned.map(|delete| delete.version)) {
+        removals::discard_delete(meta, version);
+    }
+    Ok(())
 }
 
 fn start_delete(

@@ -295,6 +295,28 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn last_node_is_left_with_no_delete_to_apply() {
+        let mut meta = cluster(2);
+        let target = DeleteTarget {
+            database: meta.databases[0].id,
+            retention_policy: None,
+            measurements: None,
+            series: None,
+            time: tidemark_engine::model::TimeRange::ALL,
+            drops_measurements: false,
+        };
+        let start = Command::StartDelete { version: (9, 2), coordinator: NodeId(2), target };
+        let id = apply(&mut meta, &start).expect("failed to start the delete").id;
+        let (mut acknowledged, remove) =
+            (meta.clone(), Command::RemoveUnreachableNode { id: NodeId(2), now: 0 });
+        assert!(apply(&mut meta, &remove).is_ok() && meta.pending_deletes.is_empty());
+        assert!(
+            apply(&mut acknowledged, &Command::AcknowledgeDelete { id, applied_by: vec![NodeId(2)] }).is_ok()
+        );
+        assert_eq!(apply(&mut acknowledged, &remove), Err(MetaError::DeletePending(NodeId(1))));
+    }
+
+    #[test]
     fn only_new_deletes_of_rows_raise_last_delete() {
         use tidemark_engine::model::TimeRange;
 

@@ -9,19 +9,27 @@ use std::sync::Arc;
 
 use tidemark_engine::model::{ShardId, TimeRange, Version};
 
+use super::for_each_live_group;
 use crate::command::{Command, DropTarget};
-use crate::data::{ClusterMeta, DeleteTarget, Removal, RetentionPolicyInfo};
+use crate::data::{ClusterMeta, DeleteTarget, Removal, RetentionPolicyInfo, ShardGroupInfo};
 
 /// Limit on the removals per database. Beyond it, the two oldest are merged into one that covers both.
 const REMOVALS_MAX: usize = 64;
 
 impl Removal {
+    /// Returns whether this is a delete that applied to a shard of `group`, which is in `database`.
+    pub fn is_delete_in(&self, database: &str, group: &ShardGroupInfo) -> bool {
+        group.shards.iter().any(|shard| self.last_shard >= Some(shard.id))
+            && self.database == database
+            && self.time.overlaps(&group.range())
+    }
+
     /// Extends this removal so that it also covers `other`, which is in the same database.
     fn merge(&mut self, other: Self) {
         self.retention_policy.take_if(|name| Some(&*name) != other.retention_policy.as_ref());
         self.measurement.take_if(|name| Some(&*name) != other.measurement.as_ref());
         self.time = TimeRange::new(self.time.start.min(other.time.start), self.time.end.max(other.time.end));
-        self.version = self.version.max(other.version);
+        (self.version, self.last_shard) = (self.version.max(other.version), None);
     }
 }
 
@@ -56,6 +64,21 @@ pub(super) fn record(meta: &mut ClusterMeta, new_removals: Vec<Removal>) {
     meta.removals = Arc::new(removals);
 }
 
+/// Records that no replica needs to apply a delete. Some may have, so it still counts as a removal.
+pub(super) fn discard_delete(meta: &mut ClusterMeta, version: Version) {
+    let removals = Arc::make_mut(&mut meta.removals).iter_mut();
+    removals.filter(|removal| removal.version == version).for_each(|removal| removal.last_shard = None);
+    let database =
+        meta.removals.iter().find(|removal| removal.version == version).map(|it| it.database.clone());
+    let (removals, database) = (Arc::clone(&meta.removals), database.unwrap_or_default());
+    for_each_live_group(meta, |_, group| {
+        if group.last_delete == version {
+            let previous = removals.iter().rfind(|removal| removal.is_delete_in(&database, group));
+            Arc::make_mut(group).last_delete = previous.map_or((0, 0), |removal| removal.version);
+        }
+    });
+}
+
 /// Returns whether a stored query, whose names are qualified, may use `database`. Searches the text, so that
 /// the state machine does not depend on the parser's version.
 fn may_refer_to(query: &str, database: &str) -> bool {
@@ -82,7 +105,10 @@ fn of_delete(meta: &ClusterMeta, version: Version, target: &DeleteTarget) -> Opt
         Some([name]) => Some(name.clone()),
         _ => None,
     };
-    let removal = Removal { database, retention_policy: None, measurement, time: target.time, version };
+    let applies_to_all = target.removes_rows() && target.retention_policy.is_none();
+    let last_shard = applies_to_all.then_some(ShardId(meta.last_shard_id));
+    let removal =
+        Removal { database, retention_policy: None, measurement, time: target.time, version, last_shard };
     (target.series != DeleteTarget::NO_SERIES).then_some(removal)
 }
 
@@ -109,7 +135,14 @@ fn of_shard(meta: &ClusterMeta, version: Version, id: ShardId) -> Option<Removal
 
 fn of_drop(database: &str, policy: &RetentionPolicyInfo, time: TimeRange, version: Version) -> Removal {
     let retention_policy = Some(policy.name.clone());
-    Removal { database: database.to_owned(), retention_policy, measurement: None, time, version }
+    Removal {
+        database: database.to_owned(),
+        retention_policy,
+        measurement: None,
+        time,
+        version,
+        last_shard: None,
+    }
 }
 
 /// Returns every retention policy with the name of its database.

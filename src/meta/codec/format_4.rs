@@ -24,7 +24,7 @@ pub(super) struct Additions {
 }
 
 binary_struct!(Additions { feature_level, members, last_deletes, losses, removals, replica_ranges });
-binary_struct!(Removal { database, retention_policy, measurement, time, version });
+binary_struct!(Removal { database, retention_policy, measurement, time, version, last_shard });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
 binary_struct!(LossReport { id, node, cause, detected_at, shards });
 binary_struct!(LostShard { id, database, retention_policy, time });

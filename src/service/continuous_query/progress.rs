@@ -217,7 +217,9 @@ mod tests {
         }
         let (database, measurement, version) =
             ("db".into(), Some(measurement.into()), ((at * HOUR) as u64, 1));
-        meta.removals = vec![Removal { database, retention_policy: None, measurement, time, version }].into();
+        meta.removals =
+            vec![Removal { database, retention_policy: None, measurement, time, version, last_shard: None }]
+                .into();
         meta
     }
 

@@ -1,11 +1,9 @@
 //! Compares a replica with the deletes that the metadata lists. This shows a rollback even if no other owner
 //! is reachable.
 
-use std::collections::BTreeMap;
-
 use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{ShardGroupId, Version};
-use tidemark_meta::{ClusterMeta, Removal};
+use tidemark_engine::model::{ShardId, Version};
+use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use super::replica::Step;
 
@@ -14,12 +12,11 @@ use super::replica::Step;
 pub(super) struct ExpectedDeletes {
     /// The version of the newest delete in the shard's group.
     pub last: Version,
-    /// See [`earlier_deletes`]. They matter only until the replica has been compared with another one,
-    /// because a replica that was rolled back may apply newer deletes as soon as its node starts.
-    pub earlier: Vec<Version>,
-    /// Whether the replica has caught up with another serving replica since its node started, or is newer
-    /// than that start.
-    pub is_verified: bool,
+    /// The shard's recent deletes. A replica that was rolled back may apply the last one as
+    /// soon as its node starts, so that one alone proves little.
+    pub recent: Vec<Version>,
+    /// Whether the replica has caught up with another serving replica since its node started.
+    is_compared: bool,
     /// The last delete, if the replica should have had it in the previous step but did not.
     missed: Option<Version>,
     /// Whether the replica has missed the last delete, and not caught up with another since. It may have
@@ -36,8 +33,9 @@ pub(super) enum Peers {
 }
 
 impl ExpectedDeletes {
-    pub(super) fn lacks_last(&self, state: &ReplicaState) -> bool {
-        lacks(state, self.last)
+    /// Returns the newest delete that the replica has not applied.
+    pub(super) fn newest_lacked(&self, state: &ReplicaState) -> Option<Version> {
+        self.recent.iter().copied().chain([self.last]).filter(|delete| lacks(state, *delete)).max()
     }
 
     /// Returns whether the replica may hold rows that an acknowledged delete has removed.
@@ -50,9 +48,11 @@ impl ExpectedDeletes {
             Some(_) => self.is_suspect || missed == missed_before,
             None => self.is_suspect && peers == Peers::NotCaughtUp,
         };
-        self.is_verified |= peers != Peers::NotCaughtUp;
-        let is_unproven = !self.is_verified && (!step.has_had_lease || self.earlier.iter().any(misses));
-        missed.is_some() || self.is_suspect || is_unproven
+        self.is_compared |= peers != Peers::NotCaughtUp;
+        missed.is_some()
+            || self.is_suspect
+            || self.recent.iter().any(misses)
+            || !self.is_compared && !step.has_had_lease
     }
 }
 
@@ -60,24 +60,24 @@ fn lacks(state: &ReplicaState, delete: Version) -> bool {
     delete > (0, 0) && delete.0 >= state.watermark && !state.coverage.contains_delete(delete)
 }
 
-/// Returns the recent deletes of each shard group before its last one. The result can also list a drop, or a
-/// delete from before the group was created. That causes a warning until another owner is reachable.
-pub(super) fn earlier_deletes(meta: &ClusterMeta) -> BTreeMap<ShardGroupId, Vec<Version>> {
-    let mut deletes = BTreeMap::new();
-    for database in &meta.databases {
-        for policy in &database.retention_policies {
-            let applies = |removal: &&Removal| {
-                removal.database == database.name
-                    && removal.retention_policy.as_ref().is_none_or(|name| *name == policy.name)
-            };
-            let removals: Vec<&Removal> = meta.removals.iter().filter(applies).collect();
-            for group in policy.live_groups().filter(|group| group.last_delete > (0, 0)) {
-                let earlier = removals.iter().filter(|removal| {
-                    removal.version < group.last_delete && removal.time.overlaps(&group.range())
-                });
-                deletes.insert(group.id, earlier.map(|removal| removal.version).collect());
-            }
+/// Returns the last delete that applied to `shard`, and those from `watermark` on that the metadata
+/// remembers.
+pub(super) fn deletes_of(
+    meta: &ClusterMeta,
+    database: &str,
+    group: &ShardGroupInfo,
+    shard: ShardId,
+    watermark: u64,
+) -> (Version, Vec<Version>) {
+    let (mut last, mut recent) = (group.last_delete, Vec::new());
+    let removals = meta.removals.iter().rev().take_while(|removal| removal.version.0 >= watermark);
+    for removal in removals.filter(|removal| removal.is_delete_in(database, group)) {
+        if removal.last_shard >= Some(shard) {
+            recent.push(removal.version);
+        } else if removal.version == last {
+            // The shard has replaced one that was dropped after the delete.
+            last = (0, 0);
         }
     }
-    deletes
+    (last, recent)
 }

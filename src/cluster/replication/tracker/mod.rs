@@ -16,7 +16,6 @@ mod owners;
 mod replica;
 mod round;
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -86,8 +85,6 @@ pub(crate) struct Tracker {
     promise_wanted: u64,
     complete_until: u64,
     has_had_lease: bool,
-    /// Whether `replicas` has every replica that existed before this node started.
-    knows_old_replicas: bool,
     empty: Rc<ReplicaState>,
 }
 
@@ -120,7 +117,6 @@ impl Tracker {
             promise_wanted,
             complete_until,
             has_had_lease: false,
-            knows_old_replicas: false,
             empty,
         }
     }
@@ -184,7 +180,6 @@ impl Tracker {
         if self.index.replace(meta.index) != Some(meta.index) {
             self.update_replicas(meta);
         }
-        self.knows_old_replicas = self.has_had_lease;
         self.update_contacts(now_ns);
         self.fence = self.fence.max(self.lowest_promise(meta, &members).unwrap_or(0));
         let delivering = self.members.values().filter(|member| {
@@ -259,28 +254,29 @@ impl Tracker {
     /// Starts and stops tracking replicas as the metadata requires, and activates those that it has changed.
     fn update_replicas(&mut self, meta: &ClusterMeta) {
         let mut previous = std::mem::take(&mut self.replicas);
-        let earlier_deletes = LazyCell::new(|| deletes::earlier_deletes(meta));
-        for (group, info, _) in meta.shards_on(self.local_node) {
+        let policies = meta.databases.iter().flat_map(|database| {
+            database.retention_policies.iter().map(move |policy| (database.name.as_str(), policy))
+        });
+        let groups = policies.flat_map(|(name, policy)| policy.live_groups().map(move |group| (name, group)));
+        let shards =
+            groups.flat_map(|(name, group)| group.shards.iter().map(move |info| (name, group, info)));
+        for (database, group, info) in shards.filter(|(.., info)| info.has_replica_on(self.local_node)) {
+            let state = self.members.get(&self.local_node).and_then(|member| member.replicas.get(&info.id));
+            let watermark = state.map_or(0, |state| state.watermark);
+            let (last, recent) = deletes::deletes_of(meta, database, group, info.id, watermark);
             let known = previous.remove(&info.id);
-            if known
-                .as_ref()
-                .is_none_or(|known| known.info != *info || known.deletes.last != group.last_delete)
-            {
+            let is_unchanged = |known: &TrackedReplica| {
+                known.info == *info && known.deletes.last == last && known.deletes.recent == recent
+            };
+            if !known.as_ref().is_some_and(is_unchanged) {
                 self.active.insert(info.id);
             }
-            let (shard, is_new) = (ShardRef { shard: info.id, group: group.id }, known.is_none());
+            let shard = ShardRef { shard: info.id, group: group.id };
             let mut replica = known.unwrap_or_else(|| TrackedReplica::new(shard, info.clone()));
-            replica.deletes.is_verified |= is_new && self.knows_old_replicas;
             if replica.info != *info {
                 replica.set_owners(info.clone());
             }
-            replica.deletes.last = group.last_delete;
-            let is_verified = replica.deletes.is_verified;
-            replica.deletes.earlier =
-                if is_verified { None } else { earlier_deletes.get(&group.id).cloned() }.unwrap_or_default();
-            if !replica.deletes.earlier.is_empty() {
-                self.active.insert(info.id);
-            }
+            (replica.deletes.last, replica.deletes.recent) = (last, recent);
             replica.is_repair_running = self.running.contains_key(&info.id);
             self.replicas.insert(info.id, replica);
         }

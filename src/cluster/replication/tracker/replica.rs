@@ -176,7 +176,7 @@ impl TrackedReplica {
         self.requested.take_if(|request| {
             local.is_joining || !peers().any(|peer| peer.node == request.source && peer.is_sound_source())
         });
-        let lacks_delete = self.deletes.lacks_last(local.state);
+        let lacked_delete = self.deletes.newest_lacked(local.state);
         let misses_delete =
             self.deletes.may_have_missed(local.state, self.serving_peers(local, owners), step);
         // A joining replica cannot get a delete that no owner has, and the watermark waits for it to finish.
@@ -200,7 +200,7 @@ impl TrackedReplica {
         };
 
         let is_round_possible = round::is_possible(local, owners);
-        let after_delete = if lacks_delete { self.deletes.last.0 + 1 } else { 0 };
+        let after_delete = lacked_delete.map_or(0, |(timestamp, _)| timestamp + 1);
         let goal = owners.iter().map(|owner| owner.state.coverage.end()).fold(after_delete, u64::max);
         self.round
             .take_if(|_| !is_round_possible || owners.iter().any(|owner| owner.member.previous.is_none()));
@@ -217,7 +217,7 @@ impl TrackedReplica {
             is_catching_up: self.failures == 0
                 && (local.is_joining && self.is_copied || staleness > 0 && !self.backlogs.is_empty()),
             is_active: is_damaged
-                || lacks_delete
+                || lacked_delete.is_some()
                 || self.requested.is_some()
                 || self.corruption.as_ref().is_some_and(|found| !found.is_loss_reported || owners.len() > 1)
                 || local.is_joining
