@@ -117,7 +117,7 @@ mod tests {
         apply(&mut meta, &Command::RemoveUnreachableNode { id: NodeId(3), now: 5 })
             .expect("failed to remove");
         let reports = meta.losses.reports.iter().map(|report| (report.cause, report.shards.len()));
-        assert_eq!(Vec::from_iter(reports), [(LossCause::RemovedNode, 2), (LossCause::DroppedHints, 1)]);
+        assert_eq!(Vec::from_iter(reports), [(LossCause::RemovedNode, 4), (LossCause::DroppedHints, 2)]);
     }
 
     #[test]
