@@ -319,6 +319,8 @@ fn later_delete_does_not_hide_a_missed_one() {
         assert_eq!(cluster.steps(5).0, ClusterProgress::MAX_STALENESS);
     }
     cluster.nodes[1].incarnation = Some(2);
+    assert_eq!(cluster.steps(1).0, ClusterProgress::MAX_STALENESS, "the other replica lacks it too");
+    cluster.nodes[0].state.coverage.add(Span::standalone((20, 2), b""));
     assert_eq!(cluster.steps(1).0, 0);
 }
 
