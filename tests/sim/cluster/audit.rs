@@ -152,7 +152,11 @@ impl Run {
                 audit.indexes.entry(info.id).or_insert(node);
             }
         }
-        if previous.nodes.iter().any(|info| meta.node(info.id).is_none()) {
+        for removed in previous.nodes.iter().filter(|info| meta.node(info.id).is_none()) {
+            // Its disk no longer counts, even if it keeps running.
+            if let Some(node) = audit.indexes.get(&removed.id) {
+                audit.disks[*node].damaged_ns = Some(now_ns);
+            }
             audit.last_removal_ns = Some(now_ns);
             audit.mark_undone_deletes(&mut self.history.borrow_mut());
         }

@@ -7,7 +7,7 @@ use tidemark_meta::ShardInfo;
 use super::{GRACE_NS, Response, Verdict};
 use crate::cluster::audit::Audit;
 use crate::cluster::faults::Fault;
-use crate::cluster::history::{Action, Written};
+use crate::cluster::history::{Action, Operation, Written};
 use crate::cluster::run::Run;
 use crate::cluster::timeline::{Timeline, Window};
 
@@ -118,6 +118,14 @@ impl Query<'_> {
             .during(&backoff)
             .any(|episode| matches!(episode.fault, Fault::DiskFull | Fault::DiskFails))
         {
+            return true;
+        }
+        // Replicas that have all lost a delete warn until the watermark has passed it.
+        let is_undone = |(_, removal): (_, &Operation)| match &removal.action {
+            Action::Delete { undone, .. } => !undone.is_empty(),
+            _ => false,
+        };
+        if timeline.during(&backoff).next().is_some() && run.history.borrow().removals().any(is_undone) {
             return true;
         }
         let faults: Vec<_> = timeline.during(window).collect();
