@@ -3,7 +3,8 @@
 //! Each peer has two connections: a low-latency one for writes and control traffic, and a bulk one for large
 //! responses. The first RPC opens a connection. A failed connection is retried with a short backoff and then
 //! on every housekeeping tick (about once a second), so that a recovered node is detected quickly. Until a
-//! retry succeeds, RPCs fail immediately.
+//! retry succeeds, RPCs on the low-latency connection fail immediately. An RPC on the bulk connection makes
+//! an attempt of its own, because that connection is not retried and its error may be outdated.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -208,8 +209,14 @@ enum State {
 }
 
 impl Link {
-    /// Returns the connection, opening it if necessary. Fails immediately if the last attempt failed.
+    /// Returns the connection, opening it if necessary. A low-latency connection fails immediately if the
+    /// last attempt failed.
     pub(crate) async fn client(self: &Rc<Self>) -> Result<Rc<Client>, String> {
+        if self.traffic_class == TrafficClass::Bulk && matches!(&*self.state.borrow(), State::Failing(_)) {
+            let seen = self.changed.count();
+            self.open();
+            self.changed.wait_after(seen).await;
+        }
         loop {
             if self.open_client().is_none() && !matches!(&*self.state.borrow(), State::Failing(_)) {
                 self.open();
@@ -341,9 +348,6 @@ impl Link {
         let is_idle = matches!(&*self.state.borrow(), State::Idle);
         if is_low_latency && (keep_alive || !is_idle) {
             self.open();
-        } else if matches!(&*self.state.borrow(), State::Failing(_)) {
-            // Let the next RPC retry.
-            self.set_state(State::Idle);
         }
     }
 }

@@ -186,6 +186,18 @@ fn partitioned_peer_turns_slow_then_unreachable_then_recovers() {
 }
 
 #[test]
+fn read_reaches_a_peer_as_soon_as_it_is_back() {
+    simulate(5, SECRET, |runtime, network, node_1, node_2| async move {
+        let address = SocketAddr::new(host(2), 8088);
+        let scan = async || node_1.peers.stream(NodeId(2), RpcMethod::Scan, vec![], TIMEOUT).await.map(drop);
+        network.stop_listening(address);
+        assert!(matches!(scan().await, Err(RpcError::NotSent(_))));
+        runtime.spawn(Priority::Control, Rc::clone(&node_2.server).accept(network.listen(address)));
+        assert_eq!(scan().await, Ok(()));
+    });
+}
+
+#[test]
 fn peer_with_wrong_secret_is_rejected() {
     simulate(3, ["the same", "another"], |runtime, _, node_1, node_2| async move {
         let response = node_1.peers.call(NodeId(2), RpcMethod::Raft, vec![1], TIMEOUT).await;
