@@ -9,6 +9,7 @@ use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use super::alarm::TimerSet;
+use super::watchdog::Watch;
 use crate::HOUSEKEEPING_INTERVAL;
 
 /// Heartbeat interval right after work, which bounds the delay from a missed wakeup. It applies for
@@ -61,9 +62,11 @@ impl Heartbeat {
 
     /// Runs the heartbeat for the lifetime of the core. `alarm` fires if a heartbeat is missed.
     pub(crate) async fn run(self: Rc<Self>, alarm: TimerSet, is_working: impl Fn() -> bool) {
+        let watch = poll_fn(|cx| Poll::Ready(Watch::start(cx.waker().clone()))).await;
         loop {
             let interval = if self.idle_beats.get() < FAST_BEATS { FAST_INTERVAL } else { self.interval() };
             alarm.set(interval * 2);
+            watch.expect_within(interval * 2);
             self.wait_aligned(interval).await;
             self.idle_beats.set(if is_working() { 0 } else { self.idle_beats.get().saturating_add(1) });
         }

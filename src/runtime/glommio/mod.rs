@@ -5,8 +5,8 @@
 //! * **Missed wakeups.** If a time slice expires before it starts, because the OS ran another process in the
 //!   meantime, the executor can sleep although a task is runnable. Timers bound such sleeps. The [`ticker`]
 //!   timers run while the core has work and after a fully used time slice, and the [`heartbeat`] always runs.
-//!   The tasks that these timers wake can be missed too, so a [`TimerSet`] backs them up. The time slice that
-//!   first sets the timers is effectively unlimited; see [`FIRST_SLICE`].
+//!   The tasks that these timers wake can be missed too, so a [`TimerSet`] and the [`watchdog`] back them up.
+//!   The time slice that first sets the timers is effectively unlimited; see [`FIRST_SLICE`].
 //! * **Unfair scheduling.** A queue that becomes active gets the lowest virtual time, and every socket event
 //!   ends the current time slice. Writes that arrive in small chunks therefore leave queries less than their
 //!   share. To compensate, a [`short_query`] gets longer time slices.
@@ -21,6 +21,7 @@ mod short_query;
 mod spawn;
 mod spin;
 mod ticker;
+mod watchdog;
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -52,9 +53,8 @@ const IO_MEMORY_BYTES_MIN: usize = 64 << 10;
 const RINGS_BYTES: usize = 64 << 10;
 const _: () = assert!(RINGS_BYTES + 3 * IO_MEMORY_BYTES_MIN <= MEMLOCK_BYTES_PER_CORE as usize);
 
-/// Number of backup timers for the heartbeat. A core sleeps forever only if it misses all of them: the
-/// machine must be paused until the last timer is due (after 2 to 400 seconds), and be paused again while
-/// that timer is handled.
+/// Number of backup timers for the heartbeat. They also cover the time before the [`watchdog`] knows the
+/// core.
 const HEARTBEAT_BACKUP_TIMERS: usize = 3;
 
 /// Time slices for queries, after which a core polls for messages from other cores and completed I/O.
