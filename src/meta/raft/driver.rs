@@ -341,7 +341,8 @@ impl<D: Disk> Driver<D> {
         }
         self.proposals.expire(now_ns);
         let elapsed_ticks = self.take_ticks();
-        let is_held = self.shared.is_starting.get() && is_only_voter(&self.members, self.shared.member.get());
+        let is_held = (self.shared.is_starting.get() || self.shared.awaits_peer.get())
+            && is_only_voter(&self.members, self.shared.member.get());
         if elapsed_ticks == 0 || self.has_failed() || self.is_abstaining() || is_held {
             return;
         }
@@ -361,7 +362,8 @@ impl<D: Disk> Driver<D> {
     /// Starts an election if this node is the only voter and is not the leader yet.
     fn campaign_if_only_voter(&mut self) {
         let is_sole_voter = is_only_voter(&self.members, self.shared.member.get()) && !self.is_abstaining();
-        if is_sole_voter && !self.has_failed() && !self.is_leader() && self.is_log_persisted() {
+        let may_campaign = !self.has_failed() && !self.shared.awaits_peer.get() && self.is_log_persisted();
+        if is_sole_voter && may_campaign && !self.is_leader() {
             let _ = self.raw_node.campaign();
             self.randomize_election_timeout();
         }

@@ -150,6 +150,8 @@ struct Shared {
     electorate: RefCell<Option<Vec<NodeId>>>,
     /// See [`MetaStore::set_starting`].
     is_starting: Cell<bool>,
+    /// Keeps an only voter from electing itself. See [`MetaStore::is_only_voter_behind_peer`].
+    awaits_peer: Cell<bool>,
     recovery: Cell<Option<Recovery>>,
     rollbacks: Cell<u64>,
     transport: Rc<dyn RaftTransport>,
@@ -181,6 +183,7 @@ impl MetaStore {
             incarnation: member,
             electorate: RefCell::default(),
             is_starting: Cell::new(false),
+            awaits_peer: Cell::new(false),
             recovery: Cell::new(None),
             rollbacks: Cell::new(0),
             transport,

@@ -403,6 +403,28 @@ fn rolled_back_only_voter_catches_up_from_its_learner() {
 }
 
 #[test]
+fn copy_of_an_only_voter_that_was_about_to_promote_its_peers_waits_for_them() {
+    with_cluster(8, |cluster| async move {
+        let dirs = [10, 20, 30].map(Dirs::new);
+        let mut nodes = vec![cluster.start("a", &[], &dirs[0]).await.unwrap().0];
+        for (address, dirs) in ["b", "c"].into_iter().zip(&dirs[1..]) {
+            nodes.push(cluster.start(address, &["a"], dirs).await.unwrap().0);
+        }
+        let copy = Dirs { meta: dirs[0].meta.durable_copy(), data: dirs[0].data.durable_copy() };
+        cluster.runtime.sleep(Duration::from_secs(5)).await;
+        nodes[0].propose(create("db")).await.outcome.unwrap();
+        cluster.runtime.sleep(Duration::from_secs(1)).await;
+        cluster.stop_all(&nodes).await;
+        nodes[0] = cluster.start("a", &[], &copy).await.unwrap().0;
+        assert!(nodes[0].propose(create("fork")).await.outcome.is_err());
+        for (at, address) in [(1, "b"), (2, "c")] {
+            nodes[at] = cluster.start(address, &[], &dirs[at].after_power_cut()).await.unwrap().0;
+        }
+        cluster.assert_recovers(&nodes, &["db"]).await;
+    });
+}
+
+#[test]
 fn rolled_back_node_does_not_serve_after_an_interrupted_recovery() {
     for interrupted_after in (200..2_000).step_by(100).map(Duration::from_millis) {
         with_cluster(9, |cluster| async move {
