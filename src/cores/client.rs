@@ -267,7 +267,7 @@ impl Cores {
     /// Waits until no node can answer without a warning from metadata that is older than this node's.
     /// `earlier_members` may include nodes that have just been removed.
     pub(crate) async fn wait_for_leases(&self, earlier_members: Vec<NodeId>) -> Result<(), MetaError> {
-        match self.call(0, CoreRequest::WaitForLeases(earlier_members)).await {
+        match self.call(0, CoreRequest::WaitForLeases(earlier_members, self.view().current().index)).await {
             Ok(CoreReply::LeasesAwaited(outcome)) => outcome,
             Ok(_) => Err(MetaError::Unavailable(unexpected_reply().to_string())),
             Err(error) => Err(MetaError::Unavailable(error.to_string())),

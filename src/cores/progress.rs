@@ -24,6 +24,8 @@ pub struct ClusterProgress {
     pub steady: Vec<NodeId>,
     /// The metadata index that all reachable nodes have applied.
     pub reachable_applied_index: u64,
+    /// The metadata index that all nodes, reachable or not, are known to have applied.
+    pub applied_index: u64,
     /// The highest metadata index on any node.
     pub newest_index: u64,
     /// When this information expires, in local time. `None` if there are no other nodes.

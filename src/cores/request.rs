@@ -56,8 +56,8 @@ pub enum CoreRequest {
     Leader,
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
-    /// Waits until the given nodes have applied the current metadata or lost their leases. Core 0 only.
-    WaitForLeases(Vec<NodeId>),
+    /// Waits until the given nodes have applied this metadata index or lost their leases. Core 0 only.
+    WaitForLeases(Vec<NodeId>, u64),
     /// Installs newer metadata. It is immutable, so cores can share it.
     InstallMetadata(Arc<ClusterMeta>),
     /// Returns the core's part of the node's replication status.
@@ -286,7 +286,7 @@ impl CoreRequest {
             | Self::Propose(_)
             | Self::Leader
             | Self::CatchUp
-            | Self::WaitForLeases(_)
+            | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)
             | Self::ReplicationReport(_)
             | Self::AdvanceWatermarks(_)

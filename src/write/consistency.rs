@@ -1,5 +1,8 @@
 //! Consistency levels: how many replicas must store a write durably before it is acknowledged.
 
+use tidemark_engine::model::NodeId;
+use tidemark_meta::ShardInfo;
+
 /// The value of the `consistency` parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
@@ -29,6 +32,13 @@ impl Consistency {
     /// Returns whether a hint counts as an acknowledgment from its replica.
     pub(crate) fn counts_hints(self) -> bool {
         matches!(self, Self::Any | Self::Reachable)
+    }
+
+    /// Returns the owners whose acknowledgments count. At `all` these include a joining or replaced owner,
+    /// which serves queries on the nodes that have newer or older metadata.
+    pub(crate) fn counted_owners(self, shard: &ShardInfo) -> impl Iterator<Item = NodeId> {
+        let owners = shard.owners.iter().map(|owner| owner.node);
+        owners.filter(move |node| self == Self::All || shard.serving_replicas().any(|other| other == *node))
     }
 
     /// Returns the number of acknowledgments required from `replica_count` replicas.

@@ -1,6 +1,6 @@
 //! The write backend for this node's own cores.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -21,11 +21,13 @@ pub struct LocalCores {
     cores: Cores,
     /// Shards per node in a new shard group. If 0, the number is derived from the node with the most cores.
     shards_per_node: u32,
+    /// The highest index for which [`wait_until_known`](LocalReplica::wait_until_known) has waited.
+    known_index: Rc<Cell<u64>>,
 }
 
 impl LocalCores {
     pub(crate) fn new(cores: Cores, shards_per_node: u32) -> Self {
-        Self { cores, shards_per_node }
+        Self { cores, shards_per_node, known_index: Rc::default() }
     }
 }
 
@@ -57,6 +59,15 @@ impl LocalReplica for LocalCores {
             unreachable,
         };
         self.cores.propose(command).await.map(|_| ())
+    }
+
+    async fn wait_until_known(&self, index: u64) -> Result<(), MetaError> {
+        if index > self.known_index.get().max(self.cores.cluster_progress().applied_index) {
+            let current = self.cores.view().current().index;
+            self.cores.wait_for_leases(Vec::new()).await?;
+            self.known_index.set(self.known_index.get().max(current));
+        }
+        Ok(())
     }
 
     async fn move_type_authority(

@@ -61,6 +61,26 @@ fn drop_waits_until_a_partitioned_node_warns() {
 }
 
 #[test]
+fn write_at_all_to_a_new_shard_group_waits_until_a_partitioned_node_warns() {
+    for isolated in [1, 2] {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 1).await;
+            let check = async {
+                // The first write whose shard is not on the isolated node succeeds.
+                for host in 0..8 {
+                    let line = format!("new,host={host} v=1i {}", 30 * 86_400 * 1_000_000_000_i64);
+                    if node(&world, 0).write_with_consistency(All, 0, &line).await.is_ok() {
+                        return assert!(warns(&world, isolated, "SHOW DATABASES").await);
+                    }
+                }
+                panic!("no write succeeded");
+            };
+            zip(world.isolate(isolated, Duration::from_secs(120)), check).await;
+        });
+    }
+}
+
+#[test]
 fn drop_does_not_wait_for_a_lease_that_expired_long_ago() {
     let faults: [fn(&World); 2] = [|world| world.kill(2, false), |world| world.disk(2).pause()];
     for fault in faults {

@@ -117,7 +117,9 @@ impl<D: Disk> Server<D> {
                 self.catch_up().await;
                 CoreReply::Done(Ok(()))
             }
-            CoreRequest::WaitForLeases(holders) => {
+            CoreRequest::WaitForLeases(holders, index) => {
+                // This core receives each metadata change last.
+                self.cores.view().wait_for_index(index).await;
                 CoreReply::LeasesAwaited(self.wait_for_leases(holders).await)
             }
             CoreRequest::InstallMetadata(meta) => {

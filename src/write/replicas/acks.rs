@@ -69,7 +69,7 @@ impl BatchAcks {
 impl AckTracker {
     pub(crate) fn new(batches: Vec<RoutedBatch>, consistency: Consistency) -> Self {
         let batch_acks = batches.iter().map(|routed| {
-            let outstanding = routed.shard().serving_replicas().count();
+            let outstanding = consistency.counted_owners(routed.shard()).count();
             let required = consistency.required_acks(outstanding);
             BatchAcks {
                 required_acks: required,
@@ -128,7 +128,7 @@ impl AckTracker {
 
     /// Applies `update` if `node` counts toward the consistency level, and wakes the waiting tasks.
     fn record_response(&self, batch_index: usize, node: NodeId, update: impl FnOnce(&mut BatchAcks)) {
-        if self.batches[batch_index].shard().serving_replicas().any(|serving| serving == node) {
+        if self.consistency.counted_owners(self.batches[batch_index].shard()).any(|owner| owner == node) {
             let mut batch_acks = self.batch_acks.borrow_mut();
             batch_acks[batch_index].outstanding -= 1;
             update(&mut batch_acks[batch_index]);

@@ -12,7 +12,7 @@
 //! 5. The client gets its response when every batch meets the consistency level, or as soon as one cannot.
 //!    The tasks keep running, and local queries avoid the owners that lack the write ([`deliveries`]).
 //!    If a shard's owners have changed by then, its batch is first sent again, because a new owner lacks it
-//!    and a removed one no longer counts.
+//!    and a removed one no longer counts. At `all`, every node must also know the shard and its owners.
 //! 6. If an owner does not accept a batch, its task stores a hint. Regardless of the client's response,
 //!    owners that accepted a batch keep it, and the others receive it later.
 //! 7. If the hint cannot be stored or is lost, the owner fetches the batch from the other owners.
@@ -23,8 +23,9 @@
 //! Each owner keeps the rows that it accepted. See [`oversized`].
 //!
 //! While a shard moves between nodes, its new (joining) and old (leaving) owners all receive every write, but
-//! only those that serve queries count toward the consistency level. A shard's epoch is the metadata index at
-//! which its owners last changed. It is sent with each batch, so that an owner can detect stale routing.
+//! except at `all`, only those that serve queries count toward the consistency level. A shard's epoch is the
+//! metadata index at which its owners last changed. It is sent with each batch, so that an owner can detect
+//! stale routing.
 //!
 //! A batch whose shard was dropped is not acknowledged, because this node's metadata may have been stale and
 //! the client may be writing to a recreated database.
@@ -103,6 +104,10 @@ pub trait LocalReplica: Backend + Clone + 'static {
         timestamp: i64,
         unreachable: Vec<NodeId>,
     ) -> Result<(), MetaError>;
+
+    /// Waits until every node has applied the metadata at `index`, or has lost its lease. This node must have
+    /// applied it.
+    async fn wait_until_known(&self, index: u64) -> Result<(), MetaError>;
 
     /// Moves a shard group's field type authority to a node that is not in `unreachable`.
     async fn move_type_authority(
@@ -263,7 +268,8 @@ impl<L: LocalReplica> WriteCoordinator<L> {
             }
         }
         let deadline_ns = peers.runtime.monotonic_ns() + peers.write_timeout.as_nanos() as u64;
-        let _promise = self.local.in_flight().hold_promise(version);
+        let promise = self.local.in_flight().hold_promise(version);
+        let mut newest_epoch = 0;
         while !to_send.is_empty() {
             let acks = self.start_deliveries(peers, std::mem::take(&mut to_send), consistency, version);
             let timeout = Duration::from_nanos(deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
@@ -283,7 +289,19 @@ impl<L: LocalReplica> WriteCoordinator<L> {
                 {
                     to_send.push(rerouted);
                     result_indexes.push(index);
+                } else {
+                    newest_epoch = newest_epoch.max(routed.shard().epoch);
                 }
+            }
+        }
+        drop(promise);
+        // A node that does not know a shard or its owners would omit the write from queries, without a
+        // warning.
+        if consistency == Consistency::All && results.iter().all(Result::is_ok) {
+            let timeout = Duration::from_nanos(deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
+            if peers.runtime.timeout(timeout, self.local.wait_until_known(newest_epoch)).await != Some(Ok(()))
+            {
+                results.fill(Err(WriteError::Timeout));
             }
         }
         results

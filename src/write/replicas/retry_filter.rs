@@ -30,12 +30,12 @@ impl RetryFilter {
     ) -> Result<(), WriteError> {
         let shard = routed.shard();
         let unreachable = || {
-            shard
-                .serving_replicas()
+            consistency
+                .counted_owners(shard)
                 .filter(|node| *node != nodes.local_id() && nodes.state(*node) == NodeState::Unreachable)
         };
         let Some(first_unreachable) = unreachable().next() else { return Ok(()) };
-        let owners = shard.serving_replicas().count();
+        let owners = consistency.counted_owners(shard).count();
         let reachable = owners.saturating_sub(unreachable().count());
         if consistency.counts_hints() || reachable >= consistency.required_acks(owners) {
             return Ok(());

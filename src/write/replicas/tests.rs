@@ -260,6 +260,10 @@ impl LocalReplica for Node {
         Err(MetaError::NodeNotFound)
     }
 
+    async fn wait_until_known(&self, _: u64) -> Result<(), MetaError> {
+        Ok(())
+    }
+
     async fn move_type_authority(
         &self,
         group: ShardGroupId,
@@ -528,10 +532,12 @@ fn batch_too_large_for_all_owners_gets_no_hints() {
 }
 
 #[test]
-fn joining_and_leaving_owners_get_writes_but_do_not_count() {
+fn joining_and_leaving_owners_get_writes_but_count_only_at_all() {
     for state in [OwnerState::Joining, OwnerState::Leaving] {
         let owners = metadata_with(&[(1, OwnerState::Serving), (2, state)], 1);
-        let report = write_to(owners, &[(2, Condition::Unreachable)], Consistency::All, "m v=1 1");
+        let write = |level| write_to(Arc::clone(&owners), &[(2, Condition::Unreachable)], level, "m v=1 1");
+        assert_eq!(write(Consistency::All).status, 503);
+        let report = write(Consistency::Quorum);
         assert_eq!(report.result, Ok(WriteSummary { points: 1 }));
         assert_eq!(
             (report.cluster.nodes_with_data(), report.cluster.hinted.borrow().clone()),

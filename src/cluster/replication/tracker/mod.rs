@@ -412,6 +412,7 @@ impl Tracker {
             behind: health.iter().filter(|(_, health)| is_behind(health)).map(|(node, _)| *node).collect(),
             health,
             reachable_applied_index: reachable.map(Member::index).min().unwrap_or(0),
+            applied_index: self.members.values().map(Member::index).min().unwrap_or(0),
             newest_index: self.members.values().map(Member::index).max().unwrap_or(0),
             oldest_missing,
             ..ClusterProgress::default()
