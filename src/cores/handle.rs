@@ -77,6 +77,7 @@ struct Inner {
     schema_change_base: u64,
     clock: Clock,
     promise_wanted: Cell<u64>,
+    recovered_until: Cell<u64>,
     in_flight: InFlightWrites,
     lagging: LaggingReplicas,
     repair_requests: RefCell<BTreeMap<ShardId, RepairRequest>>,
@@ -113,6 +114,7 @@ impl Cores {
             schema_change_base,
             clock: Clock::new(endpoint.gauges.clock.clone(), endpoint.core, node, wall_ns, monotonic_ns),
             promise_wanted: Cell::default(),
+            recovered_until: Cell::default(),
             in_flight: InFlightWrites::default(),
             lagging: LaggingReplicas::new(endpoint.gauges.lagging_replicas.clone(), endpoint.core),
             repair_requests: RefCell::default(),
@@ -245,6 +247,15 @@ impl Cores {
     /// Returns the tracker of replicas that lack a write that this core has acknowledged.
     pub(crate) fn lagging(&self) -> &LaggingReplicas {
         &self.0.lagging
+    }
+
+    /// See [`CoreReport::recovered_until`](super::report::CoreReport::recovered_until).
+    pub(super) fn recovered_until(&self) -> u64 {
+        self.0.recovered_until.get()
+    }
+
+    pub(super) fn raise_recovered_until(&self, timestamp: u64) {
+        self.0.recovered_until.set(self.recovered_until().max(timestamp));
     }
 
     /// Returns the last known replication progress of the cluster.

@@ -48,6 +48,7 @@ pub(crate) async fn record_and_report<D: Disk>(cores: &Cores, disk: &D, cause: L
 }
 
 fn spawn_report<D: Disk>(cores: &Cores, disk: &D, cause: LossCause) {
+    cores.raise_recovered_until(u64::MAX);
     cores.runtime().spawn(Priority::Control, report(cores.clone(), disk.clone(), cause));
 }
 

@@ -76,6 +76,8 @@ pub struct InitialState {
     /// Whether `cluster_meta` is known to be the latest metadata. Shards are never removed based on stale
     /// metadata.
     pub is_current: bool,
+    /// Whether the node was readmitted with an empty data directory, which has been reported as a loss.
+    pub has_lost_data: bool,
 }
 
 /// The channels that distribute the [`InitialState`].
@@ -189,7 +191,7 @@ pub(crate) async fn open<D: Disk>(
             let _ = sender.send(initial.clone());
         }
     }
-    let InitialState { node, cluster_meta, is_current } =
+    let InitialState { node, cluster_meta, is_current, has_lost_data } =
         metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
@@ -235,6 +237,7 @@ pub(crate) async fn open<D: Disk>(
         remove_dropped_shards(&store, &cluster_meta, NodeId(cores.node())).await?;
     }
     barrier.wait(endpoint.core).await?;
+    cores.raise_recovered_until(if has_lost_data { u64::MAX } else { store.stored_until() });
 
     runtime.spawn(Priority::Background, run_background_work(store.clone(), runtime.clone()));
     runtime.spawn(Priority::Control, watch_for_corruption(store.clone(), cores.clone()));

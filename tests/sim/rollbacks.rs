@@ -104,3 +104,39 @@ fn rollback_that_one_shard_reveals_is_reported_for_all_shards_of_the_node() {
         assert_eq!(reported, owned);
     });
 }
+
+#[test]
+fn rollback_of_all_replicas_is_reported_by_the_node_that_kept_running() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 2).await;
+        let restored = owners(&world);
+        let snapshots: Vec<_> = restored.iter().map(|index| world.disk(*index).durable_copy()).collect();
+        node(&world, 0).write_with_consistency(Consistency::All, 0, "m w=1i 1").await.expect("write failed");
+        sleep(&world, 2).await;
+        restored.iter().zip(&snapshots).for_each(|(index, snapshot)| roll_back(&world, *index, snapshot));
+        for index in &restored {
+            world.start(*index, 1).await.expect("failed to start the node");
+        }
+        sleep(&world, 10).await;
+        let meta = node(&world, 0).cores().view().current();
+        let causes: Vec<_> = meta.losses.reports.iter().map(|report| report.cause).collect();
+        assert_eq!(causes, [LossCause::RolledBack; 2]);
+    });
+}
+
+#[test]
+fn restart_after_the_last_written_shard_was_dropped_is_no_rollback() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 3).await;
+        let first = node(&world, 0);
+        for statement in ["SHOW DATABASES", "DROP DATABASE db"] {
+            first.write_with_consistency(Consistency::All, 0, "m w=1i 1").await.expect("write failed");
+            first.query(0, statement).await.expect("statement failed");
+            sleep(&world, 5).await;
+            world.kill(1, true);
+            world.start(1, 2).await.expect("failed to start the node");
+            sleep(&world, 10).await;
+            assert_eq!(first.cores().view().current().losses.count(), 0, "{statement}");
+        }
+    });
+}

@@ -23,11 +23,18 @@ pub(crate) struct ChangeLog {
     last: Cell<u64>,
     shards: RefCell<BTreeMap<u64, ShardId>>,
     numbers: RefCell<HashMap<ShardId, u64>>,
+    /// The highest end of a span that a replica has stored since the store was opened, with its shard.
+    newest: Cell<Option<(u64, ShardId)>>,
 }
 
 impl ChangeLog {
     pub(crate) fn new(node: u64) -> Self {
-        Self { node, last: Cell::new(0), shards: RefCell::default(), numbers: RefCell::default() }
+        let (last, shards, numbers, newest) = Default::default();
+        Self { node, last, shards, numbers, newest }
+    }
+
+    pub(crate) fn newest(&self) -> Option<(u64, ShardId)> {
+        self.newest.get()
     }
 
     pub(crate) fn record(&self, shard: ShardId) {
@@ -89,6 +96,7 @@ impl Replica {
     pub(crate) fn add(&mut self, span: Span) {
         self.hot.add(span);
         self.state.coverage.add(span);
+        self.log.newest.set(self.log.newest().max(Some((span.end, self.shard))));
         self.log.record(self.shard);
     }
 

@@ -118,7 +118,12 @@ impl Reconciler {
         while self.tracker.evaluate(&mut evaluation, REPLICAS_PER_YIELD) {
             yield_now().await;
         }
-        let Plan { progress, advances, repairs, activity, is_urgent } = self.tracker.finish_step(evaluation);
+        let Plan { progress, advances, repairs, activity, rolled_back, is_urgent } =
+            self.tracker.finish_step(evaluation);
+        for node in rolled_back {
+            tracing::warn!(%node, "a node has restarted without writes that it had stored; see SHOW LOSS");
+            report_rollback(&self.cores, node, |_| true);
+        }
         let has_leader = self.meta_store.leader() != Leader::Unknown;
         self.publish(ClusterProgress { has_leader, unreachable: self.unreachable(&meta), ..progress }).await;
         let mut by_core = vec![Vec::new(); self.cores.count()];
@@ -255,8 +260,10 @@ async fn run_repair(
     match cause {
         // Whatever rolled back this replica has probably affected the others too. Those whose peers have
         // lost the same writes would never show it.
-        None if is_whole => report_rollback(cores, |_| true),
-        Some(RebuildCause::Diverged) => report_rollback(cores, |other| other == shard.shard),
+        None if is_whole => report_rollback(cores, nodes.local_id(), |_| true),
+        Some(RebuildCause::Diverged) => {
+            report_rollback(cores, nodes.local_id(), |other| other == shard.shard)
+        }
         _ => {}
     }
     let shard = shard.shard.0;
@@ -279,10 +286,10 @@ async fn run_repair(
     Ok(())
 }
 
-/// Reports that the local replicas that match `is_affected` may have lost writes that only they had. Skips
-/// those that a report already lists, as after a lost WAL.
-fn report_rollback(cores: &Cores, is_affected: impl Fn(ShardId) -> bool) {
-    let (node, meta) = (NodeId(cores.node()), cores.view().current());
+/// Reports that the replicas on `node` that match `is_affected` may have lost writes that only they had.
+/// Skips those that a report already lists, as after a lost WAL.
+fn report_rollback(cores: &Cores, node: NodeId, is_affected: impl Fn(ShardId) -> bool) {
+    let meta = cores.view().current();
     let reports = meta.losses.reports.iter().filter(|report| report.node == node);
     let listed: BTreeSet<ShardId> = reports.flat_map(|report| &report.shards).map(|lost| lost.id).collect();
     let shards = meta.shards_on(node).map(|(_, shard, _)| shard.id);

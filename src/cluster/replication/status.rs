@@ -64,6 +64,11 @@ pub(crate) struct ReplicationStatus {
     pub complete_until: u64,
     /// Whether the node is under heavy ingest.
     pub is_busy: bool,
+    /// The timestamp just after the newest write or delete that this process has stored, with its shard.
+    pub newest: Option<(u64, ShardId)>,
+    /// All writes and deletes that the process found at startup have a lower timestamp. It reveals a rollback
+    /// if it is below an earlier process's `newest`. `u64::MAX` if the node reports a loss itself.
+    pub recovered_until: u64,
 }
 
 binary_struct!(StatusRequest { fence, promise_wanted, cursor });
@@ -81,7 +86,9 @@ binary_struct!(ReplicationStatus {
     is_complete,
     health,
     complete_until,
-    is_busy
+    is_busy,
+    newest,
+    recovered_until
 });
 
 impl ReplicationStatus {
@@ -153,6 +160,8 @@ pub(crate) async fn local_status(
         status.cursor.by_core.push(report.changes.cursor);
         status.is_complete &= report.changes.is_complete;
         status.is_busy |= report.is_busy;
+        status.newest = status.newest.max(report.changes.newest);
+        status.recovered_until = status.recovered_until.max(report.recovered_until);
     }
     // After a restart, the node may resume its clock from the persisted upper bound.
     status.promise = pending.values().copied().fold(status.clock.min(cores.hlc_upper_bound()), u64::min);

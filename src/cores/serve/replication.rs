@@ -69,7 +69,8 @@ impl<D: Disk> Server<D> {
         let spans_max = request.cursor.map_or(0, |_| STATUS_SPANS_MAX / self.cores.count());
         let changes = self.store.replica_changes(request.cursor.unwrap_or(0), spans_max, is_shared)?;
         let index = self.cores.view().current().index;
-        Some(CoreReport { clock, in_flight_since, pending, index, changes, is_busy: self.is_busy() })
+        let (recovered_until, is_busy) = (self.cores.recovered_until(), self.is_busy());
+        Some(CoreReport { clock, in_flight_since, pending, index, changes, recovered_until, is_busy })
     }
 
     pub(super) async fn advance_watermarks(&self, advances: Vec<(ShardRef, WatermarkAdvance)>) {

@@ -55,6 +55,8 @@ pub(super) struct Member {
     pub incarnation_ns: u64,
     /// When the last request failed, unless a later one succeeded.
     pub failed_ns: Option<u64>,
+    /// A shard of which the node had a write or delete that it lacked after a restart.
+    pub lost_in_restart: Option<ShardId>,
     /// Since when the current incarnation has responded to every request.
     responsive_since_ns: u64,
     /// As of the tracker's current step.
@@ -81,6 +83,9 @@ impl Member {
     ) -> Vec<ShardId> {
         if self.status.as_ref().is_none_or(|last| last.cursor.incarnation != status.cursor.incarnation) {
             (self.snapshot, self.previous, self.incarnation_ns) = (None, None, now_ns);
+            let newest = self.status.as_ref().and_then(|last| last.newest);
+            let lost = newest.filter(|(end, _)| *end > status.recovered_until).map(|(_, shard)| shard);
+            self.lost_in_restart = lost.or(self.lost_in_restart);
         }
         if self.snapshot.is_none() || self.failed_ns.is_some() || self.contact != Contact::Fresh {
             self.responsive_since_ns = now_ns;

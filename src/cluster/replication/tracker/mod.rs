@@ -55,6 +55,8 @@ pub(crate) struct Plan {
     pub repairs: Vec<(ShardRef, Repair)>,
     /// The replicas that anti-entropy checks from this node, and that may have changed.
     pub activity: Vec<ReplicaActivity>,
+    /// The nodes that have restarted with less data than they had, and that must be reported as a loss.
+    pub rolled_back: Vec<NodeId>,
     /// Whether the next step should follow sooner than usual.
     pub is_urgent: bool,
 }
@@ -181,6 +183,7 @@ impl Tracker {
             self.update_replicas(meta);
         }
         self.update_contacts(now_ns);
+        let rolled_back = self.take_rolled_back(meta);
         self.fence = self.fence.max(self.lowest_promise(meta, &members).unwrap_or(0));
         let delivering = self.members.values().filter(|member| {
             member.failed_ns.is_none()
@@ -206,7 +209,7 @@ impl Tracker {
             step,
             members,
             remaining: self.active.iter().rev().copied().collect(),
-            plan: Plan::default(),
+            plan: Plan { rolled_back, ..Plan::default() },
             stale_shards: Vec::new(),
             promise_wanted: 0,
             complete_until: snapshots().map(|at| at.map_or(0, |at| at.fenced_until)).min().unwrap_or(0),
@@ -299,6 +302,17 @@ impl Tracker {
                 }
             }
         }
+    }
+
+    /// Returns the nodes that have lost data in a restart, unless its shard was dropped or has moved.
+    fn take_rolled_back(&mut self, meta: &ClusterMeta) -> Vec<NodeId> {
+        let known = self.members.iter_mut().filter(|(_, member)| member.index() <= meta.index);
+        let lost = known.filter_map(|(node, member)| Some((*node, member.lost_in_restart.take()?)));
+        let still_owns = |(node, lost): &(NodeId, ShardId)| {
+            meta.shards_on(*node)
+                .any(|(_, shard, owner)| shard.id == *lost && owner.state != OwnerState::Joining)
+        };
+        lost.filter(still_owns).map(|(node, _)| node).collect()
     }
 
     /// Returns the lowest timestamp that any member may still send. Returns `None` if a member has not

@@ -116,8 +116,8 @@ pub(crate) async fn open_meta<D: Disk>(
     }
     let startup = Startup { runtime, meta: &meta, disk: data_disk, descriptor, found };
     let (node, is_current) = startup.run(action, peers.as_ref()).await?;
-    let cluster_meta = meta.current();
-    Ok((meta, start::InitialState { node, cluster_meta, is_current }))
+    let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
+    Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data }))
 }
 
 struct Startup<'a, D> {
