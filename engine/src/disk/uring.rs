@@ -235,10 +235,16 @@ impl Disk for UringDisk {
         if mode == OpenMode::WriteDurable {
             options.custom_flags(libc::O_DSYNC);
         }
-        let handle = open_file(&options, &path).await?;
-        if mode != OpenMode::Read {
-            acquire_write_lock(&handle, &path).await?;
+        if mode == OpenMode::Read {
+            // Background checks must not make an idle node write access times. Only a file's owner may ask.
+            let handle = match open_file(options.custom_flags(libc::O_NOATIME), &path).await {
+                Err(Error::Io { errno: libc::EPERM, .. }) => open_file(options.custom_flags(0), &path).await,
+                opened => opened,
+            };
+            return Ok(UringFile { handle: handle?, path });
         }
+        let handle = open_file(&options, &path).await?;
+        acquire_write_lock(&handle, &path).await?;
         Ok(UringFile { handle, path })
     }
 
@@ -523,6 +529,19 @@ pub(crate) mod tests {
     fn written_data_is_readable_at_any_offset() {
         on_disk(|disk| writes_and_reads(disk, OpenMode::WriteDurable));
         on_disk(|disk| writes_and_reads(disk, OpenMode::Write));
+    }
+
+    #[test]
+    fn reading_does_not_update_the_access_time() {
+        on_disk(|disk| async move {
+            std::fs::write(disk.path("f"), "text").unwrap();
+            let times = std::fs::FileTimes::new().set_accessed(std::time::UNIX_EPOCH);
+            std::fs::File::open(disk.path("f")).unwrap().set_times(times).unwrap();
+            let file = disk.open("f", OpenMode::Read).await.unwrap();
+            assert_eq!(file.read_at(0, 4).await.unwrap(), b"text");
+            file.close().await.unwrap();
+            assert_eq!(std::fs::metadata(disk.path("f")).unwrap().accessed().unwrap(), std::time::UNIX_EPOCH);
+        });
     }
 
     #[test]
