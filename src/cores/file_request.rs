@@ -38,7 +38,7 @@ pub enum FileRequest {
     Unite { shard: ShardRef, source: Box<Manifest> },
     /// Like [`Unite`](Self::Unite), but gives up those rows. `previous` is from the response for the
     /// previous donor.
-    Salvage { shard: ShardRef, donor: Box<Manifest>, previous: Option<Box<Manifest>> },
+    Salvage { shard: ShardRef, donor: Box<Manifest>, previous: Option<Box<Transfer>> },
     /// Starts verifying the shard's files.
     Verify { shard: ShardRef },
     /// Reads a byte range of a listed file.

@@ -1,5 +1,7 @@
 //! Tests of a corrupt replica whose rows the other owner lacks.
 
+use std::time::Duration;
+
 use tidemark::write::Consistency;
 use tidemark_engine::disk::sim::SimDisk;
 use tidemark_meta::LossCause;
@@ -140,4 +142,43 @@ fn every_block_that_is_intact_on_one_of_three_replicas_survives() {
         }
         assert_eq!(recover(&world, &[0, 1, 2]).await, VALUES);
     });
+}
+
+#[test]
+fn overwrite_that_is_intact_on_one_of_three_replicas_beats_the_older_value() {
+    for intact in 0..NODES {
+        simulate_cluster(async move |world| {
+            for index in 0..NODES {
+                world.start(index, 1).await.expect("failed to start the node");
+            }
+            let first = node(&world, 0);
+            first.query(0, "CREATE DATABASE db WITH REPLICATION 3").await.expect("failed to create it");
+            let mut old_files = Vec::new();
+            // The nodes stop after the second snapshot, but before the two files are compacted.
+            for (offset, rows, wait_ms) in [(2_000_000_000, 1_000, 8_000), (0, VALUES, 600)] {
+                old_files = (0..NODES).map(|index| data_files(&world.disk(index))).collect();
+                let line = |row: i64| format!("m v={}i {row}\n", offset + row.pow(3) * 7_919 % 1_000_000_007);
+                let lines: String = (0..rows).map(line).collect();
+                first.write_with_consistency(Consistency::All, 0, &lines).await.expect("write failed");
+                world.simulation.runtime().sleep(Duration::from_millis(wait_ms)).await;
+            }
+            for (index, old_files) in old_files.iter().enumerate() {
+                world.kill(index, false);
+                let (disk, files) = (world.disk(index), data_files(&world.disk(index)));
+                assert_eq!((old_files.len(), files.len()), (1, 2), "the writes must be in separate files");
+                let (path, bytes) = files.into_iter().max_by_key(|(_, bytes)| bytes.len()).expect("no file");
+                disk.flip_bits(&path, bytes.len() * 65 / 100, 4);
+                if index != intact {
+                    disk.flip_bits(&path, bytes.len() / 20, 4);
+                }
+            }
+            recover(&world, &[0, 1, 2]).await;
+            let count = async |filter| {
+                let query = format!("SELECT v FROM m WHERE time < 1000 AND {filter}");
+                let result = node(&world, 0).query(0, &query).await.expect("query failed");
+                result.series.iter().map(|series| series.rows()).sum::<usize>()
+            };
+            assert_eq!(count("v < 2000000000").await, 1_000, "the block is intact on node {intact}");
+        });
+    }
 }

@@ -6,7 +6,7 @@
 
 use super::export::temporary_id;
 use super::repair::{keep_rows_from, refusal};
-use super::union::{Conflicts, differences, transfer_of};
+use super::union::{Conflicts, LocalSide, differences, transfer_of};
 use super::{Store, Transfer};
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode};
@@ -23,19 +23,19 @@ impl<D: Disk> Store<D> {
     /// Like [`unite`](Self::unite), but gives up the rows that neither replica can supply, and claims only
     /// the local replica's coverage. `last_delete` is the version of the newest delete in the shard's group.
     ///
-    /// `previous` is the file of the transfer that this method returned for the previous donor. Its rows are
-    /// included, and it is removed.
+    /// `previous` is the transfer that this method returned for the previous donor. It takes the place of the
+    /// local files, and its file is removed.
     pub async fn salvage(
         &self,
         shard: ShardRef,
         donor: &Manifest,
-        previous: Option<&Manifest>,
+        previous: Option<&Transfer>,
         last_delete: Version,
         token: u64,
     ) -> Result<Transfer> {
         let shard = self.writable_shard(shard)?;
         let salvaged = self.write_salvaged(&shard, donor, previous, last_delete, temporary_id(token)).await;
-        for uploaded in [donor].into_iter().chain(previous) {
+        for uploaded in [donor].into_iter().chain(previous.map(|transfer| &transfer.manifest)) {
             self.remove_uploads(&shard, uploaded).await?;
         }
         self.stop_on_write_error(salvaged)
@@ -45,7 +45,7 @@ impl<D: Disk> Store<D> {
         &self,
         shard: &Shard<D>,
         donor: &Manifest,
-        previous: Option<&Manifest>,
+        previous: Option<&Transfer>,
         last_delete: Version,
         id: u64,
     ) -> Result<Transfer> {
@@ -61,28 +61,41 @@ impl<D: Disk> Store<D> {
         if may_lack_deletes {
             keep_rows_from(&mut usable, state.watermark.min(last_delete.0 + 1), Some(0));
         }
-        if let Some(previous) = previous {
-            usable.files.extend(&previous.files);
-            usable.tombstones.extend(previous.tombstones.iter().cloned());
-        }
-        // The previous file already has the local values that win.
-        let conflicts =
-            if is_mergeable || previous.is_some() { Conflicts::Ranked } else { Conflicts::LocalWins };
+        let conflicts = if is_mergeable { Conflicts::Ranked } else { Conflicts::LocalWins };
+        let mut gaps = Some(shard.salvage_gaps.take()).filter(|_| previous.is_some()).unwrap_or_default();
+        let side = match previous {
+            Some(previous) => LocalSide::Union(&previous.manifest, &gaps),
+            None => LocalSide::Files(&file_set),
+        };
         let settled = (state.watermark, 0);
-        let union = self.write_union(shard, &file_set, &usable, id, settled, conflicts).await?;
+        let union = self.write_union(shard, side, &usable, id, settled, conflicts).await?;
 
-        let [local_gaps, donor_gaps] = &union.gaps;
-        let corrupt = local.files.iter().filter(|file| local_gaps.iter().any(|gap| gap.file.id == file.id));
-        let mut kept: Vec<_> = corrupt.map(|file| (shard.path(file.id), file, "corrupt")).collect();
+        let [local_gaps, donor_gaps] = union.gaps;
+        let mut kept = Vec::new();
+        if previous.is_none() {
+            let corrupt =
+                local.files.iter().filter(|file| local_gaps.iter().any(|gap| gap.file.id == file.id));
+            kept.extend(corrupt.map(|file| (shard.path(file.id), file, "corrupt")));
+            gaps.push(local_gaps);
+        }
+        let has_gaps = gaps.first().is_some_and(|local_gaps| !local_gaps.is_empty());
         let unused = donor.files.iter().filter(|file| {
-            may_lack_deletes && !local_gaps.is_empty() || donor_gaps.iter().any(|gap| gap.file.id == file.id)
+            may_lack_deletes && has_gaps || donor_gaps.iter().any(|gap| gap.file.id == file.id)
         });
         kept.extend(unused.map(|file| (shard.incoming_path(file.id), file, "donor")));
         if let Err(error) = self.quarantine(shard, &kept).await {
             self.0.disk.remove_file(&shard.incoming_path(id)).await?;
             return Err(error);
         }
-        Ok(transfer_of(union.file, &local, &local, settled))
+        // A stale donor cannot vouch for a value, even where it is readable.
+        gaps.extend(is_mergeable.then_some(donor_gaps));
+        shard.salvage_gaps.replace(gaps);
+        let base = previous.map_or(&local, |previous| &previous.manifest);
+        let transfer = transfer_of(union.file, base, &local, settled);
+        Ok(match previous {
+            Some(previous) => Transfer { superseded: previous.superseded.clone(), ..transfer },
+            None => transfer,
+        })
     }
 
     /// Durably copies files, each given by its path, its entry and an extension.
@@ -93,46 +106,64 @@ impl<D: Disk> Store<D> {
         if files.is_empty() {
             return Ok(());
         }
-        // Leave enough disk space for client writes.
-        let free_bytes = self.free_bytes().await?;
-        if free_bytes / 2 < files.iter().map(|(_, file, _)| file.bytes).fold(0, u64::saturating_add) {
-            return Err(Error::DiskFull { free_bytes });
-        }
         let (disk, dir) = (&self.0.disk, format!("{QUARANTINE_DIR}/{}", shard.id.0));
-        let partial = format!("{dir}/partial");
         disk.create_dir_all(&dir).await?;
         for (path, file, extension) in files {
             let source = match disk.open(path, OpenMode::Read).await {
                 Err(Error::Io { errno: libc::ENOENT, .. }) => continue,
                 opened => opened?,
             };
-            let copied = copy_file(disk, &source, &partial).await;
+            let kept = self.quarantine_file(&source, &dir, file, extension).await;
             source.close().await?;
-            match copied {
-                Ok(hash) => {
-                    disk.rename(&partial, &format!("{dir}/{}-{hash:08x}.{extension}", file.id)).await?
-                }
-                Err(error) => return disk.remove_file(&partial).await.and(Err(error)),
-            }
+            kept?;
         }
         disk.sync_dir(&dir).await
     }
+
+    async fn quarantine_file(
+        &self,
+        source: &D::File,
+        dir: &str,
+        file: &FileEntry,
+        extension: &str,
+    ) -> Result<()> {
+        let (disk, partial) = (&self.0.disk, format!("{dir}/partial"));
+        let name = format!("{}-{:08x}.{extension}", file.id, checksum(source).await?);
+        if disk.list(dir).await?.iter().any(|entry| entry.name == name) {
+            return Ok(());
+        }
+        // Leave enough disk space for client writes.
+        let free_bytes = self.free_bytes().await?;
+        if free_bytes / 2 < file.bytes {
+            return Err(Error::DiskFull { free_bytes });
+        }
+        match copy_file(disk, source, &partial).await {
+            Ok(()) => disk.rename(&partial, &format!("{dir}/{name}")).await,
+            Err(error) => disk.remove_file(&partial).await.and(Err(error)),
+        }
+    }
 }
 
-/// Returns the checksum of the copied bytes.
-async fn copy_file<D: Disk>(disk: &D, source: &D::File, path: &str) -> Result<u32> {
+async fn checksum(file: &impl DiskFile) -> Result<u32> {
+    let mut checksum = 0;
+    for offset in (0..file.length().await?).step_by(COPY_BYTES) {
+        checksum = crc32c::crc32c_append(checksum, &file.read_at(offset, COPY_BYTES).await?);
+    }
+    Ok(checksum)
+}
+
+async fn copy_file<D: Disk>(disk: &D, source: &D::File, path: &str) -> Result<()> {
     let target = disk.open(path, OpenMode::Write).await?;
     let copy = async {
-        let (length, mut checksum) = (source.length().await?, 0);
+        let length = source.length().await?;
         for offset in (0..length).step_by(COPY_BYTES) {
             let mut buffer = AlignedBuffer::with_capacity(COPY_BYTES);
             buffer.extend_from_slice(&source.read_at(offset, COPY_BYTES).await?);
-            checksum = crc32c::crc32c_append(checksum, buffer.as_slice());
             buffer.pad();
             target.write_at(offset, buffer).await?;
         }
         target.truncate(length).await?;
-        target.sync().await.map(|()| checksum)
+        target.sync().await
     };
     let copied = copy.await;
     target.close().await?;

@@ -41,6 +41,14 @@ pub(super) enum Conflicts {
     LocalWins,
 }
 
+/// The local side of a union.
+pub(super) enum LocalSide<'a, D: Disk> {
+    Files(&'a FileSet<D>),
+    /// An earlier union of several replicas, with the unreadable parts of each. Rule 2 applies where all of
+    /// them were unreadable.
+    Union(&'a Manifest, &'a [Vec<Gap>]),
+}
+
 /// The readable rows of two replicas.
 pub(super) struct Union {
     /// An uploaded file, or `None` if there are no rows.
@@ -84,7 +92,9 @@ impl<D: Disk> Store<D> {
             differences => differences?,
         };
         let settled = source.watermark.max((state.watermark, 0));
-        let union = self.write_union(shard, &file_set, source, id, settled, Conflicts::Ranked).await?;
+        let union = self
+            .write_union(shard, LocalSide::Files(&file_set), source, id, settled, Conflicts::Ranked)
+            .await?;
         let [local_gaps, source_gaps] = &union.gaps;
         let is_lost = local_gaps.iter().any(|gap| source_gaps.iter().any(|other| gap.overlaps(other)))
             || may_hide(local_gaps, &local_only, settled);
@@ -98,27 +108,36 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Writes the readable rows of `file_set` and `source` to the upload `id`, without the versions below
+    /// Writes the readable rows of `local` and `source` to the upload `id`, without the versions below
     /// `settled`.
     pub(super) async fn write_union(
         &self,
         shard: &Shard<D>,
-        file_set: &FileSet<D>,
+        local: LocalSide<'_, D>,
         source: &Manifest,
         id: u64,
         settled: Version,
         conflicts: Conflicts,
     ) -> Result<Union> {
         let inner = &*self.0;
-        let files = || file_set.manifest.files.iter().chain(&source.files);
+        let (manifest, earlier_gaps) = match local {
+            LocalSide::Files(file_set) => (&*file_set.manifest, &[][..]),
+            LocalSide::Union(manifest, gaps) => (manifest, gaps),
+        };
+        let files = || manifest.files.iter().chain(&source.files);
         let free_bytes = self.free_bytes().await?;
         if free_bytes < files().map(|file| file.bytes).fold(0, u64::saturating_add) {
             return Err(Error::DiskFull { free_bytes });
         }
-        let mut reader = self.open_both(shard, file_set, source).await?;
+        let local = match local {
+            LocalSide::Files(file_set) => open_files(file_set).await?,
+            LocalSide::Union(manifest, _) => self.open_uploads(shard, manifest).await?,
+        };
+        let mut reader = ContentReader([local, self.open_uploads(shard, source).await?]);
         inner.disk.create_dir_all(&shard.dir).await?;
         let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), CompressionTier::Hot).await?;
-        if let Err(error) = self.copy_union(&mut reader, &mut writer, settled, conflicts).await {
+        if let Err(error) = self.copy_union(&mut reader, earlier_gaps, &mut writer, settled, conflicts).await
+        {
             writer.abandon().await?;
             return Err(error);
         }
@@ -131,28 +150,20 @@ impl<D: Disk> Store<D> {
         Ok(Union { file, gaps: reader.0.each_ref().map(|content| content.gaps().to_vec()) })
     }
 
-    async fn open_both(
-        &self,
-        shard: &Shard<D>,
-        file_set: &FileSet<D>,
-        source: &Manifest,
-    ) -> Result<ContentReader<D, 2>> {
-        let mut local = Content::salvaging(file_set.tombstones.clone());
-        for file in file_set.files.iter() {
-            local.add_file(file.entry, file.temporary_reader().await, b"").await?;
-        }
-        let mut other = Content::salvaging(Rc::new(source.compile_tombstones()?));
-        for file in &source.files {
+    async fn open_uploads(&self, shard: &Shard<D>, manifest: &Manifest) -> Result<Content<D>> {
+        let mut content = Content::salvaging(Rc::new(manifest.compile_tombstones()?));
+        for file in &manifest.files {
             let reader =
                 TsmReader::open(&self.0.disk, &shard.incoming_path(file.id), BlockCache::new(0)).await;
-            other.add_file(*file, reader, b"").await?;
+            content.add_file(*file, reader, b"").await?;
         }
-        Ok(ContentReader([local, other]))
+        Ok(content)
     }
 
     async fn copy_union(
         &self,
         reader: &mut ContentReader<D, 2>,
+        earlier_gaps: &[Vec<Gap>],
         writer: &mut TsmWriter<D>,
         settled: Version,
         conflicts: Conflicts,
@@ -162,9 +173,9 @@ impl<D: Disk> Store<D> {
             writer.begin_series(&key)?;
             while let Some(mut chunks) = reader.next_rows(&key, yield_budget).await? {
                 chunks.iter_mut().for_each(|rows| rows.strip_versions(&((0, 0)..settled)));
-                let gaps = reader.0.each_ref().map(|content| {
-                    content.gaps().iter().filter(|gap| gap.has_key(&key)).map(|gap| gap.time).collect()
-                });
+                let mut gaps = reader.0.each_ref().map(|content| gap_times(content.gaps(), &key));
+                let earlier = earlier_gaps.iter().map(|gaps| gap_times(gaps, &key));
+                gaps[0].extend(earlier.reduce(|left, right| intersection(&left, &right)).unwrap_or_default());
                 // Among values without a version, the last one wins.
                 let winners = match conflicts {
                     Conflicts::Ranked => local_winners(&chunks, &gaps),
@@ -177,6 +188,24 @@ impl<D: Disk> Store<D> {
         }
         Ok(())
     }
+}
+
+async fn open_files<D: Disk>(file_set: &FileSet<D>) -> Result<Content<D>> {
+    let mut content = Content::salvaging(file_set.tombstones.clone());
+    for file in file_set.files.iter() {
+        content.add_file(file.entry, file.temporary_reader().await, b"").await?;
+    }
+    Ok(content)
+}
+
+/// Returns the time ranges in which `gaps` may hide rows of the series `key`.
+fn gap_times(gaps: &[Gap], key: &[u8]) -> Vec<TimeRange> {
+    gaps.iter().filter(|gap| gap.has_key(key)).map(|gap| gap.time).collect()
+}
+
+fn intersection(left: &[TimeRange], right: &[TimeRange]) -> Vec<TimeRange> {
+    let pairs = left.iter().flat_map(|one| right.iter().map(|other| one.intersect(other)));
+    pairs.filter(|time| !time.is_empty()).collect()
 }
 
 /// Returns the batches that only the local files have, and those that only the source's have. Fails if one

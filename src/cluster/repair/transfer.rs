@@ -79,8 +79,8 @@ pub(super) async fn merge(
     replica.repair(merge).await
 }
 
-/// Like [`merge`], but with every other owner, and gives up the rows that none can supply. If their values
-/// conflict, those of `best` win.
+/// Like [`merge`], but with every other owner, and gives up the rows that none can supply. It starts
+/// with `best`.
 pub(super) async fn salvage(
     cores: &Cores,
     nodes: &dyn Nodes,
@@ -98,7 +98,7 @@ pub(super) async fn salvage(
             let replica = SourceReplica { node, may_be_corrupt: true, ..first.clone() };
             let donor = Box::new(replica.export(None).await?.manifest);
             replica.fetch_files(&donor).await?;
-            let previous = salvaged.map(|transfer| Box::new(transfer.manifest));
+            let previous = salvaged.map(Box::new);
             let response = first.run_locally(FileRequest::Salvage { shard, donor, previous }).await?;
             let transfer: Transfer = decode_exact(&response).map_err(|malformed| malformed.0)?;
             first.uploads.borrow_mut().extend(transfer.manifest.files.iter().map(|file| file.id));
