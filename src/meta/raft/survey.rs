@@ -38,45 +38,44 @@ impl MetaStore {
     /// If no peer responds and the node was about to promote others, they may have become voters since. It
     /// then keeps asking in the background, and does not elect itself until one responds.
     pub async fn is_only_voter_behind_peer(&self, timeout: Duration) -> bool {
-        let is_behind = self.compare_with_peers(timeout).await;
-        let meta_nodes = self.current().nodes.iter().filter(|node| node.is_meta).count();
-        if is_behind.is_none() && meta_nodes >= 3 {
+        let (reply, local) = flume::bounded(1);
+        let _ = self.inbox.send(Input::Survey { last_applied: NO_ENTRIES, reply });
+        let Ok(local) = local.recv_async().await else { return false };
+        let [voters] = &local.quorums[..] else { return false };
+        let [(member, node)] = voters[..] else { return false };
+        if member != local.member || local.is_leader {
+            return false;
+        }
+        let (last_index, applied) = (local.last_entry.1, self.applied_by_peers(node, timeout).await);
+        if applied.is_none() && self.current().nodes.iter().filter(|node| node.is_meta).count() >= 3 {
             tracing::warn!("this node does not become the leader until it has reached another node");
             self.shared.awaits_peer.set(true);
-            self.shared.runtime.spawn(Priority::Control, self.clone().await_peer(timeout));
+            self.shared.runtime.spawn(Priority::Control, self.clone().await_peer(node, last_index, timeout));
         }
-        is_behind == Some(true)
+        applied > Some(last_index)
     }
 
-    async fn await_peer(self, timeout: Duration) {
-        let (member, mut is_behind) = (self.member(), None);
-        while is_behind.is_none() {
+    /// `last_index` is the end of the log at startup. A leader that the peers elect may extend it meanwhile.
+    async fn await_peer(self, local: NodeId, last_index: u64, timeout: Duration) {
+        let (member, mut applied) = (self.member(), None);
+        while applied.is_none() {
             self.shared.runtime.sleep(SURVEY_INTERVAL).await;
-            is_behind = self.compare_with_peers(timeout).await;
+            applied = self.applied_by_peers(local, timeout).await;
         }
-        if is_behind == Some(true) {
+        if applied > Some(last_index) {
             self.report_rollback(member).await;
         }
         self.shared.awaits_peer.set(false);
     }
 
-    /// Returns whether this node is an only voter that is behind a peer, or `None` if no peer responds.
-    async fn compare_with_peers(&self, timeout: Duration) -> Option<bool> {
-        let (reply, local) = flume::bounded(1);
-        let _ = self.inbox.send(Input::Survey { last_applied: NO_ENTRIES, reply });
-        let Ok(local) = local.recv_async().await else { return Some(false) };
-        let [voters] = &local.quorums[..] else { return Some(false) };
-        let [(member, node)] = voters[..] else { return Some(false) };
-        if member != local.member || local.is_leader {
-            return Some(false);
-        }
+    /// Returns the highest index that a peer has applied, or `None` if no peer responds.
+    async fn applied_by_peers(&self, local: NodeId, timeout: Duration) -> Option<u64> {
         let (meta, shared) = (self.current(), &self.shared);
-        let requests = meta.nodes.iter().filter(|peer| peer.id != node).map(async |peer| {
+        let requests = meta.nodes.iter().filter(|peer| peer.id != local).map(async |peer| {
             let call = shared.transport.call(peer.id, RaftRpc::Survey, binary::encode(&NO_ENTRIES));
             binary::decode_prefix::<Status>(&shared.runtime.timeout(timeout, call).await??).ok()
         });
-        let applied = join_all(requests.collect()).await.into_iter().flatten().map(|peer| peer.applied);
-        Some(applied.max()? > local.last_entry.1)
+        join_all(requests.collect()).await.into_iter().flatten().map(|peer| peer.applied).max()
     }
 }
 

@@ -421,6 +421,7 @@ fn copy_of_an_only_voter_that_was_about_to_promote_its_peers_waits_for_them() {
             nodes[at] = cluster.start(address, &[], &dirs[at].after_power_cut()).await.unwrap().0;
         }
         cluster.assert_recovers(&nodes, &["db"]).await;
+        assert_eq!(nodes[0].rollbacks(), 1);
     });
 }
 
