@@ -31,7 +31,7 @@ pub struct CoreReport {
     pub index: u64,
     pub changes: ReplicaChanges,
     /// All writes and deletes that the core found at startup have a lower timestamp. `u64::MAX` if the node
-    /// knows that it has lost some, and reports that itself.
+    /// has lost some, and its peers need not report that.
     pub recovered_until: u64,
     /// Whether the core is ingesting fast enough to write a data file within seconds. If the watermark
     /// advances first, that file need not store row versions.

@@ -112,7 +112,15 @@ fn rollback_of_all_replicas_is_reported_by_the_node_that_kept_running() {
         let restored = owners(&world);
         let snapshots: Vec<_> = restored.iter().map(|index| world.disk(*index).durable_copy()).collect();
         node(&world, 0).write_with_consistency(Consistency::All, 0, "m w=1i 1").await.expect("write failed");
-        sleep(&world, 2).await;
+        // A shard that was written later, and then dropped, must not hide the loss.
+        let week = 7 * 86_400 * 1_000_000_000_i64;
+        let lines: String = (0..20).map(|host| format!("later,host={host} v=1i {week}\n")).collect();
+        node(&world, 0).write_with_consistency(Consistency::All, 0, &lines).await.expect("write failed");
+        let meta = node(&world, 0).cores().view().current();
+        for (_, shard) in meta.live_shards().filter(|(group, _)| group.range().contains(week)) {
+            node(&world, 0).query(0, &format!("DROP SHARD {}", shard.id)).await.expect("failed to drop it");
+        }
+        sleep(&world, 3).await;
         restored.iter().zip(&snapshots).for_each(|(index, snapshot)| roll_back(&world, *index, snapshot));
         for index in &restored {
             world.start(*index, 1).await.expect("failed to start the node");

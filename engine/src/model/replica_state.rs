@@ -34,6 +34,11 @@ binary_struct!(ReplicaState {
 });
 
 impl ReplicaState {
+    /// Returns a timestamp above all writes and deletes of this replica. A crash does not lower it.
+    pub(crate) fn stored_until(&self) -> u64 {
+        self.coverage.end().max(self.saved_watermark)
+    }
+
     /// Returns the parts of `coverage` that this replica lacks and can still fetch.
     pub fn missing(&self, coverage: &Coverage) -> Coverage {
         let mut missing = coverage.without(&self.coverage);

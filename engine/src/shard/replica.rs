@@ -23,7 +23,7 @@ pub(crate) struct ChangeLog {
     last: Cell<u64>,
     shards: RefCell<BTreeMap<u64, ShardId>>,
     numbers: RefCell<HashMap<ShardId, u64>>,
-    /// The highest end of a span that a replica has stored since the store was opened, with its shard.
+    /// The highest end of a span that a replica has on disk, with its shard.
     newest: Cell<Option<(u64, ShardId)>>,
 }
 
@@ -35,6 +35,15 @@ impl ChangeLog {
 
     pub(crate) fn newest(&self) -> Option<(u64, ShardId)> {
         self.newest.get()
+    }
+
+    /// Recomputes [`newest`](Self::newest) from the replicas that remain, after its shard was removed.
+    pub(crate) fn reset_newest(&self, newest: Option<(u64, ShardId)>) {
+        self.newest.set(newest);
+    }
+
+    fn raise_newest(&self, end: u64, shard: ShardId) {
+        self.newest.set(self.newest().max(Some((end, shard))));
     }
 
     pub(crate) fn record(&self, shard: ShardId) {
@@ -96,7 +105,7 @@ impl Replica {
     pub(crate) fn add(&mut self, span: Span) {
         self.hot.add(span);
         self.state.coverage.add(span);
-        self.log.newest.set(self.log.newest().max(Some((span.end, self.shard))));
+        self.log.raise_newest(span.end, self.shard);
         self.log.record(self.shard);
     }
 
@@ -169,6 +178,7 @@ impl Replica {
         state.base = state.base.max(self.saved.base);
         self.required.add_all(&self.saved.required);
         self.required = self.required.intersection(&state.coverage);
+        self.log.raise_newest(state.stored_until(), self.shard);
         self.drop_spans_below_base();
         self.log.record(self.shard);
     }

@@ -24,8 +24,7 @@ pub struct ReplicaChanges {
     pub is_complete: bool,
     /// The replicas gain no more batches below this timestamp, except by a repair.
     pub fenced_until: u64,
-    /// The timestamp just after the newest write or delete that was stored or replayed since the store was
-    /// opened, with its shard.
+    /// The timestamp just after the newest write or delete in any replica, with its shard.
     pub newest: Option<(u64, ShardId)>,
 }
 
@@ -76,6 +75,11 @@ impl<D: Disk> Store<D> {
         }
         let queued = version_min(inner.queue.borrow().iter()).into_iter().chain(inner.committing.get());
         let fenced_until = queued.map(|(timestamp, _)| timestamp).fold(inner.fence.get(), u64::min);
+        if log.newest().is_some_and(|(_, shard)| !shards.contains_key(&shard)) {
+            log.reset_newest(
+                shards.iter().map(|(id, shard)| (shard.replica_state().stored_until(), *id)).max(),
+            );
+        }
         let (is_complete, newest) = (log.next_after(cursor).is_none(), log.newest());
         Some(ReplicaChanges { states, cursor, is_complete, fenced_until, newest })
     }
@@ -83,8 +87,7 @@ impl<D: Disk> Store<D> {
     /// Returns a timestamp above every write and delete in the replicas and in the WALs that were replayed.
     pub fn stored_until(&self) -> u64 {
         let shards = self.0.shards.borrow();
-        let states = shards.values().map(|shard| shard.replica_state());
-        let ends = states.map(|state| state.coverage.end().max(state.watermark));
+        let ends = shards.values().map(|shard| shard.replica_state().stored_until());
         ends.fold(self.max_replayed_hlc().saturating_add(1), u64::max)
     }
 

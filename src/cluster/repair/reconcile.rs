@@ -122,7 +122,8 @@ impl Reconciler {
             self.tracker.finish_step(evaluation);
         for node in rolled_back {
             tracing::warn!(%node, "a node has restarted without writes that it had stored; see SHOW LOSS");
-            report_rollback(&self.cores, node, |_| true);
+            let shards = meta.shards_on(node).map(|(_, shard, _)| shard.id).collect();
+            self.cores.report_loss(node, LossCause::RolledBack, shards);
         }
         let has_leader = self.meta_store.leader() != Leader::Unknown;
         self.publish(ClusterProgress { has_leader, unreachable: self.unreachable(&meta), ..progress }).await;
@@ -234,7 +235,7 @@ async fn run_repair(
         Repair::ReportLoss => {
             tracing::error!(
                 shard = shard.shard.0,
-                "no other replica can supply the rows of a corrupt file; restore the shard from a backup"
+                "no single replica can supply the rows of a corrupt file; some may be lost, see SHOW LOSS"
             );
             let (node, now) = (nodes.local_id(), cores.runtime().wall_ns());
             let command =
@@ -245,7 +246,7 @@ async fn run_repair(
             transfer::salvage(cores, nodes, shard, donor).await?;
             tracing::error!(
                 shard = shard.shard.0,
-                "gave up the unreadable rows of a shard; its corrupt files are in quarantine/ in data.dir"
+                "gave up any rows of a shard that no replica can read; its corrupt files are in quarantine/ in data.dir"
             );
             return Ok(());
         }
@@ -260,10 +261,8 @@ async fn run_repair(
     match cause {
         // Whatever rolled back this replica has probably affected the others too. Those whose peers have
         // lost the same writes would never show it.
-        None if is_whole => report_rollback(cores, nodes.local_id(), |_| true),
-        Some(RebuildCause::Diverged) => {
-            report_rollback(cores, nodes.local_id(), |other| other == shard.shard)
-        }
+        None if is_whole => report_rollback(cores, |_| true),
+        Some(RebuildCause::Diverged) => report_rollback(cores, |other| other == shard.shard),
         _ => {}
     }
     let shard = shard.shard.0;
@@ -286,11 +285,13 @@ async fn run_repair(
     Ok(())
 }
 
-/// Reports that the replicas on `node` that match `is_affected` may have lost writes that only they had.
+/// Reports that the local replicas that match `is_affected` may have lost writes that only they had.
 /// Skips those that a report already lists, as after a lost WAL.
-fn report_rollback(cores: &Cores, node: NodeId, is_affected: impl Fn(ShardId) -> bool) {
-    let meta = cores.view().current();
+fn report_rollback(cores: &Cores, is_affected: impl Fn(ShardId) -> bool) {
+    use LossCause::{CorruptWal, LostDataDirectory, LostWal};
+    let (node, meta) = (NodeId(cores.node()), cores.view().current());
     let reports = meta.losses.reports.iter().filter(|report| report.node == node);
+    let reports = reports.filter(|report| matches!(report.cause, CorruptWal | LostDataDirectory | LostWal));
     let listed: BTreeSet<ShardId> = reports.flat_map(|report| &report.shards).map(|lost| lost.id).collect();
     let shards = meta.shards_on(node).map(|(_, shard, _)| shard.id);
     let shards: Vec<ShardId> =

@@ -64,10 +64,10 @@ pub(crate) struct ReplicationStatus {
     pub complete_until: u64,
     /// Whether the node is under heavy ingest.
     pub is_busy: bool,
-    /// The timestamp just after the newest write or delete that this process has stored, with its shard.
+    /// The timestamp just after the newest write or delete that the node has stored, with its shard.
     pub newest: Option<(u64, ShardId)>,
     /// All writes and deletes that the process found at startup have a lower timestamp. It reveals a rollback
-    /// if it is below an earlier process's `newest`. `u64::MAX` if the node reports a loss itself.
+    /// if it is below an earlier process's `newest`. `u64::MAX` if peers need not report one.
     pub recovered_until: u64,
 }
 

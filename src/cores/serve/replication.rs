@@ -6,7 +6,7 @@ use hashbrown::HashMap;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::replica_state::WatermarkAdvance;
 use tidemark_engine::model::{NodeId, ShardId, ShardRef};
-use tidemark_meta::{ClusterMeta, OwnerState, ShardInfo};
+use tidemark_meta::{ClusterMeta, LossCause, OwnerState, ShardInfo};
 
 use super::Server;
 use crate::cores::report::{CoreReport, ReportRequest};
@@ -37,6 +37,12 @@ impl<D: Disk> Server<D> {
         self.store.set_joining(joining.map(|(_, shard, _)| shard.id).collect());
         if meta.nodes.len() < 2 {
             return;
+        }
+        let known_id = self.cores.view().current().losses.last_id;
+        let mut new_losses = meta.losses.reports.iter().filter(|report| report.id > known_id);
+        if new_losses.any(|report| (report.node, report.cause) == (node, LossCause::RolledBack)) {
+            // Other peers must not report the same rollback again after it has been acknowledged.
+            self.cores.raise_recovered_until(u64::MAX);
         }
         if self.reports.shards.borrow().is_empty() {
             self.store.enable_replication(node.0);
