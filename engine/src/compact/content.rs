@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::cache::ReadSelection;
+use crate::compact::gap::Gap;
 use crate::compact::input::decode_rows;
 use crate::compact::manifest::FileEntry;
 use crate::compact::ordering::merge_rows;
@@ -32,26 +33,6 @@ const READ_COST_NS: u64 = 20_000;
 
 /// A replica with more unreadable parts than this is not salvaged.
 const GAPS_MAX: usize = 10_000;
-
-/// The rows that an unreadable part of a file may have held.
-#[derive(Clone)]
-pub(crate) struct Gap {
-    pub file: FileEntry,
-    /// The first and the last series key, both inclusive. There is no upper bound without a last key.
-    first_key: Vec<u8>,
-    last_key: Option<Vec<u8>>,
-    pub time: TimeRange,
-}
-
-impl Gap {
-    pub(crate) fn has_key(&self, key: &[u8]) -> bool {
-        self.first_key.as_slice() <= key && self.last_key.as_deref().is_none_or(|last| key <= last)
-    }
-
-    pub(crate) fn overlaps(&self, other: &Self) -> bool {
-        self.time.overlaps(&other.time) && (self.has_key(&other.first_key) || other.has_key(&self.first_key))
-    }
-}
 
 /// The files and the cache of one replica.
 pub(crate) struct Content<D: Disk> {

@@ -12,6 +12,7 @@
 mod cache_input;
 pub(crate) mod content;
 pub mod file;
+pub(crate) mod gap;
 mod input;
 pub mod manifest;
 pub(crate) mod merge;

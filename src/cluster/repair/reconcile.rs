@@ -246,7 +246,7 @@ async fn run_repair(
             transfer::salvage(cores, nodes, shard, donor).await?;
             tracing::error!(
                 shard = shard.shard.0,
-                "gave up any rows of a shard that no replica can read; its corrupt files are in quarantine/ in data.dir"
+                "gave up any rows that no replica can read; the corrupt files are in quarantine/ in data.dir"
             );
             return Ok(());
         }
