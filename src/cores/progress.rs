@@ -20,7 +20,7 @@ pub struct ClusterProgress {
     pub behind: Vec<NodeId>,
     /// The state of each node's replicas. A node that is not listed is assumed to be current.
     pub health: BTreeMap<NodeId, ReplicaHealth>,
-    /// The nodes that have been responding to this one for a few seconds, including itself.
+    /// This node, and those that have been responding to it for a few seconds.
     pub steady: Vec<NodeId>,
     /// The metadata index that all reachable nodes have applied.
     pub reachable_applied_index: u64,

@@ -148,3 +148,23 @@ fn restart_after_the_last_written_shard_was_dropped_is_no_rollback() {
         }
     });
 }
+
+#[test]
+fn restarted_owner_does_not_trust_a_replica_that_was_restored_while_it_was_down() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 2).await;
+        let [restored, other] = owners(&world)[..] else { panic!("the shard does not have two owners") };
+        let snapshot = world.disk(restored).durable_copy();
+        node(&world, 0).write_with_consistency(Consistency::All, 0, "m w=1i 1").await.expect("write failed");
+        world.kill(other, false);
+        roll_back(&world, restored, &snapshot);
+        world.start(restored, 1).await.expect("failed to start the node");
+        sleep(&world, 5).await;
+        let coordinator = node(&world, restored);
+        coordinator.write_with_consistency(Consistency::One, 0, "m v=1i 2").await.expect("write failed");
+        sleep(&world, 5).await;
+        world.start(other, 1).await.expect("failed to start the node");
+        let result = node(&world, other).query(0, "SELECT w FROM m").await.expect("query failed");
+        assert_eq!((result.series.len(), warnings(&result).len()), (1, 0));
+    });
+}

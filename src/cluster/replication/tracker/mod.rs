@@ -243,7 +243,11 @@ impl Tracker {
         };
         let (absent, awaited) = (with_contact(Contact::Absent), with_contact(Contact::Awaited));
         plan.progress = self.progress(ReplicaHealth { staleness: 0, stale_shards, absent, awaited });
-        let steady = self.members.iter().filter(|(_, member)| member.is_steady(step.now_ns));
+        // Even right after a start, this node's replicas may hold writes that its queries must return.
+        let steady = self
+            .members
+            .iter()
+            .filter(|(node, member)| **node == self.local_node || member.is_steady(step.now_ns));
         plan.progress.steady = steady.map(|(node, _)| *node).collect();
         plan.progress.valid_until_ns = Some(verified_ns + VISIBLE_AFTER_NS);
         let is_waiting = |health: &ReplicaHealth| health.staleness > 0 || !health.awaited.is_empty();
