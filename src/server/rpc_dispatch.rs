@@ -100,7 +100,17 @@ impl RpcDispatcher {
             RpcMethod::WaitApplied => {
                 self.forward(async move |meta| apply_barrier::serve(meta.cores(), &body).await).await?
             }
-            RpcMethod::CheckMembership => Some(membership::serve(&data()?.cores.view().current(), from)),
+            RpcMethod::CheckMembership => {
+                let current = data()?.cores.view().current();
+                if let Some(announcement) = membership::Announcement::news_for(&current, from, &body) {
+                    self.forward(async move |meta| {
+                        meta.adopt_announcement(announcement);
+                        None
+                    })
+                    .await?;
+                }
+                Some(membership::serve(&current, from))
+            }
 
             // Replication and repair.
             RpcMethod::Write => data()?.replica.write(&body).await,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_lite::future::zip;
 use tidemark::write::Consistency::{One, Quorum};
+use tidemark_engine::model::NodeId;
 
 use crate::cluster::World;
 use crate::outages::{node, start_stable_cluster};
@@ -78,5 +79,33 @@ fn peer_that_has_not_seen_a_join_does_not_fence_the_new_node() {
         world.disk(1).resume();
         wait(&world, 10).await;
         node(&world, 2).write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
+    });
+}
+
+#[test]
+fn node_catches_up_with_a_leader_that_joined_while_it_was_cut_off() {
+    simulate_cluster(async |world| {
+        start_stable_cluster(&world, 2).await;
+        let elect_new_node = async {
+            wait(&world, 5).await;
+            world.start(3, 1).await.expect("failed to start the node");
+            // By then, the new node has replaced the unreachable voter.
+            wait(&world, 40).await;
+            let leads = |index: &usize| {
+                let candidate = node(&world, *index);
+                candidate.voters_and_leader().1 == Some(NodeId(candidate.cores().node()))
+            };
+            while let Some(leader) = [0, 2].into_iter().find(leads) {
+                world.kill(leader, false);
+                wait(&world, 3).await;
+                world.start(leader, 1).await.expect("failed to start the node");
+                wait(&world, 2).await;
+            }
+            assert!(leads(&3));
+        };
+        zip(world.isolate(1, Duration::from_secs(150)), elect_new_node).await;
+        wait(&world, 10).await;
+        assert_eq!(node(&world, 1).cores().view().current().nodes.len(), 4);
+        node(&world, 1).write_with_consistency(Quorum, 0, "m v=1i 1").await.expect("write failed");
     });
 }

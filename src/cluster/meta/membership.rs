@@ -3,7 +3,7 @@
 //! Such a process receives no more Raft messages, so it has to ask. Only a committed fact fences it. A peer
 //! that is unreachable, has no metadata, or has older metadata has no effect.
 //!
-//! [`RpcMethod::CheckMembership`]: the request is empty, and the response is a [`Standing`].
+//! [`RpcMethod::CheckMembership`]: the request is an [`Announcement`], and the response is a [`Standing`].
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,13 +12,31 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore};
+use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, NodeInfo};
 
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::Cores;
 
 /// With one housekeeping tick between rounds, every peer is asked at least every two seconds.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The caller's entry in its own metadata. A peer that has missed the caller's arrival or change of address
+/// needs it to respond to Raft messages, without which it could never catch up with this caller as leader.
+pub(crate) struct Announcement {
+    pub index: u64,
+    pub node: NodeInfo,
+}
+
+binary_struct!(Announcement { index, node });
+
+impl Announcement {
+    /// Decodes a request from the node `from`. Returns `None` unless it has an address that `meta` lacks.
+    pub(crate) fn news_for(meta: &ClusterMeta, from: NodeId, body: &[u8]) -> Option<Self> {
+        let announced = decode_prefix::<Option<Self>>(body).ok()??;
+        let is_known = meta.node(from).is_some_and(|known| known.tcp_address == announced.node.tcp_address);
+        (announced.node.id == from && announced.index > meta.index && !is_known).then_some(announced)
+    }
+}
 
 /// What one version of the metadata says about a node.
 struct Standing {
@@ -64,8 +82,9 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
         };
         check(own).await;
         let peers = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local);
+        let request = encode(&meta.node(local).cloned().map(|node| Announcement { index: meta.index, node }));
         let requests = peers.map(async |peer| {
-            let response = nodes.call(peer, RpcMethod::CheckMembership, Vec::new(), RPC_TIMEOUT).await;
+            let response = nodes.call(peer, RpcMethod::CheckMembership, request.clone(), RPC_TIMEOUT).await;
             if let Some(standing) = response.ok().and_then(|bytes| decode_prefix(&bytes).ok()) {
                 check(standing).await;
             }

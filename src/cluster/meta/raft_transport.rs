@@ -13,6 +13,7 @@ use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::apply_barrier::ApplyBarrier;
 use super::join::{self, JoinRequest, JoinResponse, JoinResult, Process};
+use super::membership::Announcement;
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::Cores;
 
@@ -71,6 +72,8 @@ pub struct MetaService {
     /// Old and new addresses of nodes whose address change may not be committed yet because there is no
     /// leader.
     address_changes: RefCell<BTreeMap<NodeId, (String, String)>>,
+    /// The addresses that peers with newer metadata have announced.
+    announcements: RefCell<BTreeMap<NodeId, Announcement>>,
     /// The last response to this node's own request. It may list nodes that the local metadata lacks so far.
     joined: RefCell<Option<JoinResult>>,
     /// Set once the clock is initialized.
@@ -90,6 +93,7 @@ impl MetaService {
             runtime,
             address,
             address_changes: RefCell::default(),
+            announcements: RefCell::default(),
             joined: RefCell::default(),
             cores: OnceCell::new(),
         }
@@ -216,12 +220,26 @@ impl MetaService {
         self.nodes.update_membership(self.nodes.local_id(), &self.meta_with_current_addresses());
     }
 
-    /// Returns the cluster metadata with uncommitted address changes applied. This core's connections use it.
+    /// Uses a peer's announced address until the local metadata is as new as the peer's.
+    pub(crate) fn adopt_announcement(&self, announcement: Announcement) {
+        self.announcements.borrow_mut().insert(announcement.node.id, announcement);
+        self.nodes.update_membership(self.nodes.local_id(), &self.meta_with_current_addresses());
+    }
+
+    /// Returns the cluster metadata with the nodes and addresses that it lacks so far. This core's
+    /// connections use it.
     pub(crate) fn meta_with_current_addresses(&self) -> ClusterMeta {
         let mut meta = ClusterMeta::clone(&self.meta_store.current());
         if let Some(joined) = &*self.joined.borrow() {
             meta.cluster_id = joined.cluster;
             meta.nodes.extend(joined.nodes.iter().filter(|node| node.id.0 > meta.last_id).cloned());
+        }
+        self.announcements.borrow_mut().retain(|_, announcement| announcement.index > meta.index);
+        for Announcement { node, .. } in self.announcements.borrow().values() {
+            match meta.nodes.iter_mut().find(|known| known.id == node.id) {
+                Some(known) => known.tcp_address.clone_from(&node.tcp_address),
+                None => meta.nodes.push(node.clone()),
+            }
         }
         for node in &mut meta.nodes {
             if node.id == self.nodes.local_id() {
