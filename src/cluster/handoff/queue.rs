@@ -42,6 +42,8 @@ pub(crate) struct Queue<D: Disk> {
     write_lock: LocalMutex,
     /// Raised after each append and on close.
     pub appended: Signal,
+    /// Set if the target has rejected hints because it knows the owners as of this newer metadata index.
+    pub awaited_index: Cell<Option<u64>>,
     is_closed: Cell<bool>,
     pub counts: QueueCounters,
 }
@@ -166,6 +168,7 @@ impl<D: Disk> Queue<D> {
             pending_group: RefCell::default(),
             write_lock: LocalMutex::new(),
             appended: Signal::new(),
+            awaited_index: Cell::new(None),
             is_closed: Cell::new(false),
             counts: QueueCounters::default(),
         })

@@ -115,16 +115,18 @@ pub(crate) async fn run<D: Disk>(queues: HintQueues<D>, queue: Rc<Queue<D>>) {
             Ok(ReplayOutcome::NoResponse) => runtime.sleep(limits.retry_interval).await,
             Ok(ReplayOutcome::Rejected) => {
                 // End the backoff early if the node goes down, because a restart has probably fixed the
-                // cause, or if it is removed.
-                let went_down = async {
+                // cause, if it is removed, or if this node learns of the owners that the target knows.
+                let awaited_index = queue.awaited_index.take().unwrap_or(u64::MAX);
+                let has_changed = async {
                     let was_member = queues.is_member(queue.node);
                     while !queues.is_unreachable_member(queue.node)
                         && queues.is_member(queue.node) == was_member
+                        && queues.0.context.view.current().index < awaited_index
                     {
                         runtime.sleep(POLL_INTERVAL).await;
                     }
                 };
-                backoff = match runtime.timeout(backoff, went_down).await {
+                backoff = match runtime.timeout(backoff, has_changed).await {
                     Some(()) => limits.retry_interval,
                     None => (2 * backoff).min(backoff_max),
                 };
@@ -257,9 +259,13 @@ impl<D: Disk> HintQueues<D> {
                 ReplicaWriteResult::Stored | ReplicaWriteResult::ShardDropped => {
                     add(&queue.counts.sent_points, hint.batch.row_count() as u64)
                 }
-                ReplicaWriteResult::OwnersChanged(_) | ReplicaWriteResult::Rejected(_) => {
+                ReplicaWriteResult::OwnersChanged(epoch) => {
+                    if epoch > meta.index {
+                        queue.awaited_index.set(Some(epoch));
+                    }
                     undelivered.rejected.push(hint.entry())
                 }
+                ReplicaWriteResult::Rejected(_) => undelivered.rejected.push(hint.entry()),
                 ReplicaWriteResult::Refused => {
                     // This node had promised to send nothing this old, so its hints were rolled back.
                     add(&queue.counts.dropped, 1);

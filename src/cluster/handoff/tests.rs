@@ -22,6 +22,8 @@ struct Cluster {
     up_nodes: RefCell<Vec<u64>>,
     /// A shard whose writes every node rejects.
     rejected_shard: Cell<u64>,
+    /// Writes with a lower epoch are rejected, because the owners have changed.
+    epoch: Cell<u64>,
     /// Any RPC with a write to this shard is rejected as too large for the node's request memory pool.
     oversized_shard: Cell<u64>,
     /// The nodes whose pools are large enough for that shard.
@@ -38,6 +40,10 @@ impl Cluster {
         for request in decode_batches(body).expect("malformed write") {
             if request.write.shard.0 == self.rejected_shard.get() {
                 ReplicaWriteResult::Rejected("no".to_owned()).put(&mut response);
+                continue;
+            }
+            if request.epoch < self.epoch.get() {
+                ReplicaWriteResult::OwnersChanged(self.epoch.get()).put(&mut response);
                 continue;
             }
             self.accepted
@@ -439,5 +445,22 @@ fn corrupt_hint_queue_reports_a_loss() {
         let _queues = fixture.queues(0, 1, LIMITS).await;
         fixture.runtime.sleep(Duration::from_secs(1)).await;
         assert_eq!(*fixture.cluster.losses.borrow(), [(NodeId(2), vec![ShardId(1), ShardId(2)])]);
+    });
+}
+
+#[test]
+fn hint_with_an_old_epoch_is_retried_as_soon_as_the_metadata_arrives() {
+    run(2, |fixture| async move {
+        let (queues, mut meta) = (fixture.queues(0, 1, LIMITS).await, cluster_meta(2));
+        meta.index += 100;
+        fixture.cluster.epoch.set(meta.index);
+        fixture.cluster.up_nodes.borrow_mut().push(2);
+        enqueue(&queues, 2, 1, 1, 10).await;
+        fixture.runtime.sleep(Duration::from_secs(16)).await;
+        assert!(fixture.cluster.accepted_by(2).is_empty());
+        fixture.cluster.epoch.set(0);
+        fixture.view.install(Arc::new(meta));
+        fixture.runtime.sleep(Duration::from_secs(1)).await;
+        assert_eq!(fixture.cluster.accepted_by(2), [1]);
     });
 }

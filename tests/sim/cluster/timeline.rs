@@ -19,14 +19,14 @@ pub struct Episode {
     /// The affected nodes. A fault of one link lists both ends, and affects nothing else.
     pub nodes: Vec<usize>,
     pub start_ns: u64,
-    pub end_ns: u64,
+    end_ns: u64,
 }
 
 /// A period in which a node was dead or frozen, or in which no other node could reach it.
 struct Outage {
     node: usize,
     start_ns: u64,
-    pub end_ns: u64,
+    end_ns: u64,
 }
 
 #[derive(Default)]

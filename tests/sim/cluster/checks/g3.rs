@@ -9,7 +9,7 @@ use crate::cluster::audit::Audit;
 use crate::cluster::faults::Fault;
 use crate::cluster::history::{Action, Operation, Written};
 use crate::cluster::run::Run;
-use crate::cluster::timeline::{Episode, Timeline, Window};
+use crate::cluster::timeline::{Timeline, Window};
 
 /// The default `retry-max-interval`. A node that has rejected its hints may lack them for this much longer.
 const HINT_BACKOFF_NS: u64 = 10_000_000_000;
@@ -118,14 +118,6 @@ impl Query<'_> {
             .during(&backoff)
             .any(|episode| matches!(episode.fault, Fault::DiskFull | Fault::DiskFails))
         {
-            return true;
-        }
-        // A node that was cut off from a change of owners has had its hints rejected for their old epoch.
-        let hid_new_owners = |episode: &Episode| {
-            episode.fault == Fault::LinkDown
-                && audit.owners_changed_ns.values().any(|ns| (episode.start_ns..episode.end_ns).contains(ns))
-        };
-        if timeline.during(&backoff).any(hid_new_owners) {
             return true;
         }
         // Replicas that have all lost a delete warn until the watermark has passed it.
