@@ -36,9 +36,8 @@ pub enum FileRequest {
     /// Returns a [`Transfer`] with the union of the local replica and another, whose files were sent. Returns
     /// `None` if neither can supply some rows.
     Unite { shard: ShardRef, source: Box<Manifest> },
-    /// Like [`Unite`](Self::Unite), but gives up those rows. `previous` is from the response for the
-    /// previous donor.
-    Salvage { shard: ShardRef, donor: Box<Manifest>, previous: Option<Box<Transfer>> },
+    /// Like [`Unite`](Self::Unite), but with several other replicas, and gives up those rows.
+    Salvage { shard: ShardRef, donors: Vec<Manifest> },
     /// Starts verifying the shard's files.
     Verify { shard: ShardRef },
     /// Reads a byte range of a listed file.

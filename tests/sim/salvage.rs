@@ -182,3 +182,36 @@ fn overwrite_that_is_intact_on_one_of_three_replicas_beats_the_older_value() {
         });
     }
 }
+
+#[test]
+fn overwrite_in_an_intact_file_beats_the_older_value_although_an_older_file_is_corrupt() {
+    for old_file_is_corrupt_on in 0..2 {
+        simulate_cluster(async move |world| {
+            let owners = start(&world).await;
+            let mut paths = [Vec::new(), Vec::new()];
+            // The nodes stop after the second snapshot, but before the two files are compacted.
+            for (offset, rows, wait_ms) in [(2_000_000_000, 1_000, 8_000), (0, VALUES, 600)] {
+                let line = |row: i64| format!("m v={}i {row}\n", offset + row.pow(3) * 7_919 % 1_000_000_007);
+                let lines: String = (0..rows).map(line).collect();
+                node(&world, 0)
+                    .write_with_consistency(Consistency::All, 0, &lines)
+                    .await
+                    .expect("write failed");
+                world.simulation.runtime().sleep(Duration::from_millis(wait_ms)).await;
+                for (index, paths) in owners.iter().zip(&mut paths) {
+                    let files = data_files(&world.disk(*index)).into_iter();
+                    let files = files.filter(|file| !paths.contains(file));
+                    paths.push(files.max_by_key(|(_, bytes)| bytes.len()).expect("no new file"));
+                }
+            }
+            for (at, (index, paths)) in owners.iter().zip(paths).enumerate() {
+                world.kill(*index, false);
+                let (path, bytes) = &paths[usize::from(at != old_file_is_corrupt_on)];
+                world.disk(*index).flip_bits(path, bytes.len() / 20, 4);
+            }
+            assert_eq!(recover(&world, &owners).await, VALUES);
+            let older = node(&world, 0).query(0, "SELECT v FROM m WHERE v >= 2000000000").await;
+            assert_eq!(older.map(|result| result.series.len()), Ok(0));
+        });
+    }
+}

@@ -1,13 +1,13 @@
 //! Reads the content of a replica as a query sees it: files and cache merged, without deleted rows.
 //!
 //! A [`ContentReader`] visits the series in key order, and each series in chunks of ascending time. It can
-//! read two replicas side by side, in chunks that cover the same times. It holds a few blocks per file.
+//! read several replicas side by side, in chunks that cover the same times. It holds a few blocks per file.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::cache::ReadSelection;
-use crate::compact::gap::Gap;
+use crate::compact::gap::{Gap, Provenance};
 use crate::compact::input::decode_rows;
 use crate::compact::manifest::FileEntry;
 use crate::compact::ordering::merge_rows;
@@ -38,6 +38,8 @@ const GAPS_MAX: usize = 10_000;
 pub(crate) struct Content<D: Disk> {
     /// Oldest first.
     files: Vec<FileInput<D>>,
+    /// The number of files, including those that could not be opened.
+    file_count: usize,
     cache: Option<CacheInput>,
     tombstones: Rc<Vec<Rc<Tombstone>>>,
     /// The parts that were skipped so far, or `None` if corruption is an error.
@@ -46,8 +48,16 @@ pub(crate) struct Content<D: Disk> {
     pub work_ns: u64,
 }
 
+/// Consecutive rows of one series in one replica.
+pub(crate) struct Chunk {
+    pub rows: Rows,
+    /// Empty unless the series has gaps.
+    pub provenance: Provenance,
+}
+
 struct FileInput<D: Disk> {
     entry: FileEntry,
+    position: usize,
     reader: TsmReader<D>,
     schema: Rc<Schema>,
     cursor: SeriesCursor<D>,
@@ -73,7 +83,7 @@ struct CacheInput {
 impl<D: Disk> Content<D> {
     /// Returns an empty replica that fails on corruption.
     pub(crate) fn new(tombstones: Rc<Vec<Rc<Tombstone>>>) -> Self {
-        Self { files: Vec::new(), cache: None, tombstones, gaps: None, work_ns: 0 }
+        Self { files: Vec::new(), file_count: 0, cache: None, tombstones, gaps: None, work_ns: 0 }
     }
 
     /// Returns an empty replica that skips corrupt parts, and lists them in [`gaps`](Self::gaps).
@@ -93,6 +103,8 @@ impl<D: Disk> Content<D> {
         reader: Result<TsmReader<D>>,
         first_key: &[u8],
     ) -> Result<()> {
+        let position = self.file_count;
+        self.file_count += 1;
         self.work_ns += OPEN_COST_NS;
         let opened = async {
             let reader = reader?;
@@ -100,7 +112,7 @@ impl<D: Disk> Content<D> {
         };
         let (schema, reader) = match opened.await {
             Ok(opened) => opened,
-            Err(error) => return record_gap(&mut self.gaps, error, gap_from(entry, Vec::new())),
+            Err(error) => return record_gap(&mut self.gaps, error, gap_from(entry, position, Vec::new())),
         };
         // Only a cached cursor can skip a single index page.
         let cursor = match self.gaps {
@@ -108,7 +120,7 @@ impl<D: Disk> Content<D> {
             None => reader.uncached_cursor_from(first_key),
         };
         let (key, blocks, data, rows) = Default::default();
-        let mut file = FileInput { entry, reader, schema, cursor, key, blocks, data, rows };
+        let mut file = FileInput { entry, position, reader, schema, cursor, key, blocks, data, rows };
         file.advance(&mut self.gaps).await?;
         self.files.push(file);
         Ok(())
@@ -143,7 +155,8 @@ impl<D: Disk> Content<D> {
                     Err(error) => {
                         let time = TimeRange::new(block.min_time, block.max_time.saturating_add(1));
                         let (first_key, last_key) = (key.to_vec(), Some(key.to_vec()));
-                        let gap = Gap { file: file.entry, first_key, last_key, time };
+                        let gap =
+                            Gap { file: file.entry, position: file.position, first_key, last_key, time };
                         record_gap(&mut self.gaps, error, gap)?;
                     }
                 }
@@ -162,8 +175,14 @@ impl<D: Disk> Content<D> {
         Ok(self.decoded().filter_map(|rows| rows.times.last().copied()).min())
     }
 
-    /// Removes and merges the decoded rows up to and including `time`.
-    async fn take_until(&mut self, time: i64, yield_budget: &YieldBudget) -> Rows {
+    /// Removes and merges the decoded rows of the series `key`, up to and including `time`.
+    async fn take_until(&mut self, key: &[u8], time: i64, yield_budget: &YieldBudget) -> Chunk {
+        let gaps = self.gaps().iter().filter(|gap| gap.has_key(key) && gap.time.start <= time);
+        let gaps: Vec<_> = gaps.map(|gap| (gap.position, gap.time)).collect();
+        let files =
+            self.files.iter().filter(|file| gaps.iter().any(|(position, _)| *position <= file.position));
+        let provenance =
+            Provenance { rows: files.map(|file| (file.position, file.rows.clone())).collect(), gaps };
         let parts = self.decoded().filter_map(|rows| {
             let count = rows.times.partition_point(|row_time| *row_time <= time);
             (count > 0).then(|| {
@@ -172,7 +191,7 @@ impl<D: Disk> Content<D> {
                 std::mem::replace(rows, later)
             })
         });
-        merge_rows(parts.collect(), yield_budget).await
+        Chunk { rows: merge_rows(parts.collect(), yield_budget).await, provenance }
     }
 
     /// Returns the decoded rows of each input, oldest first.
@@ -190,9 +209,9 @@ async fn charge(rows: &Rows, yield_budget: &YieldBudget) -> u64 {
 }
 
 /// Returns a gap for all rows of a file from `first_key` on.
-fn gap_from(file: FileEntry, first_key: Vec<u8>) -> Gap {
+fn gap_from(file: FileEntry, position: usize, first_key: Vec<u8>) -> Gap {
     let time = TimeRange::new(file.time_min, file.time_max.saturating_add(1));
-    Gap { file, first_key, last_key: None, time }
+    Gap { file, position, first_key, last_key: None, time }
 }
 
 /// Records the gap that `error` causes. Returns the error if the read cannot continue.
@@ -222,7 +241,11 @@ impl<D: Disk> FileInput<D> {
         let Some(error) = first_error else { return Ok(()) };
         // The previous series was complete. The new one may have begun in a skipped page.
         let first_key = previous_key.map(|key| [&key[..], &[0]].concat()).unwrap_or_default();
-        record_gap(gaps, error, Gap { last_key: self.key.clone(), ..gap_from(self.entry, first_key) })
+        record_gap(
+            gaps,
+            error,
+            Gap { last_key: self.key.clone(), ..gap_from(self.entry, self.position, first_key) },
+        )
     }
 
     /// Decodes `block`, which must be the first of `blocks`.
@@ -275,10 +298,10 @@ impl CacheInput {
     }
 }
 
-/// Reads `N` replicas of a shard side by side.
-pub(crate) struct ContentReader<D: Disk, const N: usize>(pub [Content<D>; N]);
+/// Reads replicas of a shard side by side.
+pub(crate) struct ContentReader<D: Disk>(pub Vec<Content<D>>);
 
-impl<D: Disk, const N: usize> ContentReader<D, N> {
+impl<D: Disk> ContentReader<D> {
     /// Returns the key of the next series, which may turn out to have no rows. The previous series must have
     /// been read to its end.
     pub(crate) fn next_key(&self) -> Option<Vec<u8>> {
@@ -290,15 +313,15 @@ impl<D: Disk, const N: usize> ContentReader<D, N> {
         &mut self,
         key: &[u8],
         yield_budget: &YieldBudget,
-    ) -> Result<Option<[Rows; N]>> {
+    ) -> Result<Option<Vec<Chunk>>> {
         let mut until = None;
         for content in &mut self.0 {
             until = content.fill(key, yield_budget).await?.into_iter().chain(until).min();
         }
         let Some(until) = until else { return Ok(None) };
-        let mut chunks = std::array::from_fn(|_| Rows::default());
-        for (content, rows) in self.0.iter_mut().zip(&mut chunks) {
-            *rows = content.take_until(until, yield_budget).await;
+        let mut chunks = Vec::with_capacity(self.0.len());
+        for content in &mut self.0 {
+            chunks.push(content.take_until(key, until, yield_budget).await);
         }
         Ok(Some(chunks))
     }

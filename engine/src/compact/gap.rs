@@ -1,11 +1,13 @@
 //! The rows that an unreadable part of a file may have held.
 
 use crate::compact::manifest::FileEntry;
-use crate::model::TimeRange;
+use crate::model::{Rows, TimeRange};
 
 #[derive(Clone)]
 pub(crate) struct Gap {
     pub file: FileEntry,
+    /// The file's position in its replica, counted from the oldest.
+    pub(super) position: usize,
     /// The first and the last series key, both inclusive. There is no upper bound without a last key.
     pub(super) first_key: Vec<u8>,
     pub(super) last_key: Option<Vec<u8>>,
@@ -19,5 +21,39 @@ impl Gap {
 
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
         self.time.overlaps(&other.time) && (self.has_key(&other.first_key) || other.has_key(&self.first_key))
+    }
+}
+
+/// How sure it is that a readable value is the latest one that its replica had for the point.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Certainty {
+    /// A newer file has a gap there, which may have overwritten it.
+    Doubtful,
+    /// Only older files have gaps there. They matter only if the value arrived late.
+    Likely,
+    Certain,
+}
+
+/// The gaps of one series, and the files that some of its rows come from. Both are given with file positions.
+#[derive(Default)]
+pub(crate) struct Provenance {
+    pub(super) gaps: Vec<(usize, TimeRange)>,
+    pub(super) rows: Vec<(usize, Rows)>,
+}
+
+impl Provenance {
+    /// Returns the certainty of the value that these rows have for a point.
+    pub(crate) fn certainty(&self, field: &[u8], time: i64) -> Certainty {
+        let gaps = self.gaps.iter().filter(|(_, range)| range.contains(time));
+        let Some(newest_gap) = gaps.map(|(position, _)| *position).max() else { return Certainty::Certain };
+        let has_value = |rows: &Rows| {
+            let mut columns = rows.fields.iter().zip(&rows.columns);
+            let row = rows.times.binary_search(&time);
+            row.is_ok_and(|row| columns.any(|(other, column)| other.name == field && column.is_present(row)))
+        };
+        match self.rows.iter().any(|(position, rows)| *position >= newest_gap && has_value(rows)) {
+            true => Certainty::Likely,
+            false => Certainty::Doubtful,
+        }
     }
 }

@@ -29,7 +29,6 @@ use self::reorder_buffer::{ReorderBuffer, ResolvedBatch};
 use self::replica::Replica;
 use crate::cache::{BatchPositions, FirstSeen, InsertCounts};
 use crate::compact::file::{ShardFile, file_name};
-use crate::compact::gap::Gap;
 use crate::compact::manifest::Manifest;
 use crate::compact::plan::FileSummary;
 use crate::compact::tombstone::{Mask, Tombstone, masks};
@@ -89,8 +88,6 @@ pub(crate) struct Shard<D: Disk> {
     pub(crate) range_writes: RefCell<Option<Box<RangeWrites>>>,
     /// True if the files may need compaction.
     pub(crate) needs_planning: Cell<bool>,
-    /// The unreadable parts of each replica that the last salvage has merged, starting with the local one.
-    pub(crate) salvage_gaps: RefCell<Vec<Vec<Gap>>>,
     /// The current estimate of how many files fit in a compaction's memory.
     pub(crate) merge_files_max: Cell<usize>,
     pub(crate) is_dropped: Cell<bool>,
@@ -249,7 +246,6 @@ impl<D: Disk> Shard<D> {
             spilled_bytes: Cell::new(0),
             range_writes: RefCell::default(),
             needs_planning: Cell::new(true),
-            salvage_gaps: RefCell::default(),
             merge_files_max: Cell::new(COMPACTION_FILES_MAX),
             is_dropped: Cell::new(false),
             replica: OnceCell::new(),

@@ -89,10 +89,10 @@ impl<D: Disk> Store<D> {
         content.add_cache(cache, first_key, &inner.yield_budget).await;
         let until_ns = content.work_ns + PART_WORK_NS;
         let (mut reader, mut digests) =
-            (ContentReader([content]), vec![RangeDigest::default(); DIGEST_RANGES]);
+            (ContentReader(vec![content]), vec![RangeDigest::default(); DIGEST_RANGES]);
         while let Some(key) = reader.next_key().filter(|_| reader.0[0].work_ns < until_ns) {
-            while let Some([rows]) = reader.next_rows(&key, &inner.yield_budget).await? {
-                add_rows(&mut digests, &ranges, &key, &rows);
+            while let Some(chunks) = reader.next_rows(&key, &inner.yield_budget).await? {
+                add_rows(&mut digests, &ranges, &key, &chunks[0].rows);
             }
         }
         let (next_key, after) = (reader.next_key(), digest_context(&shard, time));

@@ -1,13 +1,14 @@
 //! Salvages a corrupt replica that no other owner can repair, so that the others can copy what is left of it.
 //!
-//! The readable rows are [united](super::union) with those of each other owner in turn. Such a *donor* may
+//! The readable rows are [united](super::union) with those of all other owners. Such a *donor* may
 //! itself be corrupt or stale. The rest is given up. Every file that may hold such rows is first copied to
 //! [`QUARANTINE_DIR`], which the engine never reads or empties.
 
 use super::export::temporary_id;
 use super::repair::{keep_rows_from, refusal};
-use super::union::{Conflicts, LocalSide, differences, transfer_of};
+use super::union::{Source, differences, transfer_of, upload_id};
 use super::{Store, Transfer};
+use crate::compact::gap::Gap;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::disk::{AlignedBuffer, Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
@@ -20,23 +21,20 @@ const QUARANTINE_DIR: &str = "quarantine";
 const COPY_BYTES: usize = 1 << 20;
 
 impl<D: Disk> Store<D> {
-    /// Like [`unite`](Self::unite), but gives up the rows that neither replica can supply, and claims only
-    /// the local replica's coverage. `last_delete` is the version of the newest delete in the shard's group.
-    ///
-    /// `previous` is the transfer that this method returned for the previous donor. It takes the place of the
-    /// local files, and its file is removed.
+    /// Like [`unite`](Self::unite), but gives up the rows that no replica can supply, and claims only the
+    /// local replica's coverage. `last_delete` is the version of the newest delete in the shard's group. The
+    /// donors' files must have been uploaded under their [`upload_id`].
     pub async fn salvage(
         &self,
         shard: ShardRef,
-        donor: &Manifest,
-        previous: Option<&Transfer>,
+        donors: &[Manifest],
         last_delete: Version,
         token: u64,
     ) -> Result<Transfer> {
         let shard = self.writable_shard(shard)?;
-        let salvaged = self.write_salvaged(&shard, donor, previous, last_delete, temporary_id(token)).await;
-        for uploaded in [donor].into_iter().chain(previous.map(|transfer| &transfer.manifest)) {
-            self.remove_uploads(&shard, uploaded).await?;
+        let salvaged = self.write_salvaged(&shard, donors, last_delete, temporary_id(token)).await;
+        for (index, donor) in donors.iter().enumerate() {
+            self.remove_uploads(&shard, index, donor).await?;
         }
         self.stop_on_write_error(salvaged)
     }
@@ -44,58 +42,57 @@ impl<D: Disk> Store<D> {
     async fn write_salvaged(
         &self,
         shard: &Shard<D>,
-        donor: &Manifest,
-        previous: Option<&Transfer>,
+        donors: &[Manifest],
         last_delete: Version,
         id: u64,
     ) -> Result<Transfer> {
         let state = shard.replica_state();
         let (_, file_set, local) = self.flush_for_export(shard.reference()).await?;
-        let is_mergeable = differences(&state, &local, donor).is_ok();
-        if !is_mergeable && donor.watermark.0 > state.watermark {
-            return Err(refusal("it has writes that the local replica has lost"));
-        }
         // A stale donor may have missed deletes whose tombstones are gone. Its older rows would undo them.
-        let may_lack_deletes = !is_mergeable && last_delete > (0, 0) && donor.watermark.0 <= last_delete.0;
-        let mut usable = donor.clone();
-        if may_lack_deletes {
-            keep_rows_from(&mut usable, state.watermark.min(last_delete.0 + 1), Some(0));
-        }
-        let conflicts = if is_mergeable { Conflicts::Ranked } else { Conflicts::LocalWins };
-        let mut gaps = Some(shard.salvage_gaps.take()).filter(|_| previous.is_some()).unwrap_or_default();
-        let side = match previous {
-            Some(previous) => LocalSide::Union(&previous.manifest, &gaps),
-            None => LocalSide::Files(&file_set),
+        let may_lack_deletes = |source: &Source| {
+            source.is_stale && last_delete > (0, 0) && source.manifest.watermark.0 <= last_delete.0
         };
-        let settled = (state.watermark, 0);
-        let union = self.write_union(shard, side, &usable, id, settled, conflicts).await?;
-
-        let [local_gaps, donor_gaps] = union.gaps;
-        let mut kept = Vec::new();
-        if previous.is_none() {
-            let corrupt =
-                local.files.iter().filter(|file| local_gaps.iter().any(|gap| gap.file.id == file.id));
-            kept.extend(corrupt.map(|file| (shard.path(file.id), file, "corrupt")));
-            gaps.push(local_gaps);
+        let (mut sources, mut is_cut) = (Vec::new(), Vec::new());
+        for donor in donors {
+            let is_stale = differences(&state, &local, donor).is_err();
+            if is_stale && donor.watermark.0 > state.watermark {
+                return Err(refusal("it has writes that the local replica has lost"));
+            }
+            let mut source = Source { manifest: donor.clone(), is_stale };
+            is_cut.push(may_lack_deletes(&source));
+            if may_lack_deletes(&source) {
+                keep_rows_from(&mut source.manifest, state.watermark.min(last_delete.0 + 1), Some(0));
+            }
+            sources.push(source);
         }
-        let has_gaps = gaps.first().is_some_and(|local_gaps| !local_gaps.is_empty());
-        let unused = donor.files.iter().filter(|file| {
-            may_lack_deletes && has_gaps || donor_gaps.iter().any(|gap| gap.file.id == file.id)
-        });
-        kept.extend(unused.map(|file| (shard.incoming_path(file.id), file, "donor")));
+        let settled = (state.watermark, 0);
+        let union = self.write_union(shard, &file_set, &sources, id, settled).await?;
+
+        let is_corrupt =
+            |replica: usize, file: &FileEntry| union.gaps[replica].iter().any(|gap| gap.file.id == file.id);
+        let is_doubtful = |replica: usize, file: &FileEntry| {
+            let overlaps = |gap: &Gap| gap.time.start <= file.time_max && file.time_min < gap.time.end;
+            union.has_doubtful_loser[replica] && union.gaps[replica].iter().any(overlaps)
+        };
+        let mut kept = Vec::new();
+        for file in local.files.iter().filter(|file| is_corrupt(0, file) || is_doubtful(0, file)) {
+            kept.push((shard.path(file.id), file, if is_corrupt(0, file) { "corrupt" } else { "local" }));
+        }
+        for (index, donor) in donors.iter().enumerate() {
+            let is_unused = is_cut[index] && !union.gaps[0].is_empty();
+            let files = donor.files.iter();
+            let files =
+                files.filter(|file| is_unused || is_corrupt(index + 1, file) || is_doubtful(index + 1, file));
+            kept.extend(files.map(|file| (shard.incoming_path(upload_id(index, file.id)), file, "donor")));
+        }
         if let Err(error) = self.quarantine(shard, &kept).await {
             self.0.disk.remove_file(&shard.incoming_path(id)).await?;
-            return Err(error);
+            // The engine's own files are unaffected, so this must not make the store read-only.
+            return Err(Error::Invalid(format!(
+                "cannot copy files to {QUARANTINE_DIR}/ in data.dir: {error}"
+            )));
         }
-        // A stale donor cannot vouch for a value, even where it is readable.
-        gaps.extend(is_mergeable.then_some(donor_gaps));
-        shard.salvage_gaps.replace(gaps);
-        let base = previous.map_or(&local, |previous| &previous.manifest);
-        let transfer = transfer_of(union.file, base, &local, settled);
-        Ok(match previous {
-            Some(previous) => Transfer { superseded: previous.superseded.clone(), ..transfer },
-            None => transfer,
-        })
+        Ok(transfer_of(union.file, &local, &local, settled))
     }
 
     /// Durably copies files, each given by its path, its entry and an extension.

@@ -2,17 +2,13 @@
 //! differ without a majority, or both are corrupt.
 //!
 //! The result is a [`Transfer`] with one file that has every readable value of both. It is installed like any
-//! other, which takes care of the writes and deletes that arrive in the meantime. If both replicas have a
-//! value for a point, the first of these rules that applies picks one, so that either side picks the same:
-//!
-//! 1. The higher version wins, if it is at or above both watermarks. Older versions may have been dropped.
-//! 2. A value loses if an unreadable part of its own replica may have overwritten it.
-//! 3. The value with the higher type and bits wins.
+//! other, which takes care of the writes and deletes that arrive in the meantime.
+//! [`conflicts`](super::conflicts) decides between the replicas' values for a point.
 
 use std::rc::Rc;
 
 use super::background::manifest_entry;
-use super::digest::value_bits;
+use super::conflicts::resolve;
 use super::export::temporary_id;
 use super::repair::{deletes, refusal};
 use super::{Store, Transfer};
@@ -27,35 +23,32 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::coverage::Coverage;
 use crate::model::replica_state::ReplicaState;
-use crate::model::versions::is_version_column;
-use crate::model::{Column, Rows, ShardRef, TimeRange, Version};
+use crate::model::{ShardRef, Version};
 use crate::pool::MemoryCharge;
 use crate::shard::{FileSet, Shard};
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 
-/// Which of two values without a version wins.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Conflicts {
-    /// Rules 2 and 3 decide.
-    Ranked,
-    /// The local one, because the other replica is stale.
-    LocalWins,
+/// Another replica, whose files have been uploaded.
+pub(super) struct Source {
+    pub manifest: Manifest,
+    /// Whether it may lack writes whose versions are gone.
+    pub is_stale: bool,
 }
 
-/// The local side of a union.
-pub(super) enum LocalSide<'a, D: Disk> {
-    Files(&'a FileSet<D>),
-    /// An earlier union of several replicas, with the unreadable parts of each. Rule 2 applies where all of
-    /// them were unreadable.
-    Union(&'a Manifest, &'a [Vec<Gap>]),
-}
-
-/// The readable rows of two replicas.
+/// The readable rows of several replicas.
 pub(super) struct Union {
     /// An uploaded file, or `None` if there are no rows.
     pub file: Option<FileEntry>,
-    /// The unreadable parts of the local replica, and those of the other.
-    pub gaps: [Vec<Gap>; 2],
+    /// The unreadable parts of the local replica, and then those of each source.
+    pub gaps: Vec<Vec<Gap>>,
+    /// For each replica, in the same order, whether it has a value that was dropped but may be the right one.
+    pub has_doubtful_loser: Vec<bool>,
+}
+
+/// Returns the ID under which a file of the source with this index is uploaded. Each replica numbers its
+/// files by itself, so their own IDs would collide.
+pub fn upload_id(source: usize, file: u64) -> u64 {
+    file ^ (source as u64) << 48
 }
 
 impl<D: Disk> Store<D> {
@@ -68,13 +61,18 @@ impl<D: Disk> Store<D> {
     pub async fn unite(&self, shard: ShardRef, source: &Manifest, token: u64) -> Result<Option<Transfer>> {
         let shard = self.writable_shard(shard)?;
         let united = self.write_complete_union(&shard, source, temporary_id(token)).await;
-        self.remove_uploads(&shard, source).await?;
+        self.remove_uploads(&shard, 0, source).await?;
         self.stop_on_write_error(united)
     }
 
-    pub(super) async fn remove_uploads(&self, shard: &Shard<D>, source: &Manifest) -> Result<()> {
-        for file in &source.files {
-            self.0.disk.remove_file(&shard.incoming_path(file.id)).await?;
+    pub(super) async fn remove_uploads(
+        &self,
+        shard: &Shard<D>,
+        source: usize,
+        manifest: &Manifest,
+    ) -> Result<()> {
+        for file in &manifest.files {
+            self.0.disk.remove_file(&shard.incoming_path(upload_id(source, file.id))).await?;
         }
         Ok(())
     }
@@ -93,10 +91,9 @@ impl<D: Disk> Store<D> {
             differences => differences?,
         };
         let settled = source.watermark.max((state.watermark, 0));
-        let union = self
-            .write_union(shard, LocalSide::Files(&file_set), source, id, settled, Conflicts::Ranked)
-            .await?;
-        let [local_gaps, source_gaps] = &union.gaps;
+        let sources = [Source { manifest: source.clone(), is_stale: false }];
+        let union = self.write_union(shard, &file_set, &sources, id, settled).await?;
+        let (local_gaps, source_gaps) = (&union.gaps[0], &union.gaps[1]);
         let is_lost = local_gaps.iter().any(|gap| source_gaps.iter().any(|other| gap.overlaps(other)))
             || may_hide(local_gaps, &local_only, settled);
         if !is_lost && !may_hide(source_gaps, &source_only, settled) {
@@ -109,85 +106,83 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Writes the readable rows of `local` and `source` to the upload `id`, without the versions below
+    /// Writes the readable rows of `local` and `sources` to the upload `id`, without the versions below
     /// `settled`.
     pub(super) async fn write_union(
         &self,
         shard: &Shard<D>,
-        local: LocalSide<'_, D>,
-        source: &Manifest,
+        local: &FileSet<D>,
+        sources: &[Source],
         id: u64,
         settled: Version,
-        conflicts: Conflicts,
     ) -> Result<Union> {
         let inner = &*self.0;
-        let (manifest, earlier_gaps) = match local {
-            LocalSide::Files(file_set) => (&*file_set.manifest, &[][..]),
-            LocalSide::Union(manifest, gaps) => (manifest, gaps),
-        };
-        let files = || manifest.files.iter().chain(&source.files);
+        let files =
+            || local.manifest.files.iter().chain(sources.iter().flat_map(|source| &source.manifest.files));
         let free_bytes = self.free_bytes().await?;
         if free_bytes < files().map(|file| file.bytes).fold(0, u64::saturating_add) {
             return Err(Error::DiskFull { free_bytes });
         }
-        let local = match local {
-            LocalSide::Files(file_set) => open_files(file_set).await?,
-            LocalSide::Union(manifest, _) => self.open_uploads(shard, manifest).await?,
-        };
-        let mut reader = ContentReader([local, self.open_uploads(shard, source).await?]);
+        let (mut reader, mut is_stale) = (ContentReader(vec![open_files(local).await?]), vec![false]);
+        for (index, source) in sources.iter().enumerate() {
+            reader.0.push(self.open_uploads(shard, index, &source.manifest).await?);
+            is_stale.push(source.is_stale);
+        }
         inner.disk.create_dir_all(&shard.dir).await?;
         let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), CompressionTier::Hot).await?;
-        if let Err(error) = self.copy_union(&mut reader, earlier_gaps, &mut writer, settled, conflicts).await
-        {
-            writer.abandon().await?;
-            return Err(error);
-        }
+        let has_doubtful_loser = match self.copy_union(&mut reader, &is_stale, &mut writer, settled).await {
+            Ok(flags) => flags,
+            Err(error) => return writer.abandon().await.and(Err(error)),
+        };
         let newest = files().filter_map(|file| file.versions).map(|(_, max)| max).max().unwrap_or_default();
         let meta = writer.finish((0, 0), newest).await?;
         if meta.is_some() {
             inner.disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
         }
         let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..settled)));
-        Ok(Union { file, gaps: reader.0.each_ref().map(|content| content.gaps().to_vec()) })
+        let gaps = reader.0.iter().map(|content| content.gaps().to_vec()).collect();
+        Ok(Union { file, gaps, has_doubtful_loser })
     }
 
-    async fn open_uploads(&self, shard: &Shard<D>, manifest: &Manifest) -> Result<Content<D>> {
+    async fn open_uploads(&self, shard: &Shard<D>, source: usize, manifest: &Manifest) -> Result<Content<D>> {
         let mut content = Content::salvaging(Rc::new(manifest.compile_tombstones()?));
         for file in &manifest.files {
-            let reader =
-                TsmReader::open(&self.0.disk, &shard.incoming_path(file.id), BlockCache::new(0)).await;
-            content.add_file(*file, reader, b"").await?;
+            let path = shard.incoming_path(upload_id(source, file.id));
+            content
+                .add_file(*file, TsmReader::open(&self.0.disk, &path, BlockCache::new(0)).await, b"")
+                .await?;
         }
         Ok(content)
     }
 
+    /// Returns [`Union::has_doubtful_loser`].
     async fn copy_union(
         &self,
-        reader: &mut ContentReader<D, 2>,
-        earlier_gaps: &[Vec<Gap>],
+        reader: &mut ContentReader<D>,
+        is_stale: &[bool],
         writer: &mut TsmWriter<D>,
         settled: Version,
-        conflicts: Conflicts,
-    ) -> Result<()> {
+    ) -> Result<Vec<bool>> {
         let (yield_budget, mut charge) = (&self.0.yield_budget, MemoryCharge::new(&self.0.pools.compaction));
+        let mut has_doubtful_loser = vec![false; is_stale.len()];
         while let Some(key) = reader.next_key() {
             writer.begin_series(&key)?;
             while let Some(mut chunks) = reader.next_rows(&key, yield_budget).await? {
-                chunks.iter_mut().for_each(|rows| rows.strip_versions(&((0, 0)..settled)));
-                let mut gaps = reader.0.each_ref().map(|content| gap_times(content.gaps(), &key));
-                let earlier = earlier_gaps.iter().map(|gaps| gap_times(gaps, &key));
-                gaps[0].extend(earlier.reduce(|left, right| intersection(&left, &right)).unwrap_or_default());
+                chunks.iter_mut().for_each(|chunk| chunk.rows.strip_versions(&((0, 0)..settled)));
+                let mut winners = Vec::new();
+                for (replica, flag) in has_doubtful_loser.iter_mut().enumerate() {
+                    let outcome = resolve(&chunks, is_stale, replica);
+                    *flag |= outcome.has_doubtful_loser;
+                    winners.push(outcome.winners);
+                }
                 // Among values without a version, the last one wins.
-                let winners = match conflicts {
-                    Conflicts::Ranked => local_winners(&chunks, &gaps),
-                    Conflicts::LocalWins => std::mem::take(&mut chunks[0]),
-                };
-                let sources = chunks.into_iter().chain([winners]).filter(|rows| !rows.is_empty());
+                let sources = chunks.into_iter().map(|chunk| chunk.rows).chain(winners);
+                let sources = sources.filter(|rows| !rows.is_empty());
                 write_rows(writer, &merge_rows(sources.collect(), yield_budget).await).await?;
             }
             charge.set(writer.memory_bytes() as u64);
         }
-        Ok(())
+        Ok(has_doubtful_loser)
     }
 }
 
@@ -197,16 +192,6 @@ async fn open_files<D: Disk>(file_set: &FileSet<D>) -> Result<Content<D>> {
         content.add_file(file.entry, file.temporary_reader().await, b"").await?;
     }
     Ok(content)
-}
-
-/// Returns the time ranges in which `gaps` may hide rows of the series `key`.
-fn gap_times(gaps: &[Gap], key: &[u8]) -> Vec<TimeRange> {
-    gaps.iter().filter(|gap| gap.has_key(key)).map(|gap| gap.time).collect()
-}
-
-fn intersection(left: &[TimeRange], right: &[TimeRange]) -> Vec<TimeRange> {
-    let pairs = left.iter().flat_map(|one| right.iter().map(|other| one.intersect(other)));
-    pairs.filter(|time| !time.is_empty()).collect()
 }
 
 /// Returns the batches that only the local files have, and those that only the source's have. Fails if one
@@ -257,36 +242,4 @@ pub(super) fn transfer_of(
     let manifest =
         Manifest { files: file.into_iter().collect(), tombstones, watermark: settled, ..source.clone() };
     Transfer { since: None, manifest, superseded: local.files.iter().map(|file| file.id).collect() }
-}
-
-/// Returns the local values that beat a value of the source by rules 2 and 3, without versions. Both
-/// arguments have the local replica first.
-fn local_winners([local, source]: &[Rows; 2], [local_gaps, source_gaps]: &[Vec<TimeRange>; 2]) -> Rows {
-    let rank = |column: &Column, row: usize, time: i64, gaps: &[TimeRange]| {
-        (!gaps.iter().any(|gap| gap.contains(time)), column.field_type() as u8, value_bits(column, row))
-    };
-    let source_rows: Vec<_> = local.times.iter().map(|time| source.times.binary_search(time).ok()).collect();
-    let mut winners = Rows { times: local.times.clone(), ..Rows::default() };
-    let columns =
-        local.fields.iter().zip(&local.columns).filter(|(field, _)| !is_version_column(&field.name));
-    for (field, column) in columns {
-        let rivals = source.fields.iter().zip(&source.columns).filter(|(other, _)| other.name == field.name);
-        let rivals: Vec<&Column> = rivals.map(|(_, rival)| rival).collect();
-        let wins = |row: usize| {
-            let (Some(source_row), time) = (source_rows[row], local.times[row]) else { return false };
-            column.is_present(row)
-                && rivals.iter().any(|rival| {
-                    rival.is_present(source_row)
-                        && rank(column, row, time, local_gaps) > rank(rival, source_row, time, source_gaps)
-                })
-        };
-        if (0..local.len()).any(wins) {
-            let mut winning = Column::empty(field.field_type);
-            (0..local.len()).for_each(|row| winning.push(column.get(row).filter(|_| wins(row)).as_ref()));
-            winners.fields.push(field.clone());
-            winners.columns.push(winning);
-        }
-    }
-    winners.drop_absent();
-    winners
 }

@@ -11,7 +11,7 @@ use tidemark_engine::disk::BLOCK_BYTES;
 use tidemark_engine::model::binary::{decode_exact, decode_prefix};
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardRef};
-use tidemark_engine::store::Transfer;
+use tidemark_engine::store::{Transfer, upload_id};
 use tidemark_runtime::Runtime;
 
 use super::shard_files::{ReplicaError, ShardFilesOp, call_owner, local_core};
@@ -93,18 +93,17 @@ pub(super) async fn salvage(
     let donors = [best].into_iter().chain(owners.filter(|node| ![best, nodes.local_id()].contains(node)));
     let first = SourceReplica::new(cores, nodes, shard, best)?;
     let salvage = async |before: ReplicaState| {
-        let mut salvaged: Option<Transfer> = None;
-        for node in donors {
-            let replica = SourceReplica { node, may_be_corrupt: true, ..first.clone() };
-            let donor = Box::new(replica.export(None).await?.manifest);
-            replica.fetch_files(&donor).await?;
-            let previous = salvaged.map(Box::new);
-            let response = first.run_locally(FileRequest::Salvage { shard, donor, previous }).await?;
-            let transfer: Transfer = decode_exact(&response).map_err(|malformed| malformed.0)?;
-            first.uploads.borrow_mut().extend(transfer.manifest.files.iter().map(|file| file.id));
-            salvaged = Some(transfer);
+        let mut manifests = Vec::new();
+        for (index, node) in donors.enumerate() {
+            let replica = SourceReplica { node, index, may_be_corrupt: true, ..first.clone() };
+            let manifest = replica.export(None).await?.manifest;
+            replica.fetch_files(&manifest).await?;
+            manifests.push(manifest);
         }
-        first.install(salvaged.ok_or("the shard has no other owner")?, before).await
+        let response = first.run_locally(FileRequest::Salvage { shard, donors: manifests }).await?;
+        let transfer: Transfer = decode_exact(&response).map_err(|malformed| malformed.0)?;
+        first.uploads.borrow_mut().extend(transfer.manifest.files.iter().map(|file| file.id));
+        first.install(transfer, before).await
     };
     first.repair(salvage).await
 }
@@ -115,6 +114,8 @@ struct SourceReplica<'a> {
     cores: &'a Cores,
     nodes: &'a dyn Nodes,
     node: NodeId,
+    /// Its position among the sources of the repair.
+    index: usize,
     shard: ShardRef,
     core: usize,
     /// If set, the missing parts of its files arrive as zeros, which fail their checksums.
@@ -127,7 +128,7 @@ impl<'a> SourceReplica<'a> {
     fn new(cores: &'a Cores, nodes: &'a dyn Nodes, shard: ShardRef, node: NodeId) -> Result<Self, String> {
         let core =
             local_core(cores, shard.shard, shard.group).ok_or("the shard no longer exists on this node")?;
-        Ok(Self { cores, nodes, node, shard, core, may_be_corrupt: false, uploads: Rc::default() })
+        Ok(Self { cores, nodes, node, index: 0, shard, core, may_be_corrupt: false, uploads: Rc::default() })
     }
 
     /// Calls `work` with the local replica's state, and holds its watermark meanwhile.
@@ -190,7 +191,8 @@ impl<'a> SourceReplica<'a> {
         let (started_ns, is_reachable) =
             (runtime.monotonic_ns(), || self.nodes.state(self.node) != NodeState::Unreachable);
         for file in &manifest.files {
-            self.uploads.borrow_mut().push(file.id);
+            let name = upload_id(self.index, file.id);
+            self.uploads.borrow_mut().push(name);
             let mut offset = 0;
             while offset < file.bytes {
                 let length = CHUNK_BYTES.min(file.bytes - offset);
@@ -212,7 +214,7 @@ impl<'a> SourceReplica<'a> {
                     ));
                 }
                 bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-                let request = FileRequest::Put { shard, name: file.id, offset, bytes };
+                let request = FileRequest::Put { shard, name, offset, bytes };
                 self.run_locally(request).await?;
                 offset += length;
                 runtime.sleep(CHUNK_PAUSE).await;

@@ -55,11 +55,11 @@ impl<D: Disk> Server<D> {
                 let token = self.cores.runtime().random();
                 return Ok(binary::encode(&self.store.unite(shard, &source, token).await?));
             }
-            FileRequest::Salvage { shard, donor, previous } => {
+            FileRequest::Salvage { shard, donors } => {
                 let meta = self.cores.view().current();
                 let last_delete = meta.live_group(shard.group).ok_or(Error::Closed)?.last_delete;
                 let token = self.cores.runtime().random();
-                let salvaged = self.store.salvage(shard, &donor, previous.as_deref(), last_delete, token);
+                let salvaged = self.store.salvage(shard, &donors, last_delete, token);
                 return Ok(binary::encode(&salvaged.await?));
             }
             FileRequest::Verify { shard } => self.spawn_verification(shard),
