@@ -199,7 +199,7 @@ impl Peers {
     /// node, its shards and their limits. Returns one response per successful request.
     async fn send_with_failover<T, F>(
         &self,
-        RemoteShards { mut shards, meta_index, steady }: RemoteShards,
+        RemoteShards { mut shards, meta_index, mut steady }: RemoteShards,
         selector: &ReplicaSelector,
         send: impl Fn(NodeId, Vec<RemoteShard>, ReadLimits) -> F,
     ) -> Result<Vec<T>>
@@ -225,7 +225,11 @@ impl Peers {
                     }
                     Err(RemoteError::Fatal(error)) => return Err(error),
                     Err(RemoteError::Stale(stale)) => selector.record_refusal(node, &node_shards, &stale),
-                    Err(RemoteError::Unavailable(reason)) => selector.record_failure(node, reason),
+                    Err(RemoteError::Unavailable(reason)) => {
+                        // The next replica is not stale merely because it cannot reach this node either.
+                        steady.retain(|other| *other != node || self.state(node) != NodeState::Unreachable);
+                        selector.record_failure(node, reason);
+                    }
                 }
                 shards.extend(node_shards.into_iter().map(|assigned| assigned.remote));
             }

@@ -125,3 +125,18 @@ fn drop_server_says_when_a_running_node_is_still_needed() {
         query(&world, 0, "DROP SERVER 3").await;
     });
 }
+
+#[test]
+fn query_that_fails_over_from_a_silent_replica_does_not_warn() {
+    for silent in 0..2 {
+        simulate_cluster(async move |world| {
+            start_stable_cluster(&world, 2).await;
+            let owners = crate::anti_entropy::owners(&world);
+            let reader = (0..NODES).find(|index| !owners.contains(index)).expect("every node is an owner");
+            let reader = node(&world, reader);
+            let isolation = world.isolate(owners[silent], Duration::from_secs(20));
+            let ((), result) = zip(isolation, reader.query(0, "SELECT v FROM m")).await;
+            assert_eq!(warnings(&result.expect("query failed")), [""; 0]);
+        });
+    }
+}
