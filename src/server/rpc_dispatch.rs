@@ -102,7 +102,7 @@ impl RpcDispatcher {
             }
             RpcMethod::CheckMembership => {
                 let current = data()?.cores.view().current();
-                if let Some(announcement) = membership::Announcement::news_for(&current, from, &body) {
+                if let Some(announcement) = membership::Announcement::newer_than(&current, from, &body) {
                     self.forward(async move |meta| {
                         meta.adopt_announcement(announcement);
                         None

@@ -30,11 +30,10 @@ pub(crate) struct Announcement {
 binary_struct!(Announcement { index, node });
 
 impl Announcement {
-    /// Decodes a request from the node `from`. Returns `None` unless it has an address that `meta` lacks.
-    pub(crate) fn news_for(meta: &ClusterMeta, from: NodeId, body: &[u8]) -> Option<Self> {
+    /// Decodes a request from the node `from`. Returns `None` unless its metadata is newer than `meta`.
+    pub(crate) fn newer_than(meta: &ClusterMeta, from: NodeId, body: &[u8]) -> Option<Self> {
         let announced = decode_prefix::<Option<Self>>(body).ok()??;
-        let is_known = meta.node(from).is_some_and(|known| known.tcp_address == announced.node.tcp_address);
-        (announced.node.id == from && announced.index > meta.index && !is_known).then_some(announced)
+        (announced.node.id == from && announced.index > meta.index).then_some(announced)
     }
 }
 

@@ -8,7 +8,9 @@ use std::time::Duration;
 use futures_lite::future::zip;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary;
-use tidemark_meta::{ClusterMeta, Command, MemberInfo, MetaError, MetaStore, RaftRpc, RaftTransport};
+use tidemark_meta::{
+    ClusterMeta, Command, MemberInfo, MetaError, MetaStore, NodeInfo, RaftRpc, RaftTransport,
+};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::apply_barrier::ApplyBarrier;
@@ -222,7 +224,12 @@ impl MetaService {
 
     /// Uses a peer's announced address until the local metadata is as new as the peer's.
     pub(crate) fn adopt_announcement(&self, announcement: Announcement) {
-        self.announcements.borrow_mut().insert(announcement.node.id, announcement);
+        let (meta, NodeInfo { id, tcp_address, .. }) = (self.meta_store.current(), &announcement.node);
+        let is_known = meta.node(*id).is_some_and(|known| known.tcp_address == *tcp_address);
+        if is_known && !self.announcements.borrow().contains_key(id) {
+            return;
+        }
+        self.announcements.borrow_mut().insert(*id, announcement);
         self.nodes.update_membership(self.nodes.local_id(), &self.meta_with_current_addresses());
     }
 
