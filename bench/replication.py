@@ -35,7 +35,9 @@ BASELINE_GROUPS = 10
 # Enough series that every shard of a group receives a point.
 REST_SERIES = 16
 # A request creates its groups one at a time, whereas concurrent requests share Raft commits.
-REST_WRITERS = 64
+REST_WRITERS = 400
+# A query's time grows with the square of the shard groups that it reads.
+GROUPS_PER_QUERY = 250
 REBUILD_GROUPS = 4
 REBUILD_ROUNDS = 3
 # Random bytes per value. Base64 makes them 1,000 characters, which Snappy cannot compress.
@@ -261,7 +263,11 @@ def fill_groups(nodes: list[Node], groups: int) -> None:
                 log(f"wrote {written} shard groups in {time.monotonic() - begun:.0f} s")
     wait_until_settled(nodes)
     log(f"{groups} shard groups settled after {time.monotonic() - begun:.0f} s")
-    count = nodes[0].query("SELECT count(value) FROM m")[0]["count"]
+    count = 0
+    for hour in range(0, groups, GROUPS_PER_QUERY):
+        start, end = (START_SECONDS + 3600 * at for at in (hour, hour + GROUPS_PER_QUERY))
+        rows = nodes[0].query(f"SELECT count(value) FROM m WHERE time >= {start}s AND time < {end}s")
+        count += sum(row["count"] for row in rows)
     if count != groups * REST_SERIES:
         sys.exit(f"found {count} of {groups * REST_SERIES} points")
 
