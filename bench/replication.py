@@ -35,7 +35,7 @@ BASELINE_GROUPS = 10
 # Enough series that every shard of a group receives a point.
 REST_SERIES = 16
 # A request creates its groups one at a time, whereas concurrent requests share Raft commits.
-REST_WRITERS = 400
+REST_WRITERS = 64
 # A query's time grows with the square of the shard groups that it reads.
 GROUPS_PER_QUERY = 250
 REBUILD_GROUPS = 4

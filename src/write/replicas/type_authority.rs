@@ -120,7 +120,12 @@ impl<L: LocalReplica> AuthorityClient<'_, L> {
             authority = self.current_authority(routed);
         }
         if authority == local_id {
-            let resolved = coordinator.local.register_fields(&*peers.nodes, group, requested).await;
+            // Registrations are synced one by one, so many new shard groups at once make a long queue.
+            let remaining =
+                Duration::from_nanos(self.deadline_ns.saturating_sub(peers.runtime.monotonic_ns()));
+            let registration = coordinator.local.register_fields(&*peers.nodes, group, requested);
+            let resolved = peers.runtime.timeout(remaining.max(RPC_TIMEOUT), registration).await;
+            let resolved = resolved.unwrap_or_else(|| Err("timed out".to_owned()));
             let local_error = |reason| {
                 WriteError::Busy(format!("failed to register new field types on this node: {reason}"))
             };
