@@ -44,13 +44,15 @@ pub struct ReplicaHealth {
     pub staleness: u64,
     /// The replicas that are not current, with their staleness, sorted by shard.
     pub stale_shards: Vec<(ShardId, u64)>,
+    /// The corrupt replicas of shards that have other owners, sorted. They may still be the best to read.
+    pub corrupt_shards: Vec<ShardId>,
     /// The peers that did not respond, so that their replicas were not compared.
     pub absent: Vec<NodeId>,
     /// The peers that may be up, but whose response is outstanding.
     pub awaited: Vec<NodeId>,
 }
 
-binary_struct!(ReplicaHealth { staleness, stale_shards, absent, awaited });
+binary_struct!(ReplicaHealth { staleness, stale_shards, corrupt_shards, absent, awaited });
 
 impl ClusterProgress {
     /// The staleness of a replica that may lack any amount of data.
@@ -87,6 +89,11 @@ impl ClusterProgress {
         let position = health.stale_shards.binary_search_by_key(&shard.id, |(id, _)| *id);
         let of_shard = position.map_or(0, |at| health.stale_shards[at].1);
         health.staleness.max(of_shard).max(u64::from(may_lack_writes)).min(Self::MAX_STALENESS)
+    }
+
+    /// Returns whether `node`'s replica of a shard has a corrupt file that is yet to be repaired.
+    pub(crate) fn is_corrupt(&self, node: NodeId, shard: ShardId) -> bool {
+        self.health.get(&node).is_some_and(|health| health.corrupt_shards.binary_search(&shard).is_ok())
     }
 
     /// Returns whether a shard's two owners both respond to this node, but not to each other. Each then takes

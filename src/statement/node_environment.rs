@@ -107,7 +107,9 @@ impl Environment for NodeEnvironment {
         let meta = self.meta();
         let replicas =
             meta.live_shards().flat_map(|(_, shard)| shard.serving_replicas().map(move |node| (shard, node)));
-        let stale = replicas.filter(|(shard, node)| progress.replica_staleness(*node, shard) > 0);
+        let stale = replicas.filter(|(shard, node)| {
+            progress.replica_staleness(*node, shard) > 0 || progress.is_corrupt(*node, shard.id)
+        });
         let stale_replicas = stale.map(|(shard, node)| (shard.id, node)).collect();
         ClusterStatus {
             stale_replicas,

@@ -98,6 +98,7 @@ pub(crate) struct Evaluation {
     remaining: Vec<ShardId>,
     plan: Plan,
     stale_shards: Vec<(ShardId, u64)>,
+    corrupt_shards: Vec<ShardId>,
     promise_wanted: u64,
     complete_until: u64,
     /// The time of the oldest peer state that a current replica relies on.
@@ -211,6 +212,7 @@ impl Tracker {
             remaining: self.active.iter().rev().copied().collect(),
             plan: Plan { rolled_back, ..Plan::default() },
             stale_shards: Vec::new(),
+            corrupt_shards: Vec::new(),
             promise_wanted: 0,
             complete_until: snapshots().map(|at| at.map_or(0, |at| at.fenced_until)).min().unwrap_or(0),
             verified_ns: snapshots().flatten().map(|snapshot| snapshot.requested_ns).fold(now_ns, u64::min),
@@ -230,8 +232,16 @@ impl Tracker {
     }
 
     pub(crate) fn finish_step(&mut self, evaluation: Evaluation) -> Plan {
-        let Evaluation { step, mut plan, stale_shards, promise_wanted, complete_until, verified_ns, .. } =
-            evaluation;
+        let Evaluation {
+            step,
+            mut plan,
+            stale_shards,
+            corrupt_shards,
+            promise_wanted,
+            complete_until,
+            verified_ns,
+            ..
+        } = evaluation;
         self.promise_wanted = promise_wanted;
         self.complete_until = self.complete_until.max(complete_until);
         let with_contact = |contact| {
@@ -242,7 +252,8 @@ impl Tracker {
                 .collect()
         };
         let (absent, awaited) = (with_contact(Contact::Absent), with_contact(Contact::Awaited));
-        plan.progress = self.progress(ReplicaHealth { staleness: 0, stale_shards, absent, awaited });
+        plan.progress =
+            self.progress(ReplicaHealth { staleness: 0, stale_shards, corrupt_shards, absent, awaited });
         // Even right after a start, this node's replicas may hold writes that its queries must return.
         let steady = self
             .members
@@ -384,6 +395,9 @@ impl Tracker {
         }
         if owner.state == OwnerState::Joining {
             return;
+        }
+        if replica.corruption.is_some() && replica.info.owners.len() > 1 {
+            evaluation.corrupt_shards.push(shard);
         }
         if verdict.staleness > 0 {
             evaluation.stale_shards.push((shard, verdict.staleness));
