@@ -215,3 +215,47 @@ fn overwrite_in_an_intact_file_beats_the_older_value_although_an_older_file_is_c
         });
     }
 }
+
+#[test]
+fn truncated_file_of_a_donor_is_quarantined_with_its_contents() {
+    simulate_cluster(async |world| {
+        let owners = start(&world).await;
+        write(&world, 0, "v", VALUES).await;
+        sleep(&world, 60).await;
+        // The owner with the higher node ID salvages.
+        let (donor, salvager) = (owners[0].min(owners[1]), owners[0].max(owners[1]));
+        corrupt(&world, salvager);
+        world.kill(donor, false);
+        let files = data_files(&world.disk(donor)).into_iter();
+        let (path, bytes) = files.max_by_key(|(_, bytes)| bytes.len()).expect("no file");
+        let intact = &bytes[..bytes.len() - 1];
+        world.disk(donor).put_file(&path, intact.to_vec());
+        recover(&world, &owners).await;
+        let mut files = world.disk(salvager).files().into_iter();
+        assert!(files.any(|(path, bytes)| path.ends_with(".donor") && bytes.starts_with(intact)));
+    });
+}
+
+#[test]
+fn corrupt_replicas_are_not_listed_as_current() {
+    simulate_cluster(async |world| {
+        let owners = start(&world).await;
+        write(&world, 0, "v", VALUES).await;
+        sleep(&world, 60).await;
+        owners.into_iter().for_each(|index| corrupt(&world, index));
+        for index in owners {
+            world.start(index, 1).await.expect("failed to start the node");
+            // This leaves no room for a repair.
+            world.disk(index).set_capacity(Some(world.disk(index).used_bytes() + 4_096));
+        }
+        sleep(&world, 5).await;
+        for index in owners {
+            assert!(node(&world, index).query(0, "SELECT v FROM m").await.is_err());
+        }
+        sleep(&world, 60).await;
+        let result = node(&world, owners[0]).query(0, "SHOW REPLICATION").await.expect("query failed");
+        let series = &result.series[0];
+        let column = series.columns.iter().position(|name| name == b"current").expect("no such column");
+        assert_eq!(series.values[column].get(0), tidemark_query::result::Cell::Integer(0));
+    });
+}

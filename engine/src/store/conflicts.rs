@@ -60,5 +60,5 @@ fn columns(rows: &Rows) -> impl Iterator<Item = (&Field, &Column)> {
 }
 
 fn is_doubtful_loser(own: Rank, best: Rank) -> bool {
-    own < best && own.1 != best.1 && own.0.is_some() && best.0 < Some(Certainty::Certain)
+    own < best && own.1 != best.1 && best.0 < Some(Certainty::Certain)
 }

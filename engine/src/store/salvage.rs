@@ -48,31 +48,31 @@ impl<D: Disk> Store<D> {
     ) -> Result<Transfer> {
         let state = shard.replica_state();
         let (_, file_set, local) = self.flush_for_export(shard.reference()).await?;
-        // A stale donor may have missed deletes whose tombstones are gone. Its older rows would undo them.
-        let may_lack_deletes = |source: &Source| {
-            source.is_stale && last_delete > (0, 0) && source.manifest.watermark.0 <= last_delete.0
-        };
-        let (mut sources, mut is_cut) = (Vec::new(), Vec::new());
+        let mut sources: Vec<Source> = Vec::new();
         for donor in donors {
             let is_stale = differences(&state, &local, donor).is_err();
             if is_stale && donor.watermark.0 > state.watermark {
                 return Err(refusal("it has writes that the local replica has lost"));
             }
-            let mut source = Source { manifest: donor.clone(), is_stale };
-            is_cut.push(may_lack_deletes(&source));
-            if may_lack_deletes(&source) {
-                keep_rows_from(&mut source.manifest, state.watermark.min(last_delete.0 + 1), Some(0));
-            }
-            sources.push(source);
+            sources.push(Source { manifest: donor.clone(), is_stale });
         }
-        let settled = (state.watermark, 0);
+        // Any replica may have dropped the versions below its own watermark.
+        let settled = donors.iter().map(|donor| donor.watermark).fold((state.watermark, 0), Version::max);
+        // A stale donor may have missed deletes whose tombstones are gone. Its older rows would undo them.
+        let may_lack_deletes = |source: &Source| {
+            source.is_stale && last_delete > (0, 0) && source.manifest.watermark.0 <= last_delete.0
+        };
+        let is_cut: Vec<bool> = sources.iter().map(may_lack_deletes).collect();
+        for source in sources.iter_mut().filter(|source| may_lack_deletes(source)) {
+            keep_rows_from(&mut source.manifest, settled.0.min(last_delete.0 + 1), Some(0));
+        }
         let union = self.write_union(shard, &file_set, &sources, id, settled).await?;
 
         let is_corrupt =
             |replica: usize, file: &FileEntry| union.gaps[replica].iter().any(|gap| gap.file.id == file.id);
         let is_doubtful = |replica: usize, file: &FileEntry| {
             let overlaps = |gap: &Gap| gap.time.start <= file.time_max && file.time_min < gap.time.end;
-            union.has_doubtful_loser[replica] && union.gaps[replica].iter().any(overlaps)
+            union.has_doubtful_loser[replica] && union.gaps.iter().flatten().any(overlaps)
         };
         let mut kept = Vec::new();
         for file in local.files.iter().filter(|file| is_corrupt(0, file) || is_doubtful(0, file)) {

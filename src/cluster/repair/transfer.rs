@@ -72,7 +72,7 @@ pub(super) async fn merge(
         replica.fetch_files(&source).await?;
         let union = replica.run_locally(FileRequest::Unite { shard, source }).await?;
         match decode_exact::<Option<Transfer>>(&union).map_err(|malformed| malformed.0)? {
-            Some(union) => replica.install(union, before).await.map(|()| true),
+            Some(union) => replica.install_union(union, before).await.map(|()| true),
             None => Ok(false),
         }
     };
@@ -102,8 +102,7 @@ pub(super) async fn salvage(
         }
         let response = first.run_locally(FileRequest::Salvage { shard, donors: manifests }).await?;
         let transfer: Transfer = decode_exact(&response).map_err(|malformed| malformed.0)?;
-        first.uploads.borrow_mut().extend(transfer.manifest.files.iter().map(|file| file.id));
-        first.install(transfer, before).await
+        first.install_union(transfer, before).await
     };
     first.repair(salvage).await
 }
@@ -163,6 +162,12 @@ impl<'a> SourceReplica<'a> {
         installed.map(drop).map_err(|error| error.to_string())
     }
 
+    /// Installs a transfer whose file was written locally, and is discarded if that fails.
+    async fn install_union(&self, union: Transfer, before: ReplicaState) -> Result<(), String> {
+        self.uploads.borrow_mut().extend(union.manifest.files.iter().map(|file| file.id));
+        self.install(union, before).await
+    }
+
     async fn call(&self, op: ShardFilesOp) -> Result<Vec<u8>, String> {
         let response = call_owner(self.nodes, self.node, self.shard, op).await;
         response.map_err(|failure| failure.to_string())
@@ -196,16 +201,18 @@ impl<'a> SourceReplica<'a> {
             let mut offset = 0;
             while offset < file.bytes {
                 let length = CHUNK_BYTES.min(file.bytes - offset);
-                let read_chunk = async || {
-                    call_owner(self.nodes, self.node, shard, ShardFilesOp::ReadChunk(file.id, offset, length))
-                        .await
+                let read = async |length| {
+                    let op = || ShardFilesOp::ReadChunk(file.id, offset, length);
+                    let read_chunk = async || call_owner(self.nodes, self.node, shard, op()).await;
+                    fetch_chunk(runtime, started_ns, is_reachable, read_chunk).await
                 };
-                let mut bytes = match fetch_chunk(runtime, started_ns, is_reachable, read_chunk).await {
+                let chunk = match read(length).await {
                     Err(ReplicaError::Rejected(_, Error::Corrupted { .. })) if self.may_be_corrupt => {
-                        vec![0; length as usize]
+                        read_truncated_chunk(length, read).await
                     }
-                    chunk => chunk.map_err(|failure| failure.to_string())?,
+                    chunk => chunk,
                 };
+                let mut bytes = chunk.map_err(|failure| failure.to_string())?;
                 if bytes.len() as u64 != length {
                     return Err(format!(
                         "node {} returned {} bytes instead of {length}",
@@ -223,6 +230,26 @@ impl<'a> SourceReplica<'a> {
         }
         Ok(fetched_bytes)
     }
+}
+
+/// Returns the readable start of a chunk of `length` bytes that the source has rejected, padded with zeros.
+/// The source rejects any read past the end of a truncated file, so this searches for that end.
+async fn read_truncated_chunk(
+    length: u64,
+    read: impl AsyncFn(u64) -> Result<Vec<u8>, ReplicaError>,
+) -> Result<Vec<u8>, ReplicaError> {
+    // Most such chunks are missing entirely.
+    let (mut bytes, mut readable, mut rejected, mut probe) = (Vec::new(), 0, length, 1);
+    while readable + 1 < rejected {
+        match read(probe).await {
+            Ok(start) => (bytes, readable) = (start, probe),
+            Err(ReplicaError::Rejected(_, Error::Corrupted { .. })) => rejected = probe,
+            Err(failure) => return Err(failure),
+        }
+        probe = readable.midpoint(rejected);
+    }
+    bytes.resize(length as usize, 0);
+    Ok(bytes)
 }
 
 /// Fetches a chunk, retrying while the source is unavailable. Retries last about as long as the copy has
