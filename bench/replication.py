@@ -198,6 +198,17 @@ def wait_until_settled(nodes: list[Node]) -> None:
     wait_until("the cluster is fully replicated", lambda: all(map(is_fully_replicated, nodes)))
 
 
+def wait_until_idle(nodes: list[Node], seconds: float) -> None:
+    """Waits for an interval without disk writes, because background work on cold shards outlasts the load."""
+
+    def is_idle() -> bool:
+        before = [node.written_bytes() for node in nodes]
+        time.sleep(seconds)
+        return before == [node.written_bytes() for node in nodes]
+
+    wait_until("the nodes stop writing to disk", is_idle, 0)
+
+
 def traffic_by_socket(nodes: list[Node]) -> dict[tuple[str, ...], int]:
     """Returns the TCP payload bytes, in both directions, of each connection to an RPC port."""
     ports = " or ".join(f"src {node.rpc_address}" for node in nodes)
@@ -280,7 +291,7 @@ def rest(options: argparse.Namespace) -> None:
     ):
         fill_groups(few, BASELINE_GROUPS)
         fill_groups(many, options.groups)
-        time.sleep(options.settle)
+        wait_until_idle(few + many, options.settle)
         few_before, many_before = Usage.of(few), Usage.of(many)
         few_after, many_after = few_before, many_before
         # Sample every second, because a connection's counters disappear when it closes.
@@ -378,7 +389,7 @@ def main() -> None:
     parser.add_argument("binary", type=Path, help="the path of tidemarkd")
     parser.add_argument("directory", type=Path, help="where to create the nodes' directories")
     parser.add_argument("--port", type=int, required=True, help="the first of 60 loopback ports")
-    parser.add_argument("--settle", type=float, default=60, help="seconds between loading and measuring")
+    parser.add_argument("--settle", type=float, default=60, help="idle seconds between loading and measuring")
     parser.add_argument("--groups", type=int, default=10000, help="rest: the number of shard groups")
     parser.add_argument("--seconds", type=float, default=60, help="rest: the length of the measurement")
     parser.add_argument("--megabytes", type=int, default=500, help="rebuild: the size of the data")
