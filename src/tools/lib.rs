@@ -10,6 +10,7 @@
 //! export/   export-influxdb
 //! inspect/  inspect
 //! common/   code that several commands share; no command uses another command's directory
+//! storage/  local directories and S3 buckets, under a backup repository
 //! tsm1/     InfluxDB's file formats
 //! ```
 
@@ -21,6 +22,7 @@ mod common;
 mod export;
 mod import;
 mod inspect;
+mod storage;
 pub mod tsm1;
 
 pub use backup::create::backup;
