@@ -4,7 +4,7 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardRef};
-use tidemark_engine::store::Transfer;
+use tidemark_engine::store::{RestoreRequest, Transfer};
 
 /// An operation on shard files. The response is a byte string whose encoding depends on the operation.
 pub enum FileRequest {
@@ -12,6 +12,9 @@ pub enum FileRequest {
     Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
     /// Installs a fully received file as the oldest file of its shard.
     Install { shard: ShardRef, name: u64 },
+    /// Adds fully received files to a shard, and returns whether that repaired corruption. The files are
+    /// discarded if it fails.
+    Restore { shard: ShardRef, request: RestoreRequest },
     /// Holds the replica's watermark until [`EndRepair`](Self::EndRepair), and returns its state.
     BeginRepair { shard: ShardRef },
     /// Installs another node's response to [`Export`](Self::Export), whose files were sent under their ids on

@@ -61,6 +61,7 @@ const ROUTES: [(&str, &[Method], Route); 25] = [
     ("/move/file", &[Method::GET, Method::POST], Route::Transfer),
     ("/move/files", &[Method::GET], Route::Transfer),
     ("/move/moment", &[Method::GET], Route::Transfer),
+    ("/move/restore", &[Method::POST], Route::Transfer),
     ("/move/room", &[Method::GET], Route::Transfer),
     ("/ping", &[Method::GET, Method::HEAD], Route::Ping),
     ("/status", &[Method::GET, Method::HEAD], Route::Status),

@@ -6,15 +6,17 @@
 //! POST `catalogue`                                      applies a metadata command, returns any new ID
 //! GET  room                                             returns the free disk space in bytes
 //! GET  moment                                           waits for replication, returns a timestamp
-//! GET  files?group=&shard=&clock=                       flushes a shard, returns a node and its files
+//! GET  files?group=&shard=&clock=&suspect=              flushes a shard, returns a node and its files
 //! GET  file?group=&shard=&node=&name=&offset=&length=   returns a byte range of a file
 //! POST fields?group=&shard=&node=                       proposes field types, returns those in effect
 //! POST file?group=&shard=&node=&name=&offset=           uploads part of a TSM file
 //! POST file?group=&shard=&node=&name=                   imports the file without overwriting points
+//! POST restore?group=&shard=&node=                      adds uploaded files, returns whether it repaired any
 //! ```
 //! `group` and `shard` are the IDs of a shard group and a shard. `node` is the ID of any node that owns the
 //! shard. `name` is a file's number. `clock` is the hybrid logical clock timestamp that `moment` returned;
-//! the listed files contain all writes before it. `format` is the newest metadata format that the client
+//! the listed files contain all writes before it. `suspect` is optional, and names a node that sent a corrupt
+//! file. `format` is the newest metadata format that the client
 //! reads. Earlier releases do not send it, and read format 3.
 
 use std::rc::Rc;
@@ -68,8 +70,10 @@ impl Http {
             "moment" => binary::encode(&backup_source::backup_point(&self.cores, self.nodes()).await),
             "files" => {
                 let (shard, timestamp) = (shard_parameter(head)?, number_parameter(head, "clock")?);
+                let suspect = head.parameters.find("suspect").map(|_| number_parameter(head, "suspect"));
+                let (nodes, suspect) = (self.nodes(), suspect.transpose()?.map(NodeId));
                 let (node, manifest) =
-                    backup_source::flush_and_list_files(&self.cores, self.nodes(), shard, timestamp).await?;
+                    backup_source::flush_and_list_files(&self.cores, nodes, shard, timestamp, suspect).await?;
                 binary::encode(&(node, without_coverage(manifest)))
             }
             _ if is_get => {
@@ -121,6 +125,11 @@ impl Http {
     ) -> Result<ImportRequest> {
         if path == "fields" {
             return Ok(ImportRequest::Fields(
+                binary::decode_exact(&self.read_body(head, body).await?).map_err(malformed)?,
+            ));
+        }
+        if path == "restore" {
+            return Ok(ImportRequest::Restore(
                 binary::decode_exact(&self.read_body(head, body).await?).map_err(malformed)?,
             ));
         }

@@ -42,6 +42,11 @@ pub(crate) struct Provenance {
 }
 
 impl Provenance {
+    /// Returns whether no gap affects these rows.
+    pub(crate) fn is_certain(&self) -> bool {
+        self.gaps.is_empty()
+    }
+
     /// Returns the certainty of the value that these rows have for a point.
     pub(crate) fn certainty(&self, field: &[u8], time: i64) -> Certainty {
         let gaps = self.gaps.iter().filter(|(_, range)| range.contains(time));

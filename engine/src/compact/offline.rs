@@ -1,13 +1,14 @@
-//! Compacts a shard into a single file without its deleted rows, for tools that read the data directory of a
-//! stopped server.
+//! Reads a shard without its deleted rows, for tools that work on a backup or a stopped server.
 
 use std::rc::Rc;
 
 use crate::codec::CompressionTier;
+use crate::compact::content::{Content, ContentReader};
 use crate::compact::manifest::Manifest;
 use crate::compact::merge::Merge;
 use crate::disk::Disk;
 use crate::error::Result;
+use crate::model::{Rows, TimeRange, series_key};
 use crate::pool::Pool;
 use crate::shard::FileSet;
 use crate::task::YieldBudget;
@@ -58,4 +59,52 @@ pub async fn compact_to_single_file<D: Disk>(disk: &D, dir: &str, path: &str) ->
         }
     }
     Ok(merge.finish().await?.0.map(|_| path.to_owned()))
+}
+
+/// Reads the rows of a shard that are in a time range and, optionally, in one measurement.
+pub struct RowReader<D: Disk> {
+    content: ContentReader<D>,
+    /// The escaped name, which is a prefix of its series keys.
+    measurement: Option<Vec<u8>>,
+    time: TimeRange,
+    key: Option<Vec<u8>>,
+    yield_budget: YieldBudget,
+}
+
+impl<D: Disk> RowReader<D> {
+    /// Opens the shard in `dir`.
+    pub async fn open(disk: &D, dir: &str, measurement: Option<&[u8]>, time: TimeRange) -> Result<Self> {
+        let manifest = Manifest::read(disk, dir, &disk.list(dir).await?).await?;
+        let file_set = FileSet::new(manifest, &[], disk, dir, &BlockCache::new(0))?;
+        let measurement = measurement.map(|name| {
+            let mut escaped = Vec::new();
+            series_key::escape_measurement_into(&mut escaped, name);
+            escaped
+        });
+        let mut content = Content::new(Rc::clone(&file_set.tombstones));
+        for file in file_set.files.iter().filter(|file| file.time_range().overlaps(&time)) {
+            let first_key = measurement.as_deref().unwrap_or_default();
+            content.add_file(file.entry, file.temporary_reader().await, first_key).await?;
+        }
+        let content = ContentReader(vec![content]);
+        Ok(Self { key: content.next_key(), content, measurement, time, yield_budget: YieldBudget::new() })
+    }
+
+    /// Returns a series key and some of its rows, without versions. Keys and times ascend.
+    pub async fn next(&mut self) -> Result<Option<(&[u8], Rows)>> {
+        let prefix = self.measurement.as_deref();
+        while let Some(key) = self.key.as_ref().filter(|key| key.starts_with(prefix.unwrap_or_default())) {
+            let chunks = self.content.next_rows(key, &self.yield_budget).await?;
+            let Some(mut rows) = chunks.and_then(|mut chunks| Some(chunks.pop()?.rows)) else {
+                self.key = self.content.next_key();
+                continue;
+            };
+            rows.retain_range(self.time);
+            if !rows.is_empty() && prefix.is_none_or(|name| series_key::measurement_escaped(key) == name) {
+                rows.strip_versions(&((0, 0)..(u64::MAX, u64::MAX)));
+                return Ok(self.key.as_deref().map(|key| (key, rows)));
+            }
+        }
+        Ok(None)
+    }
 }

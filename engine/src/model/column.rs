@@ -204,7 +204,7 @@ impl Column {
     }
 
     /// Returns whether any row has a value.
-    pub(crate) fn has_values(&self) -> bool {
+    pub fn has_values(&self) -> bool {
         !self.is_empty() && self.present.as_ref().is_none_or(|bits| bits.words.iter().any(|word| *word != 0))
     }
 

@@ -86,11 +86,7 @@ impl<D: Disk> Store<D> {
             kept.extend(files.map(|file| (shard.incoming_path(upload_id(index, file.id)), file, "donor")));
         }
         if let Err(error) = self.quarantine(shard, &kept).await {
-            self.0.disk.remove_file(&shard.incoming_path(id)).await?;
-            // The engine's own files are unaffected, so this must not make the store read-only.
-            return Err(Error::Invalid(format!(
-                "cannot copy files to {QUARANTINE_DIR}/ in data.dir: {error}"
-            )));
+            return self.0.disk.remove_file(&shard.incoming_path(id)).await.and(Err(error));
         }
         Ok(transfer_of(union.file, &local, &local, settled))
     }
@@ -99,7 +95,14 @@ impl<D: Disk> Store<D> {
     ///
     /// A copy's name has a checksum of its contents. Files of different donors therefore never replace each
     /// other, and a retry needs no more space.
-    async fn quarantine(&self, shard: &Shard<D>, files: &[(String, &FileEntry, &str)]) -> Result<()> {
+    pub(super) async fn quarantine(&self, shard: &Shard<D>, files: &[(String, &FileEntry, &str)]) -> Result<()> {
+        // The engine's own files are unaffected by a failure, so it must not make the store read-only.
+        self.copy_to_quarantine(shard, files).await.map_err(|error| {
+            Error::Invalid(format!("cannot copy files to {QUARANTINE_DIR}/ in data.dir: {error}"))
+        })
+    }
+
+    async fn copy_to_quarantine(&self, shard: &Shard<D>, files: &[(String, &FileEntry, &str)]) -> Result<()> {
         if files.is_empty() {
             return Ok(());
         }

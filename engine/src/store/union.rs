@@ -186,7 +186,7 @@ impl<D: Disk> Store<D> {
     }
 }
 
-async fn open_files<D: Disk>(file_set: &FileSet<D>) -> Result<Content<D>> {
+pub(super) async fn open_files<D: Disk>(file_set: &FileSet<D>) -> Result<Content<D>> {
     let mut content = Content::salvaging(file_set.tombstones.clone());
     for file in file_set.files.iter() {
         content.add_file(file.entry, file.temporary_reader().await, b"").await?;

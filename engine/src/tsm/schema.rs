@@ -18,6 +18,7 @@ use super::key_compression::{put_key, take_key};
 use super::tag_key::TagIndexKey;
 use crate::codec::DecodeError;
 use crate::codec::varint::{put_varint, take_byte, take_bytes, take_count, take_length, take_u32, take_u64};
+use crate::index::fields::FieldDefinition;
 use crate::model::FieldType;
 use crate::model::versions::is_version_column;
 
@@ -73,6 +74,17 @@ impl PartialEq for ByMeasurement {
 }
 
 impl Schema {
+    /// Returns the fields, without the version columns.
+    pub fn field_definitions(&self) -> Vec<FieldDefinition> {
+        let fields = self.fields.iter().filter(|field| !is_version_column(&field.name));
+        let definitions = fields.map(|field| FieldDefinition {
+            measurement: self.measurements[field.measurement as usize].name.clone(),
+            field: field.name.clone(),
+            field_type: field.field_type,
+        });
+        definitions.collect()
+    }
+
     /// Creates a schema with the same measurements, tag keys and IDs as `other`, but no fields or tag pages.
     pub(crate) fn with_measurements_of(other: &Self) -> Self {
         let (measurements, by_name) = (other.measurements.clone(), other.by_name.clone());

@@ -8,7 +8,7 @@
 //! 3. [`read`] fetches those files from that replica.
 //!
 //! [`RpcMethod::ImportFiles`]: the request is the shard ID, the shard group ID and an [`ImportRequest`],
-//! tagged with a `u8` (0 `Fields`, 1 `Chunk`, 2 `Finish`). The response is encoded like that of
+//! tagged with a `u8` (0 `Fields`, 1 `Chunk`, 2 `Finish`, 3 `Restore`). The response is encoded like that of
 //! [`RpcMethod::ShardFiles`].
 
 use std::time::Duration;
@@ -17,6 +17,7 @@ use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode, take_byte};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
+use tidemark_engine::store::RestoreRequest;
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::BackupPoint;
 
@@ -36,6 +37,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Long, because the owner verifies the entire file before it imports it.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Longer, because the owner also verifies the whole shard, and may rewrite it.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(1_800);
+
 /// One request of an import into a replica: the field types, a chunk of a file, or the end of a file, which
 /// installs it. `name` is the ID that the sender assigned to the file.
 #[derive(Debug, Clone, PartialEq)]
@@ -43,6 +47,8 @@ pub(crate) enum ImportRequest {
     Fields(Vec<FieldDefinition>),
     Chunk { name: u64, offset: u64, bytes: Vec<u8> },
     Finish { name: u64 },
+    /// Installs several files at once, in place of a `Finish` for each.
+    Restore(RestoreRequest),
 }
 
 impl BinaryCodec for ImportRequest {
@@ -62,6 +68,10 @@ impl BinaryCodec for ImportRequest {
                 out.push(2);
                 name.put(out);
             }
+            Self::Restore(request) => {
+                out.push(3);
+                request.put(out);
+            }
         }
     }
 
@@ -74,6 +84,7 @@ impl BinaryCodec for ImportRequest {
                 bytes: BinaryCodec::take(bytes)?,
             },
             2 => Self::Finish { name: BinaryCodec::take(bytes)? },
+            3 => Self::Restore(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("unknown import request")),
         })
     }
@@ -127,15 +138,21 @@ pub(crate) async fn backup_point(cores: &Cores, nodes: Option<&dyn Nodes>) -> Ba
 
 /// Makes a replica that has all writes below `backup_timestamp` flush the shard to files. If the timestamp is
 /// 0, any replica qualifies. Returns that replica's node and the encoded manifest, which lists the files.
+///
+/// `suspect` is a node that has sent the caller a corrupt file. It verifies its replica, and is tried last.
 pub(crate) async fn flush_and_list_files(
     cores: &Cores,
     nodes: Option<&dyn Nodes>,
     shard: ShardRef,
     backup_timestamp: u64,
+    suspect: Option<NodeId>,
 ) -> Result<(NodeId, Vec<u8>), ReplicaError> {
     let (runtime, local_node) = (cores.runtime(), NodeId(cores.node()));
     let deadline_ns = runtime.monotonic_ns() + REPLICATION_TIMEOUT.as_nanos() as u64;
     let mut last_error = ReplicaError::Unavailable(String::new());
+    if let Some((nodes, suspect)) = nodes.zip(suspect) {
+        let _ = shard_files::call_replica(cores, nodes, suspect, shard, ShardFilesOp::Verify).await;
+    }
     loop {
         let meta = cores.view().current();
         let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
@@ -151,7 +168,7 @@ pub(crate) async fn flush_and_list_files(
         // Always prefer the same owner for a given shard, so that the next backup can be incremental.
         let first = shard.shard.0 as usize % owners.len();
         owners.rotate_left(first);
-        owners.sort_by_key(|node| progress.replica_staleness(*node, info));
+        owners.sort_by_key(|node| (Some(*node) == suspect, progress.replica_staleness(*node, info)));
         for owner in owners {
             if backup_timestamp > 0 && progress.replica_staleness(owner, info) > 0 {
                 last_error = ReplicaError::Unavailable(format!(
@@ -214,8 +231,10 @@ pub(crate) async fn import(
             .await
             .map_err(|error| ReplicaError::Rejected(owner, error)),
         Some(nodes) => {
+            let is_restore = matches!(import_request, ImportRequest::Restore(_));
+            let timeout = if is_restore { RESTORE_TIMEOUT } else { IMPORT_TIMEOUT };
             let body = encode(&(shard.shard, shard.group, import_request));
-            decode_response(owner, nodes.call(owner, RpcMethod::ImportFiles, body, IMPORT_TIMEOUT).await)
+            decode_response(owner, nodes.call(owner, RpcMethod::ImportFiles, body, timeout).await)
         }
     }
 }
@@ -233,6 +252,7 @@ async fn import_locally(cores: &Cores, shard: ShardRef, import_request: ImportRe
         }
         ImportRequest::Chunk { name, offset, bytes } => FileRequest::Put { shard, name, offset, bytes },
         ImportRequest::Finish { name } => FileRequest::Install { shard, name },
+        ImportRequest::Restore(request) => FileRequest::Restore { shard, request },
     };
     let core = local_core(cores, shard.shard, shard.group).ok_or(Error::Closed)?;
     cores.run_file_request(core, request).await

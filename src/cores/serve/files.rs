@@ -6,7 +6,7 @@ use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{ShardRef, Version, binary};
-use tidemark_engine::store::Transfer;
+use tidemark_engine::store::{RestoreRequest, Transfer};
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;
 
@@ -20,6 +20,11 @@ impl<D: Disk> Server<D> {
                 self.store.put_part(shard, name, offset, &bytes).await?;
             }
             FileRequest::Install { shard, name } => self.install_file(shard, name).await?,
+            FileRequest::Restore { shard, request } => {
+                let restored = self.restore(shard, request.clone()).await;
+                self.store.discard_uploads(shard, &request.uploads).await;
+                return Ok(binary::encode(&restored?));
+            }
             FileRequest::BeginRepair { shard } => {
                 return Ok(binary::encode(&self.store.begin_repair(shard).await?));
             }
@@ -121,6 +126,25 @@ impl<D: Disk> Server<D> {
     async fn install_file(&self, shard: ShardRef, name: u64) -> Result<()> {
         self.verify_and_register_fields(shard, name).await?;
         self.store.import_as_oldest(shard, name).await
+    }
+
+    async fn restore(&self, shard: ShardRef, mut request: RestoreRequest) -> Result<bool> {
+        for upload in &request.uploads {
+            self.verify_and_register_fields(shard, *upload).await?;
+        }
+        let meta = self.cores.view().current();
+        let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
+        // Another replica may have rows that the backup lacks, so it is the better source for a repair.
+        request.repair &= info.ok_or(Error::Closed)?.owners.len() == 1;
+        let is_repaired = self.store.restore(shard, &request, self.cores.runtime().random()).await?;
+        if is_repaired {
+            tracing::warn!(
+                shard = shard.shard.0,
+                "a restore replaced corrupt files; points that were only in their unreadable parts, which \
+                 are kept in quarantine/, are lost"
+            );
+        }
+        Ok(is_repaired)
     }
 
     /// Verifies an incoming file and registers its fields. A type conflict does not reject the file, because
