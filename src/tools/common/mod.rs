@@ -5,6 +5,7 @@ pub(crate) mod backup_dir;
 pub(crate) mod file_owner;
 pub(crate) mod influxdb_dir;
 pub(crate) mod login;
+pub(crate) mod metadata;
 pub(crate) mod offline_server;
 pub(crate) mod owned_dir;
 pub(crate) mod shard_groups;

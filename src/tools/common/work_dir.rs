@@ -78,6 +78,9 @@ const LOCK: &str = "lock";
 const TARGET: &str = "target";
 /// The file that holds the list of [`PausedPolicy`] entries.
 const PAUSED: &str = "paused";
+/// The file that holds the id of the target cluster and the names of the policies that are about to be
+/// created paused.
+const PLANNED: &str = "planned";
 /// The file that holds the id of the target cluster and the names of the incomplete source shard groups.
 const INCOMPLETE: &str = "import-incomplete";
 
@@ -90,7 +93,7 @@ fn layout() -> Layout {
     // 2024-10-15 does not match.
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
-        r"lock|(target|paused|import-incomplete)(\.tmp)?|server\.log|server/socket".to_owned(),
+        r"lock|(target|paused|planned|import-incomplete)(\.tmp)?|server\.log|server/socket".to_owned(),
         format!(r"{task}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
         format!(r"({task}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
     ];
@@ -204,6 +207,20 @@ impl WorkDir {
         let mut paused = self.paused_policies()?;
         update(&mut paused);
         self.save(PAUSED, &paused)
+    }
+
+    /// Returns the database and name of each policy that a run was about to create paused in `cluster`.
+    pub(crate) fn planned_policies(&self, cluster: u64) -> Result<Vec<(String, String)>> {
+        let (target, policies): (u64, Vec<(String, String)>) = self.load_or_default(PLANNED)?;
+        Ok(if target == cluster { policies } else { Vec::new() })
+    }
+
+    /// Replaces the list of planned policies durably.
+    pub(crate) fn set_planned_policies(&self, cluster: u64, policies: Vec<(String, String)>) -> Result<()> {
+        match policies.is_empty() {
+            true => self.directory.delete("", |name| name == PLANNED),
+            false => self.save(PLANNED, &(cluster, policies)),
+        }
     }
 
     fn load_or_default<T: BinaryCodec + Default>(&self, name: &str) -> Result<T> {

@@ -22,8 +22,9 @@ pub(crate) mod convert;
 pub(crate) mod estimate;
 pub(crate) mod fields;
 pub(crate) mod merged_input;
-pub(crate) mod metadata;
+mod metadata;
 mod progress;
+mod retention;
 pub(crate) mod series_reader;
 pub(crate) mod skipped;
 pub(crate) mod source;
@@ -46,6 +47,7 @@ use super::common::offline_server::OfflineServer;
 use super::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use super::common::work_dir::{TaskRecord, WorkDir};
 use convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
+use retention::Retention;
 use source::{Source, SourceGroup};
 
 /// Suffix of the file that lists skipped values. The file is created next to the work directory.
@@ -89,23 +91,25 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     };
     let target = AdminClient { connection };
     let is_online = server.is_none();
-    metadata::record_policies_paused_by_older_release(&source, &target, &work, now_ns())?;
+    let retention = Retention { source: &source, target: &target, work: &work };
+    retention.record_new_policies()?;
     let mut is_complete = true;
     let incomplete_groups = work.incomplete_groups(target.metadata()?.cluster_id)?;
     if args.finish {
         is_complete = report_incomplete_groups(&incomplete_groups, &source);
     }
     if args.meta_only {
-        is_complete = print_outcome(metadata::create_schema(&source.metadata, &target, &work, is_online)?);
+        is_complete = retention.create_containers(is_online)?.print();
     } else if !args.finish {
         progress::print_plan(&source, Some(target.free_space()?), workers);
         let importer = Importer { source: &source, target: &target, work: &work, workers };
         is_complete = importer.import_data(is_online, &dir)?;
     }
     if !is_online && !args.meta_only || args.finish {
-        let continuous_queries_last_run = if is_online { now_ns() } else { source.written_at };
-        is_complete &=
-            print_outcome(metadata::finish(&source.metadata, &target, &work, continuous_queries_last_run)?);
+        let mut outcome = source.schema.create_services(&target)?;
+        outcome.merge(retention.resume()?);
+        is_complete &= outcome.print();
+        outln!("{}", outcome.totals());
     } else if is_online {
         outln!(
             "continuous queries, subscriptions and retention are paused until you run `import-influxdb \
@@ -146,13 +150,6 @@ fn now_ns() -> i64 {
     chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0)
 }
 
-/// Prints the notes and failures of a metadata import. Returns whether there were no failures.
-fn print_outcome(outcome: metadata::Outcome) -> bool {
-    outcome.notes.iter().for_each(|note| outln!("note: {note}"));
-    outcome.failures.iter().for_each(|failure| outln!("MISSING: {failure}"));
-    outcome.failures.is_empty()
-}
-
 struct Importer<'a> {
     source: &'a Source,
     target: &'a AdminClient,
@@ -170,12 +167,9 @@ impl Importer<'_> {
         let own_groups = self.source.non_empty_group_names();
         let incomplete_groups = self.work.incomplete_groups(cluster_id)?;
         self.work.set_incomplete_groups(cluster_id, &incomplete_groups | &own_groups)?;
-        let mut is_complete = print_outcome(metadata::create_schema(
-            &self.source.metadata,
-            self.target,
-            self.work,
-            pause_retention,
-        )?);
+        let mut is_complete = Retention { source: self.source, target: self.target, work: self.work }
+            .create_containers(pause_retention)?
+            .print();
         is_complete &= self.source.missing_files.is_empty();
         self.source.missing_files.iter().for_each(|missing| outln!("MISSING: {missing}"));
         let ranges: Vec<RequiredRange> = self

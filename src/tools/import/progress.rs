@@ -21,7 +21,7 @@ const SIZE_RATIO: u64 = 2;
 
 /// Prints the contents of the source, with time and space estimates.
 pub(crate) fn print_plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
-    let metadata = &source.metadata;
+    let metadata = &source.schema;
     outln!("{} databases, {} users", metadata.databases.len(), metadata.users.len());
     for database in &metadata.databases {
         for policy in &database.policies {

@@ -9,19 +9,19 @@ use std::{fs, io};
 use tidemark_engine::model::{TimeRange, series_key};
 
 use super::archives::{self, Backups};
+use super::metadata::to_schema;
+use crate::common::metadata::Schema;
 use crate::tsm1::meta::{Group, InfluxMeta};
 use crate::{Result, failed_to};
 
 /// The metadata and shard files of an import source.
 pub(crate) struct Source {
-    pub metadata: InfluxMeta,
+    pub schema: Schema,
     pub groups: Vec<SourceGroup>,
     /// Notes for the operator.
     pub notes: Vec<String>,
     /// Messages about files that should exist but do not.
     pub missing_files: Vec<String>,
-    /// The latest modification time of any shard file, in Unix nanoseconds.
-    pub written_at: i64,
 }
 
 /// An InfluxDB shard group and its files.
@@ -158,7 +158,7 @@ impl Source {
         groups.sort_by_key(|group| std::cmp::Reverse(group.start));
         let files = groups.iter().flat_map(SourceGroup::files);
         let written = files.filter_map(|path| Some(modified_ns(&fs::metadata(path).ok()?))).max();
-        Self { metadata, groups, notes, missing_files: missing, written_at: written.unwrap_or(0) }
+        Self { schema: to_schema(&metadata, written), groups, notes, missing_files: missing }
     }
 
     /// Returns the groups that have files. A partial backup's metadata also lists groups that it excludes.

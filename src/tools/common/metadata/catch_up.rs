@@ -1,0 +1,102 @@
+//! Computes the windows that a continuous query has missed since its last run, with `SELECT INTO`. A server
+//! does this itself only for progress that was recorded before it started. The ranges follow the server's
+//! schedule in `service/continuous_query/schedule.rs`.
+
+use std::sync::Arc;
+
+use tidemark_engine::model::TimeRange;
+use tidemark_influxql::ast::{BinaryOp, CreateContinuousQuery, Expr, Statement};
+use tidemark_meta::{ClusterMeta, ContinuousQueryRun};
+use tidemark_query::plan::compile::compile;
+use tidemark_query::plan::condition::{self, TimeContext};
+use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
+
+use super::{location, measurements};
+use crate::Result;
+use crate::common::admin_client::AdminClient;
+
+/// Limit on the windows per range, the same as the server's: one week of one-minute windows.
+const WINDOWS_MAX: i64 = 10_080;
+
+/// Windows per statement, which keeps a statement within the server's usual query limits.
+const WINDOWS_PER_STATEMENT: i64 = 240;
+
+/// Computes the windows that are due after `run`, and advances `run` to the current time even if that fails.
+/// Returns a note if it skipped windows because there were too many.
+pub(super) fn catch_up(
+    target: &AdminClient,
+    meta: &ClusterMeta,
+    create: &CreateContinuousQuery,
+    run: &mut ContinuousQueryRun,
+) -> Result<Option<String>> {
+    let now = chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0);
+    let last_run = std::mem::replace(&mut run.last_run, now);
+    let mut ranges = std::mem::take(&mut run.recompute);
+    ranges.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
+
+    let mut select = (*create.select).clone();
+    // The server reports a query that it cannot run.
+    let Ok(compiled) = compile(&select, now) else { return Ok(None) };
+    let (Some(Interval { every: interval, offset }), zone) = (compiled.interval, compiled.zone) else {
+        return Ok(None);
+    };
+    let windows_of =
+        |every| Windows { interval: Some(Interval { every, offset }), zone, start: MIN_TIME, end: MAX_TIME };
+    let windows = windows_of(interval);
+    // `last_run` is the lowest value if the query has never run.
+    if (MIN_TIME..now).contains(&last_run) {
+        let every = if create.resample_every > 0 { create.resample_every } else { interval };
+        let look_back = if create.resample_for > 0 { create.resample_for } else { interval.max(every) };
+        let next_run = windows_of(every).bounds(last_run).1;
+        if next_run <= now {
+            ranges.push(TimeRange::new(next_run.saturating_add(interval - look_back - 1), now));
+        }
+    }
+
+    // A window with partly expired sources would get a wrong result, and an expired result cannot be stored.
+    let cutoffs = measurements(&mut select).into_iter().filter_map(|measurement| {
+        let (database, policy) = location(measurement);
+        Some(meta.retention_policy(database, policy)?.retention_cutoff(now))
+    });
+    let retained = windows.bounds(cutoffs.fold(MIN_TIME + 1, i64::max) - 1).1;
+    let (condition, _) = condition::split(select.condition.as_deref(), TimeContext { now, zone })
+        .map_err(|error| error.to_string())?;
+    let mut note = None;
+    for range in ranges.into_iter().filter(|range| range.end > retained) {
+        let mut end = windows.bounds(range.end.min(now) - 1).1.min(windows.start_of(now));
+        let before = |end: i64, count| {
+            windows.start_of(end.saturating_sub(interval.saturating_mul(count)).max(retained))
+        };
+        let first = windows.start_of(range.start.max(retained));
+        let oldest = first.max(before(end, WINDOWS_MAX));
+        if oldest > first {
+            note = Some(format!("skipped the missed windows from {} to {}", time(first), time(oldest)));
+        }
+        while end > oldest {
+            let start = oldest.max(before(end, WINDOWS_PER_STATEMENT));
+            select.condition = Some(Arc::new(with_time_range(condition.clone(), start, end)));
+            target.execute(&Statement::Select(Box::new(select.clone())).to_string()).map_err(|error| {
+                format!(
+                    "failed to compute the windows from {} to {}: {error}; compute them with SELECT INTO",
+                    time(oldest),
+                    time(end)
+                )
+            })?;
+            end = start;
+        }
+    }
+    Ok(note)
+}
+
+fn with_time_range(condition: Option<Expr>, start: i64, end: i64) -> Expr {
+    let bound = |operator, time| Expr::binary(operator, Expr::var("time"), Expr::Time(time));
+    let range = Expr::binary(BinaryOp::And, bound(BinaryOp::GreaterEqual, start), bound(BinaryOp::Less, end));
+    match condition {
+        Some(other) => Expr::binary(BinaryOp::And, Expr::Paren(Box::new(other)), range),
+        None => range,
+    }
+}
+
+fn time(nanoseconds: i64) -> impl std::fmt::Display {
+    chrono::DateTime::from_timestamp_nanos(nanoseconds).format("%Y-%m-%dT%H:%M:%SZ")
+}

@@ -1,0 +1,144 @@
+//! Applies the metadata of an import source or a backup to a server.
+//!
+//! Invariants:
+//! - Every object is compared with the target separately, so a rerun completes an interrupted run.
+//! - An object that the target has is never changed. A difference is reported in a note.
+//! - A failed object does not stop the others. Only an unreachable target is an error.
+//! - An object counts as applied only if it is in the metadata that is read back at the end.
+//!
+//! ```text
+//! apply.rs     creates the objects and verifies them
+//! catch_up.rs  computes the windows that a new continuous query has missed
+//! scope.rs     selects and renames a database or retention policy
+//! ```
+
+mod apply;
+mod catch_up;
+mod scope;
+
+use tidemark_cli::outln;
+use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement, Source, Statement};
+use tidemark_influxql::parse_statement;
+use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo};
+
+use crate::Result;
+
+/// The metadata to apply, without shard groups.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Schema {
+    pub databases: Vec<Database>,
+    pub users: Vec<User>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Database {
+    pub name: String,
+    /// May be empty, or name a policy that is not in `policies`.
+    pub default_policy: String,
+    pub policies: Vec<Policy>,
+    pub continuous_queries: Vec<ContinuousQuery>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Policy {
+    pub name: String,
+    /// In nanoseconds; 0 means infinite.
+    pub duration: i64,
+    pub shard_group_duration: i64,
+    /// `None` selects the target's default.
+    pub replica_n: Option<u32>,
+    pub subscriptions: Vec<SubscriptionInfo>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct ContinuousQuery {
+    pub name: String,
+    /// The `CREATE CONTINUOUS QUERY` statement.
+    pub query: String,
+    /// The progress to resume from. Its database id and name are ignored.
+    pub run: Option<ContinuousQueryRun>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct User {
+    pub name: String,
+    /// If `None`, the user is not created, and gets the privileges only if the target has the user.
+    pub hash: Option<String>,
+    pub admin: bool,
+    /// Privileges by database name.
+    pub privileges: Vec<(String, Privilege)>,
+}
+
+/// The result of applying metadata.
+#[derive(Debug, Default)]
+pub(crate) struct Outcome {
+    pub created: usize,
+    pub existing: usize,
+    /// A message for each object that the target lacks.
+    pub failures: Vec<String>,
+    /// Messages about objects that differ from the source or were left out on purpose.
+    pub notes: Vec<String>,
+}
+
+impl Outcome {
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.created += other.created;
+        self.existing += other.existing;
+        self.failures.extend(other.failures);
+        self.notes.extend(other.notes);
+    }
+
+    /// Prints the notes and failures. Returns whether there were no failures.
+    pub(crate) fn print(&self) -> bool {
+        self.notes.iter().for_each(|note| outln!("note: {note}"));
+        self.failures.iter().for_each(|failure| outln!("MISSING: {failure}"));
+        self.failures.is_empty()
+    }
+
+    /// Returns a line with the number of objects by result.
+    pub(crate) fn totals(&self) -> String {
+        let (created, existing, failed) = (self.created, self.existing, self.failures.len());
+        format!("metadata: {created} objects created, {existing} already existed, {failed} failed")
+    }
+}
+
+impl Database {
+    fn has_policy(&self, name: &str) -> bool {
+        self.policies.iter().any(|policy| policy.name == name)
+    }
+
+    /// Parses a continuous query of this database, and qualifies its measurements with the database and the
+    /// default retention policy. Fails for any other statement, which corrupt metadata could contain.
+    fn parse(&self, query: &ContinuousQuery) -> Result<CreateContinuousQuery> {
+        let mut create = match parse_statement(&query.query).map_err(|error| error.to_string())? {
+            Statement::CreateContinuousQuery(create)
+                if create.name == query.name && create.database == self.name =>
+            {
+                create
+            }
+            _ => return Err("its text does not create this continuous query".to_owned()),
+        };
+        for measurement in measurements(&mut create.select) {
+            let database = measurement.database.get_or_insert_with(|| self.name.clone());
+            if *database == self.name && !self.default_policy.is_empty() {
+                measurement.retention_policy.get_or_insert_with(|| self.default_policy.clone());
+            }
+        }
+        Ok(create)
+    }
+}
+
+/// Returns the target and the sources of a statement, including those of its subqueries.
+fn measurements(select: &mut SelectStatement) -> Vec<&mut Measurement> {
+    let sources = select.sources.iter_mut().flat_map(|source| match source {
+        Source::Measurement(measurement) => vec![measurement],
+        Source::Subquery(inner) => measurements(inner),
+    });
+    select.target.iter_mut().map(|target| &mut target.measurement).chain(sources).collect()
+}
+
+/// Returns the database and the retention policy of a measurement. An omitted name is empty.
+fn location(measurement: &Measurement) -> (&str, &str) {
+    let Measurement { database, retention_policy, .. } = measurement;
+    (database.as_deref().unwrap_or_default(), retention_policy.as_deref().unwrap_or_default())
+}

@@ -1,0 +1,169 @@
+//! Reduces a [`Schema`] to one database or retention policy, and gives it another name.
+
+use tidemark_influxql::ast::Statement;
+
+use super::{ContinuousQuery, Database, Schema, location, measurements};
+use crate::Result;
+
+impl Schema {
+    /// Keeps only this database and this policy, with the grants on them. No user is created any more, unless
+    /// both are `None`.
+    pub(crate) fn select(&mut self, database: Option<&str>, policy: Option<&str>) {
+        if database.is_none() && policy.is_none() {
+            return;
+        }
+        self.databases.retain(|candidate| database.is_none_or(|name| candidate.name == name));
+        if let Some(name) = policy {
+            for database in &mut self.databases {
+                database.policies.retain(|policy| policy.name == name);
+            }
+            self.databases.retain(|database| !database.policies.is_empty());
+        }
+        for user in &mut self.users {
+            user.hash = None;
+            user.privileges.retain(|(name, _)| self.databases.iter().any(|database| database.name == *name));
+        }
+        self.users.retain(|user| !user.privileges.is_empty());
+    }
+
+    /// Renames the only database, and the only policy of each database. A name is ignored if there are
+    /// several to rename. Returns notes about the continuous queries and subscriptions that are left out,
+    /// because they would make the copy write to the same places as the original.
+    pub(crate) fn rename(&mut self, new_database: Option<&str>, new_policy: Option<&str>) -> Vec<String> {
+        let new_database = new_database.filter(|_| self.databases.len() == 1);
+        let mut notes = Vec::new();
+        for database in &mut self.databases {
+            let old = database.clone();
+            if let Some(name) = new_database {
+                name.clone_into(&mut database.name);
+                let grants = self.users.iter_mut().flat_map(|user| &mut user.privileges);
+                grants.filter(|grant| grant.0 == old.name).for_each(|grant| name.clone_into(&mut grant.0));
+            }
+            if let (Some(name), [policy]) = (new_policy, &mut database.policies[..]) {
+                if database.default_policy == policy.name {
+                    name.clone_into(&mut database.default_policy);
+                }
+                name.clone_into(&mut policy.name);
+            }
+            if *database != old {
+                detach_copy(&old, database, &mut notes);
+            }
+        }
+        notes
+    }
+}
+
+/// Removes the subscriptions of `copy`, and makes its continuous queries use it instead of `original`.
+fn detach_copy(original: &Database, copy: &mut Database, notes: &mut Vec<String>) {
+    for (policy, copied) in original.policies.iter().zip(&mut copy.policies) {
+        notes.extend(copied.subscriptions.drain(..).map(|subscription| {
+            format!(
+                "skipped subscription {} of {}.{}, because a renamed copy does not forward writes",
+                subscription.name, original.name, policy.name
+            )
+        }));
+    }
+    copy.continuous_queries.clear();
+    for query in &original.continuous_queries {
+        match rewrite(query, original, copy) {
+            Ok(text) => copy.continuous_queries.push(ContinuousQuery { query: text, ..query.clone() }),
+            Err(reason) => {
+                notes.push(format!("skipped continuous query {} of {}: {reason}", query.name, original.name));
+            }
+        }
+    }
+}
+
+/// Returns the text of a continuous query for `copy`, or the reason to leave it out.
+fn rewrite(query: &ContinuousQuery, original: &Database, copy: &Database) -> Result<String> {
+    let mut create = original.parse(query)?;
+    let target = create.select.target.as_ref().map(|target| location(&target.measurement));
+    if !target.is_some_and(|(database, policy)| database == original.name && original.has_policy(policy)) {
+        return Err("it would write outside the renamed copy".to_owned());
+    }
+    create.database.clone_from(&copy.name);
+    for measurement in measurements(&mut create.select) {
+        let (database, policy) = location(measurement);
+        if database != original.name {
+            continue;
+        }
+        let Some(at) = original.policies.iter().position(|listed| listed.name == policy) else {
+            return Err(format!("{database}.{policy} is not included"));
+        };
+        measurement.database = Some(copy.name.clone());
+        measurement.retention_policy = Some(copy.policies[at].name.clone());
+    }
+    Ok(Statement::CreateContinuousQuery(create).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use tidemark_meta::{Privilege, SubscriptionInfo, SubscriptionMode};
+
+    use super::super::{Policy, User};
+    use super::*;
+
+    fn statement(database: &str, into: &str, from: &str) -> String {
+        format!(
+            "CREATE CONTINUOUS QUERY q ON {database} BEGIN SELECT max(v) INTO {into} FROM {from} GROUP BY \
+             time(1h) END"
+        )
+    }
+
+    /// Returns the databases `d` and `other`. `d` has the policies `a` and `b`, and one continuous query.
+    fn schema(into: &str, from: &str) -> Schema {
+        let subscription =
+            SubscriptionInfo { name: "s".into(), mode: SubscriptionMode::All, destinations: Vec::new() };
+        let policy = |name: &str| Policy {
+            name: name.into(),
+            subscriptions: vec![subscription.clone()],
+            ..Policy::default()
+        };
+        let query = ContinuousQuery { name: "q".into(), query: statement("d", into, from), run: None };
+        let database = Database {
+            name: "d".into(),
+            default_policy: "a".into(),
+            policies: vec![policy("a"), policy("b")],
+            continuous_queries: vec![query],
+        };
+        let user = |database: &str| User {
+            name: database.into(),
+            hash: Some("hash".into()),
+            admin: false,
+            privileges: vec![(database.into(), Privilege::Read)],
+        };
+        let other = Database { name: "other".into(), ..Database::default() };
+        Schema { databases: vec![database, other], users: vec![user("d"), user("other")] }
+    }
+
+    #[test]
+    fn renamed_continuous_query_writes_only_to_the_copy() {
+        let check = |policy: Option<&str>, into, from, expected: Option<(&str, &str)>| {
+            let mut schema = schema(into, from);
+            schema.select(Some("d"), policy);
+            schema.rename(Some("e"), policy.map(|_| "c"));
+            let query = schema.databases[0].continuous_queries.pop().map(|query| query.query);
+            assert_eq!(query, expected.map(|(into, from)| statement("e", into, from)));
+        };
+        check(None, "d.b.n", "d.a.m", Some(("e.b.n", "e.a.m")));
+        check(None, "d", "(SELECT v FROM m)", Some(("e.a.d", "(SELECT v FROM e.a.m)")));
+        check(None, "d.b.n", "other.a.m", Some(("e.b.n", "other.a.m")));
+        check(None, "other.a.n", "d.a.m", None);
+        check(Some("a"), "d.a.n", "d.a.m", Some(("e.c.n", "e.c.m")));
+        check(Some("a"), "d.b.n", "d.a.m", None);
+        check(Some("b"), "d.b.n", "d.a.m", None);
+    }
+
+    #[test]
+    fn copy_has_the_grants_and_default_but_no_subscriptions() {
+        let mut schema = schema("n", "m");
+        schema.select(Some("d"), Some("a"));
+        let selected = schema.clone();
+        assert!(schema.rename(Some("d"), Some("a")).is_empty() && schema == selected);
+        assert_eq!(schema.rename(Some("e"), Some("c")).len(), 1);
+        let privileges = vec![("e".into(), Privilege::Read)];
+        assert_eq!(schema.users, [User { name: "d".into(), hash: None, admin: false, privileges }]);
+        assert_eq!(schema.databases[0].default_policy, "c");
+        assert_eq!(schema.databases[0].policies, [Policy { name: "c".into(), ..Policy::default() }]);
+    }
+}
