@@ -14,6 +14,7 @@
 #[macro_use]
 pub mod print;
 
+mod backup;
 #[cfg(test)]
 mod generate;
 mod go_flags;

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
 
+pub use crate::backup::{BackupArgs, ListArgs, PruneArgs, RestoreArgs, VerifyArgs};
 use crate::go_flags::{self, Stop, redact};
 use crate::help::Page;
 
@@ -30,23 +31,39 @@ pub enum Command {
     Run(RunArgs),
     /// Print the effective configuration.
     Config(ConfigArgs),
-    /// Back up a running server or cluster to a directory.
+    /// Back up a running server or cluster to a repository.
     ///
-    /// The backup contains every write that was acknowledged before it started. If the directory holds an
-    /// earlier backup, only new files are downloaded. Run the same command again to resume an interrupted
-    /// backup.
+    /// Each run adds a snapshot with every write that was acknowledged before it started, and downloads only
+    /// the files that the repository lacks. Run the same command again to resume an interrupted backup.
     ///
-    /// Shards that no node can provide are listed, and the exit code is 1. Run the same command later to
-    /// complete the backup.
+    /// The exit code is 1 if no node can provide a shard, or if the repository has corruption that the run
+    /// cannot repair.
     Backup(BackupArgs),
+    /// List the snapshots in a repository, oldest first.
+    #[command(name = "backup list")]
+    BackupList(ListArgs),
+    /// Read all files of a repository and verify their checksums.
+    ///
+    /// The exit code is 1 if a file is missing or corrupt, or if the newest snapshot is incomplete.
+    #[command(name = "backup verify")]
+    BackupVerify(VerifyArgs),
+    /// Remove old snapshots from a repository, and the files that no other snapshot needs.
+    ///
+    /// A snapshot stays if any `-keep` flag selects it. The flags count complete snapshots, separately for
+    /// each cluster, database and retention policy that was backed up. Days, weeks and months are in UTC. A
+    /// snapshot also stays until a newer one that is kept covers its whole time range.
+    #[command(name = "backup prune")]
+    BackupPrune(PruneArgs),
     /// Restore a backup into a stopped or running server.
     ///
-    /// Existing data is kept. If a point exists in both places, the server's value wins. Shards that are
-    /// missing from the backup are listed, and the exit code is 1.
+    /// Takes the newest snapshot that has the requested data. Existing data is kept. If a point exists in
+    /// both places, the server's value wins unless `-replace` is given. Shards that cannot be restored are
+    /// listed, and the exit code is 1.
     Restore(RestoreArgs),
     /// Examine a backup, or the data directory of a stopped server.
     ///
-    /// Nothing in the directory is modified. Without `DIRECTORY`, the data directory is taken from the
+    /// Of a repository, `verify` reads all snapshots, and the other commands read the newest. Nothing in the
+    /// directory is modified. Without `DIRECTORY`, the data directory is taken from the
     /// configuration. The exit code is 1 if corruption is found.
     Inspect(InspectArgs),
     /// Import the data of an InfluxDB 1.x server.
@@ -106,59 +123,6 @@ pub struct ConfigArgs {
     #[arg(long = "pidfile", hide = true)]
     #[arg(aliases = ["join", "hostname", "offline-socket", "receive", "cpuprofile", "memprofile"])]
     ignored: Option<String>,
-}
-
-#[derive(Debug, PartialEq, Args)]
-pub struct BackupArgs {
-    /// Where to write the backup. It may hold an earlier backup of the same server, and unrelated files.
-    /// `DIRECTORY/data` may be a symbolic link. A rerun deletes from the backup whatever the server has
-    /// dropped, and fails if `-database`, `-retention` or `-end` excludes a part of the earlier backup.
-    #[arg(value_name = "DIRECTORY", value_parser = path)]
-    pub dir: PathBuf,
-    /// HTTP address of the server. Any node of a cluster provides a backup of the whole cluster. Default:
-    /// `127.0.0.1:8086`.
-    #[arg(long, value_name = "HOST:PORT", default_value = "")]
-    pub host: String,
-    #[command(flatten)]
-    pub login: Login,
-    #[command(flatten)]
-    pub selection: Selection,
-    /// Include only shard groups that cover this RFC 3339 time or a later one.
-    #[arg(long, value_name = "TIME", default_value = "")]
-    pub start: String,
-    /// Include only shard groups that begin before this RFC 3339 time.
-    #[arg(long, value_name = "TIME", default_value = "")]
-    pub end: String,
-    /// Write the format that `influxd restore -portable` reads. Each run adds a full backup to the directory
-    /// and keeps the files that are already there.
-    #[arg(long)]
-    pub portable: bool,
-    /// Limit the download to this many bytes per second, for example `50m`.
-    #[arg(long, value_name = "SIZE", default_value = "")]
-    pub rate: String,
-}
-
-#[derive(Debug, PartialEq, Args)]
-pub struct RestoreArgs {
-    /// The backup to restore.
-    #[arg(value_name = "DIRECTORY", value_parser = path)]
-    pub dir: PathBuf,
-    /// Configuration file of the stopped server to restore into. The default is the same as for `run`.
-    #[arg(long, value_name = "FILE", value_parser = path)]
-    pub config: Option<PathBuf>,
-    /// Restore into the running server, or any node of a cluster, at this HTTP address instead.
-    #[arg(long, value_name = "HOST:PORT", default_value = "")]
-    pub host: String,
-    #[command(flatten)]
-    pub login: Login,
-    #[command(flatten)]
-    pub selection: Selection,
-    /// Restore the database under this name. Requires `-database`.
-    #[arg(long, value_name = "NAME", default_value = "")]
-    pub newdb: String,
-    /// Restore the retention policy under this name. Requires `-retention`.
-    #[arg(long, value_name = "NAME", default_value = "")]
-    pub newrp: String,
 }
 
 #[derive(Debug, PartialEq, Args)]
@@ -250,9 +214,9 @@ pub struct ExportArgs {
     /// Configuration file of the stopped Tidemark server. The default is the same as for `run`.
     #[arg(long, value_name = "FILE", value_parser = path)]
     pub config: Option<PathBuf>,
-    /// Export this backup from `tidemarkd backup` instead. Use this for a cluster, because a backup has the
-    /// data of all nodes.
-    #[arg(long, value_name = "DIRECTORY", value_parser = path)]
+    /// Export the newest snapshot in this repository instead. Use this for a cluster, because a backup has
+    /// the data of all nodes.
+    #[arg(long, value_name = "REPOSITORY", value_parser = path)]
     pub backup: Option<PathBuf>,
 }
 
@@ -301,7 +265,7 @@ impl Selection {
 }
 
 /// Parses a path. Unlike clap's default parser, it accepts an empty one, as in `-pidfile ""`.
-fn path(text: &str) -> Result<PathBuf, Infallible> {
+pub(crate) fn path(text: &str) -> Result<PathBuf, Infallible> {
     Ok(text.into())
 }
 
@@ -327,7 +291,14 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
     let program = definition();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let help_flag = ["-help".to_owned()];
+    let find_two_words = |first: &str, second: &str| {
+        program.find_subcommand(format!("{first} {second}")).map(clap::Command::get_name)
+    };
     let (name, arguments) = match words[..] {
+        ["help", first, second, ..] if let Some(name) = find_two_words(first, second) => {
+            (name, &help_flag[..])
+        }
+        [first, second, ..] if let Some(name) = find_two_words(first, second) => (name, &arguments[2..]),
         ["help", topic, ..] if !topic.starts_with('-') => (topic, &help_flag[..]),
         ["help" | "-h" | "-help" | "--help", ..] => {
             return Ok(Request::Help(Page::new("tidemarkd", &program).to_text()));
@@ -424,6 +395,15 @@ mod tests {
     }
 
     #[test]
+    fn backup_commands_have_two_words() {
+        assert!(matches!(command("backup list dir"), Command::BackupList(_)));
+        assert!(matches!(command("backup prune -keep-last 1 dir"), Command::BackupPrune(_)));
+        assert!(matches!(command("backup ./list"), Command::Backup(_)));
+        check_same("help backup verify", "backup verify -h");
+        assert!(parse("backup list").unwrap_err().starts_with("backup list: missing argument REPOSITORY"));
+    }
+
+    #[test]
     fn config_ignores_the_flags_of_run() {
         assert!(matches!(command("config -join a -pidfile b -hostname c -cpuprofile d"), Command::Config(_)));
     }
@@ -444,7 +424,7 @@ mod tests {
         check("-x", "run: flag provided but not defined: -x");
         check("run stray", "run: unexpected argument: stray");
         check("move-in -host", "import-influxdb: flag needs an argument: -host");
-        check("backup", "backup: missing argument DIRECTORY");
+        check("backup", "backup: missing argument REPOSITORY");
         check("backup a b", "backup: unexpected argument: b");
         check("inspect dump", "inspect: missing argument FILE");
         check("inspect a verify", "inspect: unexpected argument: verify");

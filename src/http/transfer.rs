@@ -73,7 +73,8 @@ impl Http {
                 let suspect = head.parameters.find("suspect").map(|_| number_parameter(head, "suspect"));
                 let (nodes, suspect) = (self.nodes(), suspect.transpose()?.map(NodeId));
                 let (node, manifest) =
-                    backup_source::flush_and_list_files(&self.cores, nodes, shard, timestamp, suspect).await?;
+                    backup_source::flush_and_list_files(&self.cores, nodes, shard, timestamp, suspect)
+                        .await?;
                 binary::encode(&(node, without_coverage(manifest)))
             }
             _ if is_get => {

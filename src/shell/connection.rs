@@ -63,7 +63,7 @@ impl Address {
     }
 
     /// Returns the address as a URL without a trailing slash.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         let scheme = if self.ssl { "https" } else { "http" };
         let host = match self.host.contains(':') {
             true => format!("[{}]", self.host),

@@ -5,13 +5,15 @@
 //! running server or start a private one on a stopped server's directories.
 //!
 //! ```text
-//! backup/   backup and restore
-//! import/   import-influxdb
-//! export/   export-influxdb
-//! inspect/  inspect
-//! common/   code that several commands share; no command uses another command's directory
-//! storage/  local directories and S3 buckets, under a backup repository
-//! tsm1/     InfluxDB's file formats
+//! backup/      backup and its subcommands
+//! restore/     restore
+//! import/      import-influxdb
+//! export/      export-influxdb
+//! inspect/     inspect
+//! common/      code that several commands share; no command uses another command's directory
+//! repository/  snapshots and their files
+//! storage/     local directories and S3 buckets, under a backup repository
+//! tsm1/        InfluxDB's file formats
 //! ```
 
 // `println!` and `eprintln!` panic on a closed pipe; see `tidemark_cli::print`.
@@ -22,14 +24,32 @@ mod common;
 mod export;
 mod import;
 mod inspect;
+mod repository;
+mod restore;
 mod storage;
 pub mod tsm1;
 
 pub use backup::create::backup;
-pub use backup::restore::restore;
+pub use backup::list::list_snapshots;
+pub use backup::prune::prune;
 pub use export::export_influxdb;
 pub use import::import_influxdb;
 pub use inspect::inspect;
+
+use tidemark_cli::server::{RestoreArgs, VerifyArgs};
+
+/// Runs `backup verify`. Returns whether the repository is intact.
+pub fn verify_backup(args: &VerifyArgs) -> Result<bool> {
+    repository::verify::verify(&args.dir, args.snapshot.as_deref())
+}
+
+/// Runs `restore`, from a repository or from backups in InfluxDB's formats. Returns whether everything was
+/// restored.
+pub fn restore(args: &RestoreArgs) -> Result<bool> {
+    let is_online = (args.portable || args.online) && args.config.is_none();
+    let host = if args.host.is_empty() && is_online { common::login::DEFAULT_HOST } else { &args.host };
+    restore::restore_snapshots(args, host)
+}
 
 /// Errors are messages for the operator.
 type Result<T, E = String> = std::result::Result<T, E>;

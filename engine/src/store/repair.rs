@@ -229,7 +229,12 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    pub(super) async fn commit_repair(&self, shard: &Rc<Shard<D>>, previous: &FileSet<D>, next: Manifest) -> Result<()> {
+    pub(super) async fn commit_repair(
+        &self,
+        shard: &Rc<Shard<D>>,
+        previous: &FileSet<D>,
+        next: Manifest,
+    ) -> Result<()> {
         let inner = &*self.0;
         if shard.is_dropped.get() {
             return Err(Error::Closed);

@@ -163,7 +163,9 @@ impl<D: Disk> Store<D> {
                 && !file_set.tombstones.iter().any(|tombstone| tombstone.masks_file(file.id))
         });
         for file in candidates {
-            if self.footer(&shard.path(file.id)).await? == self.footer(&shard.incoming_path(upload.id)).await? {
+            if self.footer(&shard.path(file.id)).await?
+                == self.footer(&shard.incoming_path(upload.id)).await?
+            {
                 return Ok(true);
             }
         }
@@ -178,7 +180,8 @@ impl<D: Disk> Store<D> {
         footer
     }
 
-    /// Writes the shard's doubtful and certain values to the uploads `ids`, and quarantines its corrupt files.
+    /// Writes the shard's doubtful and certain values to the uploads `ids`, and quarantines its corrupt
+    /// files.
     async fn rescue(&self, shard: &Shard<D>, ids: [u64; 2]) -> Result<Rescue<D>> {
         let (disk, (_, source, _)) = (&self.0.disk, self.flush_for_export(shard.reference()).await?);
         let free_bytes = self.free_bytes().await?;
@@ -288,7 +291,8 @@ fn take_doubtful(Chunk { rows, provenance }: &mut Chunk) -> Rows {
         doubtful.columns.push(taken);
     }
     // A row that has only versions left must go too.
-    let values = || rows.fields.iter().zip(&rows.columns).filter(|(field, _)| !is_version_column(&field.name));
+    let values =
+        || rows.fields.iter().zip(&rows.columns).filter(|(field, _)| !is_version_column(&field.name));
     let has_value = |row: &u32| values().any(|(_, column)| column.is_present(*row as usize));
     let kept: Vec<u32> = (0..rows.len() as u32).filter(has_value).collect();
     rows.times = kept.iter().map(|row| rows.times[*row as usize]).collect();

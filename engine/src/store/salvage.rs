@@ -95,7 +95,11 @@ impl<D: Disk> Store<D> {
     ///
     /// A copy's name has a checksum of its contents. Files of different donors therefore never replace each
     /// other, and a retry needs no more space.
-    pub(super) async fn quarantine(&self, shard: &Shard<D>, files: &[(String, &FileEntry, &str)]) -> Result<()> {
+    pub(super) async fn quarantine(
+        &self,
+        shard: &Shard<D>,
+        files: &[(String, &FileEntry, &str)],
+    ) -> Result<()> {
         // The engine's own files are unaffected by a failure, so it must not make the store read-only.
         self.copy_to_quarantine(shard, files).await.map_err(|error| {
             Error::Invalid(format!("cannot copy files to {QUARANTINE_DIR}/ in data.dir: {error}"))

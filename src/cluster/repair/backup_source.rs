@@ -45,8 +45,14 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(1_800);
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum ImportRequest {
     Fields(Vec<FieldDefinition>),
-    Chunk { name: u64, offset: u64, bytes: Vec<u8> },
-    Finish { name: u64 },
+    Chunk {
+        name: u64,
+        offset: u64,
+        bytes: Vec<u8>,
+    },
+    Finish {
+        name: u64,
+    },
     /// Installs several files at once, in place of a `Finish` for each.
     Restore(RestoreRequest),
 }

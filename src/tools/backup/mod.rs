@@ -1,6 +1,19 @@
-//! The `backup` and `restore` commands.
+//! `tidemarkd backup` and its subcommands.
+//!
+//! ```text
+//! create.rs    adds a snapshot
+//! audit.rs     checks what the repository already has
+//! download.rs  fetches and verifies the files that it lacks
+//! portable.rs  writes InfluxDB's portable format instead
+//! list.rs      backup list
+//! prune.rs     backup prune
+//! keep.rs      decides which snapshots a prune keeps
+//! ```
 
+mod audit;
 pub(crate) mod create;
-pub(crate) mod portable;
-pub(crate) mod restore;
-mod target;
+mod download;
+mod keep;
+pub(crate) mod list;
+mod portable;
+pub(crate) mod prune;

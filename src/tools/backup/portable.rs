@@ -1,24 +1,84 @@
 //! Writes a backup for `influxd restore -portable`: `TIME.manifest` (JSON), `TIME.meta`, and
 //! `TIME.s<shard>.tar.gz` for each non-empty shard.
 
-use std::fs;
-use std::io::{self, BufWriter, Write};
-use std::path::Path;
+use std::fs::{self, File};
+use std::io::{self, BufReader, BufWriter, Write};
+use std::path::{Path, PathBuf};
 
 use flate2::Compression;
+use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
 use prost::Message;
 use serde_json::{Value, json};
+use tidemark_cli::outln;
+use tidemark_engine::disk::file_system::sync_dir;
+use tidemark_engine::model::ShardRef;
 use tidemark_meta::ClusterMeta;
 
 use crate::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
-use crate::common::owned_dir::{private_file, write_private};
+use crate::common::owned_dir::{
+    Layout, OwnedDirectory, create_private_directory, private_file, write_private,
+};
+use crate::common::temp_dir::TempDir;
+use crate::repository::Repository;
+use crate::repository::checkout::{Checkout, Verification};
+use crate::repository::files::{FILE_KEYS, PART_KEYS};
+use crate::repository::location::reject_server_directory;
+use crate::repository::snapshot::Snapshot;
 use crate::tsm1::meta::PortableMeta;
-use crate::{Result, failed_to};
+use crate::{Result, failed_to, storage};
 
-/// Converts a native backup to a portable one in `dir`. Returns the users whose passwords influxd cannot
-/// verify.
-pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<Vec<String>> {
+/// A subdirectory of the output with a repository that holds the files until they are converted. It stays
+/// after an incomplete run, so that the next one can resume.
+pub(super) struct Staging {
+    output: PathBuf,
+    directory: OwnedDirectory,
+}
+
+impl Staging {
+    pub(super) fn open(output: &Path) -> Result<Self> {
+        if storage::open(output)?.local_path("").is_none() {
+            return Err("-portable writes to a directory; to back up to S3, leave it out".to_owned());
+        }
+        reject_server_directory(output)?;
+        create_private_directory(output).map_err(failed_to("create directory", output))?;
+        let layout = Layout {
+            description: "Tidemark staging directory",
+            marker: ".tidemark-staging",
+            files: format!(
+                r"repository/(\.tidemark-backup(\.part)?|locks/(write|delete)|{FILE_KEYS}|{PART_KEYS})"
+            ),
+            directories: "repository(/locks|/files(/[0-9]+){0,2})?".to_owned(),
+            can_adopt: |_, _| false,
+        };
+        let directory = OwnedDirectory::claim(&output.join("tidemark-staging"), &layout)?;
+        Ok(Self { output: output.to_owned(), directory })
+    }
+
+    pub(super) fn repository(&self) -> PathBuf {
+        self.directory.path().join("repository")
+    }
+
+    /// Writes the portable backup. Returns its name for messages.
+    pub(super) fn convert(self, repository: Repository, snapshot: &Snapshot) -> Result<String> {
+        let checkout = Checkout::new(TempDir::new_in(self.directory.path())?);
+        for (group, shard) in snapshot.meta.live_shards() {
+            if let Ok(stored) = snapshot.shard(shard.id) {
+                let shard = ShardRef { group: group.id, shard: shard.id };
+                checkout.add_shard(&repository, (shard, stored), Verification::Skipped)?;
+            }
+        }
+        let name = write(&snapshot.meta, checkout.path(), &self.output)?;
+        drop((checkout, repository));
+        if snapshot.is_complete() {
+            self.directory.remove()?;
+        }
+        Ok(format!("portable backup {name}"))
+    }
+}
+
+/// Converts the shards in `native_dir` to a portable backup in `dir`. Returns the prefix of its file names.
+fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
     let unpacked = native_dir.join("influxdb");
     write_tsm_files(meta, native_dir, ".", &unpacked)?;
     let file_prefix = unused_file_prefix(dir)?;
@@ -55,7 +115,14 @@ pub(crate) fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result
     let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
     let path = dir.join(format!("{file_prefix}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
-    Ok(users_needing_password_reset)
+    sync_dir(dir).map_err(failed_to("write", &path))?;
+    if !users_needing_password_reset.is_empty() {
+        outln!(
+            "influxd cannot verify the passwords of these users; reset them after restoring: {}",
+            users_needing_password_reset.join(", ")
+        );
+    }
+    Ok(file_prefix)
 }
 
 /// Returns the prefix for the backup's file names: the current time, or the next second that no other backup
@@ -74,7 +141,7 @@ fn unused_file_prefix(dir: &Path) -> Result<String> {
 }
 
 /// Writes the files in the directory `shard` to a new `.tar.gz` file at `path`, with `prefix` as their
-/// directory in the archive. Returns the uncompressed size.
+/// directory in the archive, and reads it back. Returns the uncompressed size.
 fn archive(shard: &Path, prefix: &str, path: &Path) -> io::Result<u64> {
     let file = private_file().create_new(true).open(path)?;
     let encoder = GzEncoder::new(BufWriter::new(file), Compression::fast());
@@ -85,7 +152,10 @@ fn archive(shard: &Path, prefix: &str, path: &Path) -> io::Result<u64> {
     }
     let CountingWriter { inner: encoder, bytes } = tar.into_inner()?;
     encoder.finish()?.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()?;
-    Ok(bytes)
+    match io::copy(&mut GzDecoder::new(BufReader::new(File::open(path)?)), &mut io::sink())? == bytes {
+        true => Ok(bytes),
+        false => Err(io::Error::other("it has another length when it is read back")),
+    }
 }
 
 struct CountingWriter<W> {

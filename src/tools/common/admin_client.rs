@@ -10,6 +10,7 @@ use std::time::Duration;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec};
+use tidemark_engine::store::RestoreRequest;
 use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
@@ -99,32 +100,57 @@ impl AdminClient {
         upload_id: u64,
         path: &Path,
     ) -> Result<()> {
-        let file = File::open(path).map_err(failed_to("open", path))?;
-        let length = file.metadata().map_err(failed_to("stat", path))?.len();
-        let mut chunk = Vec::new();
         for owner in &shard.owners {
             let replica = ShardReplica::new(group, shard, owner.node);
-            for offset in (0..length).step_by(CHUNK_BYTES) {
-                chunk.resize((length - offset).min(CHUNK_BYTES as u64) as usize, 0);
-                file.read_exact_at(&mut chunk, offset).map_err(failed_to("read", path))?;
-                let parameters = [("name", upload_id), ("offset", offset)];
-                replica.request(&self.connection, "POST", "file", &parameters, Some(&chunk))?;
-            }
+            self.upload(replica, upload_id, path)?;
             replica.request(&self.connection, "POST", "file", &[("name", upload_id)], Some(&[]))?;
         }
         Ok(())
     }
 
+    /// Uploads a file to a replica, which does not use it yet.
+    pub(crate) fn upload(&self, replica: ShardReplica, upload_id: u64, path: &Path) -> Result<()> {
+        let file = File::open(path).map_err(failed_to("open", path))?;
+        let length = file.metadata().map_err(failed_to("stat", path))?.len();
+        let mut chunk = Vec::new();
+        for offset in (0..length).step_by(CHUNK_BYTES) {
+            chunk.resize((length - offset).min(CHUNK_BYTES as u64) as usize, 0);
+            file.read_exact_at(&mut chunk, offset).map_err(failed_to("read", path))?;
+            let parameters = [("name", upload_id), ("offset", offset)];
+            replica.request(&self.connection, "POST", "file", &parameters, Some(&chunk))?;
+        }
+        Ok(())
+    }
+
+    /// Makes a replica add uploaded files. Returns whether that repaired corruption.
+    pub(crate) fn restore(&self, replica: ShardReplica, request: &RestoreRequest) -> Result<bool> {
+        decode_response(&replica.request(
+            &self.connection,
+            "POST",
+            "restore",
+            &[],
+            Some(&binary::encode(request)),
+        )?)
+    }
+
+    /// Returns whether an error from the server is about a corrupt file.
+    pub(crate) fn is_corruption(error: &str) -> bool {
+        error.contains("corrupted: ")
+    }
+
     /// Snapshots a shard on a replica that has all writes before `hlc_timestamp`, a hybrid logical clock
     /// timestamp. Returns that replica's node and its encoded manifest (the list of the shard's files).
+    /// `suspect` is a node to avoid, because it has sent a corrupt file.
     pub(crate) fn snapshot_shard(
         &self,
         group: &ShardGroupInfo,
         shard: &ShardInfo,
         hlc_timestamp: u64,
+        suspect: Option<NodeId>,
         retry: RetryPolicy,
     ) -> Result<(NodeId, Vec<u8>)> {
-        let replica = [("group", group.id.0), ("shard", shard.id.0), ("clock", hlc_timestamp)];
+        let mut replica = vec![("group", group.id.0), ("shard", shard.id.0), ("clock", hlc_timestamp)];
+        replica.extend(suspect.map(|node| ("suspect", node.0)));
         decode_response(&request_with(retry, &self.connection, "GET", "files", &replica, None)?)
     }
 

@@ -6,6 +6,9 @@ use tidemark_shell::socket::WaitHooks;
 
 use crate::Result;
 
+/// The HTTP address of a local server with the default configuration.
+pub(crate) const DEFAULT_HOST: &str = "127.0.0.1:8086";
+
 /// Returns a connection to the server whose HTTP address is `host`. Fails if the address is invalid.
 pub(crate) fn connect(host: &str, login: &Login) -> Result<Connection> {
     let flag_or_variable = |flag: &str, variable: &str| match flag {

@@ -1,7 +1,6 @@
 //! Code that several commands share.
 
 pub(crate) mod admin_client;
-pub(crate) mod backup_dir;
 pub(crate) mod file_owner;
 pub(crate) mod influxdb_dir;
 pub(crate) mod login;
@@ -11,6 +10,7 @@ pub(crate) mod owned_dir;
 pub(crate) mod shard_groups;
 pub(crate) mod shard_writer;
 pub(crate) mod subscriptions;
+pub(crate) mod temp_dir;
 mod tsm1_files;
 pub(crate) mod units;
 pub(crate) mod work_dir;

@@ -1,13 +1,13 @@
-//! Directories in which a tool may replace and delete files: work directories and backups.
+//! Directories in which a tool may replace and delete files: work and staging directories.
 //!
 //! Invariants:
 //! - A directory is used only if it has the tool's marker file. It gets the marker only if it is new, empty,
 //!   or accepted by [`Layout::can_adopt`].
 //! - Only entries that the [`Layout`] names are deleted, one at a time. A directory is deleted only when it
 //!   is empty, so files that a user adds later survive.
-//! - Symbolic links inside the directory are not followed, except for [`Layout::link`].
+//! - Symbolic links inside the directory are not followed.
 
-use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -34,8 +34,6 @@ pub(crate) struct Layout {
     /// Regular expressions for the relative paths of the tool's files and subdirectories.
     pub files: String,
     pub directories: String,
-    /// A subdirectory that may be a symbolic link. The link itself is never deleted.
-    pub link: Option<&'static str>,
     /// Returns whether a non-empty directory without a marker may be used. It must accept a directory only if
     /// every entry that matches this layout was written by an earlier release of the tool.
     pub can_adopt: fn(&Path, &Listing) -> bool,
@@ -56,7 +54,6 @@ pub(crate) struct Listing {
 pub(crate) struct OwnedDirectory {
     path: PathBuf,
     marker: &'static str,
-    link: Option<&'static str>,
     files: Regex,
     directories: Regex,
 }
@@ -65,22 +62,11 @@ impl OwnedDirectory {
     /// Opens the directory, creating and marking it if necessary. Fails without changing anything if it
     /// belongs to something else.
     pub(crate) fn claim(path: &Path, layout: &Layout) -> Result<Self> {
-        Self::claim_if(path, layout, |_| Ok(()))
-    }
-
-    /// Like [`Self::claim`], but marks an unmarked directory only after `check` has accepted it. If `check`
-    /// fails or is interrupted, the next run repeats it.
-    pub(crate) fn claim_if(
-        path: &Path,
-        layout: &Layout,
-        check: impl FnOnce(&Self) -> Result<()>,
-    ) -> Result<Self> {
         let anchored =
             |pattern| Regex::new(&format!("^(?:{pattern})$")).expect("BUG: invalid layout pattern");
         let directory = Self {
             path: path.to_owned(),
             marker: layout.marker,
-            link: layout.link,
             files: anchored(&layout.files),
             directories: anchored(&layout.directories),
         };
@@ -98,29 +84,12 @@ impl OwnedDirectory {
                 layout.description
             ));
         }
-        check(&directory)?;
         let content = if is_new { CREATED } else { ADOPTED };
         let mut file = File::create_new(&marker).map_err(failed_to("create", &marker))?;
         file.write_all(content.as_bytes())
             .and_then(|()| sync_dir(path))
             .map_err(failed_to("write", &marker))?;
         Ok(directory)
-    }
-
-    /// Locks the directory until the returned file is dropped. Fails if another process holds the lock.
-    pub(crate) fn lock(&self) -> Result<File> {
-        let path = self.path.join(self.marker);
-        // NFS needs write access for an exclusive lock, but the marker may belong to another user.
-        let marker =
-            private_file().open(&path).or_else(|_| File::open(&path)).map_err(failed_to("open", &path))?;
-        match marker.try_lock() {
-            Err(TryLockError::WouldBlock) => Err(format!(
-                "{} is in use by another process; wait for it to finish or choose another directory",
-                self.path.display()
-            )),
-            // Some network file systems have no locks.
-            Ok(()) | Err(TryLockError::Error(_)) => Ok(marker),
-        }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -142,9 +111,7 @@ impl OwnedDirectory {
             let kind = entry.file_type().map_err(failed_to("stat", &path))?;
             let name = Path::new(subdir).join(entry.file_name()).to_string_lossy().into_owned();
             let (is_file, is_directory) = (self.files.is_match(&name), self.directories.is_match(&name));
-            if kind.is_symlink() && self.link == Some(name.as_str()) {
-                self.walk(&name, listing)?;
-            } else if kind.is_symlink() && (is_file || is_directory) {
+            if kind.is_symlink() && (is_file || is_directory) {
                 return Err(format!(
                     "{} is a symbolic link, which is not followed; remove it or choose another \
                      directory",

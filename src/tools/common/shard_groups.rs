@@ -1,12 +1,13 @@
 //! Creates shard groups on the target that cover the source's time ranges.
 
 use tidemark_engine::model::TimeRange;
-use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
+use tidemark_meta::{ClusterMeta, Command};
 
 use super::admin_client::AdminClient;
 use crate::Result;
 
 /// A time range of a retention policy that shard groups must cover.
+#[derive(Clone)]
 pub(crate) struct RequiredRange {
     pub database: String,
     pub policy: String,
@@ -23,7 +24,7 @@ pub(crate) fn ensure_shard_groups(target: &AdminClient, ranges: &[RequiredRange]
             let policy_info = meta.retention_policy(database, policy);
             let policy_info = policy_info
                 .ok_or_else(|| format!("retention policy {database}.{policy} no longer exists"))?;
-            for time in gaps(policy_info, *time) {
+            for time in subtract(*time, policy_info.groups_in(*time).map(|group| group.range())) {
                 is_covered = false;
                 let (database, retention_policy) = (database.clone(), policy.clone());
                 target.propose(&Command::CreateShardGroupWithRange {
@@ -40,14 +41,16 @@ pub(crate) fn ensure_shard_groups(target: &AdminClient, ranges: &[RequiredRange]
     }
 }
 
-/// Returns the parts of `time` that no live shard group covers.
-fn gaps(policy: &RetentionPolicyInfo, time: TimeRange) -> Vec<TimeRange> {
+/// Returns the parts of `time` that are in none of the `covered` ranges.
+pub(crate) fn subtract(time: TimeRange, covered: impl IntoIterator<Item = TimeRange>) -> Vec<TimeRange> {
+    let mut covered: Vec<TimeRange> = covered.into_iter().filter(|range| range.overlaps(&time)).collect();
+    covered.sort_by_key(|range| range.start);
     let (mut gaps, mut start) = (Vec::new(), time.start);
-    for group in policy.groups_in(time) {
-        if group.start > start {
-            gaps.push(TimeRange::new(start, group.start));
+    for range in covered {
+        if range.start > start {
+            gaps.push(TimeRange::new(start, range.start));
         }
-        start = start.max(group.end);
+        start = start.max(range.end);
     }
     if start < time.end {
         gaps.push(TimeRange::new(start, time.end));

@@ -1,6 +1,10 @@
-//! Formats sizes and durations for progress output.
+//! Formats and parses sizes, durations and times.
 
 use std::time::Duration;
+
+use chrono::{DateTime, SecondsFormat};
+
+use crate::Result;
 
 /// Formats a byte count with a suitable unit.
 pub(crate) fn format_size(bytes: u64) -> String {
@@ -20,4 +24,35 @@ pub(crate) fn format_duration(duration: Duration) -> String {
         seconds @ ..7_200 => format!("{} minutes", seconds / 60),
         seconds => format!("{} hours", seconds / 3_600),
     }
+}
+
+/// Formats Unix nanoseconds as RFC 3339 in UTC.
+pub(crate) fn format_time(time: i64) -> String {
+    DateTime::from_timestamp_nanos(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
+}
+
+/// Parses the RFC 3339 value of the flag `name` to Unix nanoseconds.
+pub(crate) fn parse_time(name: &str, text: &str) -> Result<i64> {
+    let time = DateTime::parse_from_rfc3339(text).ok().and_then(|time| time.timestamp_nanos_opt());
+    time.ok_or_else(|| {
+        format!("invalid time for -{name} (expected RFC 3339, as in 2026-01-31T12:00:00Z): {text}")
+    })
+}
+
+/// Parses a size such as `500k`, `50m`, `1g`, or a plain number of bytes.
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let unit = match text[digits.len()..].to_ascii_lowercase().as_str() {
+        "" => 1,
+        "k" => 1 << 10,
+        "m" => 1 << 20,
+        "g" => 1 << 30,
+        _ => return None,
+    };
+    digits.parse::<u64>().ok()?.checked_mul(unit)
+}
+
+/// Returns the current time in Unix nanoseconds.
+pub(crate) fn now_ns() -> i64 {
+    chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0)
 }

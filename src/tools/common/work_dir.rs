@@ -102,7 +102,6 @@ fn layout() -> Layout {
         marker: MARKER,
         files: files.join("|"),
         directories: format!(r"server|{task}\.unpacked(/{ID})?"),
-        link: None,
         can_adopt: is_legacy,
     }
 }

@@ -14,12 +14,15 @@ use tidemark_meta::ClusterMeta;
 use tidemark_meta::store::offline;
 
 use super::common::admin_client::{AdminClient, RetryPolicy};
-use super::common::backup_dir::{check_complete, read_metadata};
 use super::common::file_owner::{Owner, create_owned_dir};
 use super::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
 use super::common::offline_server::OfflineServer;
 use super::common::owned_dir::{create_private_directory, write_private};
+use super::common::temp_dir::TempDir;
 use super::common::work_dir::WorkDir;
+use super::repository::Repository;
+use super::repository::checkout::{Checkout, Verification};
+use super::storage::Access;
 use super::{Result, failed_to};
 
 /// Runs the export and returns whether it is complete.
@@ -51,10 +54,9 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
     let meta = client.metadata()?;
     let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
     for group in policies.flat_map(|policy| policy.live_groups()) {
-        group
-            .shards
-            .iter()
-            .try_for_each(|shard| client.snapshot_shard(group, shard, 0, RetryPolicy::Backoff).map(drop))?;
+        group.shards.iter().try_for_each(|shard| {
+            client.snapshot_shard(group, shard, 0, None, RetryPolicy::Backoff).map(drop)
+        })?;
     }
     server.stop()?;
     write(&meta, &config.data.dir, work.path(), dir)?;
@@ -63,13 +65,15 @@ fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
 
 fn export_backup(backup: &Path, dir: &Path) -> Result<bool> {
     require_empty(dir)?;
-    let meta = read_metadata(backup)?;
-    let is_complete = check_complete(backup, &meta);
+    let repository = Repository::open(backup, Access::Read)?;
+    let snapshot = repository.load_newest()?;
+    outln!("using {}", snapshot.describe());
     // Put temporary files in the output directory, so that the backup is not modified.
     create_output(dir)?;
-    let work = WorkDir::open(&dir.join("on-the-way"))?;
-    write(&meta, backup, work.path(), dir)?;
-    work.remove().map(|()| is_complete)
+    let checkout = Checkout::new(TempDir::new_in(dir)?);
+    let problems = checkout.add_all(&repository, &snapshot, Verification::Required);
+    problems.iter().for_each(|problem| outln!("MISSING: {problem}"));
+    write(&snapshot.meta, checkout.path(), checkout.path(), dir).map(|()| problems.is_empty())
 }
 
 fn require_empty(dir: &Path) -> Result<()> {
@@ -109,5 +113,12 @@ fn write(meta: &ClusterMeta, root: &Path, scratch: &Path, dir: &Path) -> Result<
             users_needing_password_reset.join(", ")
         );
     }
+    outln!(
+        "exported {} databases, {} retention policies, {} users and {} values",
+        meta.databases.len(),
+        written.len(),
+        meta.users.len(),
+        written.iter().map(|(_, _, values)| values).sum::<u64>()
+    );
     owner.map_or(Ok(()), |owner| owner.chown_recursive(dir)).map_err(failed_to("change the owner of", dir))
 }

@@ -25,15 +25,15 @@ use tidemark_shell::export_file::ExportFile;
 
 use super::layout::{DataLayout, Shard};
 use super::output::{CorruptionLog, ignore_broken_pipe};
-use super::temp_dir::TempDir;
 use super::{rows, wal};
+use crate::common::temp_dir::TempDir;
 use crate::{Result, failed_to};
 
 /// Runs the export and returns whether the data is free of corruption.
 pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
     let scratch = TempDir::new()?;
     if !layout.is_backup {
-        wal::replay_into_overlay(layout, &scratch.0)?;
+        wal::replay_into_overlay(layout, &scratch.path())?;
     }
     let shards = layout.shards()?;
     let mut file = match path.filter(|path| *path != Path::new("-")) {
@@ -102,7 +102,7 @@ fn export_all(
             write_context(out, &parents.database.name, &parents.policy.name)?;
             current_policy_id = Some(parents.policy.id);
         }
-        let merged = scratch.0.join(format!("{}.tsm", shard.id));
+        let merged = scratch.path().join(format!("{}.tsm", shard.id));
         export_shard(layout, shard, &merged.to_string_lossy(), out, corruptions)?;
         let _ = fs::remove_file(&merged);
     }

@@ -14,7 +14,11 @@ use tidemark_meta::store::offline;
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo};
 
 use super::output::CorruptionLog;
-use crate::common::backup_dir::{METADATA_FILE, read_metadata};
+use crate::common::temp_dir::TempDir;
+use crate::repository::checkout::{Checkout, Verification};
+use crate::repository::legacy::METADATA_KEY;
+use crate::repository::{Repository, has_history};
+use crate::storage::Access;
 use crate::{Result, failed_to};
 
 /// The directories and metadata of a stopped server or a backup.
@@ -30,6 +34,8 @@ pub(crate) struct DataLayout {
     pub corruptions: Vec<String>,
     /// Prevents a server from starting during the inspection.
     _lock: Option<File>,
+    /// The snapshot that `root` presents, and its locked repository.
+    _checkout: Option<(Checkout, Repository)>,
 }
 
 /// A shard to inspect.
@@ -68,8 +74,11 @@ impl DataLayout {
     /// file `config`.
     pub(crate) fn open(dir: Option<&Path>, config: Option<&Path>) -> Result<Self> {
         if let Some(dir) = dir {
-            if dir.join(METADATA_FILE).is_file() {
-                return Ok(Self::open_backup(dir));
+            if has_history(dir)? {
+                return Self::open_newest_snapshot(dir);
+            }
+            if dir.join(METADATA_KEY).is_file() {
+                return Ok(Self::open_legacy_backup(dir));
             }
             // The meta directory is either inside the data directory or next to it.
             let parent = dir.parent().unwrap_or(Path::new("."));
@@ -92,11 +101,23 @@ impl DataLayout {
         Self::open_server(&config.data.dir, &config.meta.dir)
     }
 
-    fn open_backup(dir: &Path) -> Self {
-        let (meta, corruptions) = match read_metadata(dir) {
-            Ok(meta) => (meta, Vec::new()),
-            Err(corruption) => (ClusterMeta::default(), vec![corruption]),
-        };
+    fn open_newest_snapshot(location: &Path) -> Result<Self> {
+        let repository = Repository::open(location, Access::Read)?;
+        let (snapshot, checkout) = (repository.load_newest()?, Checkout::new(TempDir::new()?));
+        // A shard that is left out is reported when it is read.
+        checkout.add_all(&repository, &snapshot, Verification::Skipped);
+        let layout = Self::of_backup(checkout.path(), snapshot.meta, Vec::new());
+        Ok(Self { _checkout: Some((checkout, repository)), ..layout })
+    }
+
+    fn open_legacy_backup(dir: &Path) -> Self {
+        match Repository::open(dir, Access::Read).and_then(|repository| repository.load_newest()) {
+            Ok(snapshot) => Self::of_backup(dir, snapshot.meta, Vec::new()),
+            Err(corruption) => Self::of_backup(dir, ClusterMeta::default(), vec![corruption]),
+        }
+    }
+
+    fn of_backup(dir: &Path, meta: ClusterMeta, corruptions: Vec<String>) -> Self {
         Self {
             root: dir.to_owned(),
             disk: BlockingDisk::new(dir),
@@ -105,6 +126,7 @@ impl DataLayout {
             is_unfiltered: true,
             corruptions,
             _lock: None,
+            _checkout: None,
         }
     }
 
@@ -143,6 +165,7 @@ impl DataLayout {
             is_unfiltered: true,
             corruptions,
             _lock: lock,
+            _checkout: None,
         })
     }
 
@@ -239,7 +262,10 @@ impl DataLayout {
     pub(crate) fn describe_error(&self, error: &tidemark_engine::Error) -> String {
         match error {
             tidemark_engine::Error::Corrupted { file, offset, what } => {
-                format!("{} at byte {offset}: {what}", self.root.join(file).display())
+                // The files of a snapshot are links into its repository.
+                let path = self.root.join(file);
+                let link = self.is_backup.then(|| path.read_link().ok()).flatten();
+                format!("{} at byte {offset}: {what}", link.unwrap_or(path).display())
             }
             error => error.to_string(),
         }

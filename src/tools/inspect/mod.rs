@@ -8,7 +8,6 @@
 //! dump.rs      the series and blocks of one file
 //! export.rs    line protocol export
 //! wal.rs       WAL replay into an overlay directory
-//! temp_dir.rs  the temporary directory
 //! rows.rs      reads a file's rows, skipping corrupt parts
 //! output.rs    reports corruption and output errors
 //! ```
@@ -19,13 +18,12 @@ mod layout;
 mod output;
 mod report;
 mod rows;
-mod temp_dir;
 mod verify;
 mod wal;
 
 use tidemark_cli::server::{InspectArgs, InspectCommand, InspectedDirectory, config_file};
 
-use crate::Result;
+use crate::{Result, repository};
 use layout::DataLayout;
 
 /// Runs a subcommand and returns whether the data is free of corruption.
@@ -44,6 +42,13 @@ pub fn inspect(args: &InspectArgs) -> Result<bool> {
                 true => report::by_measurement(&layout, &shards),
                 false => report::by_group(&layout, &shards),
             }
+        }
+        InspectCommand::Verify(InspectedDirectory { dir: Some(dir) })
+            if args.selection.database().is_empty()
+                && args.selection.retention_policy().is_empty()
+                && repository::has_history(dir)? =>
+        {
+            repository::verify::verify(dir, None)
         }
         InspectCommand::Verify(dir) => {
             let layout = open(dir)?;

@@ -1,9 +1,10 @@
-//! Checks that a backup's target directory does not belong to a server or to another backup.
+//! Checks that the directory of a backup does not belong to a server or to another backup.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-use crate::common::backup_dir::{is_backup, is_data_directory};
+use tidemark_meta::directory_kind::{is_backup, is_data_directory};
+
 use crate::{Result, failed_to};
 
 /// The file that a server creates in a separate `wal-dir` to link it to its data directory.
@@ -33,7 +34,7 @@ fn has_log_files(dir: &Path) -> bool {
 }
 
 /// Fails if `path` is, or is inside, a server's data, WAL or meta directory.
-pub(super) fn reject_server_directory(path: &Path) -> Result<()> {
+pub(crate) fn reject_server_directory(path: &Path) -> Result<()> {
     for dir in resolve(path)?.ancestors() {
         let kind = if is_data_directory(dir) {
             "data"
@@ -45,7 +46,7 @@ pub(super) fn reject_server_directory(path: &Path) -> Result<()> {
             continue;
         };
         return Err(format!(
-            "cannot back up to {}: {} is the {kind} directory of a server; choose a directory outside it",
+            "cannot keep backups in {}: {} is the {kind} directory of a server; choose a directory outside it",
             path.display(),
             dir.display()
         ));
@@ -54,7 +55,7 @@ pub(super) fn reject_server_directory(path: &Path) -> Result<()> {
 }
 
 /// Fails if `path/data` is a symbolic link into a server's directories or another backup. The shards there
-/// have the same names as this backup's, and would be replaced or deleted.
+/// have the same names as this backup's, and would be deleted.
 pub(super) fn reject_foreign_shards(path: &Path) -> Result<()> {
     let link = path.join("data");
     if !link.is_symlink() {

@@ -1,0 +1,127 @@
+//! Decides which snapshots a prune keeps. It performs no I/O.
+
+use chrono::{DateTime, Datelike};
+use tidemark_engine::model::TimeRange;
+
+use crate::repository::scope::Scope;
+
+/// How many snapshots, days, weeks and months to keep.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct KeepRules {
+    pub last: usize,
+    pub daily: usize,
+    pub weekly: usize,
+    pub monthly: usize,
+}
+
+/// What the rules need to know about a snapshot.
+#[derive(Debug, Clone)]
+pub(super) struct Candidate {
+    pub time: i64,
+    pub cluster_id: u64,
+    pub scope: Scope,
+    pub is_complete: bool,
+}
+
+impl Candidate {
+    /// Returns whether both come from what is probably the same backup job.
+    fn is_in_series_with(&self, other: &Self) -> bool {
+        let has_time_limit = |scope: &Scope| scope.time != TimeRange::ALL;
+        self.cluster_id == other.cluster_id
+            && (&self.scope.database, &self.scope.policy) == (&other.scope.database, &other.scope.policy)
+            && has_time_limit(&self.scope) == has_time_limit(&other.scope)
+    }
+
+    fn supersedes(&self, older: &Self) -> bool {
+        self.is_complete && self.cluster_id == older.cluster_id && self.scope.covers(&older.scope)
+    }
+}
+
+/// Returns the reasons to keep each snapshot. One without a reason may be removed. Snapshots are given oldest
+/// first.
+pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<Vec<&'static str>> {
+    // Each rule maps a snapshot's position to its period.
+    let date = |at: usize| DateTime::from_timestamp_nanos(snapshots[at].time).date_naive();
+    let periods: [(&str, usize, &dyn Fn(usize) -> (i32, u32)); 4] = [
+        ("last", rules.last, &|at| (0, at as u32)),
+        ("daily", rules.daily, &|at| (date(at).year(), date(at).ordinal())),
+        ("weekly", rules.weekly, &|at| (date(at).iso_week().year(), date(at).iso_week().week())),
+        ("monthly", rules.monthly, &|at| (date(at).year(), date(at).month())),
+    ];
+    let mut reasons = vec![Vec::new(); snapshots.len()];
+    for (at, snapshot) in snapshots.iter().enumerate().rev() {
+        let newer = || at + 1..snapshots.len();
+        for (name, count, period) in periods.iter().filter(|_| snapshot.is_complete) {
+            let kept = newer()
+                .filter(|it| reasons[*it].contains(name) && snapshots[*it].is_in_series_with(snapshot));
+            let kept: Vec<_> = kept.map(period).collect();
+            if kept.len() < *count && !kept.contains(&period(at)) {
+                reasons[at].push(*name);
+            }
+        }
+        let is_superseded = newer().any(|it| !reasons[it].is_empty() && snapshots[it].supersedes(snapshot));
+        if reasons[at].is_empty() && !is_superseded {
+            reasons[at].push("no newer complete snapshot covers it");
+        }
+    }
+    reasons
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::units::parse_time;
+
+    fn on(date: &str) -> Candidate {
+        let time = parse_time("time", &format!("{date}:00:00Z")).unwrap();
+        Candidate { time, cluster_id: 1, scope: Scope::ALL, is_complete: true }
+    }
+
+    /// `expected` has a `k` for each snapshot that is kept, and a `-` for each other.
+    #[track_caller]
+    fn check(snapshots: &[Candidate], [last, daily, weekly, monthly]: [usize; 4], expected: &str) {
+        let reasons = reasons_to_keep(snapshots, KeepRules { last, daily, weekly, monthly });
+        assert_eq!(
+            reasons.iter().map(|it| if it.is_empty() { '-' } else { 'k' }).collect::<String>(),
+            expected
+        );
+    }
+
+    #[test]
+    fn each_rule_keeps_the_newest_snapshot_of_its_periods() {
+        // 2025-12-28 is a Sunday, and the week after it belongs to 2026.
+        let dates = ["2025-11-30T01", "2025-12-28T01", "2025-12-31T01", "2026-01-01T01", "2026-01-01T23"];
+        let snapshots = dates.map(on);
+        check(&snapshots, [2, 0, 0, 0], "---kk");
+        check(&snapshots, [0, 2, 0, 0], "--k-k");
+        check(&snapshots, [0, 0, 2, 0], "-k--k");
+        check(&snapshots, [0, 0, 0, 9], "k-k-k");
+        check(&snapshots, [2, 0, 2, 0], "-k-kk");
+    }
+
+    #[test]
+    fn incomplete_snapshots_do_not_displace_complete_ones() {
+        let incomplete = |date| Candidate { is_complete: false, ..on(date) };
+        let snapshots = [incomplete("2026-01-01T01"), on("2026-01-02T01"), incomplete("2026-01-03T01")];
+        check(&snapshots, [1, 1, 0, 0], "-kk");
+    }
+
+    #[test]
+    fn other_clusters_and_databases_are_counted_separately() {
+        let whole = on("2026-01-01T01");
+        let database =
+            Candidate { scope: Scope { database: Some("a".into()), ..Scope::ALL }, ..whole.clone() };
+        let other = Candidate { cluster_id: 2, ..whole.clone() };
+        check(&[whole.clone(), whole, database.clone(), database, other], [1, 0, 0, 0], "-k-kk");
+    }
+
+    #[test]
+    fn snapshot_stays_until_a_kept_one_covers_its_time_range() {
+        let since = |start| Candidate {
+            scope: Scope { time: TimeRange::new(start, TimeRange::ALL.end), ..Scope::ALL },
+            ..on("2026-01-01T01")
+        };
+        check(&[on("2026-01-01T01"), since(1), since(2), since(2)], [1, 0, 0, 0], "kk-k");
+        check(&[since(1), since(2), on("2026-01-01T01")], [1, 0, 0, 0], "-kk");
+    }
+}

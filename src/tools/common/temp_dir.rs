@@ -1,0 +1,91 @@
+//! A private temporary directory that is deleted on drop.
+//!
+//! Its process holds a lock on a marker file inside it. A directory with an unlocked marker was left by a
+//! killed process, and the next one that uses the same parent deletes it.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use crate::{Result, failed_to};
+
+const PREFIX: &str = "tidemark-tmp-";
+const MARKER: &str = ".tidemark-tmp";
+
+pub(crate) struct TempDir {
+    path: PathBuf,
+    _marker: File,
+}
+
+impl TempDir {
+    /// Creates a directory in `TMPDIR`. The default is `/var/tmp`, because `/tmp` is often in memory.
+    pub(crate) fn new() -> Result<Self> {
+        match std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty()) {
+            Some(dir) => Self::new_in(Path::new(&dir)),
+            None => Self::new_in(Path::new("/var/tmp")).or_else(|_| Self::new_in(Path::new("/tmp"))),
+        }
+    }
+
+    pub(crate) fn new_in(parent: &Path) -> Result<Self> {
+        let parent = std::path::absolute(parent).map_err(failed_to("resolve", parent))?;
+        let mut attempt = 0;
+        let path = loop {
+            let path = parent.join(format!("{PREFIX}{}-{attempt}", std::process::id()));
+            match DirBuilder::new().mode(0o700).create(&path) {
+                Ok(()) => break path,
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => attempt += 1,
+                Err(error) => return Err(failed_to("create a temporary directory in", &parent)(error)),
+            }
+        };
+        // The marker gets its name only once it is locked. Without locks it never does.
+        let unnamed = path.join(format!("{MARKER}.new"));
+        let marker = File::create_new(&unnamed).map_err(failed_to("create", &unnamed))?;
+        let owner = marker.metadata().map_err(failed_to("stat", &unnamed))?.uid();
+        if marker.try_lock().is_ok() {
+            fs::rename(&unnamed, path.join(MARKER)).map_err(failed_to("rename", &unnamed))?;
+        }
+        remove_abandoned(&parent, owner);
+        Ok(Self { path, _marker: marker })
+    }
+
+    /// Returns an absolute path.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for TempDir {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.path);
+    }
+}
+
+fn remove_abandoned(parent: &Path, owner: u32) {
+    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+        let is_ours = entry.file_name().to_string_lossy().starts_with(PREFIX)
+            && entry.metadata().is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == owner);
+        let marker = is_ours.then(|| File::options().write(true).open(entry.path().join(MARKER)).ok());
+        if let Some(_locked) = marker.flatten().filter(|marker| marker.try_lock().is_ok()) {
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_directories_of_dead_processes_are_removed() {
+        let parent = tempfile::tempdir().unwrap();
+        let [abandoned, unmarked] = ["1-0", "2-0"].map(|name| parent.path().join(format!("{PREFIX}{name}")));
+        for dir in [&abandoned, &unmarked] {
+            fs::create_dir(dir).unwrap();
+        }
+        fs::write(abandoned.join(MARKER), "").unwrap();
+        let live = TempDir::new_in(parent.path()).unwrap();
+        drop(TempDir::new_in(parent.path()).unwrap());
+        assert_eq!([&*abandoned, &unmarked, live.path()].map(Path::exists), [false, true, true]);
+    }
+}

@@ -1,0 +1,129 @@
+//! A *legacy* backup is a directory that release 7031218 wrote. It counts as a repository's oldest snapshot,
+//! and stays unchanged until it is pruned. It has the layout of a server's data directory:
+//!
+//! ```text
+//! `catalogue`                the cluster metadata, without a checksum
+//! data/<group>/<shard>/      the shard's manifest and its TSM files
+//! ```
+//! Other snapshots never refer to these files, because that release would delete them in its next backup.
+
+use std::collections::HashSet;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::sync::LazyLock;
+
+use regex::Regex;
+use tidemark_engine::compact::file::file_name;
+use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::model::ShardRef;
+use tidemark_meta::ClusterMeta;
+use tidemark_meta::codec::decode_meta;
+pub(crate) use tidemark_meta::directory_kind::BACKUP_METADATA_FILE as METADATA_KEY;
+
+use super::Repository;
+use super::files::{StoredFile, anchored};
+use super::location::reject_foreign_shards;
+use super::scope::{Scope, groups};
+use super::snapshot::{Snapshot, StoredShard};
+use crate::Result;
+
+/// The ID of the snapshot.
+pub(super) const ID: &str = "00000000";
+
+pub(crate) const DATA_DIR: &str = "data";
+
+/// Holds the metadata while the files are deleted, so that an interrupted prune still knows them.
+const PRUNED_KEY: &str = "catalogue.pruned";
+
+/// Returns a shard's directory, relative to the root of a legacy backup or a data directory.
+pub(crate) fn shard_dir(shard: ShardRef) -> String {
+    format!("{DATA_DIR}/{}/{}", shard.group, shard.shard)
+}
+
+pub(crate) fn file_key(shard: ShardRef, file: u64) -> String {
+    format!("{}/{}", shard_dir(shard), file_name(file))
+}
+
+pub(crate) fn is_shard_key(key: &str) -> bool {
+    static KEYS: LazyLock<Regex> =
+        LazyLock::new(|| anchored(r"data/[0-9]+/[0-9]+/(manifest(\.new)?|[0-9]{9,}\.(tsm|part))"));
+    KEYS.is_match(key)
+}
+
+fn shards(meta: &ClusterMeta) -> impl Iterator<Item = ShardRef> {
+    groups(meta).flat_map(|group| {
+        group.info.shards.iter().map(move |shard| ShardRef { group: group.info.id, shard: shard.id })
+    })
+}
+
+impl Repository {
+    pub(super) fn legacy_metadata(&self, key: &str) -> Result<ClusterMeta> {
+        let bytes = self.read_object(key)?;
+        decode_meta(&bytes).map_err(|error| format!("{} is corrupt: {}", self.storage.location(key), error.0))
+    }
+
+    pub(super) fn load_legacy(&self) -> Result<Snapshot> {
+        let meta = self.legacy_metadata(METADATA_KEY)?;
+        let written = self.storage.local_path(METADATA_KEY).and_then(|path| fs::metadata(path).ok());
+        Ok(Snapshot {
+            id: ID.to_owned(),
+            time: written.map_or(0, |metadata| metadata.mtime().saturating_mul(1_000_000_000)),
+            source: meta.nodes.first().map(|node| node.http_address.clone()).unwrap_or_default(),
+            // The filters were not recorded. The widest scope is the one that is pruned last.
+            scope: Scope::ALL,
+            shards: shards(&meta).map(|shard| (shard.shard, self.legacy_shard(shard))).collect(),
+            meta,
+            checks: Vec::new(),
+        })
+    }
+
+    fn legacy_shard(&self, shard: ShardRef) -> Result<StoredShard> {
+        let key = format!("{}/manifest", shard_dir(shard));
+        let manifest = Manifest::from_bytes(&self.read_object(&key)?)
+            .map_err(|(_, reason)| format!("{} is corrupt: {reason}", self.storage.location(&key)))?;
+        let files = manifest.files.iter();
+        let files =
+            files.map(|file| StoredFile { key: file_key(shard, file.id), bytes: file.bytes, checksum: None });
+        Ok(StoredShard { files: files.collect(), manifest, is_stale: false })
+    }
+
+    /// Makes a legacy backup private, because it has password hashes. Ignores errors, because some network
+    /// file systems have no modes. Skips a symbolic link, because its target may be shared.
+    pub(super) fn restrict_legacy(&self) {
+        for (key, mode) in [(METADATA_KEY, 0o600), (DATA_DIR, 0o700)] {
+            let is_open = |path: &_| {
+                fs::symlink_metadata(path).is_ok_and(|it| !it.is_symlink() && it.mode() & 0o77 != 0)
+            };
+            if let Some(path) = self.storage.local_path(key).filter(is_open) {
+                let _ = fs::set_permissions(path, Permissions::from_mode(mode));
+            }
+        }
+    }
+
+    /// Removes the snapshot. [`delete_legacy_files`](Self::delete_legacy_files) must follow.
+    pub(super) fn remove_legacy(&self) -> Result<()> {
+        self.storage.local_path("").map_or(Ok(()), |root| reject_foreign_shards(&root))?;
+        // Without the metadata, nothing shows which files in `data` belong to it. They stay.
+        if self.legacy_metadata(METADATA_KEY).is_ok() {
+            self.storage.put(PRUNED_KEY, &self.read_object(METADATA_KEY)?)?;
+        }
+        self.storage.delete(METADATA_KEY)
+    }
+
+    /// Deletes the files of a removed legacy backup, if there is one.
+    pub(crate) fn delete_legacy_files(&self) -> Result<()> {
+        if self.storage.stat(PRUNED_KEY)?.is_none() {
+            return Ok(());
+        }
+        if self.storage.stat(METADATA_KEY)?.is_none() {
+            self.storage.local_path("").map_or(Ok(()), |root| reject_foreign_shards(&root))?;
+            let dirs: HashSet<String> = shards(&self.legacy_metadata(PRUNED_KEY)?).map(shard_dir).collect();
+            for object in self.storage.list(DATA_DIR)?.iter().filter(|object| is_shard_key(&object.key)) {
+                if object.key.rsplit_once('/').is_some_and(|(dir, _)| dirs.contains(dir)) {
+                    self.storage.delete(&object.key)?;
+                }
+            }
+        }
+        self.storage.delete(PRUNED_KEY)
+    }
+}

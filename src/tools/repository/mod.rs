@@ -1,0 +1,282 @@
+//! A backup repository: immutable snapshots that share their files. See
+//! docs/internals/formats/repository.md.
+//!
+//! ```text
+//! .tidemark-backup                       marks the location as a repository
+//! snapshots/<sequence>-<id>.snapshot     the metadata and the list of files (snapshot.rs)
+//! snapshots/<sequence>-<id>.copy         the same bytes, so that losing one file loses no snapshot
+//! files/<group>/<shard>/<hash>.tsm       (files.rs)
+//! `catalogue`, data/                     a backup of release 7031218 (legacy.rs)
+//! ```
+//!
+//! Invariant: a snapshot is written after its files are durable, and removed before they are deleted. A
+//! process that is killed therefore leaves only unused files, or a snapshot with one of its two copies.
+
+pub(crate) mod checkout;
+pub(crate) mod files;
+pub(crate) mod legacy;
+pub(crate) mod location;
+pub(crate) mod scope;
+pub(crate) mod snapshot;
+pub(crate) mod verify;
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::path::Path;
+
+use tidemark_meta::directory_kind::BACKUP_MARKER;
+
+use self::files::FILES_DIR;
+use self::snapshot::Snapshot;
+use crate::Result;
+use crate::storage::{self, Access, LOCKS_DIR, Lock, Storage};
+
+const SNAPSHOTS_DIR: &str = "snapshots";
+
+/// A snapshot takes about 250 bytes per file, so this allows for millions of files.
+const OBJECT_BYTES_MAX: u64 = 1 << 30;
+
+/// The shortest prefix of an ID that selects a snapshot.
+const ID_DIGITS_MIN: usize = 4;
+
+pub(crate) struct Repository {
+    pub storage: Box<dyn Storage>,
+    lock: Box<dyn Lock>,
+}
+
+/// Names a snapshot. Entries sort oldest first, even if the clock was set back between backups.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Entry {
+    /// 0 for the legacy backup.
+    sequence: u64,
+    pub id: String,
+}
+
+impl Entry {
+    fn from_key(key: &str) -> Option<Self> {
+        let (sequence, id) =
+            key.strip_prefix(SNAPSHOTS_DIR)?.strip_prefix('/')?.split_once('.')?.0.split_once('-')?;
+        let entry = Self { sequence: sequence.parse().ok().filter(|number| *number > 0)?, id: id.to_owned() };
+        let is_id = id.len() == legacy::ID.len() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        (is_id && entry.keys().iter().any(|own| own == key)).then_some(entry)
+    }
+
+    pub(crate) fn is_legacy(&self) -> bool {
+        self.sequence == 0
+    }
+
+    fn keys(&self) -> [String; 2] {
+        ["snapshot", "copy"]
+            .map(|extension| format!("{SNAPSHOTS_DIR}/{:06}-{}.{extension}", self.sequence, self.id))
+    }
+}
+
+/// One of a snapshot's two files that is missing or corrupt.
+pub(crate) struct BadCopy {
+    key: String,
+    pub is_missing: bool,
+    pub problem: String,
+}
+
+impl Repository {
+    /// Opens and locks a repository that has at least one snapshot.
+    pub(crate) fn open(location: &Path, access: Access) -> Result<Self> {
+        let storage = storage::open(location)?;
+        // Do not create lock files in an unrelated directory.
+        if list_entries(&*storage)?.is_empty() {
+            let (name, names) = (storage.location(""), storage.top_level_names()?);
+            let has = |name: &str| names.iter().any(|other| other == name);
+            return Err(if has(BACKUP_MARKER) || has(legacy::DATA_DIR) {
+                let (snapshots, metadata) =
+                    (storage.location(SNAPSHOTS_DIR), storage.location(legacy::METADATA_KEY));
+                format!("{name} has no snapshots: there are none in {snapshots}, and {metadata} is missing")
+            } else if names.is_empty() {
+                format!("{name} is empty or does not exist")
+            } else {
+                format!("{name} is not a backup repository")
+            });
+        }
+        let mut repository = Self { storage, lock: Box::new(NoLock) };
+        if access != Access::Read {
+            repository.check_location()?;
+        }
+        repository.lock = repository.storage.lock(access)?;
+        Ok(repository)
+    }
+
+    /// Opens a repository to add a snapshot. Creates it if the location is new or empty.
+    pub(crate) fn open_or_create(location: &Path) -> Result<Self> {
+        let mut repository = Self { storage: storage::open(location)?, lock: Box::new(NoLock) };
+        repository.check_location()?;
+        repository.lock = repository.storage.lock(Access::Add)?;
+        if repository.storage.stat(BACKUP_MARKER)?.is_none() {
+            repository.storage.put(BACKUP_MARKER, b"This is a Tidemark backup repository.\n")?;
+        }
+        repository.restrict_legacy();
+        Ok(repository)
+    }
+
+    /// Fails unless the location is a repository or has nothing in it that belongs to anyone else.
+    fn check_location(&self) -> Result<()> {
+        let storage = &*self.storage;
+        storage.local_path("").map_or(Ok(()), |root| location::reject_server_directory(&root))?;
+        for dir in [SNAPSHOTS_DIR, FILES_DIR] {
+            // Two repositories could share the target, and a prune would delete the other's files.
+            if let Some(link) = storage.local_path(dir).filter(|path| path.is_symlink()) {
+                return Err(format!(
+                    "{} is a symbolic link; link the whole repository instead",
+                    link.display()
+                ));
+            }
+        }
+        let mut names = storage.top_level_names()?;
+        if names.iter().any(|name| name == BACKUP_MARKER)
+            || list_entries(storage)?.iter().any(|entry| !entry.is_legacy())
+        {
+            return Ok(());
+        }
+        let reason = if names.iter().any(|name| name == legacy::METADATA_KEY) {
+            self.legacy_metadata(legacy::METADATA_KEY).err()
+        } else {
+            // An interrupted first backup leaves these behind. That of release 7031218 leaves only `data`.
+            let leftovers = ["lost+found", LOCKS_DIR, legacy::DATA_DIR, &format!("{BACKUP_MARKER}.part")];
+            names.retain(|name| !leftovers.contains(&name.as_str()));
+            let data = storage.list(legacy::DATA_DIR)?.into_iter().map(|object| object.key);
+            let foreign = names.into_iter().chain(data.filter(|key| !legacy::is_shard_key(key))).min();
+            foreign.map(|name| format!("it contains {name}"))
+        };
+        reason.map_or(Ok(()), |reason| {
+            let name = storage.location("");
+            Err(format!(
+                "{name} is not a backup repository and is not empty ({reason}); choose a new or empty one"
+            ))
+        })
+    }
+
+    /// Returns all snapshots, oldest first.
+    pub(crate) fn entries(&self) -> Result<Vec<Entry>> {
+        list_entries(&*self.storage)
+    }
+
+    /// Returns the snapshot whose ID starts with `id`.
+    pub(crate) fn find(&self, id: &str) -> Result<Entry> {
+        let (mut entries, name) = (self.entries()?, self.storage.location(""));
+        entries.retain(|entry| id.len() >= ID_DIGITS_MIN && entry.id.starts_with(&id.to_ascii_lowercase()));
+        match <[Entry; 1]>::try_from(entries) {
+            Ok([entry]) => Ok(entry),
+            Err(none) if none.is_empty() => {
+                Err(format!("{name} has no snapshot {id:?}; see `tidemarkd backup list`"))
+            }
+            Err(_) => Err(format!("several snapshots in {name} start with {id}; give the whole ID")),
+        }
+    }
+
+    pub(crate) fn load(&self, entry: &Entry) -> Result<Snapshot> {
+        if entry.is_legacy() {
+            return self.load_legacy();
+        }
+        let [first, second] = entry.keys();
+        self.load_copy(entry, &first).or_else(|problem| {
+            self.load_copy(entry, &second).map_err(|other| format!("{problem}, and {other}"))
+        })
+    }
+
+    pub(crate) fn load_newest(&self) -> Result<Snapshot> {
+        let newest = self.entries()?.pop();
+        self.load(&newest.ok_or_else(|| format!("{} has no snapshots", self.storage.location("")))?)
+    }
+
+    fn load_copy(&self, entry: &Entry, key: &str) -> Result<Snapshot> {
+        let corrupt = |reason| format!("{} is corrupt: {reason}", self.storage.location(key));
+        let snapshot = Snapshot::decode(&self.read_object(key)?).map_err(|error| corrupt(error.0))?;
+        if snapshot.id == entry.id { Ok(snapshot) } else { Err(corrupt("it holds another snapshot")) }
+    }
+
+    /// Like [`load`](Self::load), but reads both copies.
+    pub(crate) fn load_and_check(&self, entry: &Entry) -> Result<(Snapshot, Option<BadCopy>)> {
+        if entry.is_legacy() {
+            return Ok((self.load_legacy()?, None));
+        }
+        let [first, second] = entry.keys();
+        let (snapshot, key, problem) = match (self.load_copy(entry, &first), self.load_copy(entry, &second)) {
+            (Ok(snapshot), Ok(_)) => return Ok((snapshot, None)),
+            (Ok(snapshot), Err(problem)) => (snapshot, second, problem),
+            (Err(problem), Ok(snapshot)) => (snapshot, first, problem),
+            (Err(problem), Err(other)) => return Err(format!("{problem}, and {other}")),
+        };
+        Ok((snapshot, Some(BadCopy { is_missing: self.storage.stat(&key)?.is_none(), key, problem })))
+    }
+
+    /// Replaces a bad copy with the other one.
+    pub(crate) fn repair_copy(&self, entry: &Entry, bad: &BadCopy) -> Result<()> {
+        let [first, second] = entry.keys();
+        self.storage.put(&bad.key, &self.read_object(if bad.key == first { &second } else { &first })?)
+    }
+
+    /// Saves a snapshot as the newest one, sets its ID, and reads it back.
+    pub(crate) fn add(&self, snapshot: &mut Snapshot) -> Result<()> {
+        let (id, bytes) = snapshot.encode();
+        let sequence = self.entries()?.last().map_or(0, |newest| newest.sequence).saturating_add(1);
+        let entry = Entry { sequence, id };
+        for key in entry.keys() {
+            self.lock.check()?;
+            self.storage.put(&key, &bytes)?;
+            self.load_copy(&entry, &key)?;
+        }
+        snapshot.id = entry.id;
+        Ok(())
+    }
+
+    /// Removes a snapshot, but not its files.
+    pub(crate) fn remove(&self, entry: &Entry) -> Result<()> {
+        self.lock.check()?;
+        if entry.is_legacy() {
+            return self.remove_legacy();
+        }
+        // An interrupted write may have left a temporary file.
+        entry.keys().iter().try_for_each(|key| self.storage.delete(&format!("{key}.part")))?;
+        entry.keys().iter().try_for_each(|key| self.storage.delete(key))
+    }
+
+    /// Deletes a file that no snapshot needs.
+    pub(crate) fn delete_file(&self, key: &str) -> Result<()> {
+        self.lock.check()?;
+        self.storage.delete(key)
+    }
+
+    /// Reads a small object into memory.
+    fn read_object(&self, key: &str) -> Result<Vec<u8>> {
+        let (location, mut bytes) = (self.storage.location(key), Vec::new());
+        let missing = || format!("{location} is missing");
+        if self.storage.stat(key)?.ok_or_else(missing)?.bytes > OBJECT_BYTES_MAX {
+            return Err(format!("{location} is corrupt: it is larger than {OBJECT_BYTES_MAX} bytes"));
+        }
+        let read =
+            self.storage.open(key)?.ok_or_else(missing)?.take(OBJECT_BYTES_MAX).read_to_end(&mut bytes);
+        read.map(|_| bytes).map_err(|error| format!("failed to read {location}: {error}"))
+    }
+}
+
+/// Stands in for the lock while the location is checked.
+struct NoLock;
+
+impl Lock for NoLock {
+    fn check(&self) -> Result<()> {
+        Err("BUG: the repository is not locked".to_owned())
+    }
+}
+
+fn list_entries(storage: &dyn Storage) -> Result<Vec<Entry>> {
+    let objects = storage.list(SNAPSHOTS_DIR)?;
+    let mut entries: BTreeSet<Entry> =
+        objects.iter().filter_map(|object| Entry::from_key(&object.key)).collect();
+    if storage.stat(legacy::METADATA_KEY)?.is_some() {
+        entries.insert(Entry { sequence: 0, id: legacy::ID.to_owned() });
+    }
+    Ok(entries.into_iter().collect())
+}
+
+/// Returns whether `location` has snapshots besides a legacy backup.
+pub(crate) fn has_history(location: &Path) -> Result<bool> {
+    Ok(list_entries(&*storage::open(location)?)?.iter().any(|entry| !entry.is_legacy()))
+}

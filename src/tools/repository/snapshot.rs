@@ -1,0 +1,173 @@
+//! A snapshot: the metadata of a cluster at one time, and the files of each shard. See
+//! docs/internals/formats/repository.md.
+
+use std::collections::BTreeMap;
+
+use tidemark_engine::binary_struct;
+use tidemark_engine::compact::manifest::Manifest;
+use tidemark_engine::model::ShardId;
+use tidemark_engine::model::binary::{self, BinaryCodec, Malformed};
+use tidemark_meta::ClusterMeta;
+use tidemark_meta::codec::{decode_meta, encode_meta_format_3};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::files::{StoredFile, is_file_key};
+use super::scope::{Scope, groups};
+use crate::Result;
+use crate::common::units::format_time;
+
+const MAGIC: &[u8; 4] = b"TMBS";
+const FORMAT: u32 = 1;
+
+pub(crate) struct Snapshot {
+    /// Eight hexadecimal digits of the checksum. Empty until the snapshot is saved.
+    pub id: String,
+    /// When the backup began, in Unix nanoseconds.
+    pub time: i64,
+    /// The address of the server.
+    pub source: String,
+    pub scope: Scope,
+    /// Lists only what is in the scope.
+    pub meta: ClusterMeta,
+    /// Has each shard in `meta`, or the reason that it is missing.
+    pub shards: BTreeMap<ShardId, Result<StoredShard>>,
+    /// The last successful check of each file in the repository.
+    pub checks: Vec<FileCheck>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct StoredShard {
+    pub manifest: Manifest,
+    /// One for each file in the manifest, in the same order.
+    pub files: Vec<StoredFile>,
+    /// Whether it came from a replica that may have lacked acknowledged writes.
+    pub is_stale: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FileCheck {
+    pub key: String,
+    /// The object's [stamp](crate::storage::Object::stamp) at that time.
+    pub stamp: String,
+    /// Unix nanoseconds.
+    pub time: i64,
+}
+
+binary_struct!(FileCheck { key, stamp, time });
+
+impl BinaryCodec for StoredShard {
+    fn put(&self, out: &mut Vec<u8>) {
+        (self.manifest.to_bytes(), self.files.clone(), self.is_stale).put(out);
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        let (manifest, files, is_stale): (Vec<u8>, Vec<StoredFile>, bool) = BinaryCodec::take(bytes)?;
+        let manifest = Manifest::from_bytes(&manifest).map_err(|(_, reason)| Malformed(reason))?;
+        match files.len() == manifest.files.len() && files.iter().all(|file| is_file_key(&file.key)) {
+            true => Ok(Self { manifest, files, is_stale }),
+            false => Err(Malformed("invalid list of files")),
+        }
+    }
+}
+
+/// The encoded form of a [`Snapshot`].
+struct Body {
+    time: i64,
+    source: String,
+    scope: Scope,
+    meta: Vec<u8>,
+    stored: Vec<(ShardId, StoredShard)>,
+    missing: Vec<(ShardId, String)>,
+    checks: Vec<FileCheck>,
+}
+
+binary_struct!(Body { time, source, scope, meta, stored, missing, checks });
+
+/// Returns the ID of a snapshot with this checksum.
+pub(super) fn id_of(checksum: u128) -> String {
+    format!("{:08x}", checksum >> 96)
+}
+
+impl Snapshot {
+    /// Returns the snapshot's ID and encoding.
+    pub(super) fn encode(&self) -> (String, Vec<u8>) {
+        let shards = || self.shards.iter().map(|(id, shard)| (*id, shard.clone()));
+        let body = Body {
+            time: self.time,
+            source: self.source.clone(),
+            scope: self.scope.clone(),
+            meta: encode_meta_format_3(&self.meta),
+            stored: shards().filter_map(|(id, shard)| Some((id, shard.ok()?))).collect(),
+            missing: shards().filter_map(|(id, shard)| Some((id, shard.err()?))).collect(),
+            checks: self.checks.clone(),
+        };
+        let mut bytes = [&MAGIC[..], &FORMAT.to_le_bytes(), &binary::encode(&body)].concat();
+        let checksum = xxh3_128(&bytes);
+        bytes.extend_from_slice(&checksum.to_le_bytes());
+        (id_of(checksum), bytes)
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
+        let (content, checksum) = bytes.split_last_chunk().ok_or(Malformed("the file is truncated"))?;
+        let checksum = u128::from_le_bytes(*checksum);
+        if checksum != xxh3_128(content) {
+            return Err(Malformed("checksum mismatch"));
+        }
+        let body = content.strip_prefix(MAGIC).and_then(|rest| rest.strip_prefix(&FORMAT.to_le_bytes()));
+        let body = body.ok_or(Malformed("unsupported format; use the release that wrote it"))?;
+        let Body { time, source, scope, meta, stored, missing, checks } = binary::decode_exact(body)?;
+        let stored = stored.into_iter().map(|(id, shard)| (id, Ok(shard)));
+        let missing = missing.into_iter().map(|(id, reason)| (id, Err(reason)));
+        let (meta, shards) = (decode_meta(&meta)?, stored.chain(missing).collect());
+        Ok(Self { id: id_of(checksum), time, source, scope, meta, shards, checks })
+    }
+
+    pub(crate) fn shard(&self, id: ShardId) -> Result<&StoredShard> {
+        match self.shards.get(&id) {
+            Some(Ok(shard)) => Ok(shard),
+            Some(Err(reason)) => Err(format!("shard {id} is not in the backup: {reason}")),
+            None => Err(format!("shard {id} is not in the backup")),
+        }
+    }
+
+    /// Returns why a shard may lack acknowledged writes, if it may.
+    pub(crate) fn shortfall(&self, id: ShardId) -> Option<String> {
+        match self.shard(id) {
+            Ok(shard) => {
+                shard.is_stale.then(|| format!("shard {id} came from a replica that had not caught up"))
+            }
+            Err(reason) => Some(reason),
+        }
+    }
+
+    /// Returns a message for each shard that may lack acknowledged writes.
+    pub(crate) fn shortfalls(&self) -> impl Iterator<Item = String> {
+        groups(&self.meta).flat_map(move |group| {
+            let shards = group.info.shards.iter();
+            shards.filter_map(move |shard| Some(format!("{group}: {}", self.shortfall(shard.id)?)))
+        })
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.shortfalls().next().is_none()
+    }
+
+    pub(crate) fn files(&self) -> impl Iterator<Item = &StoredFile> {
+        self.shards.values().flatten().flat_map(|shard| &shard.files)
+    }
+
+    /// Returns the total size of the files, including those that other snapshots share.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.files().map(|file| file.bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the time in whole seconds, which is how it is shown.
+    pub(crate) fn rounded_time(&self) -> i64 {
+        self.time.saturating_sub(self.time.rem_euclid(1_000_000_000))
+    }
+
+    /// Returns the ID, time and scope for messages.
+    pub(crate) fn describe(&self) -> String {
+        format!("snapshot {} of {} ({})", self.id, format_time(self.rounded_time()), self.scope)
+    }
+}

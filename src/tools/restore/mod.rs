@@ -1,0 +1,313 @@
+//! `tidemarkd restore`: restores snapshots into a stopped or running server.
+//!
+//! ```text
+//! select.rs  chooses the snapshots
+//! schema.rs  collects their metadata
+//! plan.rs    maps their data to the target's shard groups
+//! data.rs    converts and uploads one shard group
+//! ```
+//! Every step can be repeated, so running the same command again completes an interrupted restore.
+
+mod data;
+mod plan;
+mod schema;
+mod select;
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use futures_lite::future::block_on;
+use tidemark_cli::outln;
+use tidemark_cli::server::{RestoreArgs, config_file};
+use tidemark_config::EffectiveConfig;
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_meta::store::offline;
+use tidemark_meta::{ClusterMeta, ShardGroupInfo};
+
+use self::data::GroupRestore;
+use self::plan::{NewNames, Task};
+use self::select::{MONITOR_DATABASE, Request, Selector};
+use crate::common::admin_client::AdminClient;
+use crate::common::login::connect;
+use crate::common::metadata::Schema;
+use crate::common::offline_server::OfflineServer;
+use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
+use crate::common::temp_dir::TempDir;
+use crate::common::units::{format_duration, format_size, now_ns, parse_time};
+use crate::common::work_dir::WorkDir;
+use crate::repository::Repository;
+use crate::repository::scope::Scope;
+use crate::repository::snapshot::Snapshot;
+use crate::storage::Access;
+use crate::{Result, failed_to};
+
+/// How long to wait for all nodes to apply the earlier deletes.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Restores from a repository into the server at `host`, or into a stopped one if that is empty. Returns
+/// whether everything was restored.
+pub(crate) fn restore_snapshots(args: &RestoreArgs, host: &str) -> Result<bool> {
+    if !args.newrp.is_empty() && args.selection.retention_policy().is_empty() && args.shard.is_none() {
+        return Err("-newrp requires -retention".to_owned());
+    }
+    let repository = Repository::open(&args.dir, Access::Read)?;
+    if let Some(dir) = &args.work {
+        std::fs::create_dir_all(dir).map_err(failed_to("create directory", dir))?;
+    }
+    let temp = args.work.as_deref().map_or_else(TempDir::new, TempDir::new_in)?;
+    let (request, snapshots) = select(args, &repository, temp.path())?;
+    snapshots.iter().for_each(|snapshot| outln!("using {}", snapshot.describe()));
+    let names = NewNames { database: non_empty(&args.newdb), policy: non_empty(&args.newrp) };
+    let mut schema = schema::collect(&snapshots);
+    schema.select(request.scope.database.as_deref(), request.scope.policy.as_deref());
+    schema.rename(names.database, names.policy).iter().for_each(|note| outln!("note: {note}"));
+    let restore = Restore { args, repository: &repository, request, snapshots: &snapshots, schema, names };
+
+    if !host.is_empty() {
+        let target = AdminClient { connection: connect(host, &args.login)? };
+        return match args.dry_run {
+            true => restore.print_plan(&target.metadata()?),
+            false => restore.run(&target, temp.path()),
+        };
+    }
+    let config_path = config_file(args.config.as_ref());
+    let config = EffectiveConfig::load(config_path.as_deref(), |name| std::env::var(name).ok());
+    let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
+    if args.dry_run {
+        return restore
+            .print_plan(&block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal")).meta);
+    }
+    let work = WorkDir::open(&config.data.dir.join("restore"))?;
+    let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, work.path())?;
+    let restored =
+        restore.run(&AdminClient { connection }, if args.work.is_some() { temp.path() } else { work.path() });
+    let stopped = server.stop();
+    let is_complete = restored?;
+    stopped.and_then(|()| work.remove()).map(|()| is_complete)
+}
+
+fn non_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}
+
+/// Returns the request that the flags describe, and the snapshots that have its data.
+fn select(
+    args: &RestoreArgs,
+    repository: &Repository,
+    temp_parent: &Path,
+) -> Result<(Request, Vec<Snapshot>)> {
+    if args.snapshot.is_some() && args.time.is_some() {
+        return Err("-snapshot and -time both choose a snapshot; give only one".to_owned());
+    }
+    let entries =
+        args.snapshot.as_ref().map_or_else(|| repository.entries(), |id| Ok(vec![repository.find(id)?]))?;
+    let until = args.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
+    let selector = Selector { repository, entries, until, temp_parent };
+    let mut scope = Scope::from_flags(&args.selection, args.start.as_deref(), args.end.as_deref())?;
+    if let Some(shard) = args.shard {
+        scope = selector.scope_of_shard(&scope, ShardId(shard))?;
+    }
+    let mut request = Request { scope, measurement: args.measurement.clone() };
+    let snapshots = selector.select(&request)?;
+    if !args.newdb.is_empty() && request.scope.database.is_none() {
+        let databases = snapshots.iter().flat_map(|snapshot| &snapshot.meta.databases).map(|it| &it.name);
+        let mut names: Vec<&String> = databases.filter(|name| *name != MONITOR_DATABASE).collect();
+        names.sort();
+        names.dedup();
+        let [name] = names[..] else {
+            return Err(format!(
+                "-newdb requires -database, because the backup has {} databases",
+                names.len()
+            ));
+        };
+        request.scope.database = Some(name.clone());
+    }
+    Ok((request, snapshots))
+}
+
+struct Restore<'a> {
+    args: &'a RestoreArgs,
+    repository: &'a Repository,
+    request: Request,
+    /// Newest first.
+    snapshots: &'a [Snapshot],
+    /// The selected metadata, under its new names.
+    schema: Schema,
+    names: NewNames<'a>,
+}
+
+impl<'a> Restore<'a> {
+    /// Returns the shard groups to restore. Fails if retention would delete one, unless it may be skipped.
+    fn plan(&self, target: &ClusterMeta) -> Result<Vec<Task<'a>>> {
+        let (parts, now) = (select::parts(self.snapshots, &self.request.scope), now_ns());
+        let (mut tasks, mut refusals) = (Vec::new(), Vec::<(Task<'_>, i64)>::new());
+        for task in plan::tasks(&parts, self.names, target) {
+            match task.expiring_duration(&self.schema, target, now) {
+                None => tasks.push(task),
+                // Old statistics are no reason to refuse a restore that did not ask for them by name.
+                Some(_) if self.args.skip_expired || self.is_incidental(&task) => {
+                    outln!("note: skipped {}, which has expired", task.describe());
+                }
+                Some(duration) => {
+                    let RequiredRange { database, policy, .. } = &task.target;
+                    refusals.pop_if(|(it, _)| (&it.target.database, &it.target.policy) == (database, policy));
+                    refusals.push((task, duration));
+                }
+            }
+        }
+        let reasons: Vec<String> =
+            refusals.iter().map(|(task, duration)| task.expiry_error(*duration, target)).collect();
+        match reasons.is_empty() {
+            true => Ok(tasks),
+            false => Err(format!(
+                "nothing was restored:\n{}\nor add -skip-expired to restore only the newer points",
+                reasons.join("\n")
+            )),
+        }
+    }
+
+    fn is_incidental(&self, task: &Task<'_>) -> bool {
+        task.target.database == MONITOR_DATABASE && self.request.scope.database.is_none()
+    }
+
+    /// Returns whether the snapshots list every shard that is needed. Does not read the files.
+    fn print_plan(&self, target: &ClusterMeta) -> Result<bool> {
+        let (tasks, mut is_complete) = (self.plan(target)?, true);
+        for database in &self.schema.databases {
+            for policy in database
+                .policies
+                .iter()
+                .filter(|it| target.retention_policy(&database.name, &it.name).is_none())
+            {
+                outln!("would create retention policy {}.{}", database.name, policy.name);
+            }
+        }
+        for user in self.schema.users.iter().filter(|it| it.hash.is_some() && target.user(&it.name).is_none())
+        {
+            outln!("would create user {}", user.name);
+        }
+        for task in &tasks {
+            outln!("would restore {}: up to {}", task.describe(), format_size(task.bytes()));
+            for part in &task.parts {
+                for problem in
+                    part.group.info.shards.iter().filter_map(|shard| part.snapshot.shortfall(shard.id))
+                {
+                    outln!("MISSING: {}: {problem}", part.group);
+                    is_complete = false;
+                }
+            }
+        }
+        let bytes = tasks.iter().map(Task::bytes).fold(0, u64::saturating_add);
+        outln!(
+            "would restore {} shard groups, up to {}; nothing was changed",
+            tasks.len(),
+            format_size(bytes)
+        );
+        Ok(is_complete)
+    }
+
+    fn run(&self, target: &AdminClient, temp_parent: &Path) -> Result<bool> {
+        let (started, tasks) = (Instant::now(), self.plan(&target.metadata()?)?);
+        let mut metadata = self.schema.create_containers(target)?;
+        let (restored, values) = self.restore_data(&tasks, target, temp_parent)?;
+        if !self.request.selects_points() {
+            metadata.merge(self.schema.create_services(target)?);
+        }
+        let is_complete = metadata.print() && restored == tasks.len();
+        if restored < tasks.len() {
+            outln!(
+                "run the same command again once that is fixed, or choose another snapshot with -snapshot"
+            );
+        }
+        outln!("{}", metadata.totals());
+        let elapsed = format_duration(started.elapsed());
+        outln!("restored {restored} of {} shard groups, {values} values in {elapsed}", tasks.len());
+        Ok(is_complete)
+    }
+
+    /// Returns the number of tasks that succeeded in full, and the number of values.
+    fn restore_data(
+        &self,
+        tasks: &[Task<'_>],
+        target: &AdminClient,
+        temp_parent: &Path,
+    ) -> Result<(usize, u64)> {
+        // A policy that could not be created has been reported, and its tasks fail below.
+        let meta = target.metadata()?;
+        let ranges = tasks.iter().map(|task| task.target.clone());
+        let ranges = ranges.filter(|it| meta.retention_policy(&it.database, &it.policy).is_some());
+        ensure_shard_groups(target, &ranges.collect::<Vec<_>>())?;
+        let (mut meta, mut unreachable) = wait_for_replicas(target)?;
+        let (repository, request, replace) = (self.repository, &self.request, self.args.replace);
+        let restore = GroupRestore { repository, target, request, replace, temp_parent };
+        let (mut written, mut values) = (Vec::new(), 0);
+        for (at, task) in tasks.iter().enumerate() {
+            let RequiredRange { database, policy, time } = &task.target;
+            let groups =
+                meta.retention_policy(database, policy).into_iter().flat_map(|it| it.groups_in(*time));
+            let (groups, values_before): (Vec<_>, _) = (groups.cloned().collect(), values);
+            let (mut problems, mut has_target_failed) = (Vec::new(), false);
+            if groups.is_empty() {
+                problems.push("the target has no such shard group".to_owned());
+            }
+            for group in &groups {
+                if let Some(obstacle) = obstacle(group, &meta, &unreachable) {
+                    problems.push(obstacle);
+                    continue;
+                }
+                let outcome = restore.run(&task.parts, group)?;
+                has_target_failed |= !outcome.target_problems.is_empty();
+                problems.extend(outcome.source_problems.into_iter().chain(outcome.target_problems));
+                values += outcome.values;
+            }
+            outln!("[{}/{}] {}: {} values", at + 1, tasks.len(), task.describe(), values - values_before);
+            problems.iter().for_each(|problem| outln!("MISSING: {}: {problem}", task.describe()));
+            written.extend(problems.is_empty().then_some((task, groups)));
+            if has_target_failed {
+                (meta, unreachable) = wait_for_replicas(target)?;
+            }
+        }
+        let meta = target.metadata()?;
+        written.retain(|(task, groups)| {
+            let is_live = groups.iter().all(|group| meta.live_group(group.id).is_some());
+            if !is_live {
+                outln!("MISSING: {}: the shard group was dropped during the restore", task.describe());
+            }
+            is_live
+        });
+        Ok((written.len(), values))
+    }
+}
+
+/// Waits until the reachable replicas have all earlier writes and deletes, which would otherwise be applied
+/// to the restored points. Returns the metadata and the unreachable nodes.
+fn wait_for_replicas(target: &AdminClient) -> Result<(ClusterMeta, Vec<NodeId>)> {
+    let (unreachable, started) = (target.backup_point()?.unreachable, Instant::now());
+    loop {
+        let meta = target.metadata()?;
+        let mut remaining = meta.pending_deletes.iter().flat_map(|delete| &delete.remaining);
+        if remaining.all(|node| unreachable.contains(node)) || started.elapsed() > DELETE_TIMEOUT {
+            return Ok((meta, unreachable));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns why a shard group cannot be restored on all of its replicas now.
+fn obstacle(group: &ShardGroupInfo, meta: &ClusterMeta, unreachable: &[NodeId]) -> Option<String> {
+    let mut owners = group.shards.iter().flat_map(|shard| &shard.owners).map(|owner| owner.node);
+    owners.find_map(|node| {
+        let mut deletes = meta.pending_deletes.iter().filter(|delete| delete.remaining.contains(&node));
+        if unreachable.contains(&node) {
+            Some(format!(
+                "node {node} has a replica and is unreachable; start it or remove it from the cluster"
+            ))
+        } else if deletes.any(|delete| delete.target.groups(meta).any(|(_, it)| it.id == group.id)) {
+            Some(format!("node {node} has not yet applied a delete"))
+        } else {
+            None
+        }
+    })
+}

@@ -1,0 +1,107 @@
+//! Maps the selected data to the shard groups of the target, and finds those that retention would delete.
+
+use std::collections::BTreeMap;
+
+use tidemark_engine::model::TimeRange;
+use tidemark_influxql::duration::format_duration_go;
+use tidemark_influxql::quote_ident;
+use tidemark_meta::ClusterMeta;
+
+use super::select::Part;
+use crate::common::metadata::Schema;
+use crate::common::shard_groups::{RequiredRange, subtract};
+use crate::common::units::format_time;
+
+/// The new names of the database and the retention policy, if they change.
+#[derive(Clone, Copy)]
+pub(super) struct NewNames<'a> {
+    pub database: Option<&'a str>,
+    pub policy: Option<&'a str>,
+}
+
+/// A shard group of the target, which may not exist yet, and the data for it.
+pub(super) struct Task<'s> {
+    pub target: RequiredRange,
+    pub parts: Vec<Part<'s>>,
+}
+
+impl Task<'_> {
+    pub(super) fn describe(&self) -> String {
+        let RequiredRange { database, policy, time } = &self.target;
+        format!("{database}.{policy} from {}", format_time(time.start))
+    }
+
+    /// Returns the size of the source files.
+    pub(super) fn bytes(&self) -> u64 {
+        let shards = self.parts.iter().flat_map(|part| {
+            part.group.info.shards.iter().filter_map(|shard| part.snapshot.shard(shard.id).ok())
+        });
+        shards.flat_map(|shard| &shard.files).map(|file| file.bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Returns the policy's duration if it would delete the shard group at time `now`.
+    pub(super) fn expiring_duration(&self, schema: &Schema, target: &ClusterMeta, now: i64) -> Option<i64> {
+        let RequiredRange { database, policy, time } = &self.target;
+        let restored = || {
+            let database = schema.databases.iter().find(|it| it.name == *database)?;
+            Some(database.policies.iter().find(|it| it.name == *policy)?.duration)
+        };
+        let duration = target.retention_policy(database, policy).map(|it| it.duration).or_else(restored)?;
+        (duration > 0 && time.end.saturating_add(duration) < now).then_some(duration)
+    }
+
+    /// Returns why the task is refused, and what to do about it.
+    pub(super) fn expiry_error(&self, duration: i64, target: &ClusterMeta) -> String {
+        let RequiredRange { database, policy, time } = &self.target;
+        let (quoted_database, quoted_policy) = (quote_ident(database), quote_ident(policy));
+        let statement = match (target.database(database), target.retention_policy(database, policy)) {
+            (_, Some(_)) => {
+                format!("ALTER RETENTION POLICY {quoted_policy} ON {quoted_database} DURATION INF")
+            }
+            (Some(_), _) => format!(
+                "CREATE RETENTION POLICY {quoted_policy} ON {quoted_database} DURATION INF REPLICATION {}",
+                self.parts.first().map_or(1, |part| part.group.policy.replica_n)
+            ),
+            _ => format!("CREATE DATABASE {quoted_database} WITH DURATION INF NAME {quoted_policy}"),
+        };
+        format!(
+            "retention policy {database}.{policy} keeps points for {}, so it would delete those before {} at \
+             once; to keep them, first run: {statement}",
+            format_duration_go(duration),
+            format_time(time.end)
+        )
+    }
+}
+
+/// Returns the tasks in order of database, policy and time. Where the target has no shard group, it gets one
+/// with the range of the source's.
+pub(super) fn tasks<'s>(parts: &[Part<'s>], names: NewNames<'_>, target: &ClusterMeta) -> Vec<Task<'s>> {
+    let mut policies: BTreeMap<(&str, &str), BTreeMap<i64, Task<'s>>> = BTreeMap::new();
+    for part in parts.iter().filter(|part| !is_empty(part)) {
+        let database = names.database.unwrap_or(&part.group.database.name);
+        let policy = names.policy.unwrap_or(&part.group.policy.name);
+        let (tasks, source_range) =
+            (policies.entry((database, policy)).or_default(), part.group.info.range());
+        let existing = target.retention_policy(database, policy).into_iter();
+        let mut ranges: Vec<TimeRange> =
+            existing.flat_map(|it| it.groups_in(source_range)).map(|it| it.range()).collect();
+        let planned = tasks.range(..source_range.end).rev().map(|(_, task)| task.target.time);
+        ranges.extend(planned.take_while(|time| time.overlaps(&source_range)));
+        ranges.extend(subtract(source_range, ranges.clone()));
+        ranges.sort_by_key(|time| time.start);
+        ranges.dedup();
+        for time in ranges.into_iter().filter(|time| time.overlaps(&part.time)) {
+            let target = RequiredRange { database: database.to_owned(), policy: policy.to_owned(), time };
+            let task = tasks.entry(time.start).or_insert(Task { target, parts: Vec::new() });
+            task.parts.push(Part { time: part.time.intersect(&time), ..*part });
+        }
+    }
+    policies.into_values().flat_map(BTreeMap::into_values).collect()
+}
+
+/// Returns whether all shards of the part are known to have no files, like a group that was created in
+/// advance.
+fn is_empty(Part { snapshot, group, .. }: &Part<'_>) -> bool {
+    let mut shards = group.info.shards.iter();
+    shards.all(|shard| snapshot.shard(shard.id).is_ok_and(|shard| shard.files.is_empty() && !shard.is_stale))
+}

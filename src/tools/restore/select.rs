@@ -1,0 +1,218 @@
+//! Chooses the snapshots that a restore reads.
+//!
+//! The newest snapshot that has any of the requested points is the *primary* one. If it was limited to less
+//! than the request, older snapshots of the same cluster supply the rest.
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use futures_lite::future::block_on;
+use tidemark_cli::outln;
+use tidemark_engine::compact::offline::RowReader;
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::model::{ShardId, ShardRef, TimeRange};
+
+use crate::Result;
+use crate::common::shard_groups::subtract;
+use crate::common::temp_dir::TempDir;
+use crate::common::units::format_time;
+use crate::repository::checkout::{Checkout, Verification};
+use crate::repository::scope::{Group, Scope};
+use crate::repository::snapshot::{Snapshot, StoredShard};
+use crate::repository::{Entry, Repository};
+
+/// The database of the server's own statistics. Even a new cluster has points in it.
+pub(super) const MONITOR_DATABASE: &str = "_internal";
+
+const SECOND_NS: i64 = 1_000_000_000;
+
+/// The data to restore.
+#[derive(Clone)]
+pub(super) struct Request {
+    pub scope: Scope,
+    pub measurement: Option<String>,
+}
+
+impl Request {
+    /// Returns whether the request is for some points, and not for a whole database or policy.
+    pub(super) fn selects_points(&self) -> bool {
+        self.measurement.is_some() || self.scope.time != TimeRange::ALL
+    }
+
+    pub(super) fn describe(&self) -> String {
+        match &self.measurement {
+            Some(name) => format!("measurement {name} in {}", self.scope),
+            None => self.scope.to_string(),
+        }
+    }
+}
+
+/// A time range of a shard group in a snapshot.
+#[derive(Clone, Copy)]
+pub(super) struct Part<'s> {
+    pub snapshot: &'s Snapshot,
+    pub group: Group<'s>,
+    pub time: TimeRange,
+}
+
+pub(super) struct Selector<'a> {
+    pub repository: &'a Repository,
+    /// Oldest first.
+    pub entries: Vec<Entry>,
+    /// Snapshots from after this time are ignored.
+    pub until: Option<i64>,
+    pub temp_parent: &'a Path,
+}
+
+impl Selector<'_> {
+    /// Returns the snapshots, newest first. One that cannot be read is an error, because it may be the right
+    /// one.
+    fn newest_first(&self) -> impl Iterator<Item = Result<Snapshot>> {
+        let load = |entry| {
+            self.repository.load(entry).map_err(|problem| format!("{problem}; choose another with -snapshot"))
+        };
+        // A time in whole seconds, as `backup list` prints it, includes that whole second.
+        let until = self
+            .until
+            .map(|time| if time % SECOND_NS == 0 { time.saturating_add(SECOND_NS - 1) } else { time });
+        let is_late = move |snapshot: &Snapshot| until.is_some_and(|until| snapshot.time > until);
+        self.entries.iter().rev().map(load).filter(move |loaded| !loaded.as_ref().is_ok_and(is_late))
+    }
+
+    /// Narrows `scope` to the shard group that has `shard`.
+    pub(super) fn scope_of_shard(&self, scope: &Scope, shard: ShardId) -> Result<Scope> {
+        for snapshot in self.newest_first() {
+            if let Some(narrowed) = scope.narrow_to_shard(&snapshot?.meta, shard) {
+                return Ok(narrowed);
+            }
+        }
+        Err(format!("the backup has no shard {shard} in {scope}"))
+    }
+
+    /// Returns the primary snapshot, and then the older ones that the request needs.
+    pub(super) fn select(&self, request: &Request) -> Result<Vec<Snapshot>> {
+        let (mut snapshots, mut fallback, mut empty_shards) = (self.newest_first(), None, HashSet::new());
+        let primary = loop {
+            match snapshots.next().transpose()? {
+                None => return Ok(vec![fallback.ok_or_else(|| self.not_found(request))?]),
+                Some(snapshot) if self.has_points(&snapshot, request, &mut empty_shards)? => break snapshot,
+                // A database without points is still worth restoring.
+                Some(snapshot)
+                    if !request.selects_points() && request.scope.check_names(&snapshot.meta).is_ok() =>
+                {
+                    fallback.get_or_insert(snapshot);
+                }
+                Some(_) => {}
+            }
+        };
+        let mut selected = vec![primary];
+        while !selected.iter().any(|snapshot| snapshot.scope.covers(&request.scope)) {
+            let Some(older) = snapshots.next().transpose()? else { break };
+            if older.meta.cluster_id == selected[0].meta.cluster_id
+                && !selected.iter().any(|newer| newer.scope.covers(&older.scope))
+            {
+                selected.push(older);
+            }
+        }
+        if let Some(note) = snapshots.flatten().find_map(|older| recreation(&selected[0], &older, request)) {
+            outln!("note: {note}");
+        }
+        Ok(selected)
+    }
+
+    fn not_found(&self, request: &Request) -> String {
+        let scope = &request.scope;
+        let has = |scope: &Scope| self.newest_first().flatten().any(|it| scope.check_names(&it.meta).is_ok());
+        match (&scope.database, &scope.policy, self.until) {
+            (_, _, Some(until)) if !has(&Scope::ALL) => {
+                format!("no snapshot is as old as {}", format_time(until))
+            }
+            (Some(name), ..) if !has(&Scope { policy: None, ..scope.clone() }) => {
+                format!("the backup has no database {name:?}")
+            }
+            (_, Some(name), _) if !has(scope) => format!("the backup has no retention policy {name:?}"),
+            _ => format!("the backup has no points of {}", request.describe()),
+        }
+    }
+
+    /// Returns whether the snapshot has a requested point. A shard that cannot be read counts as having one,
+    /// so that the restore reports it instead of falling back to older data. `empty_shards` caches results.
+    fn has_points(
+        &self,
+        snapshot: &Snapshot,
+        request: &Request,
+        empty_shards: &mut HashSet<String>,
+    ) -> Result<bool> {
+        let is_relevant = |group: &Group<'_>| {
+            group.database.name != MONITOR_DATABASE
+                || request.scope.database.is_some()
+                || request.measurement.is_some()
+        };
+        for group in request.scope.groups(&snapshot.meta).filter(is_relevant) {
+            for shard in
+                group.info.shards.iter().map(|shard| ShardRef { group: group.info.id, shard: shard.id })
+            {
+                let Ok(stored) = snapshot.shard(shard.shard) else { return Ok(true) };
+                let content = format!("{:?}", (&stored.files, &stored.manifest.tombstones));
+                if stored.files.is_empty() || empty_shards.contains(&content) {
+                    continue;
+                }
+                let is_whole = !request.selects_points() && stored.manifest.tombstones.is_empty();
+                if is_whole || !self.is_empty((shard, stored), request)? {
+                    return Ok(true);
+                }
+                empty_shards.insert(content);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns whether a shard is readable and has none of the requested points.
+    fn is_empty(&self, shard: (ShardRef, &StoredShard), request: &Request) -> Result<bool> {
+        let checkout = Checkout::new(TempDir::new_in(self.temp_parent)?);
+        let dir = checkout.add_shard(self.repository, shard, Verification::Skipped)?;
+        let (disk, measurement) = (BlockingDisk::new(checkout.path()), request.measurement.as_ref());
+        let first = block_on(async {
+            let mut reader =
+                RowReader::open(&disk, &dir, measurement.map(String::as_bytes), request.scope.time).await?;
+            reader.next().await.map(|rows| rows.is_some())
+        });
+        Ok(first == Ok(false))
+    }
+}
+
+/// Returns a note if a requested database or policy was dropped and created again between two snapshots.
+/// Telegraf does that by itself, so the newest snapshot may have only the points since the drop.
+fn recreation(newer: &Snapshot, older: &Snapshot, request: &Request) -> Option<String> {
+    let (database, policy) = request.scope.policies(&newer.meta).find(|(database, policy)| {
+        let previous = older.meta.retention_policy(&database.name, &policy.name);
+        previous.is_some_and(|it| it.id != policy.id || older.meta.cluster_id != newer.meta.cluster_id)
+    })?;
+    Some(format!(
+        "{}.{} was created again after {}; add -snapshot {} to restore its earlier points",
+        database.name,
+        policy.name,
+        older.describe(),
+        older.id
+    ))
+}
+
+/// Returns what each of the selected snapshots supplies: the requested data that no newer one covers.
+pub(super) fn parts<'s>(snapshots: &'s [Snapshot], scope: &Scope) -> Vec<Part<'s>> {
+    let mut parts = Vec::new();
+    for (at, snapshot) in snapshots.iter().enumerate() {
+        for group in scope.groups(&snapshot.meta) {
+            let (database, policy) = (&group.database.name, &group.policy.name);
+            let newer = snapshots[..at].iter().filter(|newer| newer.scope.has_policy(database, policy));
+            // A snapshot has whole shard groups, which may reach beyond its time range.
+            let covered = newer.flat_map(|newer| {
+                let groups = newer.meta.retention_policy(database, policy).into_iter();
+                let groups = groups.flat_map(|policy| policy.groups_in(group.info.range()));
+                groups.map(|group| group.range()).chain([newer.scope.time])
+            });
+            let uncovered = subtract(group.info.range().intersect(&scope.time), covered);
+            parts.extend(uncovered.into_iter().map(|time| Part { snapshot, group, time }));
+        }
+    }
+    parts
+}
