@@ -10,7 +10,7 @@
 //! import/      import-influxdb
 //! export/      export-influxdb
 //! inspect/     inspect
-//! common/      code that several commands share; no command uses another command's directory
+//! common/      code that several commands share
 //! repository/  snapshots and their files
 //! storage/     local directories and S3 buckets, under a backup repository
 //! tsm1/        InfluxDB's file formats
@@ -35,21 +35,8 @@ pub use backup::prune::prune;
 pub use export::export_influxdb;
 pub use import::import_influxdb;
 pub use inspect::inspect;
-
-use tidemark_cli::server::{RestoreArgs, VerifyArgs};
-
-/// Runs `backup verify`. Returns whether the repository is intact.
-pub fn verify_backup(args: &VerifyArgs) -> Result<bool> {
-    repository::verify::verify(&args.dir, args.snapshot.as_deref())
-}
-
-/// Runs `restore`, from a repository or from backups in InfluxDB's formats. Returns whether everything was
-/// restored.
-pub fn restore(args: &RestoreArgs) -> Result<bool> {
-    let is_online = (args.portable || args.online) && args.config.is_none();
-    let host = if args.host.is_empty() && is_online { common::login::DEFAULT_HOST } else { &args.host };
-    restore::restore_snapshots(args, host)
-}
+pub use repository::verify::verify_backup;
+pub use restore::restore;
 
 /// Errors are messages for the operator.
 type Result<T, E = String> = std::result::Result<T, E>;

@@ -9,7 +9,7 @@ use tidemark_cli::outln;
 
 use crate::Result;
 use crate::common::units::now_ns;
-use crate::repository::files::{FILES_DIR, StoredFile};
+use crate::repository::files::{FILES_DIR, StoredFile, verify_file};
 use crate::repository::snapshot::FileCheck;
 use crate::repository::{Repository, legacy};
 use crate::storage::Object;
@@ -76,7 +76,8 @@ impl Audit {
             }
             let key = known.file.key.clone();
             let stamp = objects.get(&key).map(|object| object.stamp.clone()).unwrap_or_default();
-            known.state = repository.verify_file(&known.file).map(|_| FileCheck { key, stamp, time: now });
+            known.state =
+                verify_file(&*repository.storage, &known.file).map(|_| FileCheck { key, stamp, time: now });
         }
         Ok(audit)
     }

@@ -8,7 +8,7 @@ use tidemark_engine::model::ShardId;
 use tidemark_meta::ClusterMeta;
 
 use super::audit::{Audit, Sample};
-use super::download::{Download, DownloadOptions};
+use super::download::{Download, Downloaded};
 use super::portable;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -41,15 +41,22 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     for node in &point.unreachable {
         let name = meta.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
         errln!(
-            "note: node {node}{name} is unreachable; recent writes that only it received are not in the backup"
+            "note: node {node}{name} is unreachable; recent writes that only it received are not in \
+             the backup"
         );
     }
     let scope = resolve_scope(&scope, args.shard, &meta)?;
     scope.apply(&mut meta);
-    let options = DownloadOptions { bytes_per_second, skip_errors: args.skip_errors };
-    let download = Download::new(&server, &repository, &audit, &point, options)?;
-    let shards = download.fetch_all(&mut meta)?;
-    let (downloaded, checks) = download.finish();
+    let (skip_errors, point) = (args.skip_errors, &point);
+    let download = Download {
+        server: &server,
+        repository: &repository,
+        audit: &audit,
+        point,
+        bytes_per_second,
+        skip_errors,
+    };
+    let Downloaded { shards, checks, bytes: downloaded } = download.run(&mut meta)?;
     let is_sound = audit.conclude(checks);
 
     let source = server.connection.target().address.url();
@@ -65,7 +72,8 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         outln!("{missing} shards are missing; run the same command again when they are available");
     }
     outln!(
-        "{outcome} {}: {} databases, {} users, {} of {total} shards in {} shard groups, {}; downloaded {} in {}",
+        "{outcome} {}: {} databases, {} users, {} of {total} shards in {} shard groups, {}; \
+         downloaded {} in {}",
         if missing == 0 { "saved" } else { "is incomplete" },
         snapshot.meta.databases.len(),
         snapshot.meta.users.len(),

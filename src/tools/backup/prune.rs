@@ -49,7 +49,8 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
         // An older snapshot may be the last one that can be restored.
         if let Some((key, _)) = needed.iter().find(|(key, bytes)| sizes.get(key) != Some(bytes)) {
             return Err(format!(
-                "nothing was removed, because {} is missing or has the wrong size; run `tidemarkd backup verify`",
+                "nothing was removed, because {} is missing or has the wrong size; run \
+                 `tidemarkd backup verify`",
                 repository.storage.location(key)
             ));
         }
@@ -61,7 +62,7 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     });
     if !args.dry_run {
         removed.iter().try_for_each(|entry| repository.remove(entry))?;
-        repository.delete_legacy_files()?;
+        legacy::delete_files(&*repository.storage)?;
         objects.iter().try_for_each(|object| repository.delete_file(&object.key))?;
         repository.storage.abort_uploads(&is_file_key)?;
     }

@@ -9,7 +9,7 @@ use tidemark_engine::compact::file::file_name;
 use tidemark_engine::model::ShardRef;
 
 use super::Repository;
-use super::files::StoredFile;
+use super::files::{StoredFile, read_file};
 use super::legacy::shard_dir;
 use super::scope::groups;
 use super::snapshot::{Snapshot, StoredShard};
@@ -89,10 +89,10 @@ fn add_file(
     verification: Verification,
 ) -> Result<()> {
     let Some(original) = repository.storage.local_path(&file.key) else {
-        return repository.read_file(file, Some(path)).map(drop);
+        return read_file(&*repository.storage, file, Some(path)).map(drop);
     };
     if verification == Verification::Required {
-        repository.read_file(file, None)?;
+        read_file(&*repository.storage, file, None)?;
     }
     let original = std::path::absolute(&original).map_err(failed_to("resolve", &original))?;
     symlink(original, path).map_err(failed_to("create", path))

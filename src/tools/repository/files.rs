@@ -18,12 +18,15 @@ use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use super::Repository;
 use crate::common::owned_dir::private_file;
 use crate::common::temp_dir::TempDir;
+use crate::storage::Storage;
 use crate::{Result, failed_to};
 
 pub(crate) const FILES_DIR: &str = "files";
+
+/// A snapshot takes about 250 bytes per file, so this allows for millions of files.
+const OBJECT_BYTES_MAX: u64 = 1 << 30;
 
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -115,38 +118,45 @@ pub(crate) fn read_through(
     }
 }
 
-impl Repository {
-    /// Reads a whole file and verifies it. Returns its checksum.
-    pub(crate) fn verify_file(&self, file: &StoredFile) -> Result<u64> {
-        if file.checksum.is_some() || self.storage.local_path(&file.key).is_some() {
-            return self.read_file(file, None);
-        }
-        let temp = TempDir::new()?;
-        self.read_file(file, Some(&temp.path().join("file.tsm")))
+/// Reads a whole file and verifies it. Returns its checksum.
+pub(crate) fn verify_file(storage: &dyn Storage, file: &StoredFile) -> Result<u64> {
+    if file.checksum.is_some() || storage.local_path(&file.key).is_some() {
+        return read_file(storage, file, None);
     }
+    let temp = TempDir::new()?;
+    read_file(storage, file, Some(&temp.path().join("file.tsm")))
+}
 
-    /// Verifies a file while it copies it to a new file at `copy`, if that is given. Returns its checksum. A
-    /// file without a checksum needs a copy unless the storage is local.
-    pub(super) fn read_file(&self, file: &StoredFile, copy: Option<&Path>) -> Result<u64> {
-        let location = self.storage.location(&file.key);
-        let reader = self.storage.open(&file.key)?.ok_or_else(|| format!("{location} is missing"))?;
-        let (length, checksum) = match copy {
-            None => read_through(reader, &location, |_| Ok(()))?,
-            Some(path) => {
-                let mut output =
-                    private_file().create_new(true).open(path).map_err(failed_to("create", path))?;
-                read_through(reader, &location, |bytes| {
-                    output.write_all(bytes).map_err(failed_to("write", path))
-                })?
-            }
-        };
-        let verified = match (file.checksum, copy.map(Path::to_owned).or(self.storage.local_path(&file.key)))
-        {
-            _ if length != file.bytes => Err(format!("it has {length} bytes instead of {}", file.bytes)),
-            (None, Some(path)) => verify_tsm(&path),
-            (expected, _) if expected == Some(checksum) => Ok(()),
-            _ => Err("checksum mismatch".to_owned()),
-        };
-        verified.map(|()| checksum).map_err(|reason| format!("{location} is corrupt: {reason}"))
+/// Verifies a file while it copies it to a new file at `copy`, if that is given. Returns its checksum. A
+/// file without a checksum needs a copy unless the storage is local.
+pub(super) fn read_file(storage: &dyn Storage, file: &StoredFile, copy: Option<&Path>) -> Result<u64> {
+    let location = storage.location(&file.key);
+    let reader = storage.open(&file.key)?.ok_or_else(|| format!("{location} is missing"))?;
+    let (length, checksum) = match copy {
+        None => read_through(reader, &location, |_| Ok(()))?,
+        Some(path) => {
+            let mut output = private_file().create_new(true).open(path).map_err(failed_to("create", path))?;
+            read_through(reader, &location, |bytes| {
+                output.write_all(bytes).map_err(failed_to("write", path))
+            })?
+        }
+    };
+    let verified = match (file.checksum, copy.map(Path::to_owned).or(storage.local_path(&file.key))) {
+        _ if length != file.bytes => Err(format!("it has {length} bytes instead of {}", file.bytes)),
+        (None, Some(path)) => verify_tsm(&path),
+        (expected, _) if expected == Some(checksum) => Ok(()),
+        _ => Err("checksum mismatch".to_owned()),
+    };
+    verified.map(|()| checksum).map_err(|reason| format!("{location} is corrupt: {reason}"))
+}
+
+/// Reads a small object into memory.
+pub(super) fn read_object(storage: &dyn Storage, key: &str) -> Result<Vec<u8>> {
+    let (location, mut bytes) = (storage.location(key), Vec::new());
+    let missing = || format!("{location} is missing");
+    if storage.stat(key)?.ok_or_else(missing)?.bytes > OBJECT_BYTES_MAX {
+        return Err(format!("{location} is corrupt: it is larger than {OBJECT_BYTES_MAX} bytes"));
     }
+    let read = storage.open(key)?.ok_or_else(missing)?.take(OBJECT_BYTES_MAX).read_to_end(&mut bytes);
+    read.map(|_| bytes).map_err(|error| format!("failed to read {location}: {error}"))
 }

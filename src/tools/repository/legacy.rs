@@ -20,12 +20,12 @@ use tidemark_meta::ClusterMeta;
 use tidemark_meta::codec::decode_meta;
 pub(crate) use tidemark_meta::directory_kind::BACKUP_METADATA_FILE as METADATA_KEY;
 
-use super::Repository;
-use super::files::{StoredFile, anchored};
+use super::files::{StoredFile, anchored, read_object};
 use super::location::reject_foreign_shards;
 use super::scope::{Scope, groups};
 use super::snapshot::{Snapshot, StoredShard};
 use crate::Result;
+use crate::storage::Storage;
 
 /// The ID of the snapshot.
 pub(super) const ID: &str = "00000000";
@@ -56,74 +56,71 @@ fn shards(meta: &ClusterMeta) -> impl Iterator<Item = ShardRef> {
     })
 }
 
-impl Repository {
-    pub(super) fn legacy_metadata(&self, key: &str) -> Result<ClusterMeta> {
-        let bytes = self.read_object(key)?;
-        decode_meta(&bytes).map_err(|error| format!("{} is corrupt: {}", self.storage.location(key), error.0))
-    }
+pub(super) fn read_metadata(storage: &dyn Storage, key: &str) -> Result<ClusterMeta> {
+    let bytes = read_object(storage, key)?;
+    decode_meta(&bytes).map_err(|error| format!("{} is corrupt: {}", storage.location(key), error.0))
+}
 
-    pub(super) fn load_legacy(&self) -> Result<Snapshot> {
-        let meta = self.legacy_metadata(METADATA_KEY)?;
-        let written = self.storage.local_path(METADATA_KEY).and_then(|path| fs::metadata(path).ok());
-        Ok(Snapshot {
-            id: ID.to_owned(),
-            time: written.map_or(0, |metadata| metadata.mtime().saturating_mul(1_000_000_000)),
-            source: meta.nodes.first().map(|node| node.http_address.clone()).unwrap_or_default(),
-            // The filters were not recorded. The widest scope is the one that is pruned last.
-            scope: Scope::ALL,
-            shards: shards(&meta).map(|shard| (shard.shard, self.legacy_shard(shard))).collect(),
-            meta,
-            checks: Vec::new(),
-        })
-    }
+pub(super) fn load(storage: &dyn Storage) -> Result<Snapshot> {
+    let meta = read_metadata(storage, METADATA_KEY)?;
+    let written = storage.local_path(METADATA_KEY).and_then(|path| fs::metadata(path).ok());
+    Ok(Snapshot {
+        id: ID.to_owned(),
+        time: written.map_or(0, |metadata| metadata.mtime().saturating_mul(1_000_000_000)),
+        source: meta.nodes.first().map(|node| node.http_address.clone()).unwrap_or_default(),
+        // The filters were not recorded. The widest scope is the one that is pruned last.
+        scope: Scope::ALL,
+        shards: shards(&meta).map(|shard| (shard.shard, load_shard(storage, shard))).collect(),
+        meta,
+        checks: Vec::new(),
+    })
+}
 
-    fn legacy_shard(&self, shard: ShardRef) -> Result<StoredShard> {
-        let key = format!("{}/manifest", shard_dir(shard));
-        let manifest = Manifest::from_bytes(&self.read_object(&key)?)
-            .map_err(|(_, reason)| format!("{} is corrupt: {reason}", self.storage.location(&key)))?;
-        let files = manifest.files.iter();
-        let files =
-            files.map(|file| StoredFile { key: file_key(shard, file.id), bytes: file.bytes, checksum: None });
-        Ok(StoredShard { files: files.collect(), manifest, is_stale: false })
-    }
+fn load_shard(storage: &dyn Storage, shard: ShardRef) -> Result<StoredShard> {
+    let key = format!("{}/manifest", shard_dir(shard));
+    let manifest = Manifest::from_bytes(&read_object(storage, &key)?)
+        .map_err(|(_, reason)| format!("{} is corrupt: {reason}", storage.location(&key)))?;
+    let files = manifest.files.iter();
+    let files =
+        files.map(|file| StoredFile { key: file_key(shard, file.id), bytes: file.bytes, checksum: None });
+    Ok(StoredShard { files: files.collect(), manifest, is_stale: false })
+}
 
-    /// Makes a legacy backup private, because it has password hashes. Ignores errors, because some network
-    /// file systems have no modes. Skips a symbolic link, because its target may be shared.
-    pub(super) fn restrict_legacy(&self) {
-        for (key, mode) in [(METADATA_KEY, 0o600), (DATA_DIR, 0o700)] {
-            let is_open = |path: &_| {
-                fs::symlink_metadata(path).is_ok_and(|it| !it.is_symlink() && it.mode() & 0o77 != 0)
-            };
-            if let Some(path) = self.storage.local_path(key).filter(is_open) {
-                let _ = fs::set_permissions(path, Permissions::from_mode(mode));
+/// Makes a legacy backup private, because it has password hashes. Ignores errors, because some network
+/// file systems have no modes. Skips a symbolic link, because its target may be shared.
+pub(super) fn restrict(storage: &dyn Storage) {
+    for (key, mode) in [(METADATA_KEY, 0o600), (DATA_DIR, 0o700)] {
+        let is_open =
+            |path: &_| fs::symlink_metadata(path).is_ok_and(|it| !it.is_symlink() && it.mode() & 0o77 != 0);
+        if let Some(path) = storage.local_path(key).filter(is_open) {
+            let _ = fs::set_permissions(path, Permissions::from_mode(mode));
+        }
+    }
+}
+
+/// Removes the snapshot. [`delete_files`] must follow.
+pub(super) fn remove(storage: &dyn Storage) -> Result<()> {
+    storage.local_path("").map_or(Ok(()), |root| reject_foreign_shards(&root))?;
+    // Without the metadata, nothing shows which files in `data` belong to it. They stay.
+    if read_metadata(storage, METADATA_KEY).is_ok() {
+        storage.put(PRUNED_KEY, &read_object(storage, METADATA_KEY)?)?;
+    }
+    storage.delete(METADATA_KEY)
+}
+
+/// Deletes the files of a removed legacy backup, if there is one.
+pub(crate) fn delete_files(storage: &dyn Storage) -> Result<()> {
+    if storage.stat(PRUNED_KEY)?.is_none() {
+        return Ok(());
+    }
+    if storage.stat(METADATA_KEY)?.is_none() {
+        storage.local_path("").map_or(Ok(()), |root| reject_foreign_shards(&root))?;
+        let dirs: HashSet<String> = shards(&read_metadata(storage, PRUNED_KEY)?).map(shard_dir).collect();
+        for object in storage.list(DATA_DIR)?.iter().filter(|object| is_shard_key(&object.key)) {
+            if object.key.rsplit_once('/').is_some_and(|(dir, _)| dirs.contains(dir)) {
+                storage.delete(&object.key)?;
             }
         }
     }
-
-    /// Removes the snapshot. [`delete_legacy_files`](Self::delete_legacy_files) must follow.
-    pub(super) fn remove_legacy(&self) -> Result<()> {
-        self.storage.local_path("").map_or(Ok(()), |root| reject_foreign_shards(&root))?;
-        // Without the metadata, nothing shows which files in `data` belong to it. They stay.
-        if self.legacy_metadata(METADATA_KEY).is_ok() {
-            self.storage.put(PRUNED_KEY, &self.read_object(METADATA_KEY)?)?;
-        }
-        self.storage.delete(METADATA_KEY)
-    }
-
-    /// Deletes the files of a removed legacy backup, if there is one.
-    pub(crate) fn delete_legacy_files(&self) -> Result<()> {
-        if self.storage.stat(PRUNED_KEY)?.is_none() {
-            return Ok(());
-        }
-        if self.storage.stat(METADATA_KEY)?.is_none() {
-            self.storage.local_path("").map_or(Ok(()), |root| reject_foreign_shards(&root))?;
-            let dirs: HashSet<String> = shards(&self.legacy_metadata(PRUNED_KEY)?).map(shard_dir).collect();
-            for object in self.storage.list(DATA_DIR)?.iter().filter(|object| is_shard_key(&object.key)) {
-                if object.key.rsplit_once('/').is_some_and(|(dir, _)| dirs.contains(dir)) {
-                    self.storage.delete(&object.key)?;
-                }
-            }
-        }
-        self.storage.delete(PRUNED_KEY)
-    }
+    storage.delete(PRUNED_KEY)
 }

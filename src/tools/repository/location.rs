@@ -46,7 +46,8 @@ pub(crate) fn reject_server_directory(path: &Path) -> Result<()> {
             continue;
         };
         return Err(format!(
-            "cannot keep backups in {}: {} is the {kind} directory of a server; choose a directory outside it",
+            "cannot keep backups in {}: {} is the {kind} directory of a server; choose a directory \
+             outside it",
             path.display(),
             dir.display()
         ));

@@ -21,20 +21,16 @@ pub(crate) mod snapshot;
 pub(crate) mod verify;
 
 use std::collections::BTreeSet;
-use std::io::Read;
 use std::path::Path;
 
 use tidemark_meta::directory_kind::BACKUP_MARKER;
 
-use self::files::FILES_DIR;
+use self::files::{FILES_DIR, read_object};
 use self::snapshot::Snapshot;
 use crate::Result;
 use crate::storage::{self, Access, LOCKS_DIR, Lock, Storage};
 
 const SNAPSHOTS_DIR: &str = "snapshots";
-
-/// A snapshot takes about 250 bytes per file, so this allows for millions of files.
-const OBJECT_BYTES_MAX: u64 = 1 << 30;
 
 /// The shortest prefix of an ID that selects a snapshot.
 const ID_DIGITS_MIN: usize = 4;
@@ -96,61 +92,22 @@ impl Repository {
                 format!("{name} is not a backup repository")
             });
         }
-        let mut repository = Self { storage, lock: Box::new(NoLock) };
         if access != Access::Read {
-            repository.check_location()?;
+            check_location(&*storage)?;
         }
-        repository.lock = repository.storage.lock(access)?;
-        Ok(repository)
+        Ok(Self { lock: storage.lock(access)?, storage })
     }
 
     /// Opens a repository to add a snapshot. Creates it if the location is new or empty.
     pub(crate) fn open_or_create(location: &Path) -> Result<Self> {
-        let mut repository = Self { storage: storage::open(location)?, lock: Box::new(NoLock) };
-        repository.check_location()?;
-        repository.lock = repository.storage.lock(Access::Add)?;
-        if repository.storage.stat(BACKUP_MARKER)?.is_none() {
-            repository.storage.put(BACKUP_MARKER, b"This is a Tidemark backup repository.\n")?;
+        let storage = storage::open(location)?;
+        check_location(&*storage)?;
+        let lock = storage.lock(Access::Add)?;
+        if storage.stat(BACKUP_MARKER)?.is_none() {
+            storage.put(BACKUP_MARKER, b"This is a Tidemark backup repository.\n")?;
         }
-        repository.restrict_legacy();
-        Ok(repository)
-    }
-
-    /// Fails unless the location is a repository or has nothing in it that belongs to anyone else.
-    fn check_location(&self) -> Result<()> {
-        let storage = &*self.storage;
-        storage.local_path("").map_or(Ok(()), |root| location::reject_server_directory(&root))?;
-        for dir in [SNAPSHOTS_DIR, FILES_DIR] {
-            // Two repositories could share the target, and a prune would delete the other's files.
-            if let Some(link) = storage.local_path(dir).filter(|path| path.is_symlink()) {
-                return Err(format!(
-                    "{} is a symbolic link; link the whole repository instead",
-                    link.display()
-                ));
-            }
-        }
-        let mut names = storage.top_level_names()?;
-        if names.iter().any(|name| name == BACKUP_MARKER)
-            || list_entries(storage)?.iter().any(|entry| !entry.is_legacy())
-        {
-            return Ok(());
-        }
-        let reason = if names.iter().any(|name| name == legacy::METADATA_KEY) {
-            self.legacy_metadata(legacy::METADATA_KEY).err()
-        } else {
-            // An interrupted first backup leaves these behind. That of release 7031218 leaves only `data`.
-            let leftovers = ["lost+found", LOCKS_DIR, legacy::DATA_DIR, &format!("{BACKUP_MARKER}.part")];
-            names.retain(|name| !leftovers.contains(&name.as_str()));
-            let data = storage.list(legacy::DATA_DIR)?.into_iter().map(|object| object.key);
-            let foreign = names.into_iter().chain(data.filter(|key| !legacy::is_shard_key(key))).min();
-            foreign.map(|name| format!("it contains {name}"))
-        };
-        reason.map_or(Ok(()), |reason| {
-            let name = storage.location("");
-            Err(format!(
-                "{name} is not a backup repository and is not empty ({reason}); choose a new or empty one"
-            ))
-        })
+        legacy::restrict(&*storage);
+        Ok(Self { storage, lock })
     }
 
     /// Returns all snapshots, oldest first.
@@ -173,7 +130,7 @@ impl Repository {
 
     pub(crate) fn load(&self, entry: &Entry) -> Result<Snapshot> {
         if entry.is_legacy() {
-            return self.load_legacy();
+            return legacy::load(&*self.storage);
         }
         let [first, second] = entry.keys();
         self.load_copy(entry, &first).or_else(|problem| {
@@ -188,14 +145,15 @@ impl Repository {
 
     fn load_copy(&self, entry: &Entry, key: &str) -> Result<Snapshot> {
         let corrupt = |reason| format!("{} is corrupt: {reason}", self.storage.location(key));
-        let snapshot = Snapshot::decode(&self.read_object(key)?).map_err(|error| corrupt(error.0))?;
+        let snapshot =
+            Snapshot::decode(&read_object(&*self.storage, key)?).map_err(|error| corrupt(error.0))?;
         if snapshot.id == entry.id { Ok(snapshot) } else { Err(corrupt("it holds another snapshot")) }
     }
 
     /// Like [`load`](Self::load), but reads both copies.
     pub(crate) fn load_and_check(&self, entry: &Entry) -> Result<(Snapshot, Option<BadCopy>)> {
         if entry.is_legacy() {
-            return Ok((self.load_legacy()?, None));
+            return Ok((legacy::load(&*self.storage)?, None));
         }
         let [first, second] = entry.keys();
         let (snapshot, key, problem) = match (self.load_copy(entry, &first), self.load_copy(entry, &second)) {
@@ -210,7 +168,8 @@ impl Repository {
     /// Replaces a bad copy with the other one.
     pub(crate) fn repair_copy(&self, entry: &Entry, bad: &BadCopy) -> Result<()> {
         let [first, second] = entry.keys();
-        self.storage.put(&bad.key, &self.read_object(if bad.key == first { &second } else { &first })?)
+        self.storage
+            .put(&bad.key, &read_object(&*self.storage, if bad.key == first { &second } else { &first })?)
     }
 
     /// Saves a snapshot as the newest one, sets its ID, and reads it back.
@@ -231,7 +190,7 @@ impl Repository {
     pub(crate) fn remove(&self, entry: &Entry) -> Result<()> {
         self.lock.check()?;
         if entry.is_legacy() {
-            return self.remove_legacy();
+            return legacy::remove(&*self.storage);
         }
         // An interrupted write may have left a temporary file.
         entry.keys().iter().try_for_each(|key| self.storage.delete(&format!("{key}.part")))?;
@@ -243,27 +202,39 @@ impl Repository {
         self.lock.check()?;
         self.storage.delete(key)
     }
-
-    /// Reads a small object into memory.
-    fn read_object(&self, key: &str) -> Result<Vec<u8>> {
-        let (location, mut bytes) = (self.storage.location(key), Vec::new());
-        let missing = || format!("{location} is missing");
-        if self.storage.stat(key)?.ok_or_else(missing)?.bytes > OBJECT_BYTES_MAX {
-            return Err(format!("{location} is corrupt: it is larger than {OBJECT_BYTES_MAX} bytes"));
-        }
-        let read =
-            self.storage.open(key)?.ok_or_else(missing)?.take(OBJECT_BYTES_MAX).read_to_end(&mut bytes);
-        read.map(|_| bytes).map_err(|error| format!("failed to read {location}: {error}"))
-    }
 }
 
-/// Stands in for the lock while the location is checked.
-struct NoLock;
-
-impl Lock for NoLock {
-    fn check(&self) -> Result<()> {
-        Err("BUG: the repository is not locked".to_owned())
+/// Fails unless the location is a repository or has nothing in it that belongs to anyone else.
+fn check_location(storage: &dyn Storage) -> Result<()> {
+    storage.local_path("").map_or(Ok(()), |root| location::reject_server_directory(&root))?;
+    for dir in [SNAPSHOTS_DIR, FILES_DIR] {
+        // Two repositories could share the target, and a prune would delete the other's files.
+        if let Some(link) = storage.local_path(dir).filter(|path| path.is_symlink()) {
+            return Err(format!("{} is a symbolic link; link the whole repository instead", link.display()));
+        }
     }
+    let mut names = storage.top_level_names()?;
+    if names.iter().any(|name| name == BACKUP_MARKER)
+        || list_entries(storage)?.iter().any(|entry| !entry.is_legacy())
+    {
+        return Ok(());
+    }
+    let reason = if names.iter().any(|name| name == legacy::METADATA_KEY) {
+        legacy::read_metadata(storage, legacy::METADATA_KEY).err()
+    } else {
+        // An interrupted first backup leaves these behind. That of release 7031218 leaves only `data`.
+        let leftovers = ["lost+found", LOCKS_DIR, legacy::DATA_DIR, &format!("{BACKUP_MARKER}.part")];
+        names.retain(|name| !leftovers.contains(&name.as_str()));
+        let data = storage.list(legacy::DATA_DIR)?.into_iter().map(|object| object.key);
+        let foreign = names.into_iter().chain(data.filter(|key| !legacy::is_shard_key(key))).min();
+        foreign.map(|name| format!("it contains {name}"))
+    };
+    reason.map_or(Ok(()), |reason| {
+        let name = storage.location("");
+        Err(format!(
+            "{name} is not a backup repository and is not empty ({reason}); choose a new or empty one"
+        ))
+    })
 }
 
 fn list_entries(storage: &dyn Storage) -> Result<Vec<Entry>> {

@@ -5,11 +5,18 @@ use std::path::Path;
 use std::time::Instant;
 
 use tidemark_cli::outln;
+use tidemark_cli::server::VerifyArgs;
 
 use super::Repository;
+use super::files::verify_file;
 use crate::Result;
 use crate::common::units::{format_duration, format_size};
 use crate::storage::Access;
+
+/// Runs the command. Returns whether the repository is intact.
+pub fn verify_backup(args: &VerifyArgs) -> Result<bool> {
+    verify(&args.dir, args.snapshot.as_deref())
+}
 
 /// Verifies one snapshot, or all. Returns whether they are intact and the newest of them is complete.
 pub(crate) fn verify(location: &Path, id: Option<&str>) -> Result<bool> {
@@ -40,7 +47,9 @@ pub(crate) fn verify(location: &Path, id: Option<&str>) -> Result<bool> {
         for file in snapshot.files() {
             let is_intact = is_intact_by_key.entry((file.key.clone(), file.checksum)).or_insert_with(|| {
                 bytes = bytes.saturating_add(file.bytes);
-                repository.verify_file(file).inspect_err(|problem| report("CORRUPT", problem)).is_ok()
+                verify_file(&*repository.storage, file)
+                    .inspect_err(|problem| report("CORRUPT", problem))
+                    .is_ok()
             });
             bad_files += usize::from(!*is_intact);
         }

@@ -29,7 +29,7 @@ use self::data::GroupRestore;
 use self::plan::{NewNames, Task};
 use self::select::{MONITOR_DATABASE, Request, Selector};
 use crate::common::admin_client::AdminClient;
-use crate::common::login::connect;
+use crate::common::login::{DEFAULT_HOST, connect};
 use crate::common::metadata::Schema;
 use crate::common::offline_server::OfflineServer;
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
@@ -46,9 +46,17 @@ use crate::{Result, failed_to};
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Restores from a repository, or from backups in InfluxDB's formats. Returns whether everything was
+/// restored.
+pub fn restore(args: &RestoreArgs) -> Result<bool> {
+    let is_online = (args.portable || args.online) && args.config.is_none();
+    let host = if args.host.is_empty() && is_online { DEFAULT_HOST } else { &args.host };
+    restore_snapshots(args, host)
+}
+
 /// Restores from a repository into the server at `host`, or into a stopped one if that is empty. Returns
 /// whether everything was restored.
-pub(crate) fn restore_snapshots(args: &RestoreArgs, host: &str) -> Result<bool> {
+fn restore_snapshots(args: &RestoreArgs, host: &str) -> Result<bool> {
     if !args.newrp.is_empty() && args.selection.retention_policy().is_empty() && args.shard.is_none() {
         return Err("-newrp requires -retention".to_owned());
     }
@@ -217,14 +225,29 @@ impl<'a> Restore<'a> {
         }
         let is_complete = metadata.print() && restored == tasks.len();
         if restored < tasks.len() {
-            outln!(
-                "run the same command again once that is fixed, or choose another snapshot with -snapshot"
-            );
+            self.print_next_step();
         }
         outln!("{}", metadata.totals());
         let elapsed = format_duration(started.elapsed());
         outln!("restored {restored} of {} shard groups, {values} values in {elapsed}", tasks.len());
         Ok(is_complete)
+    }
+
+    /// Says how to get the data that is missing.
+    fn print_next_step(&self) {
+        outln!("run the same command again when the cause is fixed");
+        let entries = self.repository.entries().unwrap_or_default().into_iter().rev();
+        let older = entries.skip_while(|entry| entry.id != self.snapshots[0].id).skip(1);
+        let mut older = older.filter_map(|entry| self.repository.load(&entry).ok());
+        let is_useful =
+            |it: &Snapshot| it.is_complete() && self.request.scope.groups(&it.meta).next().is_some();
+        if let Some(older) = older.find(is_useful) {
+            outln!(
+                "if the backup is at fault, -snapshot {} adds the points of {}",
+                older.id,
+                older.describe()
+            );
+        }
     }
 
     /// Returns the number of tasks that succeeded in full, and the number of values.
