@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use crate::cluster::three_nodes;
+use crate::foreign_files::{path_str, read_tree, stderr_of_failure};
 use crate::kill::seed;
 use crate::oracle::random::env_number;
 use crate::support::{Load, Node, wait_until};
@@ -114,11 +115,11 @@ fn restore_rejects_corrupt_metadata() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let (backup_path, address) = (dir.path().to_str().expect("invalid UTF-8"), client.address.as_str());
     stdout_of_success(&tidemarkd(&node, &["backup", "-host", address, backup_path]));
-    let metadata = dir.path().join("catalogue");
-    fs::write(&metadata, b"?").expect("failed to write the file");
+    let copies = Vec::from_iter(read_tree(&dir.path().join("snapshots")).into_keys());
+    copies.iter().for_each(|path| fs::write(path, b"?").expect("failed to write the file"));
     let output = tidemarkd(&node, &["restore", "-host", address, "-db", "d", "-newdb", "e", backup_path]);
-    assert!(!output.status.success());
-    assert!(String::from_utf8_lossy(&output.stderr).contains("catalogue"));
+    let error = stderr_of_failure(&output);
+    assert!(copies.iter().all(|path| error.contains(path_str(path))), "{error}");
 }
 
 #[test]
@@ -198,7 +199,7 @@ fn cluster_backup_restores_into_a_different_cluster_size() {
         &nodes[0],
         &["backup", "-host", &nodes[0].client().address, backup_path],
     ));
-    assert!(second_output.contains("\n0 bytes in "), "{second_output}");
+    assert!(second_output.contains("downloaded 0 bytes"), "{second_output}");
 
     // Restore into one stopped node, then restore that node's backup into a running two-node cluster.
     let mut standalone = Node::start("[engine]\ncores = 2");
@@ -263,9 +264,8 @@ fn restore_skips_a_subscription_that_points_at_the_target() {
     let path = source.data_root().join("backup");
     let path = path.to_str().expect("invalid UTF-8");
     stdout_of_success(&tidemarkd(&source, &["backup", "-host", &source_address, path]));
-    let output = tidemarkd(&target, &["restore", "-host", &target_address, path]);
-    stdout_of_success(&output);
+    let output = stdout_of_success(&tidemarkd(&target, &["restore", "-host", &target_address, path]));
     let subscriptions = target.client().query("", "SHOW SUBSCRIPTIONS");
     assert!(subscriptions.contains("to_source") && !subscriptions.contains("to_target"), "{subscriptions}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("skipped subscription to_target"));
+    assert!(output.contains("skipped subscription to_target"), "{output}");
 }

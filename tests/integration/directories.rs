@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::cluster::{three_nodes, wait_for_three_voters};
 use crate::foreign_files::node_with_point;
+use crate::support::repository::Repository;
 use crate::support::{Node, free_port, wait_until};
 
 const ALL: [&str; 3] = ["meta", "data", "wal"];
@@ -429,16 +430,10 @@ fn backup_of_a_cluster_has_the_formats_of_the_last_release() {
     wait_for_three_replicas(&nodes[0]);
     let format = |path: &str| nodes[0].client().request("GET", path, &[], b"").body.as_bytes()[0];
     assert_eq!([format("/move/catalogue"), format("/move/catalogue?format=4")], [3, 4]);
-    let backup = tempfile::tempdir().expect("failed to create a directory");
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
-    let output =
-        command.args(["backup", "-db", "d", "-host", &nodes[0].client().address]).arg(backup.path()).output();
-    assert!(output.as_ref().is_ok_and(|output| output.status.success()), "{output:?}");
-    let read = |path: std::path::PathBuf| fs::read(path).expect("failed to read the backup");
-    let list = |path: std::path::PathBuf| fs::read_dir(path).into_iter().flatten().flatten();
-    assert_eq!(read(backup.path().join("catalogue"))[0], 3);
-    let shards = list(backup.path().join("data")).flat_map(|group| list(group.path()));
-    // The format follows four magic bytes.
-    let formats = shards.map(|shard| read(shard.path().join("manifest"))[4]);
-    assert!(matches!(formats.max(), Some(1 | 2)));
+    let repository = Repository::new();
+    repository.snapshot(&nodes[0], "-db d");
+    // A snapshot has the manifests that the server sent. Their format follows four magic bytes.
+    let snapshot = fs::read(&repository.files("snapshot")[0]).expect("failed to read the snapshot");
+    let formats = snapshot.windows(5).filter_map(|bytes| bytes.strip_prefix(b"TMMF"));
+    assert!(matches!(formats.max(), Some([1 | 2])));
 }

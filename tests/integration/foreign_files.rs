@@ -1,8 +1,8 @@
 //! Checks that no command deletes or overwrites a foreign file, that is, one that it did not create.
 //!
 //! Tidemark recognizes its own directories by a marker file (`.tidemark-work` or `.tidemark-backup`). An
-//! "unmarked" directory lacks that file, because an earlier release wrote it. The file `catalogue` holds a
-//! backup's metadata.
+//! "unmarked" directory lacks that file, because an earlier release wrote it. The file `catalogue` holds the
+//! metadata of such a backup.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,13 +17,11 @@ use tidemark_meta::codec::{decode_meta, encode_meta};
 use crate::backup::{stdout_of_success, tidemarkd};
 use crate::move_in::create_weekly_source;
 use crate::shell::{import, shell};
+use crate::support::repository::{Repository, Run};
+pub use crate::support::repository::{path_str, read_tree};
 use crate::support::{Node, wait_until};
 
 pub const ONE_CORE: &str = "[engine]\ncores = 1";
-
-pub fn path_str(path: &Path) -> &str {
-    path.to_str().expect("path is not UTF-8")
-}
 
 /// Returns the error message of a command that must exit with status 1.
 #[track_caller]
@@ -42,27 +40,15 @@ pub fn node_with_point() -> Node {
 }
 
 /// Creates a file that stands for a user's own data, which no command may modify.
-fn create_user_file(path: PathBuf) -> PathBuf {
+pub fn create_user_file(path: PathBuf) -> PathBuf {
     fs::create_dir_all(path.parent().expect("path has no parent")).expect("failed to create the directory");
     fs::write(&path, "keep").expect("failed to write the file");
     path
 }
 
 #[track_caller]
-fn assert_unchanged(path: &Path) {
+pub fn assert_unchanged(path: &Path) {
     assert_eq!(fs::read_to_string(path).ok().as_deref(), Some("keep"), "{}", path.display());
-}
-
-/// Returns every file below a directory with its content.
-pub fn read_tree(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut files = BTreeMap::new();
-    for path in fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        match path.is_dir() {
-            true => files.extend(read_tree(&path)),
-            false => _ = files.insert(path.clone(), fs::read(&path).expect("failed to read the file")),
-        }
-    }
-    files
 }
 
 fn run_import(node: &Node, work: &Path, source: &Path) -> Output {
@@ -143,86 +129,28 @@ pub fn backup(node: &Node, flags: &[&str], directory: &Path) -> Output {
 }
 
 #[test]
-fn backup_rejects_a_foreign_directory() {
+fn backup_and_prune_reject_a_foreign_directory() {
     let node = node_with_point();
-    for (at, name) in ["data/photos/2024/a.jpg", "data/2024/10/a.jpg", "catalogue"].into_iter().enumerate() {
-        let directory = node.data_root().join(at.to_string());
-        let file = create_user_file(directory.join(name));
-        assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("new or empty directory"));
-        assert_eq!(read_tree(&directory), BTreeMap::from([(file, b"keep".to_vec())]));
+    for name in ["backup.log", "files/a.jpg", "data/photos/2024/a.jpg", "data/2024/10/a.jpg", "catalogue"] {
+        let repository = Repository::new();
+        let file = create_user_file(repository.path.join(name));
+        repository.backup(&node, "").fails_with("choose a new or empty one");
+        repository.run("backup prune -keep-last 1").fails_with(path_str(&repository.path));
+        assert_eq!(repository.tree(), BTreeMap::from([(file, b"keep".to_vec())]));
     }
 }
 
 #[test]
-fn backup_continues_an_unmarked_backup_and_keeps_other_files() {
-    let node = node_with_point();
-    let directory = node.data_root().join("backup");
-    stdout_of_success(&backup(&node, &[], &directory));
-    let shard_files: Vec<PathBuf> = read_tree(&directory.join("data")).into_keys().collect();
-    // Simulate an interrupted first backup by an earlier release, which left neither a marker file nor
-    // metadata.
-    let _ = fs::remove_file(directory.join(".tidemark-backup"));
-    fs::remove_file(directory.join("catalogue")).expect("failed to remove the file");
-    assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
-
-    let _ = fs::remove_file(directory.join(".tidemark-backup"));
-    let user_files = [shard_files[0].with_file_name("notes"), directory.join("data/photos/2024/a.jpg")]
-        .map(create_user_file);
-    assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
-    node.client().query("", "DROP DATABASE d");
-    stdout_of_success(&backup(&node, &[], &directory));
-    user_files.iter().for_each(|path| assert_unchanged(path));
-}
-
-#[test]
-fn backup_does_not_follow_symbolic_links() {
-    let node = node_with_point();
-    let directory = node.data_root().join("backup");
-    stdout_of_success(&backup(&node, &[], &directory));
-    let outside = create_user_file(node.data_root().join("outside/1/000000001.tsm"));
-    symlink(node.data_root().join("outside"), directory.join("data/999"))
-        .expect("failed to create the symlink");
-    assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("symbolic link"));
-    assert_unchanged(&outside);
-}
-
-#[test]
-fn backup_follows_a_linked_data_directory() {
-    let node = node_with_point();
-    let [directory, disk] = ["backup", "disk"].map(|name| node.data_root().join(name));
-    let user_file = create_user_file(disk.join("lost+found/1"));
-    fs::create_dir(&directory).expect("failed to create the directory");
-    symlink(&disk, directory.join("data")).expect("failed to create the symlink");
-    stdout_of_success(&backup(&node, &[], &directory));
-    assert_eq!(read_tree(&disk).len(), 3, "a manifest and a TSM file are added");
-    fs::remove_file(directory.join(".tidemark-backup")).expect("failed to remove the file");
-    assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
-    stdout_of_success(&tidemarkd(&node, &["inspect", "verify", path_str(&directory)]));
-
-    // A backup must not take over the shards of a server or another backup, whether its `data` link points
-    // there from the start or is changed later.
-    let second = node.data_root().join("second");
-    fs::create_dir(&second).expect("failed to create the directory");
-    symlink(&disk, second.join("data")).expect("failed to create the symlink");
-    assert!(stderr_of_failure(&backup(&node, &[], &second)).contains("new or empty directory"));
-    fs::remove_file(second.join("data")).expect("failed to remove the file");
-    stdout_of_success(&backup(&node, &[], &second));
-    for other in [second.join("data"), node.data_root().join("data/data")] {
-        fs::remove_file(directory.join("data")).expect("failed to remove the file");
-        symlink(other, directory.join("data")).expect("failed to create the symlink");
-        assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("a server or another backup"));
-    }
-    assert_unchanged(&user_file);
-}
-
-#[test]
-fn backup_accepts_a_directory_with_unrelated_files() {
-    let node = node_with_point();
-    let directory = node.data_root().join("backup");
+fn backup_continues_without_its_marker_and_keeps_other_files() {
+    let (node, repository) = (node_with_point(), Repository::new());
+    repository.snapshot(&node, "");
+    fs::remove_file(repository.path.join(".tidemark-backup")).expect("failed to remove the file");
     let user_files =
-        ["backup.log", "lock", "photos/a.jpg"].map(|name| create_user_file(directory.join(name)));
-    stdout_of_success(&backup(&node, &[], &directory));
-    stdout_of_success(&backup(&node, &[], &directory));
+        [repository.files("tsm")[0].with_file_name("notes"), repository.path.join("photos/a.jpg")]
+            .map(create_user_file);
+    repository.backup(&node, "-db d").succeeds().prints("downloaded 0 bytes");
+    node.client().query("", "DROP DATABASE d");
+    repository.snapshot(&node, "");
     user_files.iter().for_each(|path| assert_unchanged(path));
 }
 
@@ -246,19 +174,14 @@ fn portable_backup_only_adds_files() {
 
 #[test]
 fn export_influxdb_does_not_write_outside_its_directory() {
-    let node = node_with_point();
-    let directory = node.data_root().join("backup");
-    stdout_of_success(&backup(&node, &[], &directory));
-    let path = directory.join("catalogue");
+    let repository = Repository::released();
+    let path = repository.path.join("catalogue");
     let mut metadata = decode_meta(&fs::read(&path).expect("failed to read the file"))
         .expect("failed to decode the metadata");
     Arc::make_mut(&mut metadata.databases[0]).name = "../../escaped".to_owned();
     fs::write(&path, encode_meta(&metadata)).expect("failed to write the metadata file");
-    assert!(
-        stderr_of_failure(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"]))
-            .contains("invalid name")
-    );
-    assert!(!node.data_root().join("escaped").exists());
+    Run::of(repository.command("export-influxdb -backup").arg("out")).fails_with("invalid name");
+    assert!(!repository.sibling("escaped").exists());
 }
 
 #[test]
@@ -305,30 +228,30 @@ fn a_server_with_metadata_does_not_start_on_a_backup() {
     stdout_of_success(&backup(&node, &[], &directory));
     node.stop();
     symlink(&directory, &link).expect("failed to create the symlink");
+    let released = Repository::released();
+    let backups = || (read_tree(&directory), released.tree());
     let check = |key: &'static str, path: PathBuf| {
-        let (before, root) = (read_tree(&directory), node.data_root().to_owned());
+        let (before, root) = (backups(), node.data_root().to_owned());
         let log = Node::startup_error_with_command(ONE_CORE, move |command| {
             command.env("TIDEMARK_META_DIR", root.join("meta")).env("TIDEMARK_DATA_DIR", root.join("data"));
             command.env("TIDEMARK_DATA_WAL_DIR", root.join("wal")).env(key, &path);
         });
         assert!(log.contains("tidemarkd restore"), "{key}: {log}");
-        assert_eq!(read_tree(&directory), before, "{key}");
+        assert_eq!(backups(), before, "{key}");
     };
     check("TIDEMARK_DATA_DIR", directory.clone());
     check("TIDEMARK_META_DIR", link);
-    check("TIDEMARK_DATA_WAL_DIR", directory.join("data"));
-    fs::remove_file(directory.join(".tidemark-backup")).expect("failed to remove the file");
-    check("TIDEMARK_DATA_DIR", directory.clone());
+    check("TIDEMARK_DATA_WAL_DIR", directory.join("files"));
+    check("TIDEMARK_DATA_DIR", released.path.clone());
+    check("TIDEMARK_DATA_WAL_DIR", released.path.join("data"));
 }
 
 #[test]
 fn a_server_starts_if_a_backup_was_written_into_its_own_directory() {
     let mut node = node_with_point();
-    let directory = node.data_root().join("backup");
-    stdout_of_success(&backup(&node, &[], &directory));
     // An earlier release accepted the server's data directory as the backup destination. Simulate that by
     // copying the backup's metadata file there.
-    fs::copy(directory.join("catalogue"), node.data_root().join("data/catalogue"))
+    fs::copy(Repository::released().path.join("catalogue"), node.data_root().join("data/catalogue"))
         .expect("failed to copy the file");
     assert!(
         stderr_of_failure(&backup(&node, &[], &node.data_root().join("data")))
@@ -568,9 +491,8 @@ fn hand_written_files_that_resemble_output_are_kept() {
 }
 
 #[test]
-fn backup_with_a_wrong_or_narrower_selection_changes_nothing() {
+fn backup_with_a_wrong_selection_changes_nothing() {
     let node = node_with_point();
-    node.client().query("", "CREATE DATABASE e; CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 1");
     let directory = node.data_root().join("backup");
     stdout_of_success(&backup(&node, &[], &directory));
     let before = read_tree(&directory);
@@ -578,35 +500,12 @@ fn backup_with_a_wrong_or_narrower_selection_changes_nothing() {
         ("-db typo", "database not found"),
         ("-db d -rp typo", "retention policy not found"),
         ("-start 2030-01-01T00:00:00Z -end 2020-01-01T00:00:00Z", "time range is empty"),
-        ("-db e", "filters exclude"),
-        ("-rp r", "filters exclude"),
-        ("-start 2030-01-01T00:00:00Z", "filters exclude"),
+        ("-shard 99", "shard 99 not found"),
     ] {
         let error = stderr_of_failure(&backup(&node, &flags.split(' ').collect::<Vec<_>>(), &directory));
         assert!(error.contains(expected), "{flags}: {error}");
         assert_eq!(read_tree(&directory), before, "{flags}");
     }
-    node.client().query("", "DROP DATABASE d");
-    stdout_of_success(&backup(&node, &[], &directory));
-    assert_eq!(fs::read_dir(directory.join("data")).expect("failed to list the directory").count(), 0);
-}
-
-#[test]
-fn backup_keeps_shards_of_another_backup_sharing_its_data_link() {
-    let node = node_with_point();
-    node.client().query("", "CREATE DATABASE e");
-    let [first, second, disk] = ["first", "second", "disk"].map(|name| node.data_root().join(name));
-    for directory in [&first, &disk] {
-        fs::create_dir(directory).expect("failed to create the directory");
-    }
-    symlink(&disk, first.join("data")).expect("failed to create the symlink");
-    stdout_of_success(&backup(&node, &[], &first));
-    stdout_of_success(&backup(&node, &["-db", "e"], &second));
-    fs::remove_dir(second.join("data")).expect("failed to remove the directory");
-    symlink(&disk, second.join("data")).expect("failed to create the symlink");
-    let before = read_tree(&disk);
-    stdout_of_success(&backup(&node, &["-db", "e"], &second));
-    assert_eq!(read_tree(&disk), before);
 }
 
 #[test]
@@ -619,17 +518,4 @@ fn backup_rejects_a_target_inside_a_server() {
         }
     }
     assert!(["meta/new", "wal/new", "data/new"].iter().all(|name| !node.data_root().join(name).exists()));
-}
-
-#[test]
-fn backup_with_a_later_start_removes_older_shard_groups() {
-    let node = node_with_point();
-    assert_eq!(node.client().write("db=d", "m v=2 1600000000000000000").status, 204);
-    let directory = node.data_root().join("backup");
-    let groups = || fs::read_dir(directory.join("data")).expect("failed to list the directory").count();
-    stdout_of_success(&backup(&node, &[], &directory));
-    assert_eq!(groups(), 2);
-    let output = stdout_of_success(&backup(&node, &["-start", "2020-01-01T00:00:00Z"], &directory));
-    assert_eq!(output.matches("removed from the backup").count(), 1, "{output}");
-    assert_eq!(groups(), 1);
 }

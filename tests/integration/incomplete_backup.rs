@@ -53,8 +53,13 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     let (code, text) = backup(&[], backup_path);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("note: node 3, ") && text.contains(" is unreachable"), "{text}");
-    assert!(text.contains("MISSING: one.autogen, group ") && text.contains(": 1 of 3 shards: "), "{text}");
+    assert!(text.contains("MISSING: one.autogen, group ") && text.contains("1 shards are missing"), "{text}");
     assert!(!text.contains("MISSING: two."), "every shard has a live replica: {text}");
+    for command in ["backup verify", "inspect export"] {
+        let (code, text) =
+            code_and_output(&tidemarkd(&second, &Vec::from_iter(command.split(' ').chain([backup_path]))));
+        assert_eq!(code, Some(1), "{command}: {text}");
+    }
     // A database whose shards all have a live replica is backed up completely.
     let other = tempfile::tempdir().expect("failed to create a temporary directory");
     let (code, text) = backup(&["-db", "two"], other.path().to_str().expect("invalid UTF-8"));
@@ -63,7 +68,7 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     // Restore recovers the available shards and reports the missing ones.
     let (partial_node, code, text) = restore_into_new_node(backup_path);
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("MISSING: one.autogen, group ") && !text.contains("MISSING: two."), "{text}");
+    assert!(text.contains("MISSING: one.autogen from ") && !text.contains("MISSING: two."), "{text}");
     assert_eq!(aggregates(&partial_node, "two"), expected[1]);
     let hosts = aggregates(&partial_node, "one").matches("\"host\"").count();
     assert!(hosts > 0 && hosts < 50, "{hosts}");

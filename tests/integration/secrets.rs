@@ -10,6 +10,7 @@ use std::process::Command;
 use crate::backup::{stdout_of_success, tidemarkd};
 use crate::foreign_files::{ONE_CORE, node_with_point, path_str, read_tree};
 use crate::shell::shell;
+use crate::support::repository::Repository;
 use crate::support::{Node, encode, wait_until};
 
 fn mode(path: &Path) -> u32 {
@@ -41,17 +42,26 @@ fn backups_and_exports_are_private() {
     stdout_of_success(&tidemarkd(&node, &["export-influxdb", "-backup", "backup", "out"]));
     stdout_of_success(&tidemarkd(&node, &["inspect", "export", "-path", "inspected", "backup"]));
     assert_eq!(shell(&node, &["-export", "-path", path_str(&path("exported"))]).status, 0);
-    for directory in ["backup", "backup/data", "portable", "out", "out/meta", "out/data"] {
+    for directory in ["backup", "portable", "out", "out/meta", "out/data"] {
         assert_eq!(mode(&path(directory)), 0o700, "{directory}");
     }
-    let files = ["backup/catalogue", "out/meta/meta.db", "inspected", "exported"].map(path);
-    for file in read_tree(&path("portable"))
-        .into_keys()
-        .chain(read_tree(&path("backup/data")).into_keys())
-        .chain(files)
-    {
+    let files = ["out/meta/meta.db", "inspected", "exported"].map(path);
+    for file in read_tree(&path("portable")).into_keys().chain(files) {
         assert_eq!(mode(&file), 0o600, "{}", file.display());
     }
+    for file in read_tree(&path("backup")).into_keys() {
+        assert_eq!(mode(&file), 0o600, "{}", file.display());
+        for directory in file.ancestors().skip(1).take_while(|it| *it != node.data_root()) {
+            assert_eq!(mode(directory), 0o700, "{}", directory.display());
+        }
+    }
+}
+
+#[test]
+fn backup_makes_a_released_backup_private() {
+    let repository = Repository::released();
+    repository.snapshot(&node_with_point(), "");
+    assert_eq!(["catalogue", "data"].map(|name| mode(&repository.path.join(name))), [0o600, 0o700]);
 }
 
 #[test]

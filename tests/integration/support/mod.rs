@@ -4,8 +4,10 @@ pub mod client;
 pub mod load;
 pub mod network;
 pub mod node;
+pub mod points;
 pub mod ports;
 pub mod receiver;
+pub mod repository;
 pub mod volume;
 
 use std::time::{Duration, Instant};

@@ -1,0 +1,115 @@
+//! Tests `tidemarkd backup prune`. The calendar rules have unit tests.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+
+use crate::foreign_files::{assert_unchanged, create_user_file};
+use crate::support::Node;
+use crate::support::points::{assert_points, execute, node_with, write};
+use crate::support::repository::{Fault, Repository, path_str};
+
+/// Returns two snapshots. They share the file of `d`, and only the first has the file of `dropped`.
+fn two_snapshots() -> (Node, Repository, [String; 2]) {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    execute(&node, "CREATE DATABASE dropped");
+    write(&node, "dropped", &["m v=2 2"]);
+    let first = repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE dropped");
+    let second = repository.snapshot(&node, "");
+    (node, repository, [first, second])
+}
+
+#[test]
+fn prune_dry_run_changes_nothing() {
+    let (_node, repository, [first, _]) = two_snapshots();
+    let before = repository.tree();
+    for flags in ["-keep-last 1", &format!("-snapshot {first}")] {
+        let run = repository.run(&format!("backup prune -dry-run {flags}")).succeeds();
+        run.prints(&format!("would remove snapshot {first}")).prints("would remove 1 snapshots and 1 files");
+        assert_eq!(repository.tree(), before);
+    }
+}
+
+#[test]
+fn prune_removes_only_its_own_unneeded_files() {
+    let (node, repository, [_, second]) = two_snapshots();
+    let [shared, unneeded] = <[_; 2]>::try_from(repository.files("tsm")).expect("expected two files");
+    let names =
+        ["backup.log", "files/a.part", "files/photos/a.tsm", "snapshots/a.snapshot", "data/1/1/manifest"];
+    let mut user_files = Vec::from(names.map(|name| repository.path.join(name)));
+    user_files.push(unneeded.with_file_name("000000001.tsm"));
+    // Behind the link, this file has a key that the repository could have used.
+    user_files.push(repository.sibling("outside/1").join(unneeded.file_name().expect("no file name")));
+    let user_files = Vec::from_iter(user_files.into_iter().map(create_user_file));
+    symlink(repository.sibling("outside"), repository.path.join("files/999"))
+        .expect("failed to create the link");
+
+    repository.run("backup prune -keep-last 1").succeeds().prints("removed 1 snapshots and 1 files");
+    assert_eq!(repository.ids(), [second]);
+    assert_eq!([shared.exists(), unneeded.exists()], [true, false]);
+    user_files.iter().for_each(|path| assert_unchanged(path));
+    repository.restore(&node, "-newdb e").succeeds();
+    assert_points(&node, "e", &["m v=1 1"]);
+}
+
+#[test]
+fn prune_keeps_the_newest_snapshot_of_each_scope() {
+    let (node, repository, [_, full]) = two_snapshots();
+    let [_, scoped] = [(); 2].map(|()| repository.snapshot(&node, "-db d"));
+    repository.run("backup prune -keep-last 1").succeeds();
+    assert_eq!(repository.ids(), [full, scoped]);
+}
+
+#[test]
+fn prune_refuses_without_a_valid_rule() {
+    let (_node, repository, [first, _]) = two_snapshots();
+    let before = repository.tree();
+    for (flags, expected) in [
+        ("", "nothing would be kept"),
+        ("-keep-last 0", "nothing would be kept"),
+        (&format!("-keep-last 1 -snapshot {first}"), "cannot be used with"),
+        (&format!("-snapshot {}", &first[..1]), "has no snapshot"),
+    ] {
+        repository.run(&format!("backup prune {flags}")).fails_with(expected);
+        assert_eq!(repository.tree(), before, "{flags}");
+    }
+}
+
+#[test]
+fn prune_deletes_no_file_while_a_snapshot_is_unreadable() {
+    let (_node, repository, [first, second]) = two_snapshots();
+    for extension in ["snapshot", "copy"] {
+        Fault::FlipEarly.apply(&repository.files(extension)[1]);
+    }
+    let (before, files) = (repository.tree(), repository.files("tsm"));
+    repository.run("backup prune -keep-last 1").fails_with(&format!("-snapshot {second}"));
+    assert_eq!(repository.tree(), before);
+    repository.run(&format!("backup prune -snapshot {first}")).fails_with("no file is deleted");
+    assert_eq!(repository.files("tsm"), files);
+    repository.run(&format!("backup prune -snapshot {second}")).succeeds();
+    assert!(repository.files("tsm").is_empty());
+}
+
+#[test]
+fn prune_refuses_if_a_kept_snapshot_lacks_a_file() {
+    let (_node, repository, _) = two_snapshots();
+    let shared = repository.files("tsm").remove(0);
+    for fault in [Fault::Truncate, Fault::Remove] {
+        fault.apply(&shared);
+        let before = repository.tree();
+        repository.run("backup prune -keep-last 1").fails_with(path_str(&shared));
+        assert_eq!(repository.tree(), before);
+    }
+}
+
+#[test]
+fn backup_and_prune_refuse_files_that_another_repository_may_share() {
+    let (node, repository, _) = two_snapshots();
+    let (files, disk) = (repository.path.join("files"), repository.sibling("disk"));
+    fs::rename(&files, &disk).expect("failed to move the directory");
+    symlink(&disk, &files).expect("failed to create the link");
+    let before = repository.tree();
+    repository.backup(&node, "").fails_with("symbolic link");
+    repository.run("backup prune -keep-last 1").fails_with("symbolic link");
+    assert_eq!(repository.tree(), before);
+}

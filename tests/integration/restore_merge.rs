@@ -1,0 +1,140 @@
+//! Tests a restore into shards that have deletes, newer points or corrupt files.
+
+use crate::backup::{stdout_of_success, tidemarkd};
+use crate::cluster::three_nodes;
+use crate::support::points::{assert_points, execute, node_with, write};
+use crate::support::repository::{Fault, Repository, find_files, path_str};
+
+const POINTS: &[&str] =
+    &["m,host=a v=1 1", "m,host=a v=2 2", "m,host=b v=3 2", "m,host=b v=4 100", "n v=5 1"];
+
+#[test]
+fn restore_undoes_deletes_durably() {
+    let (mut node, repository) = (node_with(POINTS), Repository::new());
+    repository.snapshot(&node, "");
+    let index = "SHOW SERIES; SHOW MEASUREMENTS; SHOW FIELD KEYS; SHOW TAG VALUES WITH KEY = host";
+    let expected_index = execute(&node, index);
+    for statement in [
+        "DELETE FROM m WHERE time = 2h",
+        "DROP SERIES WHERE host = 'b'",
+        "DROP MEASUREMENT m",
+        "DELETE FROM /.*/",
+    ] {
+        execute(&node, statement);
+        repository.restore(&node, "").succeeds();
+        assert_points(&node, "d", POINTS);
+        assert_eq!(execute(&node, index), expected_index, "{statement}");
+        // Replaying the WAL must not apply the delete to the restored points.
+        node.kill();
+        node.restart();
+        assert_points(&node, "d", POINTS);
+        assert_eq!(execute(&node, index), expected_index, "{statement}");
+    }
+}
+
+#[test]
+fn restore_into_a_killed_server_undoes_a_delete() {
+    let (mut node, repository) = (node_with(POINTS), Repository::new());
+    repository.snapshot(&node, "");
+    execute(&node, "DROP MEASUREMENT m");
+    node.kill();
+    repository.restore_stopped(&node, "").succeeds();
+    node.restart();
+    assert_points(&node, "d", POINTS);
+}
+
+#[test]
+fn existing_values_win_unless_replace_is_given() {
+    let (mut node, repository) = (node_with(&["m a=1,b=1 1", "m a=1 2"]), Repository::new());
+    repository.snapshot(&node, "");
+    execute(&node, "DELETE FROM m WHERE time = 1h");
+    write(&node, "d", &["m a=2,c=2 1", "m a=2 2", "m a=2 3"]);
+    for (flags, expected) in [
+        ("", ["m a=2,b=1,c=2 1", "m a=2 2", "m a=2 3"]),
+        ("-replace -start 1970-01-01T02:00:00Z", ["m a=2,b=1,c=2 1", "m a=1 2", "m a=2 3"]),
+        ("-replace", ["m a=1,b=1,c=2 1", "m a=1 2", "m a=2 3"]),
+    ] {
+        repository.restore(&node, flags).succeeds();
+        assert_points(&node, "d", &expected);
+        node.kill();
+        node.restart();
+        assert_points(&node, "d", &expected);
+    }
+    write(&node, "d", &["m a=3 2"]);
+    assert_points(&node, "d", &["m a=1,b=1,c=2 1", "m a=3 2", "m a=2 3"]);
+}
+
+#[test]
+fn restore_gives_every_replica_the_same_points() {
+    let (mut nodes, repository) = (three_nodes(), Repository::new());
+    let cases = [("kept", "", [1, 2, 2]), ("replaced", "-replace", [1, 1, 2])];
+    // Twelve series are enough to reach every shard.
+    let series = || (0..12).map(|host| format!("m,host={host}"));
+    let write_hours = |database: &str, value: u64, hours: [u64; 2]| {
+        let lines = series().flat_map(|key| hours.map(|hour| format!("{key} v={value} {hour}")));
+        write(&nodes[0], database, &[&Vec::from_iter(lines).join("\n")]);
+    };
+    for (database, ..) in cases {
+        execute(&nodes[0], &format!("CREATE DATABASE {database} WITH REPLICATION 3"));
+        write_hours(database, 1, [1, 2]);
+    }
+    repository.snapshot(&nodes[1], "");
+    for (database, flags, _) in cases {
+        write_hours(database, 2, [2, 3]);
+        let response = nodes[0].client().query(database, "DELETE FROM m WHERE time = 1h");
+        assert!(!response.contains("error"), "{response}");
+        repository.restore(&nodes[2], &format!("-db {database} {flags}")).succeeds();
+    }
+    // A query may read any replica, so check the files of each node.
+    nodes.iter_mut().for_each(|node| node.kill());
+    for (database, _, values) in cases {
+        let points = || (1u64..).map(|hour| hour * 3_600_000_000_000).zip(values);
+        let lines =
+            series().flat_map(|key| points().map(move |(time, value)| format!("{key} v={value} {time}")));
+        let mut expected = Vec::from_iter(lines);
+        expected.sort();
+        for (at, node) in nodes.iter().enumerate() {
+            let export = stdout_of_success(&tidemarkd(node, &["inspect", "export", "-db", database]));
+            let mut stored = Vec::from_iter(export.lines().filter(|line| line.starts_with("m,")));
+            stored.sort_unstable();
+            assert_eq!(stored, expected, "{database} on node {}", at + 1);
+        }
+    }
+}
+
+#[test]
+fn one_bad_shard_does_not_stop_the_others() {
+    let (node, repository) = (node_with(&["m v=1 1", "m v=2 100", "m v=3 300"]), Repository::new());
+    repository.snapshot(&node, "");
+    let path = repository.files("tsm").remove(1);
+    Fault::FlipEarly.apply(&path);
+    repository.restore(&node, "-newdb e").fails_with(path_str(&path)).prints("restored 2 of 3 shard groups");
+    assert_points(&node, "e", &["m v=1 1", "m v=3 300"]);
+    // Flipping the byte again repairs the file.
+    Fault::FlipEarly.apply(&path);
+    repository.restore(&node, "-newdb e").succeeds();
+    assert_points(&node, "e", &["m v=1 1", "m v=2 100", "m v=3 300"]);
+}
+
+#[test]
+fn restore_repairs_a_server_file_and_keeps_newer_points() {
+    for fault in Fault::ALL {
+        let (mut node, repository) = (node_with(&["m v=1 1", "m v=2 2"]), Repository::new());
+        repository.snapshot(&node, "");
+        let path = find_files(node.data_root(), "tsm").remove(0);
+        write(&node, "d", &["m v=20 2", "m v=3 3"]);
+        node.stop();
+        fault.apply(&path);
+        node.restart();
+        let response = node.client().query("d", "SELECT v FROM m");
+        assert!(response.contains("\"error\""), "{fault:?}: {response}");
+
+        repository.restore(&node, "").succeeds().prints("is readable again");
+        let expected = ["m v=1 1", "m v=20 2", "m v=3 3"];
+        assert_points(&node, "d", &expected);
+        node.kill();
+        stdout_of_success(&tidemarkd(&node, &["inspect", "verify"]));
+        node.restart();
+        assert_points(&node, "d", &expected);
+    }
+}

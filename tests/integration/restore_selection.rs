@@ -1,0 +1,193 @@
+//! Tests which snapshots, points and metadata a restore selects.
+
+use crate::support::Node;
+use crate::support::points::{QUIET, assert_points, execute, node_with, write};
+use crate::support::repository::{Repository, read_tree};
+
+const POINTS: &[&str] = &["m v=1 1", "m v=2 2", "m v=3 3", "m v=100 100", "n v=4 2"];
+
+/// Selects hour 2 alone.
+const HOUR_2: &str = "-start 1970-01-01T02:00:00Z -end 1970-01-01T03:00:00Z";
+
+#[test]
+fn restore_takes_the_newest_snapshot_that_has_the_data() {
+    let (node, repository) = (node_with(&["m v=-1 2", "n v=-1 2"]), Repository::new());
+    repository.snapshot(&node, "");
+    write(&node, "d", POINTS);
+    for (statement, flags) in [
+        ("DROP DATABASE d", ""),
+        ("DROP DATABASE d", "-db d"),
+        ("DROP MEASUREMENT n", "-measurement n"),
+        ("DELETE WHERE time >= 2h AND time < 3h", HOUR_2),
+    ] {
+        let newest_with_data = repository.snapshot(&node, "");
+        execute(&node, statement);
+        repository.snapshot(&node, "");
+        repository.restore(&node, flags).succeeds().prints(&format!("using snapshot {newest_with_data}"));
+        assert_points(&node, "d", POINTS);
+    }
+}
+
+#[test]
+fn restore_selects_a_snapshot_by_id_or_time() {
+    let (node, repository) = (node_with(&["m v=0 1"]), Repository::new());
+    let versions = ["m v=1 1", "m v=2 1", "m v=3 1"];
+    let ids = versions.map(|line| {
+        write(&node, "d", &[line]);
+        repository.snapshot(&node, "")
+    });
+    let time = repository.list()[1]["time"].as_str().expect("no time").to_owned();
+    let flags = [format!("-snapshot {}", &ids[0][..6]), format!("-time {time}"), String::new()];
+    for (at, flags) in flags.iter().enumerate() {
+        repository.restore(&node, &format!("{flags} -newdb e{at}")).succeeds();
+        assert_points(&node, &format!("e{at}"), &[versions[at]]);
+    }
+    let databases = execute(&node, "SHOW DATABASES");
+    for (flags, expected) in [
+        ("-time 2001-01-01T00:00:00Z", "no snapshot is as old as"),
+        ("-snapshot absent", "has no snapshot"),
+        (&flags.join(" "), "give only one"),
+        ("-db typo", "has no database"),
+        ("-db d -rp typo", "has no retention policy"),
+        ("-measurement typo", "has no points"),
+        (HOUR_2, "has no points"),
+        ("-shard 99", "has no shard"),
+    ] {
+        repository.restore(&node, &format!("{flags} -newdb f")).fails_with(expected);
+    }
+    assert_eq!(execute(&node, "SHOW DATABASES"), databases);
+}
+
+#[test]
+fn restore_selects_exact_points() {
+    let (node, repository) = (node_with(POINTS), Repository::new());
+    repository.snapshot(&node, "");
+    let check = |database: &str, flags: &str, expected: &[&str]| {
+        repository.restore(&node, &format!("{flags} -newdb {database}")).succeeds();
+        assert_points(&node, database, expected);
+    };
+    check("one_measurement", "-measurement n", &["n v=4 2"]);
+    check("range", HOUR_2, &["m v=2 2", "n v=4 2"]);
+    check("both", &format!("-measurement m {HOUR_2}"), &["m v=2 2"]);
+    check("late", "-start 1970-01-01T02:00:00.000000001Z", &["m v=3 3", "m v=100 100"]);
+    check("one_shard", "-shard 2", &["m v=100 100"]);
+    check("online", "-online", POINTS);
+    check("one_policy", "-db d -rp autogen -newrp renamed", POINTS);
+    assert!(execute(&node, "SHOW RETENTION POLICIES ON one_policy").contains("renamed"));
+}
+
+#[test]
+fn backup_flags_of_influxdb_select_shard_groups() {
+    let node = node_with(&["m v=1 1", "m v=2 100", "m v=3 300"]);
+    let check = |database: &str, flags: &str, expected: &[&str]| {
+        let repository = Repository::new();
+        repository.snapshot(&node, &format!("-database d {flags}"));
+        repository.restore(&node, &format!("-newdb {database}")).succeeds();
+        assert_points(&node, database, expected);
+    };
+    check("one_shard", "-retention autogen -shard 2", &["m v=2 100"]);
+    check("since", "-since 1970-01-06T00:00:00Z", &["m v=2 100", "m v=3 300"]);
+    check("before", "-skip-errors -end 1970-01-05T00:00:00Z", &["m v=1 1"]);
+
+    let repository = Repository::new();
+    repository.snapshot(&node, "");
+    repository.restore(&node, "-newdb ambiguous").fails_with("-newdb requires -database");
+}
+
+#[test]
+fn older_snapshots_supply_what_a_scoped_one_lacks() {
+    let (node, repository) = (node_with(&["m v=1 1", "m v=2 100", "m v=3 101"]), Repository::new());
+    execute(&node, "CREATE DATABASE e; CREATE USER u WITH PASSWORD 'secret'");
+    write(&node, "e", &["m v=4 1"]);
+    repository.snapshot(&node, "");
+    // The newer snapshot covers this shard group, so the deleted point must not come back.
+    write(&node, "d", &["m v=20 100"]);
+    execute(&node, "DELETE FROM m WHERE time = 101h");
+    repository.snapshot(&node, "-db d -start 1970-01-05T00:00:00Z");
+
+    execute(&node, "DROP DATABASE d; DROP DATABASE e; DROP USER u");
+    repository.restore(&node, "").succeeds();
+    assert_points(&node, "d", &["m v=1 1", "m v=20 100"]);
+    assert_points(&node, "e", &["m v=4 1"]);
+    assert!(execute(&node, "SHOW USERS").contains(r#"["u",false]"#));
+}
+
+#[test]
+fn restore_brings_back_policies_queries_and_grants() {
+    let node = node_with(&["m v=1 1"]);
+    execute(&node, "CREATE RETENTION POLICY r ON d DURATION INF REPLICATION 3 SHARD DURATION 1d DEFAULT");
+    execute(&node, "CREATE CONTINUOUS QUERY q ON d BEGIN SELECT mean(v) INTO n FROM m GROUP BY time(1h) END");
+    execute(&node, "CREATE USER u WITH PASSWORD 'secret'; GRANT WRITE ON d TO u");
+    let metadata = |node: &Node| {
+        execute(node, "SHOW RETENTION POLICIES ON d; SHOW CONTINUOUS QUERIES; SHOW GRANTS FOR u")
+    };
+    let (expected, full, scoped) = (metadata(&node), Repository::new(), Repository::new());
+    assert!(expected.contains(r#"["r","0s","24h0m0s",3,true]"#), "{expected}");
+    full.snapshot(&node, "");
+    scoped.snapshot(&node, "-db d");
+    for (repository, flags) in [(&full, ""), (&full, "-db d"), (&scoped, ""), (&scoped, "-db d")] {
+        execute(&node, "DROP DATABASE d");
+        repository.restore(&node, flags).succeeds();
+        assert_eq!(metadata(&node), expected, "{flags}");
+    }
+    let mut new = Node::start(QUIET);
+    new.stop();
+    full.restore_stopped(&new, "").succeeds();
+    new.restart();
+    assert_eq!(metadata(&new), expected);
+}
+
+#[test]
+fn restore_refuses_points_that_retention_would_delete() {
+    let recent = format!("m v=2 {}", chrono::Utc::now().timestamp() / 3_600);
+    let lines = ["m v=1 1", &recent];
+    let (node, repository) = (node_with(&lines), Repository::new());
+    // The server deletes the old shard group only at its next retention check, in 30 minutes.
+    execute(&node, "ALTER RETENTION POLICY autogen ON d DURATION 4w");
+    repository.snapshot(&node, "");
+    let state = || node.client().query("d", "SHOW DATABASES; SHOW SHARD GROUPS; SHOW RETENTION POLICIES");
+    for (setup, way_out) in [
+        ("DROP DATABASE d", "CREATE DATABASE"),
+        ("DROP RETENTION POLICY autogen ON d", "CREATE RETENTION POLICY"),
+        ("DROP DATABASE d; CREATE DATABASE d WITH DURATION 4w NAME autogen", "ALTER RETENTION POLICY"),
+    ] {
+        execute(&node, setup);
+        let before = state();
+        repository.restore(&node, "-dry-run").fails_with(way_out);
+        let refusal = repository.restore(&node, "").fails_with(way_out).prints("-skip-expired").text;
+        assert_eq!(state(), before);
+        let statement = refusal.lines().find_map(|line| line.split_once("first run: "));
+        execute(&node, statement.expect("no statement").1);
+        repository.restore(&node, "").succeeds();
+        assert_points(&node, "d", &lines);
+        let policies = execute(&node, "SHOW RETENTION POLICIES");
+        assert!(policies.contains(r#"["autogen","0s","#), "{policies}");
+    }
+    repository
+        .restore(&node, "-skip-expired -newdb e")
+        .succeeds()
+        .prints("note: skipped e.autogen from 1969");
+    assert_points(&node, "e", &[&recent]);
+}
+
+#[test]
+fn restore_dry_run_changes_nothing() {
+    let (mut node, repository) = (node_with(POINTS), Repository::new());
+    repository.snapshot(&node, "");
+    execute(&node, "DROP MEASUREMENT m");
+    let state = |node: &Node| execute(node, "SHOW DATABASES; SHOW SHARDS; SELECT * FROM /.*/");
+    let (before, backup) = (state(&node), repository.tree());
+    let cases = ["-dry-run", "-dry-run -newdb e"];
+    for flags in cases {
+        repository.restore(&node, flags).succeeds().prints("would restore 2 shard groups");
+        assert_eq!(state(&node), before, "{flags}");
+    }
+    node.stop();
+    let files = read_tree(node.data_root());
+    for flags in cases {
+        let run = repository.restore_stopped(&node, flags).succeeds().prints("would restore 2 shard groups");
+        assert_eq!(run.text.contains("would create"), flags.contains("-newdb"), "{}", run.text);
+        assert!(read_tree(node.data_root()) == files, "{flags}");
+    }
+    assert_eq!(repository.tree(), backup);
+}
