@@ -10,6 +10,7 @@ mod oracle;
 mod overwrites;
 mod removal;
 mod repair;
+mod restore;
 mod startup;
 mod store_corruption;
 mod support;

@@ -14,31 +14,35 @@ use crate::overwrites::{Event, apply, compact_and_read, deliver, event, replica_
 use crate::support::scan::scan;
 use crate::support::{Model, Point, SECOND, normalized, open, run, run_until_idle, shards};
 
-const NOW: u64 = SECOND;
+pub const NOW: u64 = SECOND;
 
-struct Replica {
-    disk: SimDisk,
-    store: Store<SimDisk>,
+pub struct Replica {
+    pub disk: SimDisk,
+    pub store: Store<SimDisk>,
 }
 
 impl Replica {
+    pub fn open_without_reading(disk: SimDisk) -> Self {
+        Self { store: block_on(open(&disk, replica_options())).expect("open failed"), disk }
+    }
+
     fn open(disk: SimDisk) -> Self {
-        let replica = Self { store: block_on(open(&disk, replica_options())).expect("open failed"), disk };
+        let replica = Self::open_without_reading(disk);
         // A read waits for the WAL replay, which must not be interrupted.
         replica.contents();
         replica
     }
 
-    fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         Self::open(SimDisk::new(seed))
     }
 
-    fn crash(&mut self) {
+    pub fn crash(&mut self) {
         *self = Self::open(self.disk.crash());
     }
 
     /// Delivers the event with this number, which determines its version.
-    fn deliver(&self, number: usize, event: &Event) {
+    pub fn deliver(&self, number: usize, event: &Event) {
         run(&self.store, deliver(&self.store, event, version(number), NOW)).expect("delivery failed");
     }
 
@@ -48,17 +52,17 @@ impl Replica {
         state
     }
 
-    fn contents(&self) -> Model {
+    pub fn contents(&self) -> Model {
         normalized(run(&self.store, scan(&self.store, 0, false, 0)).expect("read failed"))
     }
 
-    fn compact(&self, seconds: u64) {
+    pub fn compact(&self, seconds: u64) {
         run(&self.store, run_until_idle(&self.store, NOW + seconds * SECOND))
             .expect("background work failed");
     }
 
     /// Uploads and verifies the files of a transfer.
-    fn receive(&self, source: &Self, shard: ShardRef, transfer: &Transfer) {
+    pub fn receive(&self, source: &Self, shard: ShardRef, transfer: &Transfer) {
         for file in &transfer.manifest.files {
             let read = source.store.read_export(shard, file.id, 0, file.bytes as usize, NOW);
             let mut bytes = run(&source.store, read).expect("read failed");
@@ -95,7 +99,7 @@ impl Replica {
 }
 
 /// Raises the watermark of `replicas[at]` to `fence` in each shard whose replicas all have the same batches.
-fn advance(replicas: &[Replica], at: usize, fence: u64) {
+pub fn advance(replicas: &[Replica], at: usize, fence: u64) {
     for shard in shards() {
         let states: Vec<_> = replicas.iter().map(|replica| replica.state(shard)).collect();
         let required: Coverage = states.iter().flat_map(|state| state.coverage.spans()).copied().collect();
@@ -109,11 +113,11 @@ fn advance(replicas: &[Replica], at: usize, fence: u64) {
     }
 }
 
-fn write(time: i64, seed: u8) -> Event {
+pub fn write(time: i64, seed: u8) -> Event {
     Event::Write(vec![Point { measurement: 0, tag: 0, time, fields: vec![(1, seed)] }])
 }
 
-fn model_of(events: &[Event]) -> Model {
+pub fn model_of(events: &[Event]) -> Model {
     let mut model = Model::new();
     events.iter().for_each(|event| apply(&mut model, event));
     normalized(model)
