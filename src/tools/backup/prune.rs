@@ -60,6 +60,7 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
         unreadable.is_empty()
             && (is_part_key(&it.key) || is_file_key(&it.key) && !needed.contains_key(&it.key))
     });
+    objects.extend(repository.unfinished_snapshots()?);
     if !args.dry_run {
         removed.iter().try_for_each(|entry| repository.remove(entry))?;
         legacy::delete_files(&*repository.storage)?;

@@ -33,7 +33,7 @@ use crate::{Result, failed_to};
 pub(crate) fn run(layout: &mut DataLayout, path: Option<&Path>, is_compressed: bool) -> Result<bool> {
     let scratch = TempDir::new()?;
     if !layout.is_backup {
-        wal::replay_into_overlay(layout, &scratch.path())?;
+        wal::replay_into_overlay(layout, scratch.path())?;
     }
     let shards = layout.shards()?;
     let mut file = match path.filter(|path| *path != Path::new("-")) {

@@ -28,7 +28,7 @@ use tidemark_meta::directory_kind::BACKUP_MARKER;
 use self::files::{FILES_DIR, read_object};
 use self::snapshot::Snapshot;
 use crate::Result;
-use crate::storage::{self, Access, LOCKS_DIR, Lock, Storage};
+use crate::storage::{self, Access, LOCKS_DIR, Lock, Object, Storage};
 
 const SNAPSHOTS_DIR: &str = "snapshots";
 
@@ -192,9 +192,14 @@ impl Repository {
         if entry.is_legacy() {
             return legacy::remove(&*self.storage);
         }
-        // An interrupted write may have left a temporary file.
-        entry.keys().iter().try_for_each(|key| self.storage.delete(&format!("{key}.part")))?;
         entry.keys().iter().try_for_each(|key| self.storage.delete(key))
+    }
+
+    /// Returns the temporary files that interrupted writes of snapshots have left.
+    pub(crate) fn unfinished_snapshots(&self) -> Result<Vec<Object>> {
+        let mut objects = self.storage.list(SNAPSHOTS_DIR)?;
+        objects.retain(|object| object.key.strip_suffix(".part").and_then(Entry::from_key).is_some());
+        Ok(objects)
     }
 
     /// Deletes a file that no snapshot needs.
