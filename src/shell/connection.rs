@@ -440,7 +440,7 @@ fn error_message(text: &str) -> String {
 }
 
 /// Loads the CA certificates from `SSL_CERT_FILE` or the system bundle.
-fn trusted_certificates() -> Vec<Certificate<'static>> {
+pub fn trusted_certificates() -> Vec<Certificate<'static>> {
     let env_path = std::env::var("SSL_CERT_FILE").ok();
     for path in env_path.iter().map(String::as_str).chain(CERTIFICATE_FILES) {
         let Ok(pem) = std::fs::read(path) else { continue };
@@ -456,7 +456,7 @@ fn trusted_certificates() -> Vec<Certificate<'static>> {
 }
 
 /// Percent-encodes a query parameter.
-pub(crate) fn percent_encode(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + text.len() / 8);
     for byte in text.bytes() {
         match byte {

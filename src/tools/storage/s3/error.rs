@@ -1,0 +1,125 @@
+//! The errors of S3 requests: which ones a retry may overcome, and what the operator should do.
+
+use std::io;
+
+use super::config::Config;
+
+/// Limits the text that a server can put into a message.
+const MESSAGE_CHARS_MAX: usize = 400;
+
+/// Error codes that are transient with any status, including 200.
+const TRANSIENT_CODES: [&str; 7] = [
+    "BadDigest",
+    "IncompleteBody",
+    "InternalError",
+    "OperationAborted",
+    "RequestTimeout",
+    "ServiceUnavailable",
+    "SlowDown",
+];
+
+pub(super) type S3Result<T> = Result<T, S3Error>;
+
+#[derive(Debug)]
+pub(super) enum S3Error {
+    /// An error response. `code` and `message` are empty if it has no S3 error document. `region` is the
+    /// bucket's region, if the response names it.
+    Response { status: u16, code: String, message: String, region: Option<String> },
+    /// The connection failed, or the response was cut short.
+    Connection(String),
+    /// Any other error that a retry cannot overcome.
+    Permanent(String),
+}
+
+impl S3Error {
+    pub(super) fn invalid_response(problem: impl std::fmt::Display) -> Self {
+        Self::Permanent(format!("invalid S3 response: {problem}"))
+    }
+
+    pub(super) fn has_code(&self, expected: &str) -> bool {
+        matches!(self, Self::Response { code, .. } if code == expected)
+    }
+
+    pub(super) fn has_status(&self, expected: u16) -> bool {
+        matches!(self, Self::Response { status, .. } if *status == expected)
+    }
+
+    pub(super) fn is_transient(&self) -> bool {
+        match self {
+            // Not Implemented and Insufficient Storage.
+            Self::Response { status: 501 | 507, .. } | Self::Permanent(_) => false,
+            Self::Response { status: 408 | 429 | 500.., .. } | Self::Connection(_) => true,
+            Self::Response { code, .. } => TRANSIENT_CODES.contains(&code.as_str()),
+        }
+    }
+
+    /// Returns the cause and, if one is known, the remedy. The text never contains the secret key or token.
+    pub(super) fn describe(&self, config: &Config) -> String {
+        let origin = config.endpoint.origin();
+        let mut text = match self {
+            Self::Response { status, code, .. } if code.is_empty() => {
+                format!("{origin} returned status {status}")
+            }
+            Self::Response { status, code, message, .. } => {
+                format!("{code} (status {status}): {}", message.trim_end_matches('.'))
+            }
+            Self::Connection(cause) => format!("connection to {origin} failed: {cause}"),
+            Self::Permanent(cause) => cause.clone(),
+        };
+        for secret in config.credentials.token.iter().chain([&config.credentials.secret]) {
+            text = text.replace(secret, "[redacted]");
+        }
+        let text: String = text.chars().filter(|c| !c.is_control()).take(MESSAGE_CHARS_MAX).collect();
+        match self.remedy(config) {
+            Some(remedy) => format!("{text}; {remedy}"),
+            None => text,
+        }
+    }
+
+    fn remedy(&self, config: &Config) -> Option<String> {
+        let Self::Response { status, code, region, .. } = self else { return None };
+        if let (301 | 307 | 400, Some(region)) = (status, region)
+            && *region != config.region
+        {
+            return Some(format!("set AWS_REGION={}", region.escape_debug()));
+        }
+        let remedy = match code.as_str() {
+            "NoSuchBucket" => "create the bucket first",
+            "InvalidAccessKeyId" => "check AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL",
+            "SignatureDoesNotMatch" => "check AWS_SECRET_ACCESS_KEY",
+            "ExpiredToken" | "InvalidToken" => "renew AWS_SESSION_TOKEN",
+            "RequestTimeTooSkewed" => "correct this machine's clock",
+            "AccessDenied" => "check the permissions of the access key",
+            "" if !self.is_transient() => "check that AWS_ENDPOINT_URL names an S3 server",
+            _ => return None,
+        };
+        Some(remedy.to_owned())
+    }
+}
+
+impl From<ureq::Error> for S3Error {
+    fn from(error: ureq::Error) -> Self {
+        match error {
+            ureq::Error::Io(error) => match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+                Some(error @ rustls::Error::InvalidCertificate(_)) => Self::Permanent(format!(
+                    "the server's certificate is not trusted ({error}); for a private CA, set AWS_CA_BUNDLE"
+                )),
+                _ => Self::Connection(error.to_string()),
+            },
+            ureq::Error::Timeout(_) => Self::Connection("timed out".to_owned()),
+            // These messages could quote a header.
+            ureq::Error::Http(_) | ureq::Error::BadUri(_) => {
+                Self::Permanent("the key or the credentials contain invalid characters".to_owned())
+            }
+            ureq::Error::BodyExceedsLimit(bytes) => {
+                Self::invalid_response(format!("more than {bytes} bytes"))
+            }
+            error => Self::Connection(error.to_string()),
+        }
+    }
+}
+
+/// Converts an error from reading the local file of an upload.
+pub(super) fn file_error(error: io::Error) -> S3Error {
+    S3Error::Permanent(format!("failed to read the local file: {error}"))
+}

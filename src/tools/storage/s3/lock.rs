@@ -1,0 +1,254 @@
+//! Repository locks, as objects named `<mode>-<random id>.lock`.
+//!
+//! A process writes its lock and then lists the others. Of two processes that start together, at least one
+//! sees the other and gives up. A thread rewrites the lock periodically. All times are on the server's clock,
+//! which keeps running while a client is suspended:
+//!
+//! ```text
+//! last write         + LEASE                  + STALE_AFTER
+//! |-- the lock is held --|-- the holder has lost it --|-- others ignore and delete it
+//! ```
+//!
+//! The gap gives the requests that a holder started during its lease time to finish.
+
+use std::fs;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::Instant;
+
+use chrono::{DateTime, TimeDelta, Utc};
+use flume::{Receiver, RecvTimeoutError, Sender};
+use serde::{Deserialize, Serialize};
+use ureq::http::Method;
+
+use super::client::{Client, Payload, Request, Response};
+use super::error::{S3Error, S3Result};
+use super::listing;
+use super::upload::random_id;
+use crate::Result;
+
+const LEASE: TimeDelta = TimeDelta::minutes(5);
+const STALE_AFTER: TimeDelta = TimeDelta::minutes(2 * LEASE.num_minutes());
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    Read,
+    Add,
+    Delete,
+}
+
+impl Mode {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Add => "add",
+            Self::Delete => "delete",
+        }
+    }
+
+    /// Returns `None` if `key` is not the key of a lock.
+    fn of_key(dir: &str, key: &str) -> Option<Self> {
+        let (name, id) = key.strip_prefix(dir)?.strip_prefix('/')?.strip_suffix(".lock")?.split_once('-')?;
+        let is_id = id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        [Self::Read, Self::Add, Self::Delete].into_iter().find(|mode| is_id && mode.name() == name)
+    }
+
+    fn excludes(self, other: Self) -> bool {
+        matches!((self, other), (Self::Delete, _) | (_, Self::Delete) | (Self::Add, Self::Add))
+    }
+}
+
+/// The contents of a lock, in JSON.
+#[derive(Serialize, Deserialize)]
+struct Holder {
+    host: String,
+    pid: i32,
+    /// The boot id and the PID namespace, within which `pid` has a meaning. `None` if `/proc` is missing.
+    pid_scope: Option<String>,
+}
+
+impl Holder {
+    fn this_process() -> Self {
+        let read =
+            |name| Some(fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().to_owned());
+        let scope = read("random/boot_id").zip(fs::read_link("/proc/self/ns/pid").ok());
+        Self {
+            host: read("hostname").unwrap_or_default(),
+            pid: std::process::id().cast_signed(),
+            pid_scope: scope.map(|(boot_id, namespace)| format!("{boot_id} {}", namespace.display())),
+        }
+    }
+
+    /// Returns true only if the holder ran on this machine and has exited.
+    fn is_dead(&self) -> bool {
+        let local = Self::this_process();
+        if local.pid_scope.is_none()
+            || self.pid_scope != local.pid_scope
+            || self.host != local.host
+            || self.pid <= 0
+        {
+            return false;
+        }
+        // SAFETY: `kill` takes no pointers, and signal 0 only tests whether the process exists.
+        let is_gone = unsafe { libc::kill(self.pid, 0) } != 0
+            && std::io::Error::last_os_error().raw_os_error() == Some(libc::ESRCH);
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        is_gone || status.contains("\nState:\tZ")
+    }
+}
+
+/// This process's lock object. Dropping it deletes the object.
+struct Lease {
+    client: Arc<Client>,
+    key: String,
+    contents: Vec<u8>,
+    /// The time of the last write that arrived while the lock was still held.
+    written: DateTime<Utc>,
+}
+
+impl Lease {
+    fn create(client: &Arc<Client>, dir: &str, mode: Mode) -> S3Result<Self> {
+        let key = format!("{dir}/{}-{}.lock", mode.name(), random_id()?);
+        let contents = serde_json::json!(Holder::this_process()).to_string().into_bytes();
+        let written = write(client, &key, &contents)?;
+        Ok(Self { client: client.clone(), key, contents, written })
+    }
+
+    fn check_age(&self, now: DateTime<Utc>) -> S3Result<()> {
+        match now - self.written {
+            age if age < LEASE => Ok(()),
+            age => Err(S3Error::Permanent(format!(
+                "it was not refreshed for {} minutes and may have been taken over; run the command again",
+                age.num_minutes()
+            ))),
+        }
+    }
+
+    fn check(&self) -> S3Result<()> {
+        match self.client.head(&self.key)? {
+            Some(head) => self.check_age(head.date()?),
+            None => {
+                Err(S3Error::Permanent("another process has removed it; run the command again".to_owned()))
+            }
+        }
+    }
+
+    fn refresh(&mut self) -> S3Result<()> {
+        self.check()?;
+        let now = write(&self.client, &self.key, &self.contents)?;
+        // A delayed write may have recreated a lock that was taken over in the meantime.
+        self.check_age(now)?;
+        self.written = now;
+        Ok(())
+    }
+
+    /// Refreshes the lock and answers checks until their channel is closed.
+    fn maintain(mut self, checks: &Receiver<Sender<Result<()>>>) {
+        let interval = self.client.config.lock_refresh;
+        let mut next_refresh = Instant::now() + interval;
+        loop {
+            match checks.recv_deadline(next_refresh) {
+                Ok(reply) => {
+                    drop(reply.send(self.check().map_err(self.client.failed_to("keep the lock", &self.key))))
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
+            if Instant::now() >= next_refresh {
+                // If refreshes keep failing, the lease runs out and `check` reports it.
+                let _ = self.refresh();
+                next_refresh = Instant::now() + interval;
+            }
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        remove(&self.client, &self.key);
+    }
+}
+
+/// Writes a lock and returns the server's time.
+fn write(client: &Client, key: &str, contents: &[u8]) -> S3Result<DateTime<Utc>> {
+    client.send(&Request::object(Method::PUT, key).payload(Payload::bytes(contents)))?.date()
+}
+
+/// Ignores failures, because a lock that is left behind becomes stale.
+fn remove(client: &Client, key: &str) {
+    let _ = client.delete(&Request::object(Method::DELETE, key).best_effort());
+}
+
+/// Fails if a live lock other than `own_key` excludes `mode`. Deletes stale locks, unless `own_key` is
+/// `None`.
+fn check_other_locks(client: &Client, dir: &str, mode: Mode, own_key: Option<&str>) -> Result<()> {
+    for entry in listing::objects(client, dir).map_err(client.failed_to("list", dir))? {
+        let Some(other) = Mode::of_key(dir, &entry.key).filter(|_| Some(&*entry.key) != own_key) else {
+            continue;
+        };
+        let read = |response: Response| Ok((response.age()?, response.into_bytes()?));
+        let Some((age, contents)) =
+            client.get(&entry.key, read).map_err(client.failed_to("read", &entry.key))?
+        else {
+            continue;
+        };
+        let holder = serde_json::from_slice::<Holder>(&contents).ok();
+        if age >= STALE_AFTER || holder.as_ref().is_some_and(Holder::is_dead) {
+            if holder.is_some() && own_key.is_some() {
+                remove(client, &entry.key);
+            }
+        } else if mode.excludes(other) {
+            let holder = holder.map_or_else(String::new, |holder| {
+                format!(" (pid {} on {})", holder.pid, holder.host.escape_debug())
+            });
+            return Err(format!(
+                "{} is in use by another process{holder}; wait for it to finish. If it has died, its lock {} \
+                 expires within {} minutes",
+                client.config.location(""),
+                entry.key,
+                (STALE_AFTER - age).num_minutes() + 1,
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(super) struct S3Lock {
+    /// The channel to the thread that owns the [`Lease`], and that thread. `None` only while being dropped.
+    thread: Option<(Sender<Sender<Result<()>>>, JoinHandle<()>)>,
+}
+
+impl S3Lock {
+    /// Returns `None` if the lock is only for reading and the server does not accept writes.
+    pub(super) fn acquire(client: &Arc<Client>, dir: &str, mode: Mode) -> Result<Option<Self>> {
+        let lease = match Lease::create(client, dir, mode) {
+            // A restore must work with read-only credentials, and from a server that is full.
+            Err(S3Error::Response { .. }) if mode == Mode::Read => {
+                return check_other_locks(client, dir, mode, None).map(|()| None);
+            }
+            result => result.map_err(client.failed_to("lock", ""))?,
+        };
+        check_other_locks(client, dir, mode, Some(&lease.key))?;
+        let (sender, checks) = flume::bounded(1);
+        let thread = thread::Builder::new().name("s3-lock".to_owned()).spawn(move || lease.maintain(&checks));
+        let thread =
+            thread.map_err(|error| format!("failed to lock {}: {error}", client.config.location("")))?;
+        Ok(Some(Self { thread: Some((sender, thread)) }))
+    }
+
+    /// Asks the server whether the lock is still held. Costs one request.
+    pub(super) fn confirm(&self) -> Result<()> {
+        let (reply, result) = flume::bounded(1);
+        let sent = self.thread.as_ref().and_then(|(checks, _)| checks.send(reply).ok());
+        sent.and_then(|()| result.recv().ok()).ok_or("the thread that refreshes the lock has stopped")?
+    }
+}
+
+impl Drop for S3Lock {
+    fn drop(&mut self) {
+        if let Some((checks, thread)) = self.thread.take() {
+            drop(checks);
+            let _ = thread.join();
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! A storage in an S3 bucket, on AWS or on a compatible server. The server must list and return an object as
+//! soon as it has acknowledged the write.
+//!
+//! ```text
+//! listing, download, upload, lock   the operations
+//! client                            HTTP requests, timeouts and retries
+//! config, signature, xml, error     the URL and AWS_* variables; the protocol's formats
+//! ```
+
+mod client;
+mod config;
+mod download;
+mod error;
+mod listing;
+mod lock;
+mod signature;
+#[cfg(test)]
+mod tests;
+mod upload;
+mod xml;
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use ureq::http::Method;
+
+use self::client::{Client, Payload, Request};
+use self::config::Config;
+use self::download::Download;
+use self::lock::{Mode, S3Lock};
+use super::{Access, LOCKS_DIR, Lock, Object, Storage};
+use crate::{Result, failed_to};
+
+pub(super) struct S3Storage {
+    client: Arc<Client>,
+}
+
+impl S3Storage {
+    /// `path` is the URL without `s3://`. Reads the `AWS_*` variables, but sends no request.
+    pub(super) fn new(path: &str) -> Result<Self> {
+        Config::new(path, &|name| std::env::var(name).ok()).map(Self::with_config)
+    }
+
+    fn with_config(config: Config) -> Self {
+        Self { client: Arc::new(Client::new(config)) }
+    }
+}
+
+impl Lock for S3Lock {
+    fn check(&self) -> Result<()> {
+        self.confirm()
+    }
+}
+
+/// Stands in for the lock of a reader that may not write to the bucket.
+struct NoLock;
+
+impl Lock for NoLock {
+    fn check(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
+impl Storage for S3Storage {
+    fn location(&self, key: &str) -> String {
+        self.client.config.location(key)
+    }
+
+    fn top_level_names(&self) -> Result<Vec<String>> {
+        listing::top_level_names(&self.client).map_err(self.client.failed_to("list", ""))
+    }
+
+    fn list(&self, dir: &str) -> Result<Vec<Object>> {
+        let entries = listing::objects(&self.client, dir).map_err(self.client.failed_to("list", dir))?;
+        Ok(entries
+            .into_iter()
+            .map(|entry| Object { key: entry.key, bytes: entry.bytes, stamp: entry.etag })
+            .collect())
+    }
+
+    fn stat(&self, key: &str) -> Result<Option<Object>> {
+        let stat = || {
+            let Some(head) = self.client.head(key)? else { return Ok(None) };
+            Ok(Some(Object { key: key.to_owned(), bytes: head.content_length()?, stamp: head.etag()? }))
+        };
+        stat().map_err(self.client.failed_to("stat", key))
+    }
+
+    fn open(&self, key: &str) -> Result<Option<Box<dyn Read + Send + '_>>> {
+        let download = Download::start(&self.client, key).map_err(self.client.failed_to("read", key))?;
+        Ok(download.map(|download| Box::new(download) as _))
+    }
+
+    fn put(&self, key: &str, bytes: &[u8]) -> Result<()> {
+        let request = Request::object(Method::PUT, key).payload(Payload::bytes(bytes));
+        self.client.send(&request).map(drop).map_err(self.client.failed_to("write", key))
+    }
+
+    fn put_file(&self, key: &str, path: &Path) -> Result<()> {
+        let file = File::open(path).map_err(failed_to("open", path))?;
+        upload::upload(&self.client, key, &file).map_err(self.client.failed_to("write", key))?;
+        fs::remove_file(path).map_err(failed_to("delete", path))
+    }
+
+    fn delete(&self, key: &str) -> Result<()> {
+        self.client
+            .delete(&Request::object(Method::DELETE, key))
+            .map_err(self.client.failed_to("delete", key))
+    }
+
+    fn abort_uploads(&self, is_ours: &dyn Fn(&str) -> bool) -> Result<()> {
+        let uploads =
+            listing::uploads(&self.client).map_err(self.client.failed_to("list the uploads to", ""))?;
+        uploads.iter().filter(|(key, _)| is_ours(key)).try_for_each(|(key, id)| {
+            let request = upload::abort_request(key, id);
+            self.client.delete(&request).map_err(self.client.failed_to("abort an upload of", key))
+        })
+    }
+
+    fn local_path(&self, _: &str) -> Option<PathBuf> {
+        None
+    }
+
+    fn lock(&self, access: Access) -> Result<Box<dyn Lock>> {
+        let mode = match access {
+            Access::Read => Mode::Read,
+            Access::Add => Mode::Add,
+            Access::Delete => Mode::Delete,
+        };
+        Ok(match S3Lock::acquire(&self.client, LOCKS_DIR, mode)? {
+            Some(lock) => Box::new(lock),
+            None => Box::new(NoLock),
+        })
+    }
+}
