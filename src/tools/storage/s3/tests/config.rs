@@ -55,8 +55,7 @@ fn credentials_come_from_the_selected_profile() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let text = "[default]\naws_access_key_id=a\naws_secret_access_key=b\n\n[sso]\nregion=x\n\
                 [nightly] # backups\n# aws_access_key_id = old\n\
-                aws_access_key_id = c\naws_secret_access_key = d\naws_session_token
-                # = e==\n";
+                aws_access_key_id = c\naws_secret_access_key = d\naws_session_token = e==\n";
     std::fs::write(&file, text).unwrap();
     let load = |profile| {
         let path = ("AWS_SHARED_CREDENTIALS_FILE", file.path().to_str().unwrap());
