@@ -4,6 +4,7 @@
 use std::io::{BufReader, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine;
@@ -22,6 +23,8 @@ use super::socket::{SocketConnector, WaitHooks};
 
 /// Maximum number of bytes to read from an error response.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
+
+const OCTET_STREAM: &str = "application/octet-stream";
 
 /// Locations of the CA bundle on common Linux distributions.
 const CERTIFICATE_FILES: [&str; 3] =
@@ -63,7 +66,7 @@ impl Address {
     }
 
     /// Returns the address as a URL without a trailing slash.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         let scheme = if self.ssl { "https" } else { "http" };
         let host = match self.host.contains(':') {
             true => format!("[{}]", self.host),
@@ -149,6 +152,10 @@ pub(crate) struct WriteTarget {
 pub struct Connection {
     agent: Agent,
     target: Arc<Target>,
+    /// The time limit of requests that do not have their own.
+    timeout: Option<Duration>,
+    /// Shared by all clones.
+    has_exchanged: Arc<AtomicBool>,
     pub wait_hooks: WaitHooks,
 }
 
@@ -173,7 +180,7 @@ impl Connection {
         let connector = SocketConnector { unix: target.unix.clone(), wait_hooks: wait_hooks.clone() }
             .chain(RustlsConnector::default());
         let agent = Agent::with_parts(config, connector, DefaultResolver::default());
-        Self { agent, target: Arc::new(target), wait_hooks }
+        Self { agent, target: Arc::new(target), timeout: None, has_exchanged: Arc::default(), wait_hooks }
     }
 
     pub fn target(&self) -> &Target {
@@ -185,6 +192,16 @@ impl Connection {
         let target =
             Target { username: username.to_owned(), password: password.to_owned(), ..(*self.target).clone() };
         Self { target: Arc::new(target), ..self.clone() }
+    }
+
+    /// Returns a connection to the same server whose requests fail after `timeout`.
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Returns whether the server has accepted an [`exchange`](Self::exchange) of this connection or a clone.
+    pub fn has_exchanged(&self) -> bool {
+        self.has_exchanged.load(Ordering::Relaxed)
     }
 
     /// Pings the server and returns its version, if it reports one.
@@ -256,7 +273,8 @@ impl Connection {
         Err(RequestError::Rejected { status, message: error_message(&body), body, retry_after })
     }
 
-    /// Sends a binary request and returns the response body. Any status other than 200 is an error.
+    /// Sends a binary request and returns the response body. Any status other than 200 is an error, and so
+    /// is a response that is not binary.
     pub fn exchange(
         &self,
         method: &str,
@@ -264,10 +282,10 @@ impl Connection {
         parameters: &[(&str, &str)],
         body: Option<&[u8]>,
     ) -> Result<Vec<u8>, RequestError> {
-        let body = body.map(|bytes| (bytes, "application/octet-stream"));
+        let body = body.map(|bytes| (bytes, OCTET_STREAM));
         let response = self.send(method, path, parameters, body, None)?;
         let status = response.status().as_u16();
-        if status != 200 {
+        if status != 200 || response.headers().get("content-type").is_none_or(|kind| kind != OCTET_STREAM) {
             let body = read_error_body(response);
             return Err(RequestError::Rejected {
                 status,
@@ -276,6 +294,7 @@ impl Connection {
                 retry_after: None,
             });
         }
+        self.has_exchanged.store(true, Ordering::Relaxed);
         let mut bytes = Vec::new();
         let read = response.into_body().into_reader().read_to_end(&mut bytes);
         read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
@@ -307,6 +326,7 @@ impl Connection {
         if let Some((_, content_type)) = body {
             request = request.header("Content-Type", content_type);
         }
+        let timeout = timeout.or(self.timeout);
         let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(error.to_string());
         let result = match body {
             Some((bytes, _)) => {

@@ -48,4 +48,5 @@ mod start;
 mod statistics;
 mod subscription;
 mod support;
+mod tool_connections;
 mod write_and_query;

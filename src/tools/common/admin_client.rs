@@ -1,5 +1,6 @@
 //! HTTP client for the server that a tool reads from or writes to. Requests to `/move/*` are idempotent, and
-//! are retried after connection failures and temporary overload.
+//! are retried after a lost connection or temporary overload. Failures that waiting cannot fix are returned
+//! at once; see [`request_failure`].
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,6 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::Duration;
 
+use tidemark_cli::errln;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec};
@@ -14,6 +16,7 @@ use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 
+use super::request_failure;
 use crate::{Result, failed_to};
 
 /// Bytes uploaded per request.
@@ -22,6 +25,10 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Attempts per request. With exponential backoff, the pauses add up to about 50 seconds.
 const MAX_ATTEMPTS: u32 = 10;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Time allowed for the ping that precedes the first request. Other requests have no time limit, because the
+/// server may have to flush or verify a large file.
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fields per request, limited because their names may be long.
 const MAX_FIELDS_PER_REQUEST: usize = 1024;
@@ -175,7 +182,8 @@ fn decode_response<T: BinaryCodec>(bytes: &[u8]) -> Result<T> {
     binary::decode_exact(bytes).map_err(|error| format!("invalid response from the server: {}", error.0))
 }
 
-/// Sends a request, retrying temporary failures with exponential backoff.
+/// Sends a request, retrying temporary failures with exponential backoff. Prints a note before the first
+/// retry.
 fn request(
     connection: &Connection,
     method: &str,
@@ -198,6 +206,14 @@ fn request_with(
     let values: Vec<String> = parameters.iter().map(|(_, value)| value.to_string()).collect();
     let names = parameters.iter().map(|(name, _)| *name);
     let parameters: Vec<(&str, &str)> = names.zip(values.iter().map(String::as_str)).collect();
+    let target = connection.target();
+    // A server that has never responded is not worth waiting for, because the address is probably wrong.
+    let is_first = !connection.has_exchanged();
+    let version = match is_first {
+        true => connection.with_timeout(PING_TIMEOUT).ping(),
+        false => Ok(None),
+    };
+    let version = version.map_err(|failure| request_failure::explain_unreachable(target, &failure))?;
     let mut backoff = INITIAL_BACKOFF;
     let mut attempts = 0;
     loop {
@@ -206,12 +222,22 @@ fn request_with(
             Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
-        let is_retryable = matches!(
-            &failure,
-            RequestError::Unreachable(_) | RequestError::Rejected { status: 429 | 502.., .. }
-        );
-        if !is_retryable || attempts == MAX_ATTEMPTS || retry == RetryPolicy::Never {
-            return Err(failure.to_string());
+        if is_first
+            && let Some(error) = request_failure::explain_refusal(target, version.as_deref(), &failure)
+        {
+            return Err(error);
+        }
+        let node = parameters.iter().find(|(name, _)| *name == "node").map(|(_, id)| *id);
+        let reason = request_failure::temporary_reason(target, node, &failure)?;
+        if retry == RetryPolicy::Never {
+            return Err(reason);
+        }
+        if attempts == MAX_ATTEMPTS {
+            return Err(format!("{reason} (gave up after {attempts} attempts)"));
+        }
+        if attempts == 1 {
+            let total_wait = INITIAL_BACKOFF * (2u32.pow(MAX_ATTEMPTS - 1) - 1);
+            errln!("note: {reason}; retrying for up to {} s", total_wait.as_secs());
         }
         std::thread::sleep(backoff);
         backoff *= 2;

@@ -7,6 +7,7 @@ pub(crate) mod influxdb_dir;
 pub(crate) mod login;
 pub(crate) mod offline_server;
 pub(crate) mod owned_dir;
+mod request_failure;
 pub(crate) mod shard_groups;
 pub(crate) mod shard_writer;
 pub(crate) mod subscriptions;
