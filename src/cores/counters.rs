@@ -113,4 +113,6 @@ pub struct CoreStats {
     pub meta_voters: u64,
     /// The number of unacknowledged loss reports. Zero except on core 0.
     pub loss_reports: u64,
+    /// When the last complete backup of the cluster ended, in nanoseconds, or 0 if there was none.
+    pub last_backup_ns: u64,
 }

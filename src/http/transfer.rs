@@ -97,6 +97,7 @@ impl Http {
             | Command::CreateShardGroupWithRange { shards_per_node, .. } => {
                 *shards_per_node = self.config.engine.shards_per_node;
             }
+            Command::RecordBackup { now } => *now = self.cores.runtime().wall_ns(),
             Command::CreateDatabase { .. }
             | Command::CreateRetentionPolicy { .. }
             | Command::AlterRetentionPolicy { .. }

@@ -277,6 +277,10 @@ pub enum Command {
     AcknowledgeLoss {
         id: Option<u64>,
     },
+    /// Records that a complete backup ended at `now`, unless a later one is already recorded.
+    RecordBackup {
+        now: i64,
+    },
 }
 
 /// The object that [`Command::Drop`] drops.

@@ -37,6 +37,8 @@ pub struct ClusterMeta {
     pub losses: Arc<Losses>,
     /// Past deletes and drops, sorted by version.
     pub removals: Arc<Vec<Removal>>,
+    /// When the last complete backup ended, in nanoseconds, or 0 if there was none. It never decreases.
+    pub last_backup: i64,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.

@@ -198,7 +198,7 @@ fn with_aliases(mut metrics: Vec<Metric>) -> Vec<Metric> {
     metrics
 }
 
-/// Returns the metrics that have a value for each core.
+/// Returns the metrics that are computed from the statistics of the cores.
 pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     let mut metrics = Vec::new();
     let mut push = |name: &str, help: &str, value: &dyn Fn(&CoreStats) -> u64| {
@@ -220,10 +220,16 @@ pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
     push("meta_voters_now", "nodes that vote on metadata changes, reported by core 0", &|core| {
         core.meta_voters
     });
+    let last_backup = Metric::new(
+        "tidemark_last_backup_timestamp_seconds".to_owned(),
+        "Unix time at which the last complete backup of the cluster ended, or 0 if there was none",
+        vec![cores.iter().map(|core| core.last_backup_ns).max().unwrap_or(0)],
+    );
+    metrics.push(Metric { is_per_core: false, ..last_backup });
     with_aliases(metrics)
 }
 
-/// Returns the metrics that have one value for the whole process.
+/// Returns the operating system's metrics for the whole process.
 pub(crate) fn process_metrics() -> Vec<Metric> {
     let metric = |name: &str, help, value| Metric {
         is_per_core: false,

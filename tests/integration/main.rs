@@ -21,6 +21,7 @@ mod inputs;
 mod inspect;
 mod kill;
 mod large_requests;
+mod last_backup;
 mod limits;
 mod machine;
 mod malformed;

@@ -303,6 +303,7 @@ impl<D: Disk> Server<D> {
         let mut stats = CoreStats {
             loss_reports: self.meta_store.as_ref().map_or(0, |meta| meta.current().losses.count()),
             meta_voters: self.meta_store.as_ref().map_or(0, |meta| meta.voters() as u64),
+            last_backup_ns: self.cores.view().current().last_backup as u64,
             counters: self.cores.counters().values(),
             store: self.store.stats(),
             ..CoreStats::default()

@@ -236,6 +236,10 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             Ok(losses::report(meta, *node, *cause, shards, *now))
         }
         Command::AcknowledgeLoss { id } => losses::acknowledge(meta, *id),
+        Command::RecordBackup { now } => {
+            meta.last_backup = meta.last_backup.max(*now);
+            Ok(Outcome::default())
+        }
     }
 }
 

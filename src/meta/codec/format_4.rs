@@ -21,9 +21,18 @@ pub(super) struct Additions {
     removals: Arc<Vec<Removal>>,
     /// The `replica_ranges` of each continuous query run, in order.
     replica_ranges: Vec<Vec<(TimeRange, Version)>>,
+    last_backup: i64,
 }
 
-binary_struct!(Additions { feature_level, members, last_deletes, losses, removals, replica_ranges });
+binary_struct!(Additions {
+    feature_level,
+    members,
+    last_deletes,
+    losses,
+    removals,
+    replica_ranges,
+    last_backup
+});
 binary_struct!(Removal { database, retention_policy, measurement, time, version, last_shard });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
 binary_struct!(LossReport { id, node, cause, detected_at, shards });
@@ -97,11 +106,13 @@ impl Additions {
             losses: Arc::clone(&meta.losses),
             removals: Arc::clone(&meta.removals),
             replica_ranges: meta.continuous_query_runs.iter().map(|run| run.replica_ranges.clone()).collect(),
+            last_backup: meta.last_backup,
         }
     }
 
     pub(super) fn add_to(self, mut meta: ClusterMeta) -> ClusterMeta {
         (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
+        meta.last_backup = self.last_backup;
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             ((info.incarnation, info.feature_level), info.superseded) = added;
         }

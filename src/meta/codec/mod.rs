@@ -119,7 +119,8 @@ format_3_struct!(ClusterMeta {
     members;
     feature_level,
     losses,
-    removals
+    removals,
+    last_backup
 });
 format_3_struct!(MemberInfo { node, token, member, version; incarnation, superseded, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });
@@ -212,6 +213,7 @@ binary_command! {
     48 => PlaceOwners { owners },
     60 => Drop { version, target },
     61 => RecordContinuousQueryProgress { runs },
+    62 => RecordBackup { now },
 }
 
 #[cfg(test)]
@@ -360,6 +362,18 @@ pub(super) mod tests {
         (meta.feature_level, meta.members[0].incarnation, meta.members[0].feature_level) = (1, 2, 3);
         assert!(meta.losses.count() == 1 && meta.live_shards().all(|(group, _)| group.last_delete == (8, 1)));
         assert_eq!(decode_meta(&encode_meta(&meta)), Ok(meta));
+    }
+
+    #[test]
+    fn last_backup_never_decreases_and_is_not_in_format_3() {
+        let mut meta = ClusterMeta::default();
+        for (now, expected) in [(-1, 0), (7, 7), (5, 7), (9, 9)] {
+            let command = Command::RecordBackup { now };
+            assert_eq!(decode_command(&encode_command(&command)).as_ref(), Ok(&command));
+            apply(&mut meta, &command).expect("failed to apply the command");
+            assert_eq!(decode_meta(&encode_meta(&meta)).map(|meta| meta.last_backup), Ok(expected));
+        }
+        assert_eq!(encode_meta_format_3(&meta), [3, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     #[test]

@@ -193,6 +193,9 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     }
     let mut backup = Backup::new(&server, &directory, rate, &backup_point);
     let is_complete = backup.fetch_all(&meta, previous.as_ref())?;
+    if is_complete && let Err(error) = server.record_backup() {
+        errln!("note: {error}");
+    }
     if !is_portable {
         directory.delete("", |name| name == FIRST_RUN_FILE)?;
         return Ok(is_complete);

@@ -30,6 +30,9 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// server may have to flush or verify a large file.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time allowed for recording a backup. It covers a leader election.
+const RECORD_BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Fields per request, limited because their names may be long.
 const MAX_FIELDS_PER_REQUEST: usize = 1024;
 
@@ -49,6 +52,24 @@ impl AdminClient {
     pub(crate) fn propose(&self, command: &Command) -> Result<u64> {
         let response = request(&self.connection, "POST", "catalogue", &[], Some(&encode_command(command)))?;
         decode_response(&response)
+    }
+
+    /// Records that a complete backup has just ended, for the server's metrics. Makes a single attempt. Fails
+    /// if the server's release does not record backups.
+    pub(crate) fn record_backup(&self) -> Result<()> {
+        // The server replaces the time with that of its own clock.
+        let command = encode_command(&Command::RecordBackup { now: 0 });
+        let connection = self.connection.with_timeout(RECORD_BACKUP_TIMEOUT);
+        let reason = match connection.exchange("POST", "move/catalogue", &[], Some(&command)) {
+            Ok(_) => return Ok(()),
+            Err(RequestError::Rejected { status: 400, message, .. })
+                if message.ends_with("unknown command") =>
+            {
+                "the server's release does not have this metric".to_owned()
+            }
+            Err(failure) => failure.to_string(),
+        };
+        Err(format!("failed to update tidemark_last_backup_timestamp_seconds: {reason}"))
     }
 
     /// Returns the server's free disk space in bytes.

@@ -72,7 +72,8 @@ impl LocalStorage {
     fn names(&self, dir: &str) -> Result<Vec<String>> {
         let path = self.root.join(dir);
         let entries = unless_missing(fs::read_dir(&path)).map_err(failed_to("list", &path))?;
-        let names = entries.into_iter().flatten().map(|entry| Ok(entry?.file_name().to_string_lossy().into()));
+        let names =
+            entries.into_iter().flatten().map(|entry| Ok(entry?.file_name().to_string_lossy().into()));
         names.collect::<io::Result<_>>().map_err(failed_to("list", &path))
     }
 
@@ -103,7 +104,11 @@ impl LocalStorage {
 
 impl Storage for LocalStorage {
     fn location(&self, key: &str) -> String {
-        if key.is_empty() { self.root.display().to_string() } else { self.root.join(key).display().to_string() }
+        if key.is_empty() {
+            self.root.display().to_string()
+        } else {
+            self.root.join(key).display().to_string()
+        }
     }
 
     fn top_level_names(&self) -> Result<Vec<String>> {
