@@ -12,6 +12,7 @@ use super::reject_watch::RejectWatch;
 use super::request_track::RequestTracker;
 use super::throttle::Throttle;
 use crate::auth::credentials::Credentials;
+use crate::cluster::rpc::log_limit::LogRateLimiter;
 use crate::cores::Cores;
 use crate::statement::executor::Executor;
 use crate::write::{WriteBackend, Writer};
@@ -41,6 +42,8 @@ pub(crate) struct Http {
     pub(super) credentials: Rc<Credentials>,
     pub request_tracker: RequestTracker,
     pub(super) reject_watch: RejectWatch,
+    /// Limits the warnings about subscription loops, by database.
+    pub(super) loop_log_limiter: LogRateLimiter,
     pub(super) writer: Rc<Writer<WriteBackend>>,
     pub(super) executor: Executor,
     /// Wall-clock time of startup, in nanoseconds.
@@ -60,6 +63,7 @@ impl Http {
             throttle: Throttle::new(&config.http, cores.count()),
             request_tracker: RequestTracker::default(),
             reject_watch: RejectWatch::default(),
+            loop_log_limiter: LogRateLimiter::default(),
             started_ns: cores.runtime().wall_ns(),
             cores,
             config,

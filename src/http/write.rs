@@ -11,6 +11,7 @@ use tidemark_net::pool::Reservation;
 use super::{Head, Http, reply};
 use crate::cores::counters::{self, GaugeGuard};
 use crate::error::ApiError;
+use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
 use crate::write::{Consistency, StreamingWrite, WriteBackend, WriteError, WriteRequest, WriteSummary};
 
 /// Bytes of a body that `write-tracing` logs.
@@ -104,6 +105,13 @@ impl Http {
 
         self.authorize_console_change(head)?;
         let consistency = self.authorize_target(head, &target, user).await?;
+        let path = match head.parts.headers.get(FORWARDED_BY) {
+            Some(value) => ForwardPath::parse(value.as_bytes()).map_err(ApiError::bad_request)?,
+            None => ForwardPath::default(),
+        };
+        if path.contains(self.cores.view().current().cluster_id) {
+            return self.discard_looped_write(head, &target, body).await;
+        }
         let is_long = content_length(&head.parts.headers).is_none_or(|bytes| bytes >= STREAMING_BYTES_MIN);
         if is_long
             && Encoding::from_headers(&head.parts.headers) == Encoding::Identity
@@ -126,11 +134,31 @@ impl Http {
         }
         counters::add(&counters.write_request_bytes, body.len() as u64);
         let request = self.write_request(&target, consistency, head);
-        let written = self.writer.write_lines(&request, &body).await;
+        let written = self.writer.write_forwarded_lines(&request, &body, path).await;
         self.record_rejects(head, &request, Some(&*body), &written);
         let written = self.record_write_result(written);
         counters::add(&counters.write_requests_ns, self.cores.runtime().monotonic_ns() - started_ns);
         written.map(|()| reply::no_content())
+    }
+
+    /// Discards a write that this cluster has already stored and forwarded. The response is a success,
+    /// because two clusters may subscribe to each other on purpose.
+    async fn discard_looped_write(
+        &self,
+        head: &Head,
+        target: &WriteTarget<'_>,
+        body: RequestBody,
+    ) -> Result<Response<ResponseBody>, ApiError> {
+        // Read the body, so that the connection can be reused.
+        self.read_body(head, body).await?;
+        if self.loop_log_limiter.try_acquire(target.database, self.cores.runtime().wall_ns()) {
+            tracing::warn!(
+                database = target.database,
+                retention_policy = target.retention_policy,
+                "discarding writes that a subscription sent back to this cluster; check SHOW SUBSCRIPTIONS"
+            );
+        }
+        Ok(reply::no_content())
     }
 
     /// Checks the database, privilege and consistency level, in InfluxDB's order, and returns the consistency

@@ -19,6 +19,7 @@
 pub(crate) mod consistency;
 pub(crate) mod error;
 mod field_types;
+pub(crate) mod forward_path;
 pub(crate) mod late_points;
 pub(crate) mod local_cores;
 pub(crate) mod rejects;
@@ -40,6 +41,7 @@ use tidemark_line_protocol::{Options, Parser, Points, Precision, Scratch, Sink, 
 use tidemark_meta::{ClusterMeta, MetaError};
 use tidemark_runtime::retention_clock::retention_time;
 
+use forward_path::ForwardPath;
 use router::{DroppedPoints, Router};
 use stream_queue::StreamQueue;
 
@@ -200,10 +202,20 @@ impl<B: Backend> Writer<B> {
         request: &WriteRequest<'_>,
         body: &[u8],
     ) -> Result<WriteSummary, WriteError> {
+        self.write_forwarded_lines(request, body, ForwardPath::default()).await
+    }
+
+    /// Like [`write_lines`](Self::write_lines), for a body that has passed through the clusters in `path`.
+    pub(crate) async fn write_forwarded_lines(
+        &self,
+        request: &WriteRequest<'_>,
+        body: &[u8],
+        path: ForwardPath,
+    ) -> Result<WriteSummary, WriteError> {
         self.admit(request.consistency).await?;
         let mut buffers = self.take_buffers();
         let result = self.parse_and_send_lines(request, body, &mut buffers).await;
-        self.notify_observers(request, Body::Lines(body), &mut buffers).await;
+        self.notify_observers(request, Body::Lines(body), path, &mut buffers).await;
         self.return_buffers(buffers);
         result
     }
@@ -226,7 +238,7 @@ impl<B: Backend> Writer<B> {
         self.admit(request.consistency).await?;
         let mut buffers = self.take_buffers();
         let result = self.route_and_send_points(request, points, &mut buffers.router).await;
-        self.notify_observers(request, Body::Points(points), &mut buffers).await;
+        self.notify_observers(request, Body::Points(points), ForwardPath::default(), &mut buffers).await;
         self.return_buffers(buffers);
         result
     }
@@ -308,7 +320,13 @@ impl<B: Backend> Writer<B> {
 
     /// Parses the body again if late-write tracking or subscriptions need its points (step 6 in the module
     /// documentation).
-    async fn notify_observers(&self, request: &WriteRequest<'_>, body: Body<'_>, buffers: &mut WriteBuffers) {
+    async fn notify_observers(
+        &self,
+        request: &WriteRequest<'_>,
+        body: Body<'_>,
+        path: ForwardPath,
+        buffers: &mut WriteBuffers,
+    ) {
         if self.late_tracker.is_empty() && self.taps.is_empty() {
             return;
         }
@@ -330,7 +348,7 @@ impl<B: Backend> Writer<B> {
         if is_subscribed {
             let mut collector = subscription_tap::LineCollector::default();
             self.reparse(request, body, buffers, &mut collector).await;
-            self.taps.publish(database, policy, &collector.into_lines());
+            self.taps.publish(database, policy, &subscription_tap::Lines { path, ..collector.into_lines() });
         }
     }
 

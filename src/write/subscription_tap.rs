@@ -10,11 +10,15 @@ use std::rc::Rc;
 use bytes::Bytes;
 use tidemark_line_protocol::{Point, Rejection, Sink, SinkAction};
 
+use super::forward_path::ForwardPath;
+
 /// The points of one stored request body.
 #[derive(Debug, Clone)]
 pub struct Lines {
     pub bytes: Bytes,
     pub points: u64,
+    /// The clusters that the points passed through before this one.
+    pub path: ForwardPath,
 }
 
 /// The sending end of one consumer's queue, which receives the writes to one database and retention policy.
@@ -84,7 +88,7 @@ impl LineCollector {
     }
 
     pub(crate) fn into_lines(self) -> Lines {
-        Lines { bytes: self.bytes.into(), points: self.points }
+        Lines { bytes: self.bytes.into(), points: self.points, path: ForwardPath::default() }
     }
 }
 
@@ -151,7 +155,8 @@ mod tests {
         };
         let taps = SubscriberQueues::default();
         taps.replace(vec![tap.clone()]);
-        let lines = |bytes: usize| Lines { bytes: vec![0; bytes].into(), points: 3 };
+        let lines =
+            |bytes: usize| Lines { bytes: vec![0; bytes].into(), points: 3, path: ForwardPath::default() };
         taps.publish("db", "rp", &lines(101));
         assert_eq!(tap.points_dropped.get(), 3);
         taps.publish("db", "other", &lines(10));

@@ -126,3 +126,42 @@ fn https_subscribers_need_a_trusted_certificate() {
     wait_until("the failure is counted", || failures() > 0);
     assert!(receiver.requests().is_empty());
 }
+
+/// Makes `node` forward the writes of the database `db` to the HTTP addresses in `destinations`.
+fn subscribe(node: &Node, destinations: &[String]) {
+    let urls: Vec<_> = destinations.iter().map(|address| format!("'http://{address}'")).collect();
+    let create = format!(
+        "CREATE DATABASE db; CREATE SUBSCRIPTION s ON db.autogen DESTINATIONS ALL {}",
+        urls.join(", ")
+    );
+    assert!(!node.client().query("", &create).contains("error"));
+}
+
+fn metric_total(node: &Node, name: &str) -> u64 {
+    let metrics = node.client().request("GET", "/metrics", &[], b"").body;
+    let values = metrics.lines().filter(|line| line.starts_with(&format!("{name}{{")));
+    values.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
+}
+
+#[test]
+fn loops_end_and_chains_keep_working() {
+    let [a, b, c] = [(); 3].map(|()| Node::start("[monitor]\nstore-enabled = false\n[engine]\ncores = 1"));
+    let (address, receiver) = (|node: &Node| node.client().address, Receiver::start(204));
+    subscribe(&a, &[address(&a), address(&b)]);
+    subscribe(&b, &[address(&a), address(&c)]);
+    subscribe(&c, &[format!("127.0.0.1:{}", receiver.port)]);
+    assert_eq!(a.client().write("db=db", "m v=1 1\n").status, 204);
+
+    let head = receiver.wait_for_lines(1)[0].head.to_lowercase();
+    let path = head.lines().find_map(|line| line.strip_prefix("x-tidemark-forwarded-by: "));
+    assert_eq!(path.map(|path| path.split(',').count()), Some(3), "{head}");
+    // The write returns to the first cluster once directly and once through the second.
+    wait_until("both copies have returned", || {
+        metric_total(&a, "tidemark_write_requests_total") >= 3
+            && metric_total(&a, "tidemark_write_requests_active") == 0
+    });
+    assert_eq!([&a, &b, &c].map(|node| metric_total(node, "tidemark_store_points_total")), [1; 3]);
+    let warnings = || a.log().matches("a subscription sent back to this cluster").count();
+    wait_until("the loop is logged", || warnings() > 0);
+    assert_eq!(warnings(), 1);
+}

@@ -18,6 +18,8 @@ use tidemark_net::socket::uring::{UdpSocket, bind_udp};
 use tidemark_net::socket::{Connector, Stream};
 use tidemark_runtime::Runtime;
 
+use crate::write::forward_path::{FORWARDED_BY, ForwardPath};
+
 /// A datagram size that avoids fragmentation on any network. A longer line is sent in its own datagram.
 const DATAGRAM_BYTES: usize = 512;
 
@@ -123,15 +125,17 @@ impl Destination {
     }
 
     /// Sends lines with nanosecond timestamps. Unless the result is `Sent`, the connection must be discarded.
+    /// `path` ends with this cluster. UDP cannot carry it.
     pub(crate) async fn send(
         &self,
         connection: &mut Connection,
         database: &str,
         policy: &str,
         lines: &Bytes,
+        path: &ForwardPath,
     ) -> SendOutcome {
         match connection {
-            Connection::Http(client) => self.post(client, database, policy, lines).await,
+            Connection::Http(client) => self.post(client, database, policy, lines, path).await,
             Connection::Udp(socket, address) => {
                 for datagram in datagrams(lines) {
                     if let Err(error) = socket.send(datagram, *address).await {
@@ -143,7 +147,14 @@ impl Destination {
         }
     }
 
-    async fn post(&self, client: &mut Client, database: &str, policy: &str, lines: &Bytes) -> SendOutcome {
+    async fn post(
+        &self,
+        client: &mut Client,
+        database: &str,
+        policy: &str,
+        lines: &Bytes,
+        path: &ForwardPath,
+    ) -> SendOutcome {
         let host = if self.host.contains(':') { format!("[{}]", self.host) } else { self.host.clone() };
         let uri = format!(
             "{}/write?consistency=&db={}&precision=ns&rp={}",
@@ -155,7 +166,8 @@ impl Destination {
             .method(Method::POST)
             .uri(uri)
             .header(header::HOST, format!("{host}:{}", self.port))
-            .header(header::USER_AGENT, "Tidemark");
+            .header(header::USER_AGENT, "Tidemark")
+            .header(FORWARDED_BY, path.to_string());
         if let Some(authorization) = &self.authorization {
             request = request.header(header::AUTHORIZATION, authorization);
         }

@@ -279,6 +279,7 @@ impl QueueSender {
         connection: &mut Option<Connection>,
     ) -> SendOutcome {
         let (runtime, destination) = (self.cores.runtime(), &self.destinations[destination_index]);
+        let path = lines.path.through(self.cores.view().current().cluster_id);
         let sending = async {
             // The server may have closed an idle connection, so reconnect once without counting a failure.
             if let Some(open_connection) = connection {
@@ -287,6 +288,7 @@ impl QueueSender {
                     &self.subscription.database,
                     &self.subscription.retention_policy,
                     &lines.bytes,
+                    &path,
                 );
                 if let outcome @ (SendOutcome::Sent | SendOutcome::PermanentFailure(_)) = sent.await {
                     return outcome;
@@ -304,6 +306,7 @@ impl QueueSender {
                     &self.subscription.database,
                     &self.subscription.retention_policy,
                     &lines.bytes,
+                    &path,
                 )
                 .await
         };
