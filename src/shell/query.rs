@@ -3,7 +3,9 @@
 use std::io::Write;
 use std::time::Instant;
 
-use tidemark_influxql::{Parameters, Statement, parse_query, quote_ident};
+use tidemark_influxql::{
+    Measurement, MeasurementName, Parameters, Source, Statement, parse_query, quote_ident,
+};
 
 use super::chart::Chart;
 use super::connection::{Connection, QueryRequest, RequestError, ResponseStream};
@@ -175,12 +177,18 @@ fn format_context(session: &Session, format: Format, request: &QueryRequest) -> 
 }
 
 /// Returns a callback that fetches a measurement's tag keys and field types for the `line` format.
-pub(crate) fn schema_source(connection: &Connection, request: &QueryRequest) -> SchemaSource {
+fn schema_source(connection: &Connection, request: &QueryRequest) -> SchemaSource {
     let connection = connection.clone();
-    // Prefer a database that the query names explicitly.
-    let database = explicit_database(&request.text).unwrap_or_else(|| request.database.clone());
+    let (sources, default_database) = (selected_measurements(&request.text), request.database.clone());
     Box::new(move |measurement| {
-        let from = quote_ident(measurement);
+        // Field types differ between databases and between retention policies, so use those of the query.
+        let name = MeasurementName::Name(measurement.to_owned());
+        let source = sources.iter().find(|source| source.name == name).or(sources.first());
+        let database = source.and_then(|source| source.database.as_ref()).unwrap_or(&default_database);
+        let from = match source.and_then(|source| source.retention_policy.as_ref()) {
+            Some(policy) => format!("{}.{}", quote_ident(policy), quote_ident(measurement)),
+            None => quote_ident(measurement),
+        };
         let rows = |statement: String| {
             let request =
                 QueryRequest { text: statement, database: database.clone(), ..QueryRequest::default() };
@@ -210,16 +218,18 @@ pub(crate) fn schema_source(connection: &Connection, request: &QueryRequest) -> 
     })
 }
 
-/// Returns the first database that a `SELECT` names in its `FROM` clause, ignoring subqueries.
-fn explicit_database(text: &str) -> Option<String> {
-    let query = parse_query(text, &Parameters::new()).ok()?;
-    query.statements.iter().find_map(|statement| match statement {
-        Statement::Select(select) => select.sources.iter().find_map(|source| match source {
-            tidemark_influxql::Source::Measurement(measurement) => measurement.database.clone(),
-            tidemark_influxql::Source::Subquery(_) => None,
-        }),
-        _ => None,
-    })
+/// Returns the measurements in the `FROM` clauses of `SELECT` statements, ignoring subqueries.
+fn selected_measurements(text: &str) -> Vec<Measurement> {
+    let statements = parse_query(text, &Parameters::new()).map(|query| query.statements).unwrap_or_default();
+    let sources = statements.into_iter().flat_map(|statement| match statement {
+        Statement::Select(select) => select.sources,
+        _ => Vec::new(),
+    });
+    let measurements = sources.filter_map(|source| match source {
+        Source::Measurement(measurement) => Some(measurement),
+        Source::Subquery(_) => None,
+    });
+    measurements.collect()
 }
 
 fn report_outcome(session: &Session, text: &str, outcome: Outcome) -> Result {

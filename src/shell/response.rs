@@ -16,6 +16,8 @@ pub struct QueryResponse {
 pub struct StatementResult {
     pub series: Vec<Series>,
     pub messages: Vec<Message>,
+    /// True if the result continues in a later chunk.
+    pub partial: bool,
     pub error: Option<String>,
 }
 

@@ -10,6 +10,7 @@ mod console;
 mod continuous_query;
 mod copies;
 mod directories;
+mod export;
 mod field_types;
 mod foreign_files;
 mod full;

@@ -60,7 +60,13 @@ impl LineProtocol {
 }
 
 /// Appends a row as line protocol. Returns `false` if the row has no fields.
-fn put_row(series: &Series, schema: &Schema, row: &[Value], time_index: usize, line: &mut Vec<u8>) -> bool {
+pub(crate) fn put_row(
+    series: &Series,
+    schema: &Schema,
+    row: &[Value],
+    time_index: usize,
+    line: &mut Vec<u8>,
+) -> bool {
     put_measurement(line, series.name.as_bytes());
     let is_tag = |column: &str| schema.tag_keys.contains(column) && !series.tags.contains_key(column);
     let mut tags = series.sorted_tags();

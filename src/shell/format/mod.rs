@@ -20,7 +20,7 @@ mod vertical;
 pub(crate) use escape::escape_controls;
 pub(crate) use formatter::Formatter;
 pub(crate) use json::push_json_string as json_string;
-pub(crate) use line_protocol::{Schema, SchemaSource};
+pub(crate) use line_protocol::{Schema, SchemaSource, put_row};
 pub(crate) use tabwriter::Tabwriter;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -364,6 +364,12 @@ impl Import<'_> {
             if attempts >= ATTEMPTS_MAX {
                 return Err(format!("write failed after {attempts} attempts: {failure}"));
             }
+            if attempts == 1 {
+                self.warn(&format!(
+                    "note: write failed: {failure}; retrying up to {} times",
+                    ATTEMPTS_MAX - 1
+                ));
+            }
             self.wait(wait.min(BACKOFF_MAX))?;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
@@ -450,7 +456,7 @@ impl Import<'_> {
         }
         let position = &self.position;
         let mut stdout = io::stdout();
-        if position.inserted > 0 || position.failed > 0 || position.commands > 0 {
+        if result.is_ok() || position.inserted > 0 || position.failed > 0 || position.commands > 0 {
             log(&mut stdout, &format!("Processed {} commands", position.commands));
             log(&mut stdout, &format!("Processed {} inserts", position.inserted));
             log(&mut stdout, &format!("Failed {} inserts", position.failed));
