@@ -70,6 +70,8 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let (missing, total) = (snapshot.shortfalls().count(), snapshot.shards.len());
     if missing > 0 {
         outln!("{missing} shards are missing; run the same command again when they are available");
+    } else if is_sound && let Err(error) = server.record_backup() {
+        errln!("note: {error}");
     }
     outln!(
         "{outcome} {}: {} databases, {} users, {} of {total} shards in {} shard groups, {}; \
