@@ -175,11 +175,13 @@ pub(crate) async fn flush_and_list_files(
         let first = shard.shard.0 as usize % owners.len();
         owners.rotate_left(first);
         owners.sort_by_key(|node| (Some(*node) == suspect, progress.replica_staleness(*node, info)));
+        let mut may_recover = false;
         for owner in owners {
             if backup_timestamp > 0 && progress.replica_staleness(owner, info) > 0 {
                 last_error = ReplicaError::Unavailable(format!(
                     "cannot back up the shard from node {owner}: its replica has not caught up yet"
                 ));
+                may_recover = true;
                 continue;
             }
             let result =
@@ -197,8 +199,15 @@ pub(crate) async fn flush_and_list_files(
                 Ok(manifest) => return Ok((owner, manifest)),
                 Err(error) => last_error = error,
             }
+            may_recover |= !matches!(
+                last_error,
+                ReplicaError::Rejected(
+                    _,
+                    Error::DiskFull { .. } | Error::ReadOnly { .. } | Error::Corrupted { .. }
+                )
+            );
         }
-        if runtime.monotonic_ns() >= deadline_ns {
+        if !may_recover || runtime.monotonic_ns() >= deadline_ns {
             return Err(last_error);
         }
         runtime.sleep(POLL_INTERVAL).await;

@@ -28,12 +28,16 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let host = if args.host.is_empty() { DEFAULT_HOST } else { &args.host };
     let server = AdminClient { connection: connect(host, &args.login)? };
     // Check the request before anything is created.
-    resolve_scope(&scope, args.shard, &server.metadata()?)?;
+    let meta = server.metadata()?;
+    resolve_scope(&scope, args.shard, &meta)?;
     let staging = args.portable.then(|| portable::Staging::open(&args.dir)).transpose()?;
     let repository =
         Repository::open_or_create(&staging.as_ref().map_or(args.dir.clone(), |it| it.repository()))?;
     let mut audit = Audit::run(&repository, if args.verify { Sample::All } else { Sample::Rotating })?;
 
+    if meta.nodes.len() > 1 {
+        outln!("waiting up to 30 s for the replicas to receive all earlier writes");
+    }
     // Fetch the metadata after the backup point, so that it has every shard that acknowledged an earlier
     // write.
     let (time, point) = (now_ns(), server.backup_point()?);
