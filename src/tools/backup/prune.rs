@@ -61,6 +61,11 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
             && (is_part_key(&it.key) || is_file_key(&it.key) && !needed.contains_key(&it.key))
     });
     objects.extend(repository.unfinished_snapshots()?);
+    // A legacy backup whose metadata is corrupt is removed without its files.
+    let legacy_files = match removed.iter().any(Entry::is_legacy) {
+        true => legacy::shard_files(&*repository.storage, legacy::METADATA_KEY).unwrap_or_default(),
+        false => Vec::new(),
+    };
     if !args.dry_run {
         removed.iter().try_for_each(|entry| repository.remove(entry))?;
         legacy::delete_files(&*repository.storage)?;
@@ -74,8 +79,8 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
         "{} {} snapshots and {} files ({}); {} snapshots remain",
         if args.dry_run { "would remove" } else { "removed" },
         removed.len(),
-        objects.len(),
-        format_size(objects.iter().map(|object| object.bytes).sum()),
+        objects.len() + legacy_files.len(),
+        format_size(objects.iter().chain(&legacy_files).map(|object| object.bytes).sum()),
         kept.len()
     );
     Ok(unreadable.is_empty())

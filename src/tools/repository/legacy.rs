@@ -25,7 +25,7 @@ use super::location::reject_foreign_shards;
 use super::scope::{Scope, groups};
 use super::snapshot::{Snapshot, StoredShard};
 use crate::Result;
-use crate::storage::Storage;
+use crate::storage::{Object, Storage};
 
 /// The ID of the snapshot.
 pub(super) const ID: &str = "00000000";
@@ -108,6 +108,16 @@ pub(super) fn remove(storage: &dyn Storage) -> Result<()> {
     storage.delete(METADATA_KEY)
 }
 
+/// Returns the files of the shards that are listed in the metadata at `metadata_key`.
+pub(crate) fn shard_files(storage: &dyn Storage, metadata_key: &str) -> Result<Vec<Object>> {
+    let dirs: HashSet<String> = shards(&read_metadata(storage, metadata_key)?).map(shard_dir).collect();
+    let mut objects = storage.list(DATA_DIR)?;
+    objects.retain(|Object { key, .. }| {
+        is_shard_key(key) && key.rsplit_once('/').is_some_and(|(dir, _)| dirs.contains(dir))
+    });
+    Ok(objects)
+}
+
 /// Deletes the files of a removed legacy backup, if there is one.
 pub(crate) fn delete_files(storage: &dyn Storage) -> Result<()> {
     if storage.stat(PRUNED_KEY)?.is_none() {
@@ -115,12 +125,7 @@ pub(crate) fn delete_files(storage: &dyn Storage) -> Result<()> {
     }
     if storage.stat(METADATA_KEY)?.is_none() {
         storage.local_path("").map_or(Ok(()), |root| reject_foreign_shards(&root))?;
-        let dirs: HashSet<String> = shards(&read_metadata(storage, PRUNED_KEY)?).map(shard_dir).collect();
-        for object in storage.list(DATA_DIR)?.iter().filter(|object| is_shard_key(&object.key)) {
-            if object.key.rsplit_once('/').is_some_and(|(dir, _)| dirs.contains(dir)) {
-                storage.delete(&object.key)?;
-            }
-        }
+        shard_files(storage, PRUNED_KEY)?.iter().try_for_each(|object| storage.delete(&object.key))?;
     }
     storage.delete(PRUNED_KEY)
 }
