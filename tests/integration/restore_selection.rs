@@ -143,13 +143,13 @@ fn restore_refuses_points_that_retention_would_delete() {
     let lines = ["m v=1 1", &recent];
     let (node, repository) = (node_with(&lines), Repository::new());
     // The server deletes the old shard group only at its next retention check, in 30 minutes.
-    execute(&node, "ALTER RETENTION POLICY autogen ON d DURATION 4w");
+    execute(&node, "ALTER RETENTION POLICY autogen ON d DURATION 4w REPLICATION 2");
     repository.snapshot(&node, "");
     let state = || node.client().query("d", "SHOW DATABASES; SHOW SHARD GROUPS; SHOW RETENTION POLICIES");
     for (setup, way_out) in [
         ("DROP DATABASE d", "CREATE DATABASE"),
         ("DROP RETENTION POLICY autogen ON d", "CREATE RETENTION POLICY"),
-        ("DROP DATABASE d; CREATE DATABASE d WITH DURATION 4w NAME autogen", "ALTER RETENTION POLICY"),
+        ("DROP MEASUREMENT m; ALTER RETENTION POLICY autogen ON d DURATION 4w", "ALTER RETENTION POLICY"),
     ] {
         execute(&node, setup);
         let before = state();
@@ -161,7 +161,7 @@ fn restore_refuses_points_that_retention_would_delete() {
         repository.restore(&node, "").succeeds();
         assert_points(&node, "d", &lines);
         let policies = execute(&node, "SHOW RETENTION POLICIES");
-        assert!(policies.contains(r#"["autogen","0s","#), "{policies}");
+        assert!(policies.contains(r#"["autogen","0s","168h0m0s",2,true]"#), "{policies}");
     }
     repository
         .restore(&node, "-skip-expired -newdb e")

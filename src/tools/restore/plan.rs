@@ -54,15 +54,19 @@ impl Task<'_> {
     pub(super) fn expiry_error(&self, duration: i64, target: &ClusterMeta) -> String {
         let RequiredRange { database, policy, time } = &self.target;
         let (quoted_database, quoted_policy) = (quote_ident(database), quote_ident(policy));
+        let replicas = self.parts.first().map_or(1, |part| part.group.policy.replica_n);
         let statement = match (target.database(database), target.retention_policy(database, policy)) {
             (_, Some(_)) => {
                 format!("ALTER RETENTION POLICY {quoted_policy} ON {quoted_database} DURATION INF")
             }
             (Some(_), _) => format!(
-                "CREATE RETENTION POLICY {quoted_policy} ON {quoted_database} DURATION INF REPLICATION {}",
-                self.parts.first().map_or(1, |part| part.group.policy.replica_n)
+                "CREATE RETENTION POLICY {quoted_policy} ON {quoted_database} DURATION INF REPLICATION \
+                 {replicas}"
             ),
-            _ => format!("CREATE DATABASE {quoted_database} WITH DURATION INF NAME {quoted_policy}"),
+            _ => format!(
+                "CREATE DATABASE {quoted_database} WITH DURATION INF REPLICATION {replicas} NAME \
+                 {quoted_policy}"
+            ),
         };
         format!(
             "retention policy {database}.{policy} keeps points for {}, so it would delete those before {} at \
