@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 
 use crate::oracle::Random;
 use crate::support::points::{QUIET, assert_points, execute, node_with, points, write};
-use crate::support::repository::{Fault, Repository, find_files, path_str};
+use crate::support::repository::{Fault, Repository, Run, find_files, path_str};
 use crate::support::{Node, free_port, wait_until};
 
 /// One point in each of two shard groups.
@@ -196,6 +196,18 @@ fn backup_of_a_corrupt_server_file_is_incomplete() {
         repository.backup(&node, flags).fails_with("MISSING: d.autogen, group 1 ").prints("1 of 2 shards");
     }
     assert!(repository.list().iter().all(|snapshot| snapshot["complete"] == false));
+    repository.run("backup verify").fails_with("MISSING: d.autogen, group 1 ");
     repository.restore(&node, "-newdb e").fails_with("MISSING: e.autogen from 1969-12-29");
     assert_points(&node, "e", &POINTS[1..]);
+}
+
+#[test]
+fn exports_of_an_incomplete_snapshot_fail() {
+    let (node, repository) = (node_with(POINTS), Repository::new());
+    Repository::new().snapshot(&node, "");
+    Fault::FlipEarly.apply(&find_files(node.data_root(), "tsm")[0]);
+    repository.backup(&node, "").fails_with("is incomplete");
+    Run::of(repository.command("export-influxdb -backup").arg("out"))
+        .fails_with("MISSING: d.autogen, group 1 ");
+    repository.run("inspect export").fails_with("m v=2 ");
 }

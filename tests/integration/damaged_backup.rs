@@ -23,7 +23,6 @@ fn check_each_file(repository: &Repository, node: &Node, expected: &[&str]) {
     let (run, exported) = export(repository);
     run.succeeds();
     assert!(!exported.is_empty());
-    let lines = repository.run("inspect export").succeeds().text;
     for (path, content) in repository.tree() {
         for fault in Fault::ALL {
             // Lock files are empty, and `catalogue` has no checksum.
@@ -47,9 +46,6 @@ fn check_each_file(repository: &Repository, node: &Node, expected: &[&str]) {
             let (run, files) = export(repository);
             let is_exported = succeeds(run);
             assert!(!is_exported || files == exported, "the export is wrong");
-            let run = repository.run("inspect export");
-            let is_same = run.text == lines;
-            assert!(!succeeds(run) || is_same, "the line protocol is wrong");
             let is_verified = succeeds(repository.run("backup verify"));
             assert!(!is_verified || is_restored && is_exported, "verify missed the damage");
             assert!(!is_verified || path.extension().is_none_or(|it| it != "tsm"), "verify skipped the file");

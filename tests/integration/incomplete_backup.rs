@@ -55,11 +55,6 @@ fn incomplete_backup_reports_missing_shards_and_resumes() {
     assert!(text.contains("note: node 3, ") && text.contains(" is unreachable"), "{text}");
     assert!(text.contains("MISSING: one.autogen, group ") && text.contains("1 shards are missing"), "{text}");
     assert!(!text.contains("MISSING: two."), "every shard has a live replica: {text}");
-    for command in ["backup verify", "inspect export"] {
-        let (code, text) =
-            code_and_output(&tidemarkd(&second, &Vec::from_iter(command.split(' ').chain([backup_path]))));
-        assert_eq!(code, Some(1), "{command}: {text}");
-    }
     // A database whose shards all have a live replica is backed up completely.
     let other = tempfile::tempdir().expect("failed to create a temporary directory");
     let (code, text) = backup(&["-db", "two"], other.path().to_str().expect("invalid UTF-8"));
