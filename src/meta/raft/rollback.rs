@@ -138,11 +138,13 @@ impl<D: Disk> Driver<D> {
 /// leader with a shorter log does too, because it starts its term with an entry of its own.
 fn contradicts(raw_node: &RawNode<Log>, message: &Message) -> bool {
     let (log, stored) = (&raw_node.raft.raft_log, raw_node.store());
+    // The stored log does not include a snapshot that has only just arrived.
+    let base_term = log.term(log.first_index() - 1).unwrap_or(u64::MAX);
     // The library returns term 0 for a compacted entry. Terms never decrease along a log.
     let has_other_term = |index: u64, term: u64| match log.term(index) {
         _ if index > log.committed => false,
         Ok(own) if own != 0 => own != term,
-        _ => term > stored.base().1,
+        _ => term > base_term,
     };
     if message.get_msg_type() == MessageType::MsgSnapshot {
         let snapshot = message.get_snapshot().get_metadata();
@@ -165,4 +167,29 @@ fn diverged_error() -> Error {
          another node, move the contents of its directories aside, and start it with -join"
             .to_owned(),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::config::new_raw_node;
+    use super::*;
+
+    fn from_leader(kind: MessageType) -> Message {
+        Message { msg_type: kind, from: 1, to: 2, term: 3, ..Message::default() }
+    }
+
+    #[test]
+    fn late_append_does_not_contradict_a_snapshot_that_is_not_stored_yet() {
+        let mut snapshot = from_leader(MessageType::MsgSnapshot);
+        let metadata = snapshot.mut_snapshot().mut_metadata();
+        (metadata.index, metadata.term) = (9, 2);
+        (metadata.mut_conf_state().voters, metadata.mut_conf_state().learners) = (vec![1], vec![2]);
+        let mut joiner = new_raw_node(2, 0, Log::default()).unwrap();
+        joiner.step(snapshot).unwrap();
+        assert_eq!(joiner.raft.raft_log.committed, 9);
+        let append = |index, log_term| Message { index, log_term, ..from_leader(MessageType::MsgAppend) };
+        assert!(!contradicts(&joiner, &append(7, 2)));
+        assert!(contradicts(&joiner, &append(7, 3)));
+        assert!(contradicts(&joiner, &append(9, 1)));
+    }
 }
