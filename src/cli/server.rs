@@ -159,6 +159,18 @@ pub struct RestoreArgs {
     /// Restore the retention policy under this name. Requires `-retention`.
     #[arg(long, value_name = "NAME", default_value = "")]
     pub newrp: String,
+    /// Restore only the shard with this id.
+    #[arg(long, value_name = "ID")]
+    pub shard: Option<u64>,
+    /// Print what would be restored, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Leave out the shard groups that the retention policy would delete at once.
+    #[arg(long)]
+    pub skip_expired: bool,
+    /// Work directory for temporary files. It must be new, empty, or the work directory of an earlier run.
+    #[arg(long, value_name = "DIRECTORY", value_parser = path)]
+    pub work: Option<PathBuf>,
 }
 
 #[derive(Debug, PartialEq, Args)]
