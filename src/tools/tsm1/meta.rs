@@ -26,6 +26,13 @@ pub struct InfluxMeta {
     pub last_shard_id: u64,
 }
 
+/// The last field of [`InfluxMeta`]. Without it, a file that is truncated between two fields would decode.
+#[derive(Clone, PartialEq, Message)]
+struct LastField {
+    #[prost(uint64, optional, tag = "9")]
+    last_shard_id: Option<u64>,
+}
+
 #[derive(Clone, PartialEq, Message)]
 pub struct Database {
     #[prost(string, required, tag = "1")]
@@ -152,11 +159,11 @@ pub(crate) fn read_legacy_meta(bytes: &[u8]) -> Result<InfluxMeta> {
 
 impl InfluxMeta {
     pub(crate) fn read(bytes: &[u8]) -> Result<Self> {
-        // Even a server without databases writes the required fields.
-        if bytes.is_empty() {
-            return Err(Malformed("metadata is empty"));
+        let invalid = |_| Malformed("invalid InfluxDB metadata");
+        if LastField::decode(bytes).map_err(invalid)?.last_shard_id.is_none() {
+            return Err(Malformed("metadata is empty or truncated"));
         }
-        Self::decode(bytes).map_err(|_| Malformed("invalid InfluxDB metadata"))
+        Self::decode(bytes).map_err(invalid)
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {

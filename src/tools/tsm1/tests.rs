@@ -209,9 +209,12 @@ fn tombstones_of_every_release_are_read() {
         assert_eq!(spans, [(&b"a"[..], 1, 2), (b"b", i64::MIN, i64::MAX)], "version {version}");
         assert_eq!(read.is_v2, version == 2);
     }
-    let read = tombstone::read(b"first key\nsecond\n").unwrap();
+    let read = tombstone::read(b"first#!~#key\nsecond#!~#key\n").unwrap();
     assert_eq!((read.entries.len(), read.entries[1].from, read.entries[1].to), (2, i64::MIN, i64::MAX));
-    assert!(tombstone::read(b"").unwrap().entries.is_empty());
+    let damaged_header = [&[0, 0, 0x35, 2][..], &record("m#!~#v", 1, 2)].concat();
+    for corrupt in [&b""[..], b"garbage", &[0, 0, 0x15, 4], &damaged_header] {
+        assert!(tombstone::read(corrupt).is_err(), "{corrupt:?}");
+    }
 }
 
 /// Checks every value of the data sets in `TIDEMARK_INFLUXDB_SETS`. A set consists of `NAME/influxdb`, with
@@ -273,8 +276,8 @@ fn shard_lines(data: &Path, wal: &Path) -> Vec<String> {
     let mut points: HashMap<(Vec<u8>, i64), Value> = HashMap::new();
     let value = |values: &ColumnData, at| Column { data: values.clone(), present: None }.get(at).unwrap();
     for path in files(data, ".tsm") {
-        let deleted = fs::read(path.with_extension("tombstone")).unwrap_or_default();
-        let deleted = tombstone::read(&deleted).unwrap().entries;
+        let deleted = fs::read(path.with_extension("tombstone"));
+        let deleted = deleted.map_or(Vec::new(), |bytes| tombstone::read(&bytes).unwrap().entries);
         for (key, (times, values)) in read_file(&path).unwrap() {
             for (at, time) in times.iter().enumerate() {
                 let covers = |entry: &tombstone::Tombstone| {

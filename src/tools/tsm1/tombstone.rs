@@ -12,7 +12,7 @@ use std::io::Read;
 use flate2::read::MultiGzDecoder;
 use tidemark_engine::model::binary::Malformed;
 
-use super::{ByteReader, Result};
+use super::{ByteReader, Result, key};
 
 const V2_HEADER: u32 = 0x1502;
 const V3_HEADER: u32 = 0x1503;
@@ -46,6 +46,8 @@ pub(crate) fn read(bytes: &[u8]) -> Result<Tombstones> {
                 .map_err(|_| Malformed("invalid gzip data in tombstone file"))?;
             Ok(Tombstones { entries: records(&decompressed)?, is_v2: false })
         }
+        // Any file that is damaged at its start would otherwise pass for the format without a header.
+        _ if bytes.contains(&0) || key::split(bytes).is_none() => Err(Malformed("not a tombstone file")),
         _ => {
             let keys = bytes.split(|byte| *byte == b'\n').filter(|key| !key.is_empty());
             let delete_all = |key: &[u8]| Tombstone { key: key.to_vec(), from: i64::MIN, to: i64::MAX };

@@ -128,6 +128,10 @@ impl Keys<'_> {
 impl BlockEntry {
     fn take(bytes: &mut ByteReader<'_>) -> super::Result<Self> {
         let (min_time, max_time) = (bytes.i64()?, bytes.i64()?);
+        // No time range would select such a block, so its values would be left out silently.
+        if min_time > max_time {
+            return Err(Malformed("block ends before it starts"));
+        }
         Ok(Self { min_time, max_time, offset: bytes.u64()?, size: bytes.u32()? })
     }
 }
