@@ -248,6 +248,10 @@ pub struct ImportArgs {
     /// earlier run. Default: `move-in` in the data directory, or `./tidemark-move-in` with `-host`.
     #[arg(long, value_name = "DIRECTORY", value_parser = path)]
     pub work: Option<PathBuf>,
+    /// Import what is there, and report absent and unlisted shards or archives only as notes. Corrupt files
+    /// are still errors.
+    #[arg(long)]
+    pub ignore_missing: bool,
     /// Print a summary of the source, and import nothing.
     #[arg(long, alias = "plan")]
     pub dry_run: bool,

@@ -18,13 +18,13 @@ use crate::oracle::Random;
 use crate::oracle::random::env_number;
 use crate::support::{Node, encode};
 
-const HOUR: i64 = 3_600_000_000_000;
-const WEEK: i64 = 7 * 24 * HOUR;
+pub const HOUR: i64 = 3_600_000_000_000;
+pub const WEEK: i64 = 7 * 24 * HOUR;
 
 /// The contents of a TSM file, as (series and field key, timestamps, values).
 type Values<'a> = &'a [(&'a str, Vec<i64>, ColumnData)];
 
-fn write_tsm(path: &Path, values: Values<'_>) {
+pub fn write_tsm(path: &Path, values: Values<'_>) {
     fs::create_dir_all(path.parent().expect("path has no parent")).expect("failed to create the directory");
     let mut writer = TsmWriter::create(path).expect("failed to create the TSM file");
     for (key, times, values) in values {
@@ -33,11 +33,11 @@ fn write_tsm(path: &Path, values: Values<'_>) {
     writer.finish().expect("failed to finish the TSM file");
 }
 
-fn group(id: u64, start: i64) -> Group {
+pub fn group(id: u64, start: i64) -> Group {
     Group { id, start, end: start + WEEK, deleted_at: 0, shards: vec![Shard { id }] }
 }
 
-fn policy(name: &str, duration: i64, groups: Vec<Group>) -> Policy {
+pub fn policy(name: &str, duration: i64, groups: Vec<Group>) -> Policy {
     Policy {
         name: name.to_owned(),
         duration,

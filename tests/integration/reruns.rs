@@ -214,14 +214,14 @@ fn an_export_keeps_a_copy_of_an_edited_export() {
 }
 
 /// Imports the directory `source` into the running node. Returns the exit status and the standard output.
-fn import_influxdb(node: &Node, flags: &[&str]) -> (Option<i32>, String) {
+pub fn import_influxdb(node: &Node, flags: &[&str]) -> (Option<i32>, String) {
     let address = node.client().address;
     let output = tidemarkd(node, &[&["import-influxdb", "-host", &address], flags, &["source"]].concat());
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Returns an InfluxDB WAL entry of this kind.
-fn wal_entry(kind: u8, content: &[u8]) -> Vec<u8> {
+pub fn wal_entry(kind: u8, content: &[u8]) -> Vec<u8> {
     let block = snap::raw::Encoder::new().compress_vec(content).expect("failed to compress");
     [&[kind][..], &(block.len() as u32).to_be_bytes(), &block].concat()
 }

@@ -70,6 +70,9 @@ impl NameMapping {
 
 /// Runs the restore and returns whether the backup was complete.
 pub fn restore(args: &RestoreArgs) -> Result<bool> {
+    if crate::import::is_influxdb_backup(&args.dir) {
+        return crate::import::restore_influxdb_backup(args, &args.host);
+    }
     let dir = &args.dir;
     let names = NameMapping::from_args(args)?;
     let mut source = read_metadata(dir)?;

@@ -19,7 +19,7 @@ use tidemark_engine::tsm::{BlockCache, ColumnSelection, FieldId, TsmReader};
 use tidemark_line_protocol::KeyReader;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
-use super::archives::unpack;
+use super::archives::{UnpackedShards, unpack};
 use super::fields::{Checksum, Fields};
 use super::merged_input::{Diagnostics, Inputs, Series, Values};
 use super::series_reader::{self, Reader};
@@ -72,7 +72,7 @@ pub(crate) fn convert(
     let unpacked = unpack(&task.group.shards, work, &name, &mut diagnostics)?;
     let inputs = Inputs::open(&unpacked.shards, &scratch, &mut diagnostics)?;
     if !diagnostics.corruptions.is_empty() || !diagnostics.data_loss_messages.is_empty() {
-        return Ok(TaskOutcome::Corrupt(loss_messages(&diagnostics)));
+        return Ok(TaskOutcome::Corrupt(loss_messages(&diagnostics, &unpacked)));
     }
     let (mut fields, has_out_of_range) = scan_fields(&inputs, task.time, task.group.time_range());
     let accepted = target.register_fields(&task.target, &fields.definitions())?;
@@ -89,7 +89,7 @@ pub(crate) fn convert(
         || files.iter().for_each(|file| _ = std::fs::remove_file(work.path().join(&file.name)));
     if !diagnostics.corruptions.is_empty() {
         remove_files();
-        return Ok(TaskOutcome::Corrupt(loss_messages(&diagnostics)));
+        return Ok(TaskOutcome::Corrupt(loss_messages(&diagnostics, &unpacked)));
     }
     block_on(verify(&disk, &files, &fields))?;
 
@@ -100,7 +100,8 @@ pub(crate) fn convert(
         let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
         target.send(&task.target, &task.target.shards[file.shard], id, &path)?;
     }
-    let (measurements, data_loss_messages) = (measurement_totals(&fields), loss_messages(&diagnostics));
+    let (measurements, data_loss_messages) =
+        (measurement_totals(&fields), loss_messages(&diagnostics, &unpacked));
     let mut notes = truncate_messages(diagnostics.notes.into_iter());
     if work.load_record(&name).is_some_and(|earlier| has_stale_values(&earlier, &measurements)) {
         notes.push(format!("{}: {SOURCE_CHANGED}", task.group.name()));
@@ -117,9 +118,10 @@ fn has_stale_values(earlier: &TaskRecord, current: &[MeasurementTotals]) -> bool
         || earlier.notes.iter().any(|note| note.ends_with(SOURCE_CHANGED))
 }
 
-fn loss_messages(diagnostics: &Diagnostics) -> Vec<String> {
+fn loss_messages(diagnostics: &Diagnostics, unpacked: &UnpackedShards<'_>) -> Vec<String> {
     let corruptions = diagnostics.corruptions.iter().map(ToString::to_string);
-    truncate_messages(corruptions.chain(diagnostics.data_loss_messages.iter().cloned()))
+    let messages = truncate_messages(corruptions.chain(diagnostics.data_loss_messages.iter().cloned()));
+    messages.into_iter().map(|message| unpacked.name_archives(message)).collect()
 }
 
 /// Truncates a list to `MAX_REPORTED` messages and appends the number omitted.
@@ -200,9 +202,10 @@ async fn write(
         (inputs.series_cursor(diagnostics), Series::default(), Vec::new());
     while cursor.next(&mut series, diagnostics) {
         let Some(key) = keys.canonical(&series.key) else {
+            let part = series.fields.iter().flat_map(|field| &field.parts).next();
             diagnostics.data_loss_messages.push(format!(
                 "{}: series key {:?} is not valid line protocol",
-                task.group.name(),
+                part.map_or_else(|| task.group.name(), |part| inputs.describe(part.input)),
                 String::from_utf8_lossy(&series.key)
             ));
             continue;

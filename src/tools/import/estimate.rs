@@ -1,5 +1,5 @@
 //! Estimates the number of values in a source from its TSM indexes, and detects corrupt indexes. Backup
-//! archives are not checked until they are unpacked.
+//! archives are not checked until they are unpacked. Also estimates the disk space that an import needs.
 
 use std::path::Path;
 
@@ -14,6 +14,33 @@ const BLOCK_VALUES: u64 = 1000;
 /// The number of keys per file whose last block is decoded, to estimate how many values a last block holds on
 /// average.
 const SAMPLES: u64 = 64;
+
+/// The size of the new files relative to the source, in percent. Most data shrinks to less than half, but
+/// random values do not compress, and each shard group also gets an index.
+const SIZE_PERCENT: u64 = 125;
+
+/// Allowance for the directories and small files of a shard group.
+const GROUP_OVERHEAD_BYTES: u64 = 256 << 10;
+
+/// Upper estimates of the disk space that an import needs.
+pub(crate) struct Space {
+    /// For one replica of the data.
+    pub data_bytes: u64,
+    /// For the tasks that run at once.
+    pub work_bytes: u64,
+}
+
+pub(crate) fn estimate_space(groups: &[SourceGroup], workers: usize) -> Space {
+    let (mut data_bytes, mut task_bytes) = (0u64, Vec::new());
+    for group in groups.iter().filter(|group| !group.is_empty()) {
+        let converted = group.bytes().saturating_mul(SIZE_PERCENT) / 100 + GROUP_OVERHEAD_BYTES;
+        data_bytes = data_bytes.saturating_add(converted);
+        let unpacked = group.shards.iter().map(|shard| shard.unpacked_bytes);
+        task_bytes.push(unpacked.fold(converted, u64::saturating_add));
+    }
+    task_bytes.sort_unstable();
+    Space { data_bytes, work_bytes: task_bytes.into_iter().rev().take(workers).fold(0, u64::saturating_add) }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Estimate {

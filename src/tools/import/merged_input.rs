@@ -33,7 +33,7 @@ pub(crate) struct Diagnostics {
 
 pub(crate) enum Input {
     File { file: TsmFile, deleted: DeletedRanges },
-    Wal(Cache),
+    Wal { dir: PathBuf, cache: Cache },
 }
 
 /// The TSM files and WAL contents of a shard group, oldest first.
@@ -103,7 +103,8 @@ impl Inputs {
             }
         }
         if !cache.keys.is_empty() {
-            self.inputs.push(Input::Wal(cache));
+            let dir = segments.first().and_then(|path| path.parent()).map(Path::to_owned).unwrap_or_default();
+            self.inputs.push(Input::Wal { dir, cache });
         }
         Ok(())
     }
@@ -133,6 +134,14 @@ impl Inputs {
         &self.inputs[at]
     }
 
+    /// Returns the path of a TSM file or of a WAL's directory, for messages.
+    pub(crate) fn describe(&self, at: usize) -> String {
+        match &self.inputs[at] {
+            Input::File { file, .. } => file.path().display().to_string(),
+            Input::Wal { dir, .. } => dir.display().to_string(),
+        }
+    }
+
     pub(crate) fn count(&self) -> usize {
         self.inputs.len()
     }
@@ -158,9 +167,9 @@ impl Inputs {
     pub(crate) fn series_cursor(&self, diagnostics: &mut Diagnostics) -> MergedSeriesCursor<'_> {
         let cursors = self.inputs.iter().map(|input| match input {
             Input::File { file, .. } => Cursor::File { keys: file.keys(), is_exhausted: false },
-            Input::Wal(cache) => Cursor::Wal { rest: cache.keys.iter(), next: None },
+            Input::Wal { cache, .. } => Cursor::Wal { rest: cache.keys.iter(), next: None },
         });
-        let mut merged = MergedSeriesCursor { cursors: cursors.collect(), key: Vec::new() };
+        let mut merged = MergedSeriesCursor { inputs: self, cursors: cursors.collect(), key: Vec::new() };
         merged.cursors.iter_mut().for_each(|cursor| cursor.advance(diagnostics));
         merged
     }
@@ -288,6 +297,7 @@ impl<'a> Series<'a> {
 
 /// A cursor over the merged series of all inputs, in key order.
 pub(crate) struct MergedSeriesCursor<'a> {
+    inputs: &'a Inputs,
     cursors: Vec<Cursor<'a>>,
     key: Vec<u8>,
 }
@@ -308,10 +318,7 @@ impl<'a> MergedSeriesCursor<'a> {
                     }
                     series.begin_field(field);
                 }
-                None => diagnostics.notes.push(format!(
-                    "skipped a key without a field name: {:?}",
-                    String::from_utf8_lossy(min_key)
-                )),
+                None => {}
             }
             self.key.clear();
             self.key.extend_from_slice(min_key);
@@ -319,6 +326,12 @@ impl<'a> MergedSeriesCursor<'a> {
                 if cursor.key() == Some(self.key.as_slice()) {
                     if let Some(field) = series.fields.last_mut().filter(|_| has_field) {
                         field.parts.push(Part { input, values: cursor.take() });
+                    } else {
+                        diagnostics.data_loss_messages.push(format!(
+                            "{}: key {:?} has no field name",
+                            self.inputs.describe(input),
+                            String::from_utf8_lossy(&self.key)
+                        ));
                     }
                     cursor.advance(diagnostics);
                 }

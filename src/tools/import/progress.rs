@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use tidemark_cli::outln;
 
-use super::estimate::{Estimate, estimate_size};
+use super::convert::ImportTask;
+use super::estimate::{Estimate, estimate_size, estimate_space};
+use super::importer::worker_count;
 use super::source::{Source, SourceGroup};
 use crate::common::units::{format_duration, format_size};
 use crate::common::work_dir::{MeasurementTotals, TaskRecord};
@@ -16,11 +18,80 @@ const VALUES_PER_SECOND: u64 = 8_000_000;
 /// Approximate size of a value in InfluxDB's TSM files.
 const VALUE_BYTES: u64 = 4;
 
-/// The new files are expected to be at least this many times smaller than the source.
-const SIZE_RATIO: u64 = 2;
+/// What became of the shards and archives of a source.
+#[derive(Debug, Default)]
+pub(super) struct Totals {
+    imported_shards: usize,
+    empty_shards: usize,
+    skipped_shards: usize,
+    missing_shards: usize,
+    imported_archives: usize,
+    archives: usize,
+    skipped_values: u64,
+    /// Whether anything other than a whole shard is missing.
+    has_other_losses: bool,
+}
 
-/// Prints the contents of the source, with time and space estimates.
-pub(crate) fn print_plan(source: &Source, free_bytes: Option<u64>, workers: usize) {
+impl Totals {
+    /// `imported` has the ids of the source groups that were imported completely.
+    pub(super) fn new(
+        source: &Source,
+        imported: &BTreeSet<u64>,
+        skipped_values: u64,
+        has_other_losses: bool,
+    ) -> Self {
+        let (skipped_shards, missing_shards) = (source.skipped_shards, source.unlisted.len());
+        let mut totals =
+            Self { skipped_shards, missing_shards, skipped_values, has_other_losses, ..Self::default() };
+        for group in &source.groups {
+            for shard in &group.shards {
+                totals.archives += shard.archives.len();
+                if !shard.has_files() && shard.missing.is_empty() {
+                    totals.empty_shards += 1;
+                } else if imported.contains(&group.id) {
+                    totals.imported_shards += 1;
+                    totals.imported_archives += shard.archives.len();
+                } else {
+                    totals.missing_shards += 1;
+                }
+            }
+        }
+        totals
+    }
+
+    /// Returns whether another run may import more.
+    pub(super) fn has_missing_data(&self) -> bool {
+        self.missing_shards > 0 || self.has_other_losses
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        !self.has_missing_data() && self.skipped_values == 0
+    }
+
+    pub(super) fn print(&self) {
+        outln!(
+            "shards: {} imported, {} without files, {} skipped, {} missing or corrupt",
+            self.imported_shards,
+            self.empty_shards,
+            self.skipped_shards,
+            self.missing_shards
+        );
+        if self.archives > 0 {
+            outln!("archives: {} of {} imported", self.imported_archives, self.archives);
+        }
+    }
+}
+
+/// Prints the plan and the problems that show without reading the data. Returns whether there are none.
+pub(super) fn print_dry_run(source: &Source) -> bool {
+    let (is_intact, missing) = (print_plan(source, None), source.missing());
+    missing.iter().for_each(|message| outln!("MISSING: {message}"));
+    is_intact && missing.is_empty()
+}
+
+/// Prints the contents of the source, with time and space estimates. Returns whether all TSM indexes are
+/// readable. `free_bytes` is the target's free disk space.
+pub(super) fn print_plan(source: &Source, free_bytes: Option<u64>) -> bool {
     let metadata = &source.schema;
     outln!("{} databases, {} users", metadata.databases.len(), metadata.users.len());
     for database in &metadata.databases {
@@ -37,17 +108,27 @@ pub(crate) fn print_plan(source: &Source, free_bytes: Option<u64>, workers: usiz
     let Estimate { values, corruptions } = estimate_size(&source.groups);
     // Archives are not scanned, so estimate from their size.
     let values = if values == 0 { bytes / VALUE_BYTES } else { values };
-    let seconds = values / VALUES_PER_SECOND / workers.max(1) as u64;
+    let seconds = values / VALUES_PER_SECOND / worker_count() as u64;
+    let space = estimate_space(&source.groups, worker_count());
+    let may_not_fit = free_bytes.is_some_and(|free_bytes| free_bytes < space.data_bytes);
     let free_bytes =
         free_bytes.map_or_else(String::new, |free_bytes| format!(" ({} free)", format_size(free_bytes)));
     outln!(
-        "about {values} values in {}; needs up to {} of disk space{free_bytes}; estimated time: {}",
+        "about {values} values in {}; estimated time: {}",
         format_size(bytes),
-        format_size(bytes / SIZE_RATIO),
         format_duration(Duration::from_secs(seconds + 1))
     );
+    outln!(
+        "needs up to {} of disk space per replica{free_bytes}, and {} in the work directory",
+        format_size(space.data_bytes),
+        format_size(space.work_bytes)
+    );
+    if may_not_fit {
+        outln!("note: the target may run out of disk space");
+    }
     corruptions.iter().for_each(|corruption| outln!("corrupt: {corruption}"));
     source.notes.iter().for_each(|note| outln!("note: {note}"));
+    corruptions.is_empty()
 }
 
 /// Prints a progress line for a completed task.
@@ -62,10 +143,10 @@ pub(crate) fn print_progress(
     outln!("[{completed}/{task_count}] {}: {values} values in {}", group.name(), format_duration(elapsed));
 }
 
-/// Prints per-measurement totals, notes and losses. Returns whether anything is missing or was skipped.
-pub(crate) fn print_summary(records: &[(SourceGroup, TaskRecord)]) -> bool {
+/// Prints per-measurement totals, notes and losses. Returns the number of skipped values.
+pub(crate) fn print_summary(records: &[(ImportTask, TaskRecord)]) -> u64 {
     let mut by_measurement: BTreeMap<(String, String, String), MeasurementTotals> = BTreeMap::new();
-    for (group, record) in records {
+    for (ImportTask { group, .. }, record) in records {
         for totals in &record.measurements {
             let measurement = String::from_utf8_lossy(&totals.measurement).into_owned();
             let sum = by_measurement
@@ -98,7 +179,7 @@ pub(crate) fn print_summary(records: &[(SourceGroup, TaskRecord)]) -> bool {
     data_loss_messages.sort();
     data_loss_messages.dedup();
     data_loss_messages.iter().for_each(|data_loss_messages| outln!("MISSING: {data_loss_messages}"));
-    skipped > 0 || !data_loss_messages.is_empty()
+    skipped
 }
 
 /// Prints why shard groups were not imported, and what to do about it.

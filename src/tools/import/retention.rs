@@ -1,13 +1,15 @@
 //! Pauses retention during an import into a running server. A policy that the import creates has an infinite
 //! duration until `-finish` runs. Any other policy stays unchanged, because a shorter duration would delete
-//! the target's own data.
+//! the target's own data. Also finds the shard groups that retention would delete at once.
+
+use std::collections::BTreeMap;
 
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange, RetentionPolicyInfo};
 
 use super::now_ns;
-use super::source::Source;
+use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::{Outcome, Policy, Schema};
@@ -113,6 +115,53 @@ impl Retention<'_> {
         }
         Ok(outcome)
     }
+}
+
+/// Returns whether retention would delete a group's values at its next check. The target's policy applies if
+/// it exists, and otherwise the source's.
+pub(super) fn is_expired(group: &SourceGroup, schema: &Schema, target: &ClusterMeta) -> bool {
+    let (duration, end) = match target.retention_policy(&group.database, &group.policy) {
+        // The values expire with the target's groups, which may have other boundaries.
+        Some(policy) => {
+            let first = policy.groups_in(group.time_range()).next();
+            (
+                policy.duration,
+                first.map_or(
+                    group.end,
+                    |first| if first.start > group.start { first.start } else { first.end },
+                ),
+            )
+        }
+        None => {
+            let mut policies = finite_policies(schema);
+            let own = policies
+                .find(|(database, policy)| *database == group.database && policy.name == group.policy);
+            (own.map_or(0, |(_, policy)| policy.duration), group.end)
+        }
+    };
+    duration != 0 && end.saturating_add(duration) < now_ns()
+}
+
+/// Returns the number of expired groups with data, by database and retention policy.
+pub(super) fn expired_groups<'a>(
+    source: &'a Source,
+    target: &ClusterMeta,
+) -> BTreeMap<(&'a str, &'a str), usize> {
+    let mut counts = BTreeMap::new();
+    for group in
+        source.groups.iter().filter(|group| !group.is_empty() && is_expired(group, &source.schema, target))
+    {
+        *counts.entry((group.database.as_str(), group.policy.as_str())).or_default() += 1;
+    }
+    counts
+}
+
+/// Returns a note for each policy that is about to delete imported values.
+pub(super) fn expiry_notes(source: &Source, target: &ClusterMeta) -> Vec<String> {
+    let note = |((database, policy), count)| {
+        format!("{count} shard groups of {database}.{policy} have expired, and retention will delete them")
+    };
+    expired_groups(source, target).into_iter().map(note).collect()
 }
 
 /// Returns the policies that have a finite duration, each with the name of its database.

@@ -1,0 +1,311 @@
+//! Lists the output of `influxd backup`, portable or legacy. Several backups in one directory are combined:
+//! the newest provides the metadata, and each shard's archives are unpacked oldest first.
+//!
+//! ```text
+//! portable   TIME.manifest (JSON) · TIME.meta · TIME.s<shard>.tar.gz
+//! legacy     meta.NN · <database>.<policy>.<shard>.NN, each a tar
+//! ```
+//! Neither format records its filters. A manifest at least lists the archives. A legacy backup is assumed to
+//! cover every retention policy of which it has an archive.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::inventory::{Absence, FoundShards, Inventory, ListedShard, listed_shards, location};
+use super::source::{entries, modified_at, read_metadata_file};
+use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
+use crate::{Result, failed_to};
+
+/// The format of `TIME`.
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Manifest {
+    meta: MetaFile,
+    /// Whether the backup covers only a selected database, retention policy or shard. influxd does not always
+    /// set it.
+    #[serde(default)]
+    limited: bool,
+    #[serde(default)]
+    files: Option<Vec<ShardFile>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct MetaFile {
+    file_name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ShardFile {
+    database: String,
+    policy: String,
+    #[serde(rename = "shardID")]
+    shard: u64,
+    file_name: String,
+    /// The uncompressed size.
+    #[serde(default)]
+    size: u64,
+}
+
+/// The meaning of a file's name.
+#[derive(Debug, PartialEq)]
+enum Name<'a> {
+    Manifest { time: &'a str },
+    PortableMeta { time: &'a str },
+    PortableArchive { time: &'a str, shard: u64 },
+    LegacyMeta { increment: u64 },
+    LegacyArchive { location: &'a str, shard: u64, increment: u64 },
+}
+
+impl<'a> Name<'a> {
+    fn parse(name: &'a str) -> Option<Self> {
+        let number = |text: &str, digits_min| {
+            let is_valid = text.len() >= digits_min && text.bytes().all(|byte| byte.is_ascii_digit());
+            text.parse::<u64>().ok().filter(|_| is_valid)
+        };
+        if let Some(time) = name.strip_suffix(".manifest") {
+            return Some(Self::Manifest { time });
+        }
+        if let Some(time) = name.strip_suffix(".meta") {
+            return parse_time(time).map(|_| Self::PortableMeta { time });
+        }
+        if let Some(stem) = name.strip_suffix(".tar.gz") {
+            let (time, shard) = stem.rsplit_once(".s")?;
+            return parse_time(time).and(Some(Self::PortableArchive { time, shard: number(shard, 1)? }));
+        }
+        // Database and policy names may contain dots, so parse the numbers from the end.
+        let (stem, increment) = name.rsplit_once('.')?;
+        let increment = number(increment, 2)?;
+        if stem == "meta" {
+            return Some(Self::LegacyMeta { increment });
+        }
+        let (location, shard) = stem.rsplit_once('.').filter(|(location, _)| location.contains('.'))?;
+        Some(Self::LegacyArchive { location, shard: number(shard, 5)?, increment })
+    }
+
+    fn is_portable(&self) -> bool {
+        !matches!(self, Self::LegacyMeta { .. } | Self::LegacyArchive { .. })
+    }
+}
+
+fn parse_time(text: &str) -> Option<i64> {
+    chrono::NaiveDateTime::parse_from_str(text, TIME_FORMAT).ok()?.and_utc().timestamp_nanos_opt()
+}
+
+/// Returns whether a directory has any file of a backup in one of InfluxDB's formats.
+pub(crate) fn is_influxdb_backup(dir: &Path) -> bool {
+    entries(dir).is_ok_and(|entries| entries.iter().any(|(name, _)| Name::parse(name).is_some()))
+}
+
+/// Lists the backups in a directory. If `database` is given, the metadata is the newest that has it.
+pub(super) fn list(dir: &Path, database: Option<&str>) -> Result<Inventory> {
+    let entries = entries(dir)?;
+    let files = entries.iter().filter_map(|(name, path)| Some((Name::parse(name)?, path.as_path())));
+    let (portable, legacy): (Vec<_>, Vec<_>) = files.partition(|(name, _)| name.is_portable());
+    let mut inventory = match portable.is_empty() {
+        true => list_legacy(dir, &legacy, database)?,
+        false => list_portable(dir, &portable, database)?,
+    };
+    if let Some((_, path)) = legacy.first().filter(|_| !portable.is_empty()) {
+        inventory.notes.push(format!(
+            "ignored {} files of a legacy backup, such as {}; to use them, move them to another directory",
+            legacy.len(),
+            path.display()
+        ));
+    }
+    if inventory.shards.values().any(|shard| shard.files.archives.len() > 1) {
+        inventory
+            .notes
+            .push("merging several backups: data that was deleted between them may reappear".into());
+    }
+    Ok(inventory)
+}
+
+/// Reads the last of `paths` that has `database`, or else the last one. Returns its index too.
+fn read_newest(
+    paths: &[PathBuf],
+    database: Option<&str>,
+    decode: fn(&[u8]) -> Result<InfluxMeta, tidemark_engine::model::binary::Malformed>,
+) -> Result<Option<(usize, InfluxMeta)>> {
+    let mut newest = None;
+    for (at, path) in paths.iter().enumerate().rev() {
+        let metadata =
+            decode(&read_metadata_file(path)?).map_err(|error| failed_to("decode", path)(error.0))?;
+        if database.is_none_or(|name| metadata.databases.iter().any(|database| database.name == name)) {
+            return Ok(Some((at, metadata)));
+        }
+        newest.get_or_insert((at, metadata));
+    }
+    Ok(newest)
+}
+
+fn read_manifest(path: &Path) -> Result<Manifest> {
+    let manifest: Manifest =
+        serde_json::from_slice(&read_metadata_file(path)?).map_err(failed_to("parse", path))?;
+    let invalid = |name: &str| Err(format!("{} is corrupt: unexpected file name {name:?}", path.display()));
+    if manifest.meta.file_name.contains('/') {
+        return invalid(&manifest.meta.file_name);
+    }
+    for ShardFile { file_name, shard, .. } in manifest.files.iter().flatten() {
+        if file_name.contains('/') || !file_name.ends_with(&format!(".s{shard}.tar.gz")) {
+            return invalid(file_name);
+        }
+    }
+    Ok(manifest)
+}
+
+/// Lists portable backups. `files` is sorted by name, which is oldest first.
+fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
+    let (mut shards, mut notes, mut listed) = (FoundShards::new(), Vec::new(), BTreeSet::new());
+    let (mut manifests, mut metadata_paths) = (Vec::new(), Vec::new());
+    for (name, path) in files {
+        let Name::Manifest { time } = name else { continue };
+        let manifest = read_manifest(path)?;
+        if manifest.limited {
+            notes.push(format!(
+                "{} is a partial backup; data that it excludes is not imported",
+                path.display()
+            ));
+        }
+        for file in manifest.files.unwrap_or_default() {
+            let archive = dir.join(&file.file_name);
+            let shard = shards.entry((location(&file.database, &file.policy), file.shard)).or_default();
+            shard.origin = format!("{} (listed in {})", archive.display(), path.display());
+            listed.insert(archive.clone());
+            if archive.is_file() {
+                shard.files.unpacked_bytes = shard.files.unpacked_bytes.saturating_add(file.size);
+                shard.files.archives.push(archive);
+            } else {
+                shard.files.missing.push(format!("{} does not exist", shard.origin));
+            }
+        }
+        metadata_paths.push(dir.join(&manifest.meta.file_name));
+        manifests.push((*time, *path));
+    }
+    listed.extend(metadata_paths.iter().cloned());
+    let unlisted = files.iter().filter(|(_, path)| !listed.contains(*path)).filter_map(|(name, path)| {
+        let (time, shard) = match name {
+            Name::PortableArchive { time, shard } => (time, *shard),
+            // No shard has the id 0.
+            Name::PortableMeta { time } => (time, 0),
+            _ => return None,
+        };
+        let message = format!(
+            "no manifest lists {}; {time}.manifest is lost or corrupt, or that backup was interrupted",
+            path.display()
+        );
+        Some((shard, path.display().to_string(), message))
+    });
+    let unlisted: Vec<_> = unlisted.collect();
+    let newest = read_newest(&metadata_paths, database, PortableMeta::read);
+    let first_unlisted = unlisted.first().map(|(.., message)| message.clone());
+    let with_cause = |error: String| first_unlisted.iter().fold(error, |error, cause| error + "\n" + cause);
+    let (at, metadata) = newest
+        .and_then(|newest| newest.ok_or_else(|| format!("{} has no manifest", dir.display())))
+        .map_err(with_cause)?;
+    let locations: BTreeMap<u64, String> =
+        listed_shards(&metadata).map(|shard| (shard.id, location(shard.database, shard.policy))).collect();
+    for (id, origin, message) in unlisted {
+        let shard = shards.entry((locations.get(&id).cloned().unwrap_or_default(), id)).or_default();
+        shard.origin = origin;
+        shard.files.missing.push(message);
+    }
+    let (time, manifest) = manifests[at];
+    let written_at = parse_time(time).or_else(|| modified_at(manifest));
+    let explain_absence = Box::new(move |shard: ListedShard<'_>| match starts_after(shard, written_at) {
+        true => Absence::NeverWritten,
+        false => Absence::NotBackedUp,
+    });
+    let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
+    Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
+}
+
+fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
+    let (mut metadata_paths, mut archives) = (BTreeMap::new(), BTreeMap::<_, BTreeMap<u64, &Path>>::new());
+    for (name, path) in files {
+        match *name {
+            Name::LegacyMeta { increment } => _ = metadata_paths.insert(increment, path.to_path_buf()),
+            Name::LegacyArchive { location, shard, increment } => {
+                archives.entry((location.to_owned(), shard)).or_default().insert(increment, *path);
+            }
+            _ => {}
+        }
+    }
+    // Every backup writes the metadata, so no archive can have a higher number than the newest.
+    let newest_increment = archives.values().flat_map(BTreeMap::keys).max().copied().unwrap_or(0);
+    let no_metadata =
+        || format!("{} does not exist", dir.join(format!("meta.{newest_increment:02}")).display());
+    if metadata_paths.range(newest_increment..).next().is_none() {
+        return Err(no_metadata());
+    }
+    let mut metadata_paths: Vec<PathBuf> = metadata_paths.into_values().collect();
+    let (at, metadata) = read_newest(&metadata_paths, database, read_legacy_meta)?.ok_or_else(no_metadata)?;
+    let mut shards = FoundShards::new();
+    for (key, increments) in archives {
+        let (shard, mut expected) = (shards.entry(key).or_default(), 0);
+        for (increment, path) in increments {
+            if increment != expected {
+                let absent = path.with_extension(format!("{expected:02}"));
+                shard
+                    .files
+                    .missing
+                    .push(format!("{} does not exist, but a later archive does", absent.display()));
+            }
+            expected = increment.saturating_add(1);
+            shard.origin = path.display().to_string();
+            shard.files.unpacked_bytes += path.metadata().map_or(0, |file| file.len());
+            shard.files.archives.push(path.to_owned());
+        }
+    }
+    let mut notes = Vec::new();
+    if shards.is_empty() {
+        notes.push(
+            "the backup contains no data: `influxd backup` without -database saves only metadata".into(),
+        );
+    }
+    let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
+    let (written_at, dir) = (modified_at(&metadata_path), dir.to_owned());
+    let covered: BTreeSet<String> = shards.keys().map(|(location, _)| location.clone()).collect();
+    let explain_absence = Box::new(move |shard: ListedShard<'_>| {
+        let location = location(shard.database, shard.policy);
+        match (starts_after(shard, written_at), covered.contains(&location)) {
+            (true, _) => Absence::NeverWritten,
+            (false, true) => Absence::Lost(dir.join(format!("{location}.{:05}.00", shard.id))),
+            (false, false) => Absence::NotBackedUp,
+        }
+    });
+    Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
+}
+
+fn starts_after(shard: ListedShard<'_>, time: Option<i64>) -> bool {
+    time.is_some_and(|time| time < shard.group.start)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Name;
+
+    #[test]
+    fn only_the_files_of_a_backup_are_recognized() {
+        let time = "20240102T030405Z";
+        for (name, expected) in [
+            ("20240102T030405Z.manifest", Some(Name::Manifest { time })),
+            ("20240102T030405Z.meta", Some(Name::PortableMeta { time })),
+            ("20240102T030405Z.s12.tar.gz", Some(Name::PortableArchive { time, shard: 12 })),
+            ("meta.100", Some(Name::LegacyMeta { increment: 100 })),
+            ("meta.a.b.00007.01", Some(Name::LegacyArchive { location: "meta.a.b", shard: 7, increment: 1 })),
+            ("d.autogen.00007.01.pending", None),
+            ("notes.2024.01.02", None),
+            ("photos.s1.tar.gz", None),
+            ("manifest", None),
+            (".DS_Store", None),
+        ] {
+            assert_eq!(Name::parse(name), expected, "{name}");
+        }
+    }
+}

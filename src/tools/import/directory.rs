@@ -1,0 +1,186 @@
+//! Lists the shards of a stopped InfluxDB 1.x, given its root directory or its configuration file. As in
+//! influxd, files with other names are ignored.
+
+use std::path::{Path, PathBuf};
+
+use super::inventory::{Absence, FoundShard, FoundShards, Inventory, ListedShard, location};
+use super::source::{ShardFiles, entries, modified_at, read_metadata_file};
+use crate::tsm1::meta::InfluxMeta;
+use crate::{Result, failed_to};
+
+/// influxd keeps a shard's field types in this file. If it exists, influxd has opened the shard, and has
+/// therefore also created its WAL directory.
+const FIELDS_FILE: &str = "fields.idx";
+
+/// InfluxDB's storage directories.
+struct Dirs {
+    meta: PathBuf,
+    data: PathBuf,
+    wal: PathBuf,
+}
+
+pub(super) fn list(path: &Path) -> Result<Inventory> {
+    let dirs = Dirs::find(path)?;
+    let metadata_path = dirs.meta.join("meta.db");
+    let metadata = InfluxMeta::read(&read_metadata_file(&metadata_path)?)
+        .map_err(|error| failed_to("decode", &metadata_path)(error.0))?;
+    let mut notes = Vec::new();
+    let shards = dirs.shards(&metadata, &mut notes)?;
+    let files = shards.values().flat_map(|shard| shard.files.tsm.iter().chain(&shard.files.wal));
+    let written_at = files.filter_map(|path| modified_at(path)).max();
+    let explain_absence = Box::new(move |shard: ListedShard<'_>| {
+        // Creating or removing a shard's directory updates the modification time of its parent.
+        let parent = dirs.data.join(shard.database).join(shard.policy);
+        match modified_at(&parent).is_some_and(|modified| modified < shard.group.start) {
+            true => Absence::NeverWritten,
+            false => Absence::Lost(parent.join(shard.id.to_string())),
+        }
+    });
+    Ok(Inventory {
+        metadata,
+        metadata_path,
+        shards,
+        explain_absence,
+        has_older_backups: false,
+        written_at,
+        notes,
+    })
+}
+
+impl Dirs {
+    fn find(path: &Path) -> Result<Self> {
+        if path.is_file() {
+            return Self::from_config(path);
+        }
+        // Report a wrong path or a lack of permission as such.
+        entries(path)?;
+        let subpath = |name: &str| path.join(name);
+        if !subpath("meta/meta.db").is_file() {
+            return Err(format!(
+                "{} contains neither meta/meta.db nor a backup; specify an InfluxDB 1.x directory, \
+                 its configuration file, or a backup directory",
+                path.display()
+            ));
+        }
+        Ok(Self { meta: subpath("meta"), data: subpath("data"), wal: subpath("wal") })
+    }
+
+    /// Reads the directories from an InfluxDB configuration file. Environment variables override it, as in
+    /// influxd.
+    fn from_config(path: &Path) -> Result<Self> {
+        let text = String::from_utf8(read_metadata_file(path)?).map_err(failed_to("read", path))?;
+        let table: toml::Table = text.parse().map_err(failed_to("parse", path))?;
+        let find = |section: &str, key: &str| {
+            let variable = format!("INFLUXDB_{section}_{key}").to_uppercase().replace('-', "_");
+            let from_env = std::env::var(variable).ok().filter(|value| !value.is_empty());
+            let from_file = || Some(table.get(section)?.as_table()?.get(key)?.as_str()?.to_owned());
+            from_env.or_else(from_file).map(PathBuf::from).ok_or_else(|| {
+                format!(
+                    "{} does not set [{section}] {key}; specify the InfluxDB directory instead",
+                    path.display()
+                )
+            })
+        };
+        Ok(Self { meta: find("meta", "dir")?, data: find("data", "dir")?, wal: find("data", "wal-dir")? })
+    }
+
+    fn shards(&self, metadata: &InfluxMeta, notes: &mut Vec<String>) -> Result<FoundShards> {
+        let mut shards = FoundShards::new();
+        for (key, shard) in shard_dirs(&self.data, metadata)? {
+            let dir = self.data.join(&shard);
+            let mut files = data_files(&dir, notes)?;
+            let wal_dir = self.wal.join(&shard);
+            if dir.join(FIELDS_FILE).exists() && !wal_dir.is_dir() {
+                files.missing.push(format!("the WAL directory {} does not exist", wal_dir.display()));
+            }
+            shards.insert(key, FoundShard { origin: dir.display().to_string(), files });
+        }
+        for (key, shard) in shard_dirs(&self.wal, metadata)? {
+            let dir = self.wal.join(&shard);
+            let found = shards.entry(key).or_insert_with(|| {
+                let data_dir = self.data.join(&shard);
+                let missing = vec![format!("{} does not exist, but its WAL does", data_dir.display())];
+                FoundShard {
+                    origin: dir.display().to_string(),
+                    files: ShardFiles { missing, ..Default::default() },
+                }
+            });
+            found.files.wal = segments(&dir)?;
+        }
+        for FoundShard { origin, files } in shards.values() {
+            let is_empty = |path: &PathBuf| path.metadata().is_ok_and(|file| file.len() == 0);
+            if files.tsm.is_empty() && files.missing.is_empty() && files.wal.iter().all(is_empty) {
+                notes.push(format!("{origin} has no data; that is expected if all its points were deleted"));
+            }
+        }
+        Ok(shards)
+    }
+}
+
+/// Returns the key of each shard under `root`, and its directory relative to `root`.
+fn shard_dirs(root: &Path, metadata: &InfluxMeta) -> Result<Vec<((String, u64), PathBuf)>> {
+    let subdirectories = |dir: &Path| -> Result<Vec<_>> {
+        Ok(entries(dir)?.into_iter().filter(|(_, path)| path.is_dir()).collect())
+    };
+    let mut shards = Vec::new();
+    if !root.try_exists().map_err(failed_to("list", root))? {
+        return Ok(shards);
+    }
+    for (database, dir) in subdirectories(root)? {
+        if database == "lost+found" && !metadata.databases.iter().any(|listed| listed.name == database) {
+            continue;
+        }
+        for (policy, dir) in subdirectories(&dir)?.into_iter().filter(|(name, _)| name != "_series") {
+            for (name, path) in entries(&dir)? {
+                let Ok(id) = name.parse::<u64>() else { continue };
+                if path.is_file() {
+                    return Err(format!(
+                        "shard {} uses a storage engine from before InfluxDB 0.11; convert it with that \
+                         release's `influx_tsm` first",
+                        path.display()
+                    ));
+                }
+                if path.is_dir() {
+                    shards.push((
+                        (location(&database, &policy), id),
+                        [&database, &policy, &name].iter().collect(),
+                    ));
+                }
+            }
+        }
+    }
+    Ok(shards)
+}
+
+/// Lists TSM files by name, which is oldest first. Includes files that influxd renamed to `.tsm.bad`.
+fn data_files(dir: &Path, notes: &mut Vec<String>) -> Result<ShardFiles> {
+    let (mut files, entries) = (ShardFiles::default(), entries(dir)?);
+    for (name, path) in &entries {
+        if name.ends_with(".tsm.bad") {
+            notes.push(format!(
+                "{}: influxd marked this file as corrupt; trying to import it anyway",
+                path.display()
+            ));
+        }
+        if name.ends_with(".tsm") || name.ends_with(".tsm.bad") {
+            files.tsm.push(path.clone());
+        }
+    }
+    let expected: Vec<PathBuf> = files.tombstones().collect();
+    for (_, path) in
+        entries.iter().filter(|(name, path)| name.ends_with(".tombstone") && !expected.contains(path))
+    {
+        let tsm = path.with_extension("tsm");
+        files.missing.push(format!("{} does not exist, but its tombstone file does", tsm.display()));
+    }
+    Ok(files)
+}
+
+/// Lists WAL segments in numeric order, which differs from name order starting at 100,000.
+fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
+    let number = |name: &str| name.strip_prefix('_')?.strip_suffix(".wal")?.parse::<u64>().ok();
+    let mut files: Vec<_> =
+        entries(dir)?.into_iter().filter_map(|(name, path)| Some((number(&name)?, path))).collect();
+    files.sort();
+    Ok(files.into_iter().map(|(_, path)| path).collect())
+}

@@ -1,0 +1,158 @@
+//! Compares the shards that a source's metadata lists with those that have files.
+//!
+//! ```text
+//! in the metadata  has files
+//! yes              yes        imported
+//! yes              no         missing, unless the source shows that it never had files
+//! deleted          yes        skipped with a note
+//! no               yes        unlisted, unless a later backup in the same directory has dropped it
+//! ```
+//! influxd lists a shard up to 30 minutes before its time range starts, but creates its directory only for
+//! the first write. A shard that was never written therefore looks like a lost one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use super::metadata::to_schema;
+use super::source::{ShardFiles, Source, SourceGroup, UnlistedShard};
+use crate::tsm1::meta::{Group, InfluxMeta};
+
+/// Maximum number of shard ids in a note.
+const IDS_SHOWN: usize = 10;
+
+/// The shards that have files, by [`location`] and shard id.
+pub(super) type FoundShards = BTreeMap<(String, u64), FoundShard>;
+
+#[derive(Default)]
+pub(super) struct FoundShard {
+    /// Where the shard is, for messages.
+    pub origin: String,
+    pub files: ShardFiles,
+}
+
+/// A shard in the metadata.
+#[derive(Clone, Copy)]
+pub(super) struct ListedShard<'a> {
+    pub database: &'a str,
+    pub policy: &'a str,
+    pub group: &'a Group,
+    pub id: u64,
+}
+
+/// Why a listed shard has no files.
+pub(super) enum Absence {
+    /// Its time range starts after the last time at which the source can have created it.
+    NeverWritten,
+    /// The backup does not claim to have it.
+    NotBackedUp,
+    /// It should be at this path.
+    Lost(PathBuf),
+}
+
+/// Returns why a listed shard has no files.
+pub(super) type Explain = Box<dyn Fn(ListedShard<'_>) -> Absence>;
+
+/// The metadata and the files of a source, before they are compared.
+pub(super) struct Inventory {
+    pub metadata: InfluxMeta,
+    pub metadata_path: PathBuf,
+    pub shards: FoundShards,
+    pub explain_absence: Explain,
+    /// Whether some files may be from backups that are older than the metadata.
+    pub has_older_backups: bool,
+    /// When the source last ran, in Unix nanoseconds.
+    pub written_at: Option<i64>,
+    pub notes: Vec<String>,
+}
+
+/// Returns `database.policy`. Either name may contain dots, so a legacy archive's name cannot be split.
+pub(super) fn location(database: &str, policy: &str) -> String {
+    format!("{database}.{policy}")
+}
+
+/// Returns all shards in the metadata, including deleted ones.
+pub(super) fn listed_shards(metadata: &InfluxMeta) -> impl Iterator<Item = ListedShard<'_>> {
+    groups(metadata).flat_map(|(database, policy, group)| {
+        group.shards.iter().map(move |shard| ListedShard { database, policy, group, id: shard.id })
+    })
+}
+
+fn groups(metadata: &InfluxMeta) -> impl Iterator<Item = (&str, &str, &Group)> {
+    metadata.databases.iter().flat_map(|database| {
+        database.policies.iter().flat_map(|policy| {
+            policy.groups.iter().map(|group| (database.name.as_str(), policy.name.as_str(), group))
+        })
+    })
+}
+
+impl Inventory {
+    pub(super) fn into_source(mut self) -> Source {
+        let mut groups = self.take_listed_shards();
+        groups.sort_by_key(|group| std::cmp::Reverse(group.start));
+        let (deleted, live): (Vec<_>, Vec<_>) =
+            listed_shards(&self.metadata).partition(|shard| shard.group.deleted_at != 0);
+        let [deleted, live] =
+            [deleted, live].map(|all| BTreeSet::from_iter(all.iter().map(|shard| shard.id)));
+        let (mut unlisted, mut skipped_shards, metadata_path) = (Vec::new(), 0, self.metadata_path.display());
+        for ((location, id), FoundShard { origin, files }) in self.shards {
+            if !files.has_files() && files.missing.is_empty() {
+                continue;
+            }
+            let is_older = self.has_older_backups && (1..=self.metadata.last_shard_id).contains(&id);
+            if !live.contains(&id) && (deleted.contains(&id) || is_older) {
+                skipped_shards += 1;
+                self.notes.push(format!("skipped {origin}, because InfluxDB has deleted the shard since"));
+            } else {
+                let unlisted_message =
+                    || format!("{origin} is not imported, because {metadata_path} lacks it");
+                let message = files.missing.into_iter().next().unwrap_or_else(unlisted_message);
+                unlisted.push(UnlistedShard { location, id, message });
+            }
+        }
+        let schema = to_schema(&self.metadata, self.written_at);
+        Source { schema, groups, unlisted, skipped_shards, notes: self.notes }
+    }
+
+    /// Returns the groups that are not deleted, and moves their files out of `self.shards`.
+    fn take_listed_shards(&mut self) -> Vec<SourceGroup> {
+        let mut result = Vec::new();
+        let mut without_files = BTreeMap::<_, Vec<u64>>::new();
+        for (database, policy, group) in groups(&self.metadata).filter(|(.., group)| group.deleted_at == 0) {
+            let mut shards = Vec::new();
+            for id in group.shards.iter().map(|shard| shard.id) {
+                let location = location(database, policy);
+                if let Some(found) = self.shards.remove(&(location.clone(), id)) {
+                    shards.push(ShardFiles { id, ..found.files });
+                    continue;
+                }
+                let mut files = ShardFiles { id, ..ShardFiles::default() };
+                let mut note = |reason| without_files.entry((location.clone(), reason)).or_default().push(id);
+                match (self.explain_absence)(ListedShard { database, policy, group, id }) {
+                    Absence::NeverWritten => note("that InfluxDB created in advance have no files"),
+                    Absence::NotBackedUp => note("are not in the backup"),
+                    Absence::Lost(path) => files.missing.push(format!(
+                        "{} does not exist, but {} lists the shard; it is lost, or was never written to",
+                        path.display(),
+                        self.metadata_path.display()
+                    )),
+                }
+                shards.push(files);
+            }
+            let (database, policy) = (database.to_owned(), policy.to_owned());
+            result.push(SourceGroup {
+                database,
+                policy,
+                id: group.id,
+                start: group.start,
+                end: group.end,
+                shards,
+            });
+        }
+        self.notes.extend(without_files.into_iter().map(|((location, reason), ids)| {
+            let shown = Vec::from_iter(ids.iter().take(IDS_SHOWN).map(u64::to_string)).join(", ");
+            let more = if ids.len() > IDS_SHOWN { ", ..." } else { "" };
+            format!("{location}: {} shards {reason} ({shown}{more})", ids.len())
+        }));
+        result
+    }
+}

@@ -1,0 +1,197 @@
+//! `tidemarkd restore` of a backup in InfluxDB's portable or legacy format. Unlike an import, it is complete
+//! in one run, and it never resumes: the target may have lost the values of an earlier run since.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
+
+use futures_lite::future::block_on;
+use tidemark_cli::outln;
+use tidemark_cli::server::{RestoreArgs, config_file};
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_influxql::quote_ident;
+use tidemark_meta::ClusterMeta;
+use tidemark_meta::store::offline;
+
+use super::importer::Importer;
+use super::inventory::location;
+use super::retention::{expired_groups, is_expired};
+use super::source::{Source, SourceGroup};
+use super::{backups, load_config, progress};
+use crate::Result;
+use crate::common::admin_client::AdminClient;
+use crate::common::login::connect;
+use crate::common::offline_server::OfflineServer;
+use crate::common::work_dir::WorkDir;
+
+/// The database in which a server stores its own statistics.
+const INTERNAL_DATABASE: &str = "_internal";
+
+/// Restores the backup in `args.dir` into the server at `host`, or into the stopped server of `args.config`
+/// if `host` is empty. Returns whether everything that was selected has been restored.
+pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, host: &str) -> Result<bool> {
+    let mut source = backups::list(&args.dir, non_empty(args.selection.database()))?.into_source();
+    select(&mut source, args)?;
+    rename(&mut source, non_empty(&args.newdb), non_empty(&args.newrp))?;
+    if !host.is_empty() {
+        let target = AdminClient { connection: connect(host, &args.login)? };
+        check_retention(&mut source, &target.metadata()?, args.skip_expired)?;
+        if args.dry_run {
+            return Ok(progress::print_dry_run(&source));
+        }
+        let name = format!("tidemark-restore-{:016x}", RandomState::new().hash_one(0));
+        let work = WorkDir::open(&args.work.clone().unwrap_or_else(|| std::env::temp_dir().join(name)))?;
+        let result = restore(&source, &target, &work);
+        return remove_work(work, result);
+    }
+    let config_path = config_file(args.config.as_ref());
+    let config = load_config(config_path.as_deref())?;
+    if args.dry_run {
+        // A temporary server would write to the directories.
+        let stored = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
+        check_retention(&mut source, &stored.meta, args.skip_expired)?;
+        return Ok(progress::print_dry_run(&source));
+    }
+    let work = WorkDir::open(&args.work.clone().unwrap_or_else(|| config.data.dir.join("restore")))?;
+    let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, work.path())?;
+    let target = AdminClient { connection };
+    let result = target
+        .metadata()
+        .and_then(|meta| check_retention(&mut source, &meta, args.skip_expired))
+        .and_then(|()| restore(&source, &target, &work));
+    // If the server fails, its log stays in the work directory.
+    match server.stop() {
+        Ok(()) => remove_work(work, result),
+        Err(error) => result.and(Err(error)),
+    }
+}
+
+fn non_empty(name: &str) -> Option<&str> {
+    Some(name).filter(|name| !name.is_empty())
+}
+
+/// Removes the work directory. An error in `result` takes precedence over a failure to do so.
+fn remove_work(work: WorkDir, result: Result<bool>) -> Result<bool> {
+    let removed = work.remove();
+    result.and_then(|is_complete| removed.map(|()| is_complete))
+}
+
+fn restore(source: &Source, target: &AdminClient, work: &WorkDir) -> Result<bool> {
+    progress::print_plan(source, Some(target.free_space()?));
+    work.discard_progress()?;
+    let mut metadata = source.schema.create_containers(target)?;
+    metadata.print();
+    let totals = Importer { source, target, work }.import_values()?;
+    let services = source.schema.create_services(target)?;
+    services.print();
+    metadata.merge(services);
+    totals.print();
+    outln!("{}", metadata.totals());
+    let is_complete = totals.is_complete() && metadata.failures.is_empty();
+    match is_complete {
+        true => outln!("restore complete: existing values were kept"),
+        false => outln!("restore incomplete: see the lines above"),
+    }
+    Ok(is_complete)
+}
+
+/// Reduces the source to the selected database, retention policy and shard. Fails if it has none of them.
+fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
+    let mut database = non_empty(args.selection.database()).map(str::to_owned);
+    let mut policy = non_empty(args.selection.retention_policy()).map(str::to_owned);
+    let matches =
+        |selected: &Option<String>, name: &str| selected.as_ref().is_none_or(|selected| selected == name);
+    source.groups.retain(|group| matches(&database, &group.database) && matches(&policy, &group.policy));
+    if let Some(id) = args.shard {
+        source.groups.iter_mut().for_each(|group| group.shards.retain(|shard| shard.id == id));
+        source.groups.retain(|group| !group.is_empty());
+        let group =
+            source.groups.first().ok_or(format!("the selected part of the backup has no shard {id}"))?;
+        (database, policy) = (Some(group.database.clone()), Some(group.policy.clone()));
+    }
+    if database.is_none() && !args.newdb.is_empty() {
+        database = Some(only_database(source)?);
+        source.groups.retain(|group| matches(&database, &group.database));
+    }
+    if database.is_none() && policy.is_none() {
+        return Ok(());
+    }
+    source.schema.select(database.as_deref(), policy.as_deref());
+    let selection = [
+        database.as_ref().map(|name| format!("database {name:?}")),
+        policy.as_ref().map(|name| format!("retention policy {name:?}")),
+    ];
+    let selection = Vec::from_iter(selection.into_iter().flatten()).join(" with ");
+    if source.schema.databases.is_empty() {
+        return Err(format!("the backup has no {selection}"));
+    }
+    // influxd saves all metadata, even if it backs up the shards of only one database.
+    if !source.groups.is_empty() && source.groups.iter().all(SourceGroup::is_empty) {
+        return Err(format!("the backup has the metadata of {selection}, but none of its shards"));
+    }
+    source.unlisted.retain(|shard| {
+        let is_selected =
+            database.as_ref().is_none_or(|name| shard.location.starts_with(&location(name, "")))
+                && policy.as_ref().is_none_or(|name| shard.location.ends_with(&location("", name)));
+        (is_selected || shard.location.is_empty()) && args.shard.is_none_or(|id| id == shard.id)
+    });
+    Ok(())
+}
+
+/// Returns the name of the only database with data besides `_internal`.
+fn only_database(source: &Source) -> Result<String> {
+    let with_data = source.groups.iter().filter(|group| !group.is_empty()).map(|group| &group.database);
+    let mut names: BTreeSet<&String> = with_data.filter(|name| *name != INTERNAL_DATABASE).collect();
+    if names.is_empty() {
+        let all = source.schema.databases.iter().map(|database| &database.name);
+        names.extend(all.filter(|name| *name != INTERNAL_DATABASE));
+    }
+    match (names.first(), names.len()) {
+        (Some(name), 1) => Ok((*name).clone()),
+        (_, count) => Err(format!("-newdb requires -db, because the backup has {count} databases")),
+    }
+}
+
+fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> Result<()> {
+    if policy.is_some() && source.schema.databases.iter().any(|database| database.policies.len() > 1) {
+        return Err("-newrp requires -rp, because the backup has several retention policies".to_owned());
+    }
+    let notes = source.schema.rename(database, policy);
+    source.notes.extend(notes);
+    for group in &mut source.groups {
+        database.inspect(|name| (*name).clone_into(&mut group.database));
+        policy.inspect(|name| (*name).clone_into(&mut group.policy));
+    }
+    Ok(())
+}
+
+/// Fails if retention would delete restored values at once. With `skip_expired`, leaves them out instead.
+fn check_retention(source: &mut Source, target: &ClusterMeta, skip_expired: bool) -> Result<()> {
+    let (mut problems, mut statements) = (Vec::new(), Vec::new());
+    for ((database, policy), count) in expired_groups(source, target) {
+        problems.push(format!(
+            "{count} shard groups that are older than retention policy {database}.{policy} allows"
+        ));
+        let exists = target.retention_policy(database, policy).is_some();
+        let (database, policy) = (quote_ident(database), quote_ident(policy));
+        statements.push(match exists {
+            true => format!("ALTER RETENTION POLICY {policy} ON {database} DURATION INF"),
+            false => format!(
+                "CREATE DATABASE {database}; CREATE RETENTION POLICY {policy} ON {database} DURATION INF \
+                 REPLICATION {}",
+                target.nodes.len().clamp(1, 3)
+            ),
+        });
+    }
+    if !problems.is_empty() && !skip_expired {
+        return Err(format!(
+            "the backup has {}, which the server would delete at once; nothing was restored\n\
+             add -skip-expired to leave them out, or keep them by first running:\n  {}",
+            problems.join(", and "),
+            statements.join("\n  ")
+        ));
+    }
+    source.notes.extend(problems.iter().map(|problem| format!("skipped {problem}")));
+    let expired = source.groups.extract_if(.., |group| is_expired(group, &source.schema, target));
+    source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
+    Ok(())
+}

@@ -1,0 +1,108 @@
+//! Tests `restore` of backups in InfluxDB's formats.
+
+use std::fs;
+
+use crate::backup::{stdout_of_success, tidemarkd};
+use crate::foreign_files::{ONE_CORE, backup, node_with_point, read_tree, stderr_of_failure};
+use crate::import_metadata::{assert_shows, continuous_query, full_metadata};
+use crate::import_sources::{ALL_VALUES, Format, TIME, create_source, metadata, values};
+use crate::move_in::WEEK;
+use crate::support::Node;
+
+/// Restores the directory `source` into the running node.
+fn restore(node: &Node, flags: &str) -> std::process::Output {
+    let arguments = format!("restore -host {} {flags} source", node.client().address);
+    tidemarkd(node, &Vec::from_iter(arguments.split_whitespace()))
+}
+
+#[test]
+fn restore_selects_and_renames() {
+    let node = Node::start(ONE_CORE);
+    let mut metadata = full_metadata();
+    let select = "SELECT max(v) INTO d.month.n FROM d.autogen.m GROUP BY time(1d)";
+    metadata.databases[0].continuous_queries.push(continuous_query("daily", select));
+    for format in [Format::Portable, Format::Legacy] {
+        create_source(&node.data_root().join("source"), format, &metadata);
+        let check = |flags: &str, database: &str, expected: &str| {
+            node.client().query("", &format!("DROP DATABASE {database}"));
+            let output = stdout_of_success(&restore(&node, flags));
+            assert_eq!(values(&node, database), expected, "{flags}: {output}");
+            output
+        };
+        check("", "d", ALL_VALUES);
+        assert_shows(&node, "SHOW RETENTION POLICIES ON d", r#"["month","672h0m0s""#);
+        check("-newdb e", "e", ALL_VALUES);
+        assert_shows(&node, "SHOW CONTINUOUS QUERIES", "INTO e.month.n FROM e.autogen.m");
+        assert_shows(&node, "SHOW GRANTS FOR u", r#"["e","READ"]"#);
+        check("-db d -rp autogen -newdb f -newrp raw", "f", ALL_VALUES);
+        assert_shows(&node, "SHOW RETENTION POLICIES ON f", r#"[["raw","0s","168h0m0s",1,true]]"#);
+        let output = check("-shard 2", "d", &format!("[[{WEEK},40]]"));
+        assert!(output.contains("skipped continuous query daily of d"), "{output}");
+    }
+    for (flags, error) in [
+        ("-db x", r#"no database "x""#),
+        ("-db d -rp x", r#"retention policy "x""#),
+        ("-shard 9", "no shard 9"),
+        ("-newrp x", "requires -rp"),
+    ] {
+        assert!(stderr_of_failure(&restore(&node, flags)).contains(error), "{flags}");
+    }
+}
+
+#[test]
+fn second_restore_does_not_trust_the_first() {
+    let node = Node::start(ONE_CORE);
+    let source = node.data_root().join("source");
+    create_source(&source, Format::Portable, &metadata());
+    // An incomplete import leaves its progress in the work directory.
+    fs::remove_file(source.join(format!("{TIME}.s2.tar.gz"))).expect("failed to remove the file");
+    let address = node.client().address;
+    stderr_of_failure(&tidemarkd(&node, &["import-influxdb", "-host", &address, "-work", "work", "source"]));
+    for change in ["DELETE FROM m", "DROP MEASUREMENT m", "DROP DATABASE d"] {
+        node.client().query("d", change);
+        let output = restore(&node, "-work work");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("s2.tar.gz"), "{output:?}");
+        stderr_of_failure(&output);
+        assert_eq!(values(&node, "d"), "[[1,10],[3,31]]", "{change}");
+    }
+}
+
+#[test]
+fn restore_refuses_data_that_would_expire_at_once() {
+    let node = Node::start(ONE_CORE);
+    let mut metadata = metadata();
+    // Only the first shard group has expired.
+    let age = chrono::Utc::now().timestamp() * 1_000_000_000 - WEEK;
+    metadata.databases[0].policies[0].duration = age - WEEK / 2;
+    create_source(&node.data_root().join("source"), Format::Portable, &metadata);
+    let error = stderr_of_failure(&restore(&node, ""));
+    stdout_of_success(&restore(&node, "-skip-expired -dry-run"));
+    assert!(values(&node, "d").contains("database not found"));
+    stdout_of_success(&restore(&node, "-skip-expired"));
+    assert_eq!(values(&node, "d"), format!("[[{WEEK},40]]"));
+    // Each refusal ends with statements that make the restore succeed.
+    for (error, preparation) in
+        [(stderr_of_failure(&restore(&node, "")), "SHOW USERS"), (error, "DROP DATABASE d")]
+    {
+        node.client().query("", &format!("{preparation}; {}", error.lines().last().unwrap_or_default()));
+        stdout_of_success(&restore(&node, ""));
+        assert_eq!(values(&node, "d"), ALL_VALUES, "{error}");
+    }
+}
+
+#[test]
+fn own_portable_backup_restores_into_a_stopped_server() {
+    let mut node = node_with_point();
+    let source = node.data_root().join("source");
+    stdout_of_success(&backup(&node, &["-portable"], &source));
+    // The newest backup no longer has the database.
+    node.client().query("", "DROP DATABASE d");
+    stdout_of_success(&backup(&node, &["-portable"], &source));
+    node.stop();
+    let before = read_tree(node.data_root());
+    stdout_of_success(&tidemarkd(&node, &["restore", "-db", "d", "-dry-run", "source"]));
+    assert!(read_tree(node.data_root()) == before, "the dry run changed files");
+    stdout_of_success(&tidemarkd(&node, &["restore", "-db", "d", "source"]));
+    node.restart();
+    assert_eq!(values(&node, "d"), "[[1,1]]");
+}
