@@ -44,7 +44,7 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 25] = [
+const ROUTES: [(&str, &[Method], Route); 26] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -61,6 +61,7 @@ const ROUTES: [(&str, &[Method], Route); 25] = [
     ("/move/file", &[Method::GET, Method::POST], Route::Transfer),
     ("/move/files", &[Method::GET], Route::Transfer),
     ("/move/moment", &[Method::GET], Route::Transfer),
+    ("/move/restore", &[Method::POST], Route::Transfer),
     ("/move/room", &[Method::GET], Route::Transfer),
     ("/ping", &[Method::GET, Method::HEAD], Route::Ping),
     ("/status", &[Method::GET, Method::HEAD], Route::Status),

@@ -5,13 +5,15 @@
 //! running server or start a private one on a stopped server's directories.
 //!
 //! ```text
-//! backup/   backup and restore
-//! import/   import-influxdb
-//! export/   export-influxdb
-//! inspect/  inspect
-//! common/   code that several commands share; no command uses another command's directory
-//! storage/  local directories and S3 buckets, under a backup repository
-//! tsm1/     InfluxDB's file formats
+//! backup/      backup and its subcommands
+//! restore/     restore
+//! import/      import-influxdb
+//! export/      export-influxdb
+//! inspect/     inspect
+//! common/      code that several commands share
+//! repository/  snapshots and their files
+//! storage/     local directories and S3 buckets, under a backup repository
+//! tsm1/        InfluxDB's file formats
 //! ```
 
 // `println!` and `eprintln!` panic on a closed pipe; see `tidemark_cli::print`.
@@ -22,14 +24,19 @@ mod common;
 mod export;
 mod import;
 mod inspect;
+mod repository;
+mod restore;
 mod storage;
 pub mod tsm1;
 
 pub use backup::create::backup;
-pub use backup::restore::restore;
+pub use backup::list::list_snapshots;
+pub use backup::prune::prune;
 pub use export::export_influxdb;
 pub use import::import_influxdb;
 pub use inspect::inspect;
+pub use repository::verify::verify_backup;
+pub use restore::restore;
 
 /// Errors are messages for the operator.
 type Result<T, E = String> = std::result::Result<T, E>;

@@ -5,6 +5,8 @@
 
 mod local;
 mod s3;
+#[cfg(test)]
+mod tests;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
