@@ -113,10 +113,6 @@ fn is_legacy(path: &Path, listing: &Listing) -> bool {
     has_lock && (listing.foreign.is_empty() || target_cluster(path).is_some())
 }
 
-fn is_task_file(name: &str) -> bool {
-    name.starts_with(|first: char| first.is_ascii_digit())
-}
-
 fn target_cluster(path: &Path) -> Option<u64> {
     binary::decode_exact(&fs::read(path.join(TARGET)).ok()?).ok()
 }
@@ -152,18 +148,14 @@ impl WorkDir {
     pub(crate) fn begin(&self, cluster: u64) -> Result<()> {
         let is_same_cluster = target_cluster(self.path()) == Some(cluster);
         self.directory.delete("", |name| {
+            let is_task_file = name.starts_with(|first: char| first.is_ascii_digit());
             let is_progress = name.ends_with(".record") || name.ends_with(".txt");
-            is_task_file(name) && !(is_same_cluster && is_progress)
+            is_task_file && !(is_same_cluster && is_progress)
         })?;
         // Create the list of paused policies before the target file, so that `has_legacy_migration` does not
         // mistake this run for a run of an earlier release.
         self.update_paused_policies(|_| {})?;
         self.save(TARGET, &cluster)
-    }
-
-    /// Deletes all task files, so that every task runs again.
-    pub(crate) fn discard_progress(&self) -> Result<()> {
-        self.directory.delete("", is_task_file)
     }
 
     /// Returns whether the release built from commit 7031218 used this directory to begin an online import

@@ -1,6 +1,7 @@
 //! Imports the values of a source into retention policies that exist on the target.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,13 +17,12 @@ use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
 use crate::common::work_dir::{TaskRecord, WorkDir};
 
-/// Suffix of the file that lists skipped values. The file is created next to the work directory.
-const SKIPPED_FILE: &str = "left-out.txt";
-
 pub(super) struct Importer<'a> {
     pub source: &'a Source,
     pub target: &'a AdminClient,
     pub work: &'a WorkDir,
+    /// Where to list the skipped values, if there are any.
+    pub skipped_path: PathBuf,
 }
 
 /// The tasks that did not import their values.
@@ -107,9 +107,7 @@ impl Importer<'_> {
 
     fn save_skipped_values(&self, completed: &[(ImportTask, TaskRecord)]) -> Result<()> {
         let names: Vec<String> = completed.iter().map(|(task, _)| task.name()).collect();
-        let dir = self.work.path();
-        let name = format!("{}-{SKIPPED_FILE}", dir.file_name().unwrap_or_default().to_string_lossy());
-        if let Some(path) = self.work.collect_skipped(&names, &dir.with_file_name(name))? {
+        if let Some(path) = self.work.collect_skipped(&names, &self.skipped_path)? {
             outln!("skipped values and the reasons are listed in {}", path.display());
         }
         Ok(())

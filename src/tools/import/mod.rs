@@ -58,6 +58,9 @@ pub(crate) use restore::restore_influxdb_backup;
 use retention::Retention;
 use source::Source;
 
+/// Suffix of the file that lists skipped values. The file is created next to the work directory.
+const SKIPPED_FILE: &str = "left-out.txt";
+
 /// The default work directory of an offline import, inside the data directory. `move-in` is the command's
 /// former name, which is kept so that an import begun by an earlier release can resume.
 const OFFLINE_WORK_DIR: &str = "move-in";
@@ -165,7 +168,9 @@ fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outc
     work.set_incomplete_groups(cluster_id, &incomplete_groups | &own_groups)?;
     let outcome = retention.create_containers(pause_retention)?;
     let has_containers = outcome.print();
-    let totals = Importer { source, target, work }.import_values()?;
+    let name = format!("{}-{SKIPPED_FILE}", work.path().file_name().unwrap_or_default().display());
+    let skipped_path = work.path().with_file_name(name);
+    let totals = Importer { source, target, work, skipped_path }.import_values()?;
     // Skipped values are saved in a file, so they need no other run.
     if has_containers && !totals.has_missing_data() {
         work.set_incomplete_groups(cluster_id, &incomplete_groups - &own_groups)?;
@@ -192,8 +197,4 @@ fn report_incomplete_groups(groups: &BTreeSet<String>, source: &Source) -> bool 
         outln!("note: {group} was part of an incomplete import, and is not in this source");
     }
     true
-}
-
-fn now_ns() -> i64 {
-    chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0)
 }

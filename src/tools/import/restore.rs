@@ -2,7 +2,8 @@
 //! in one run, and it never resumes: the target may have lost the values of an earlier run since.
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
@@ -17,14 +18,22 @@ use super::inventory::location;
 use super::retention::{expired_groups, is_expired};
 use super::source::{Source, SourceGroup};
 use super::{backups, load_config, progress};
-use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::login::connect;
 use crate::common::offline_server::OfflineServer;
+use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
+use crate::{Result, failed_to};
 
 /// The database in which a server stores its own statistics.
 const INTERNAL_DATABASE: &str = "_internal";
+
+/// The file that lists skipped values. It is created next to the temporary directory.
+const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
+
+/// How long to wait for all nodes to apply the earlier deletes.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Restores the backup in `args.dir` into the server at `host`, or into the stopped server of `args.config`
 /// if `host` is empty. Returns whether everything that was selected has been restored.
@@ -38,10 +47,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, host: &str) -> Result<
         if args.dry_run {
             return Ok(progress::print_dry_run(&source));
         }
-        let name = format!("tidemark-restore-{:016x}", RandomState::new().hash_one(0));
-        let work = WorkDir::open(&args.work.clone().unwrap_or_else(|| std::env::temp_dir().join(name)))?;
-        let result = restore(&source, &target, &work);
-        return remove_work(work, result);
+        return restore(&source, &target, args.work.as_deref());
     }
     let config_path = config_file(args.config.as_ref());
     let config = load_config(config_path.as_deref())?;
@@ -51,36 +57,35 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, host: &str) -> Result<
         check_retention(&mut source, &stored.meta, args.skip_expired)?;
         return Ok(progress::print_dry_run(&source));
     }
-    let work = WorkDir::open(&args.work.clone().unwrap_or_else(|| config.data.dir.join("restore")))?;
-    let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, work.path())?;
+    let server_dir = WorkDir::open(&config.data.dir.join("restore"))?;
+    let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, server_dir.path())?;
     let target = AdminClient { connection };
-    let result = target
+    let restored = target
         .metadata()
         .and_then(|meta| check_retention(&mut source, &meta, args.skip_expired))
-        .and_then(|()| restore(&source, &target, &work));
-    // If the server fails, its log stays in the work directory.
-    match server.stop() {
-        Ok(()) => remove_work(work, result),
-        Err(error) => result.and(Err(error)),
-    }
+        .and_then(|()| restore(&source, &target, Some(args.work.as_deref().unwrap_or(&config.data.dir))));
+    // If the server fails, its log stays.
+    let stopped = server.stop().and_then(|()| server_dir.remove());
+    restored.and_then(|is_complete| stopped.map(|()| is_complete))
 }
 
 fn non_empty(name: &str) -> Option<&str> {
     Some(name).filter(|name| !name.is_empty())
 }
 
-/// Removes the work directory. An error in `result` takes precedence over a failure to do so.
-fn remove_work(work: WorkDir, result: Result<bool>) -> Result<bool> {
-    let removed = work.remove();
-    result.and_then(|is_complete| removed.map(|()| is_complete))
-}
-
-fn restore(source: &Source, target: &AdminClient, work: &WorkDir) -> Result<bool> {
+/// Restores the source, using a new temporary directory in `temp_parent` or in the default place.
+fn restore(source: &Source, target: &AdminClient, temp_parent: Option<&Path>) -> Result<bool> {
+    if let Some(dir) = temp_parent {
+        std::fs::create_dir_all(dir).map_err(failed_to("create directory", dir))?;
+    }
+    let temp = temp_parent.map_or_else(TempDir::new, TempDir::new_in)?;
+    let work = &WorkDir::open(&temp.path().join("work"))?;
+    let skipped_path = temp.path().with_file_name(SKIPPED_FILE);
     progress::print_plan(source, Some(target.free_space()?));
-    work.discard_progress()?;
+    wait_for_deletes(source, target)?;
     let mut metadata = source.schema.create_containers(target)?;
     metadata.print();
-    let totals = Importer { source, target, work }.import_values()?;
+    let totals = Importer { source, target, work, skipped_path }.import_values()?;
     let services = source.schema.create_services(target)?;
     services.print();
     metadata.merge(services);
@@ -92,6 +97,29 @@ fn restore(source: &Source, target: &AdminClient, work: &WorkDir) -> Result<bool
         false => outln!("restore incomplete: see the lines above"),
     }
     Ok(is_complete)
+}
+
+/// Waits until every replica has applied the earlier deletes, which would otherwise remove restored points.
+fn wait_for_deletes(source: &Source, target: &AdminClient) -> Result<()> {
+    let started = Instant::now();
+    target.backup_point()?;
+    loop {
+        let meta = target.metadata()?;
+        let restored = source.schema.databases.iter().filter_map(|database| meta.database(&database.name));
+        let mut deletes = meta
+            .pending_deletes
+            .iter()
+            .filter(|delete| restored.clone().any(|database| database.id == delete.target.database));
+        match deletes.find_map(|delete| delete.remaining.first()) {
+            None => return Ok(()),
+            Some(node) if started.elapsed() > DELETE_TIMEOUT => {
+                return Err(format!(
+                    "node {node} has not yet applied a delete; start it or remove it from the cluster"
+                ));
+            }
+            Some(_) => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
 }
 
 /// Reduces the source to the selected database, retention policy and shard. Fails if it has none of them.

@@ -8,11 +8,11 @@ use tidemark_influxql::duration::format_duration_go;
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{ClusterMeta, Command, RetentionPolicyChange, RetentionPolicyInfo};
 
-use super::now_ns;
 use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::metadata::{Outcome, Policy, Schema};
+use crate::common::units::now_ns;
 use crate::common::work_dir::{PausedPolicy, WorkDir};
 
 pub(super) struct Retention<'a> {

@@ -14,6 +14,7 @@ use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 use super::{location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::units::now_ns;
 
 /// Limit on the windows per range, the same as the server's: one week of one-minute windows.
 const WINDOWS_MAX: i64 = 10_080;
@@ -29,7 +30,7 @@ pub(super) fn catch_up(
     create: &CreateContinuousQuery,
     run: &mut ContinuousQueryRun,
 ) -> Result<Option<String>> {
-    let now = chrono::Utc::now().timestamp_nanos_opt().unwrap_or(0);
+    let now = now_ns();
     let last_run = std::mem::replace(&mut run.last_run, now);
     let mut ranges = std::mem::take(&mut run.recompute);
     ranges.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
