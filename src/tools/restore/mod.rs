@@ -51,6 +51,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub fn restore(args: &RestoreArgs) -> Result<bool> {
     let is_online = (args.portable || args.online) && args.config.is_none();
     let host = if args.host.is_empty() && is_online { DEFAULT_HOST } else { &args.host };
+    if crate::import::is_influxdb_backup(&args.dir) {
+        return crate::import::restore_influxdb_backup(args, host);
+    }
     restore_snapshots(args, host)
 }
 
