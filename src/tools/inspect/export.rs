@@ -117,6 +117,8 @@ fn export_shard(
     out: &mut dyn Write,
     corruptions: &mut CorruptionLog,
 ) -> io::Result<()> {
+    // Without its manifest, a shard would look empty.
+    let Some(manifest) = layout.manifest(shard, corruptions) else { return Ok(()) };
     match block_on(compact_to_single_file(&layout.disk, &shard.dir(), merged)) {
         Ok(None) => return Ok(()),
         Ok(Some(file)) => return export_file(layout, &file, &[], 0, out, corruptions),
@@ -124,7 +126,6 @@ fn export_shard(
         Err(tidemark_engine::Error::Corrupted { .. } | tidemark_engine::Error::Io { .. }) => {}
         Err(error) => return Err(io::Error::other(error.to_string())),
     }
-    let Some(manifest) = layout.manifest(shard, corruptions) else { return Ok(()) };
     let tombstones = manifest.compile_tombstones().unwrap_or_default();
     for file in &manifest.files {
         let path = format!("{}/{}", shard.dir(), file_name(file.id));

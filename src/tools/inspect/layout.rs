@@ -1,12 +1,11 @@
 //! Locates the metadata and shards to inspect.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
-use tidemark_config::EffectiveConfig;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::disk::blocking::BlockingDisk;
@@ -14,6 +13,7 @@ use tidemark_meta::store::offline;
 use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo};
 
 use super::output::CorruptionLog;
+use crate::common::offline_server::load_config;
 use crate::common::temp_dir::TempDir;
 use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::legacy::METADATA_KEY;
@@ -32,6 +32,8 @@ pub(crate) struct DataLayout {
     is_unfiltered: bool,
     /// Corruption found in the metadata or during WAL replay.
     pub corruptions: Vec<String>,
+    /// The shards that a snapshot lacks or has only from a stale replica, each with the reason.
+    shortfalls: BTreeMap<u64, String>,
     /// Prevents a server from starting during the inspection.
     _lock: Option<File>,
     /// The snapshot that `root` presents, and its locked repository.
@@ -90,8 +92,7 @@ impl DataLayout {
                 None => Err(format!("{} is neither a backup nor a server's data directory", dir.display())),
             };
         }
-        let config = EffectiveConfig::load(config, |name| std::env::var(name).ok());
-        let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
+        let config = load_config(config)?;
         if !config.meta.dir.join("journal").is_dir() {
             return Err(format!(
                 "{}: no metadata found; use -config to select another server",
@@ -104,9 +105,16 @@ impl DataLayout {
     fn open_newest_snapshot(location: &Path) -> Result<Self> {
         let repository = Repository::open(location, Access::Read)?;
         let (snapshot, checkout) = (repository.load_newest()?, Checkout::new(TempDir::new()?));
-        // A shard that is left out is reported when it is read.
         checkout.add_all(&repository, &snapshot, Verification::Skipped);
-        let layout = Self::of_backup(checkout.path(), snapshot.meta, Vec::new());
+        let layout = Self::of_backup(checkout.path(), snapshot.meta.clone(), Vec::new());
+        let layout = Self {
+            shortfalls: snapshot
+                .shards
+                .keys()
+                .filter_map(|id| Some((id.0, snapshot.shortfall(*id)?)))
+                .collect(),
+            ..layout
+        };
         Ok(Self { _checkout: Some((checkout, repository)), ..layout })
     }
 
@@ -125,6 +133,7 @@ impl DataLayout {
             is_backup: true,
             is_unfiltered: true,
             corruptions,
+            shortfalls: BTreeMap::new(),
             _lock: None,
             _checkout: None,
         }
@@ -164,6 +173,7 @@ impl DataLayout {
             is_backup: false,
             is_unfiltered: true,
             corruptions,
+            shortfalls: BTreeMap::new(),
             _lock: lock,
             _checkout: None,
         })
@@ -245,8 +255,15 @@ impl DataLayout {
     pub(crate) fn manifest(&self, shard: &Shard, corruptions: &mut CorruptionLog) -> Option<Manifest> {
         let dir = shard.dir();
         let entries = block_on(self.disk.list(&dir)).unwrap_or_default();
-        if self.is_backup && !entries.iter().any(|entry| entry.name == "manifest") {
-            corruptions.report(format!("{}/{dir}: manifest is missing", self.root.display()));
+        let is_missing = self.is_backup && !entries.iter().any(|entry| entry.name == "manifest");
+        match self.shortfalls.get(&shard.id) {
+            Some(shortfall) => corruptions.report(format!("{}: {shortfall}", shard.policy_name())),
+            None if is_missing => {
+                corruptions.report(format!("{}/{dir}: manifest is missing", self.root.display()))
+            }
+            None => {}
+        }
+        if is_missing {
             return None;
         }
         match block_on(Manifest::read(&self.disk, &dir, &entries)) {
@@ -258,14 +275,21 @@ impl DataLayout {
         }
     }
 
+    /// Returns the path of a file for messages. The files of a snapshot are links into its repository.
+    fn original_path(&self, file: &str) -> PathBuf {
+        let path = if Path::new(file).starts_with(&self.root) { file.into() } else { self.root.join(file) };
+        self.is_backup.then(|| path.read_link().ok()).flatten().unwrap_or(path)
+    }
+
     /// Formats an error, with the full path of a corrupt file.
     pub(crate) fn describe_error(&self, error: &tidemark_engine::Error) -> String {
         match error {
             tidemark_engine::Error::Corrupted { file, offset, what } => {
-                // The files of a snapshot are links into its repository.
-                let path = self.root.join(file);
-                let link = self.is_backup.then(|| path.read_link().ok()).flatten();
-                format!("{} at byte {offset}: {what}", link.unwrap_or(path).display())
+                format!("{} at byte {offset}: {what}", self.original_path(file).display())
+            }
+            tidemark_engine::Error::Io { operation, path, errno } if self.is_backup => {
+                let error = std::io::Error::from_raw_os_error(*errno);
+                format!("{operation} {}: {error}", self.original_path(path).display())
             }
             error => error.to_string(),
         }
