@@ -88,8 +88,8 @@ impl Dirs {
         let path_error =
             |action: &str, path: &Path, error: io::Error| format!("{action} {}: {error}", path.display());
         let (data, meta) = (config.data.dir.clone(), config.meta.dir.clone());
-        reject_influxdb_dirs(&data, &meta)?;
         reject_backup_dirs(config)?;
+        reject_influxdb_dirs(&data, &meta)?;
         for dir in [&data, &meta] {
             create_root(dir).map_err(|error| path_error("cannot create", dir, error))?;
         }
@@ -187,11 +187,13 @@ fn reject_backup_dirs(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the root of a backup if `directory` is that root or lies in its `data` subdirectory. Returns
+/// Returns the root of a backup if `directory` is that root or lies in one of its own subdirectories. Returns
 /// `None` for an empty path, which means that the setting is not configured.
 fn enclosing_backup(directory: &Path) -> Option<PathBuf> {
     [std::path::absolute(directory).ok()?, resolve(directory)?].iter().find_map(|path| {
-        let mut roots = path.ancestors().filter(|root| root == path || path.starts_with(root.join("data")));
+        let is_in =
+            |root: &Path| ["data", "files", "snapshots"].iter().any(|dir| path.starts_with(root.join(dir)));
+        let mut roots = path.ancestors().filter(|root| root == path || is_in(root));
         roots.find(|root| is_backup(root)).map(Path::to_owned)
     })
 }
