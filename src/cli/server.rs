@@ -50,8 +50,9 @@ pub enum Command {
     /// Remove old snapshots from a repository, and the files that no other snapshot needs.
     ///
     /// A snapshot stays if any `-keep` flag selects it. The flags count complete snapshots, separately for
-    /// each cluster, database and retention policy that was backed up. Days, weeks and months are in UTC. A
-    /// snapshot also stays until a newer one that is kept covers its whole time range.
+    /// each cluster, database and retention policy that was backed up, and for those with a time range. Days,
+    /// weeks and months are in UTC. A snapshot also stays until a newer one that is kept covers its whole
+    /// time range.
     #[command(name = "backup prune")]
     BackupPrune(PruneArgs),
     /// Restore a backup into a stopped or running server.

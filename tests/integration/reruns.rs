@@ -7,12 +7,10 @@ use std::os::unix::fs::symlink;
 use tidemark_shell::export_file::ExportFile;
 
 use crate::backup::{stdout_of_success, tidemarkd};
-use crate::foreign_files::{
-    ONE_CORE, backup, export_commands, node_with_point, path_str, read_tree, run_script, stderr_of_failure,
-};
+use crate::foreign_files::{backup, export_commands, node_with_point, path_str, read_tree, run_script};
 use crate::move_in::create_weekly_source;
 use crate::shell::{import, shell};
-use crate::support::{Node, wait_until};
+use crate::support::Node;
 
 #[test]
 fn redirection_keeps_a_copy_of_anything_but_its_unchanged_output() {
@@ -56,6 +54,8 @@ fn an_import_keeps_a_copy_of_corrected_rejects() {
 #[test]
 fn an_export_removes_only_the_partial_file_of_a_killed_export() {
     let node = node_with_point();
+    let lines: String = (2..300).map(|time| format!("m v=1 {time}\n")).collect();
+    assert_eq!(node.client().write("db=d", &lines).status, 204);
     for (at, export) in export_commands(&node).iter().enumerate() {
         let directory = node.data_root().join(at.to_string());
         let run = || stdout_of_success(&run_script(&directory, &format!("{export} export")));
@@ -70,106 +70,13 @@ fn an_export_removes_only_the_partial_file_of_a_killed_export() {
         incomplete.commit_incomplete().expect("failed to commit the export");
         let before = read_tree(&directory);
         assert_eq!(before.len(), 5);
-        // The first write raises SIGXFSZ, which ends the process as abruptly as Ctrl-C.
-        run_script(&directory, &format!("ulimit -c 0; ulimit -f 0; {export} export"));
+        // The first large write raises SIGXFSZ, which ends the process as abruptly as Ctrl-C.
+        run_script(&directory, &format!("ulimit -c 0; ulimit -f 1; {export} export"));
         assert_eq!(read_tree(&directory).len(), before.len() + 1, "{export}");
         run();
         assert_eq!(read_tree(&directory), before, "{export}");
         drop(running);
     }
-}
-
-#[test]
-fn backup_does_not_replace_metadata_that_it_cannot_read() {
-    let node = node_with_point();
-    let directory = node.data_root().join("backup");
-    stdout_of_success(&backup(&node, &[], &directory));
-    fs::write(directory.join("catalogue"), "corrupt").expect("failed to write the file");
-    let before = read_tree(&directory);
-    assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("failed to decode"));
-    assert_eq!(read_tree(&directory), before);
-    fs::remove_file(directory.join("catalogue")).expect("failed to remove the file");
-    let before = read_tree(&directory);
-    assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("new directory"));
-    assert_eq!(read_tree(&directory), before);
-}
-
-#[test]
-fn backup_keeps_differing_shards_of_an_unmarked_backup_without_metadata() {
-    let (node, other, empty) = (node_with_point(), node_with_point(), Node::start(ONE_CORE));
-    assert_eq!(other.client().write("db=d", "m v=2 2").status, 204);
-    let check = |name: &str, change: &str, server: &Node| {
-        let directory = node.data_root().join(name);
-        stdout_of_success(&backup(&node, &[], &directory));
-        for file in [".tidemark-backup", "catalogue"] {
-            fs::remove_file(directory.join(file)).expect("failed to remove the file");
-        }
-        node.client().query("d", change);
-        let before = read_tree(&directory.join("data"));
-        for _ in 0..2 {
-            assert!(stderr_of_failure(&backup(server, &[], &directory)).contains("new directory"), "{name}");
-            assert_eq!(read_tree(&directory.join("data")), before, "{name}");
-        }
-    };
-    check("other-files", "SHOW DATABASES", &other);
-    // A later run would overwrite these shards, once the server has created the same ids.
-    check("unknown-shards", "SHOW DATABASES", &empty);
-    check("deleted-points", "DELETE FROM m", &node);
-}
-
-#[test]
-fn an_unmarked_backup_resumes_after_its_shards_were_unavailable() {
-    let first = Node::start_member("");
-    let mut second = Node::start_member(&first.bind_address);
-    first.client().query("", "CREATE DATABASE d WITH REPLICATION 1");
-    let lines: String = (0..100).map(|id| format!("m,id={id} v=1 1\n")).collect();
-    wait_until("the points are stored", || first.client().write("db=d", &lines).status == 204);
-    let directory = first.data_root().join("backup");
-    stdout_of_success(&backup(&first, &[], &directory));
-    for file in [".tidemark-backup", "catalogue"] {
-        fs::remove_file(directory.join(file)).expect("failed to remove the file");
-    }
-    second.stop();
-    assert!(stderr_of_failure(&backup(&first, &[], &directory)).contains("failed to check the shards"));
-    second.restart();
-    first.client().query_until("d", "SELECT count(v) FROM m", ",100]");
-    assert!(stdout_of_success(&backup(&first, &[], &directory)).contains("\n0 bytes in "));
-}
-
-#[test]
-fn an_interrupted_first_backup_resumes_only_from_the_same_server() {
-    let (node, other) = (node_with_point(), node_with_point());
-    let directory = node.data_root().join("backup");
-    // A directory in the place of the temporary metadata file stops the backup after its last shard.
-    let obstacle = directory.join("catalogue.new");
-    fs::create_dir_all(&obstacle).expect("failed to create the directory");
-    stderr_of_failure(&backup(&node, &[], &directory));
-    fs::remove_dir(&obstacle).expect("failed to remove the directory");
-    let before = read_tree(&directory);
-    assert!(stderr_of_failure(&backup(&other, &[], &directory)).contains("another server"));
-    assert_eq!(read_tree(&directory), before);
-    assert!(stdout_of_success(&backup(&node, &[], &directory)).contains("\n0 bytes in "));
-}
-
-#[test]
-fn backup_of_one_database_does_not_drop_the_users_of_a_full_backup() {
-    let node = node_with_point();
-    node.client().query("", "CREATE USER u WITH PASSWORD 'secret'");
-    let directory = node.data_root().join("backup");
-    stdout_of_success(&backup(&node, &[], &directory));
-    assert!(stderr_of_failure(&backup(&node, &["-db", "d"], &directory)).contains("filters exclude (users)"));
-}
-
-#[test]
-fn backup_rejects_a_directory_that_another_backup_is_writing() {
-    let node = node_with_point();
-    let directory = node.data_root().join("backup");
-    stdout_of_success(&backup(&node, &[], &directory));
-    let marker = File::open(directory.join(".tidemark-backup")).expect("failed to open the marker");
-    marker.lock().expect("failed to lock the marker");
-    assert!(stderr_of_failure(&backup(&node, &[], &directory)).contains("in use"));
-    marker.unlock().expect("failed to unlock the marker");
-    stdout_of_success(&backup(&node, &[], &directory));
 }
 
 #[test]

@@ -84,10 +84,21 @@ fn restore_refuses_data_that_would_expire_at_once() {
     for (error, preparation) in
         [(stderr_of_failure(&restore(&node, "")), "SHOW USERS"), (error, "DROP DATABASE d")]
     {
-        node.client().query("", &format!("{preparation}; {}", error.lines().last().unwrap_or_default()));
+        node.client()
+            .query("", &format!("{preparation}; {}", error.rsplit("first run: ").next().unwrap_or_default()));
         stdout_of_success(&restore(&node, ""));
         assert_eq!(values(&node, "d"), ALL_VALUES, "{error}");
     }
+}
+
+#[test]
+fn flags_that_need_a_repository_are_rejected() {
+    let node = Node::start(ONE_CORE);
+    create_source(&node.data_root().join("source"), Format::Portable, &metadata());
+    for flags in ["-replace", "-measurement m", "-snapshot 0123", "-end 2020-01-01T00:00:00Z"] {
+        assert!(stderr_of_failure(&restore(&node, flags)).contains("needs a repository"), "{flags}");
+    }
+    assert!(values(&node, "d").contains("database not found"));
 }
 
 #[test]

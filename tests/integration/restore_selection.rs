@@ -138,6 +138,26 @@ fn restore_brings_back_policies_queries_and_grants() {
 }
 
 #[test]
+fn statements_in_a_refusal_keep_several_policies_and_the_default() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    for name in ["a", "b"] {
+        execute(
+            &node,
+            &format!("CREATE RETENTION POLICY {name} ON d DURATION INF REPLICATION 1 SHARD DURATION 2d"),
+        );
+        assert_eq!(node.client().write(&format!("db=d&rp={name}"), "m v=1 1").status, 204);
+    }
+    let policies = execute(&node, "SHOW RETENTION POLICIES");
+    execute(&node, "ALTER RETENTION POLICY a ON d DURATION 4w; ALTER RETENTION POLICY b ON d DURATION 4w");
+    repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE d");
+    let refusal = repository.restore(&node, "").fails_with("d.a, d.b").text;
+    execute(&node, refusal.rsplit("first run: ").next().unwrap_or_default());
+    repository.restore(&node, "").succeeds();
+    assert_eq!(execute(&node, "SHOW RETENTION POLICIES"), policies);
+}
+
+#[test]
 fn restore_refuses_points_that_retention_would_delete() {
     let recent = format!("m v=2 {}", chrono::Utc::now().timestamp() / 3_600);
     let lines = ["m v=1 1", &recent];

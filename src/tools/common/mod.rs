@@ -8,6 +8,7 @@ pub(crate) mod metadata;
 pub(crate) mod offline_server;
 pub(crate) mod owned_dir;
 mod request_failure;
+pub(crate) mod restore_target;
 pub(crate) mod shard_groups;
 pub(crate) mod shard_writer;
 pub(crate) mod subscriptions;

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use tidemark_config::Config;
+use tidemark_config::{Config, EffectiveConfig};
 use tidemark_shell::connection::{Address, Connection, Target};
 
 use super::file_owner::Owner;
@@ -31,6 +31,12 @@ const LOCKED_MESSAGE: &str = "in use by another process";
 
 /// Number of log lines shown if the server fails to start.
 const LINES_SHOWN: usize = 5;
+
+/// Loads the configuration of a stopped server, including the overrides in the environment.
+pub(crate) fn load_config(path: Option<&Path>) -> Result<Config> {
+    let config = EffectiveConfig::load(path, |name| std::env::var(name).ok());
+    config.and_then(|effective| effective.config()).map_err(|error| error.to_string())
+}
 
 pub(crate) struct OfflineServer {
     child: Child,

@@ -8,7 +8,6 @@ use std::path::Path;
 use futures_lite::future::block_on;
 use tidemark_cli::outln;
 use tidemark_cli::server::{ExportArgs, config_file};
-use tidemark_config::EffectiveConfig;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_meta::ClusterMeta;
 use tidemark_meta::store::offline;
@@ -16,7 +15,7 @@ use tidemark_meta::store::offline;
 use super::common::admin_client::{AdminClient, RetryPolicy};
 use super::common::file_owner::{Owner, create_owned_dir};
 use super::common::influxdb_dir::{to_influxdb_meta, write_tsm_files};
-use super::common::offline_server::OfflineServer;
+use super::common::offline_server::{OfflineServer, load_config};
 use super::common::owned_dir::{create_private_directory, write_private};
 use super::common::temp_dir::TempDir;
 use super::common::work_dir::WorkDir;
@@ -36,8 +35,7 @@ pub fn export_influxdb(args: &ExportArgs) -> Result<bool> {
 /// Exports a stopped single-node server. Returns whether the export is complete.
 fn export_server(dir: &Path, config_path: Option<&Path>) -> Result<bool> {
     require_empty(dir)?;
-    let config = EffectiveConfig::load(config_path, |name| std::env::var(name).ok());
-    let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
+    let config = load_config(config_path)?;
     let stored_meta = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
     if stored_meta.meta.nodes.len() > 1 {
         return Err(

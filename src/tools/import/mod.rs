@@ -43,13 +43,12 @@ use std::path::{Path, PathBuf};
 
 use tidemark_cli::outln;
 use tidemark_cli::server::{ImportArgs, config_file};
-use tidemark_config::{Config, EffectiveConfig};
 
 use super::Result;
 use super::common::admin_client::AdminClient;
 use super::common::login::connect;
 use super::common::metadata::Outcome;
-use super::common::offline_server::OfflineServer;
+use super::common::offline_server::{OfflineServer, load_config};
 use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
 use importer::Importer;
@@ -176,11 +175,6 @@ fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outc
         work.set_incomplete_groups(cluster_id, &incomplete_groups - &own_groups)?;
     }
     Ok((outcome, totals))
-}
-
-fn load_config(path: Option<&Path>) -> Result<Config> {
-    let config = EffectiveConfig::load(path, |name| std::env::var(name).ok());
-    config.and_then(|effective| effective.config()).map_err(|error| error.to_string())
 }
 
 /// Reports the shard groups of incomplete imports. Returns whether none of them is in `source`. The others

@@ -2,31 +2,23 @@
 //! in one run, and it never resumes: the target may have lost the values of an earlier run since.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
-use futures_lite::future::block_on;
 use tidemark_cli::outln;
-use tidemark_cli::server::{RestoreArgs, config_file};
-use tidemark_engine::disk::blocking::BlockingDisk;
-use tidemark_influxql::quote_ident;
+use tidemark_cli::server::RestoreArgs;
 use tidemark_meta::ClusterMeta;
-use tidemark_meta::store::offline;
 
 use super::importer::Importer;
 use super::inventory::location;
 use super::retention::{expired_groups, is_expired};
 use super::source::{Source, SourceGroup};
-use super::{backups, load_config, progress};
+use super::{backups, progress};
+use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::login::connect;
-use crate::common::offline_server::OfflineServer;
+use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
+use crate::common::restore_target::{peek_metadata, with_target};
 use crate::common::temp_dir::TempDir;
 use crate::common::work_dir::WorkDir;
-use crate::{Result, failed_to};
-
-/// The database in which a server stores its own statistics.
-const INTERNAL_DATABASE: &str = "_internal";
 
 /// The file that lists skipped values. It is created next to the temporary directory.
 const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
@@ -35,50 +27,37 @@ const SKIPPED_FILE: &str = "tidemark-restore-left-out.txt";
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Restores the backup in `args.dir` into the server at `host`, or into the stopped server of `args.config`
-/// if `host` is empty. Returns whether everything that was selected has been restored.
-pub(crate) fn restore_influxdb_backup(args: &RestoreArgs, host: &str) -> Result<bool> {
+/// Restores the backup in `args.dir`. Returns whether everything that was selected has been restored.
+pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
+    let unsupported = [
+        ("snapshot", args.snapshot.is_some()),
+        ("time", args.time.is_some()),
+        ("measurement", args.measurement.is_some()),
+        ("start", args.start.is_some()),
+        ("end", args.end.is_some()),
+        ("replace", args.replace),
+    ];
+    if let Some((name, _)) = unsupported.into_iter().find(|(_, is_given)| *is_given) {
+        return Err(format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()));
+    }
     let mut source = backups::list(&args.dir, non_empty(args.selection.database()))?.into_source();
     select(&mut source, args)?;
     rename(&mut source, non_empty(&args.newdb), non_empty(&args.newrp))?;
-    if !host.is_empty() {
-        let target = AdminClient { connection: connect(host, &args.login)? };
-        check_retention(&mut source, &target.metadata()?, args.skip_expired)?;
-        if args.dry_run {
-            return Ok(progress::print_dry_run(&source));
-        }
-        return restore(&source, &target, args.work.as_deref());
-    }
-    let config_path = config_file(args.config.as_ref());
-    let config = load_config(config_path.as_deref())?;
     if args.dry_run {
-        // A temporary server would write to the directories.
-        let stored = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
-        check_retention(&mut source, &stored.meta, args.skip_expired)?;
+        check_retention(&mut source, &peek_metadata(args)?, args)?;
         return Ok(progress::print_dry_run(&source));
     }
-    let server_dir = WorkDir::open(&config.data.dir.join("restore"))?;
-    let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, server_dir.path())?;
-    let target = AdminClient { connection };
-    let restored = target
-        .metadata()
-        .and_then(|meta| check_retention(&mut source, &meta, args.skip_expired))
-        .and_then(|()| restore(&source, &target, Some(args.work.as_deref().unwrap_or(&config.data.dir))));
-    // If the server fails, its log stays.
-    let stopped = server.stop().and_then(|()| server_dir.remove());
-    restored.and_then(|is_complete| stopped.map(|()| is_complete))
+    with_target(args, |target, temp| {
+        check_retention(&mut source, &target.metadata()?, args)?;
+        restore(&source, target, temp)
+    })
 }
 
 fn non_empty(name: &str) -> Option<&str> {
     Some(name).filter(|name| !name.is_empty())
 }
 
-/// Restores the source, using a new temporary directory in `temp_parent` or in the default place.
-fn restore(source: &Source, target: &AdminClient, temp_parent: Option<&Path>) -> Result<bool> {
-    if let Some(dir) = temp_parent {
-        std::fs::create_dir_all(dir).map_err(failed_to("create directory", dir))?;
-    }
-    let temp = temp_parent.map_or_else(TempDir::new, TempDir::new_in)?;
+fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool> {
     let work = &WorkDir::open(&temp.path().join("work"))?;
     let skipped_path = temp.path().with_file_name(SKIPPED_FILE);
     progress::print_plan(source, Some(target.free_space()?));
@@ -168,10 +147,10 @@ fn select(source: &mut Source, args: &RestoreArgs) -> Result<()> {
 /// Returns the name of the only database with data besides `_internal`.
 fn only_database(source: &Source) -> Result<String> {
     let with_data = source.groups.iter().filter(|group| !group.is_empty()).map(|group| &group.database);
-    let mut names: BTreeSet<&String> = with_data.filter(|name| *name != INTERNAL_DATABASE).collect();
+    let mut names: BTreeSet<&String> = with_data.filter(|name| *name != MONITOR_DATABASE).collect();
     if names.is_empty() {
         let all = source.schema.databases.iter().map(|database| &database.name);
-        names.extend(all.filter(|name| *name != INTERNAL_DATABASE));
+        names.extend(all.filter(|name| *name != MONITOR_DATABASE));
     }
     match (names.first(), names.len()) {
         (Some(name), 1) => Ok((*name).clone()),
@@ -192,33 +171,20 @@ fn rename(source: &mut Source, database: Option<&str>, policy: Option<&str>) -> 
     Ok(())
 }
 
-/// Fails if retention would delete restored values at once. With `skip_expired`, leaves them out instead.
-fn check_retention(source: &mut Source, target: &ClusterMeta, skip_expired: bool) -> Result<()> {
-    let (mut problems, mut statements) = (Vec::new(), Vec::new());
-    for ((database, policy), count) in expired_groups(source, target) {
-        problems.push(format!(
-            "{count} shard groups that are older than retention policy {database}.{policy} allows"
-        ));
-        let exists = target.retention_policy(database, policy).is_some();
-        let (database, policy) = (quote_ident(database), quote_ident(policy));
-        statements.push(match exists {
-            true => format!("ALTER RETENTION POLICY {policy} ON {database} DURATION INF"),
-            false => format!(
-                "CREATE DATABASE {database}; CREATE RETENTION POLICY {policy} ON {database} DURATION INF \
-                 REPLICATION {}",
-                target.nodes.len().clamp(1, 3)
-            ),
-        });
+/// Fails if retention would delete restored values at once, unless they may be left out.
+fn check_retention(source: &mut Source, target: &ClusterMeta, args: &RestoreArgs) -> Result<()> {
+    let expired = expired_groups(source, target);
+    let may_skip =
+        |database| args.skip_expired || database == MONITOR_DATABASE && args.selection.database().is_empty();
+    let refused: BTreeSet<_> = expired.keys().copied().filter(|(database, _)| !may_skip(*database)).collect();
+    if !refused.is_empty() {
+        return Err(expiry_error(&source.schema, &refused, target));
     }
-    if !problems.is_empty() && !skip_expired {
-        return Err(format!(
-            "the backup has {}, which the server would delete at once; nothing was restored\n\
-             add -skip-expired to leave them out, or keep them by first running:\n  {}",
-            problems.join(", and "),
-            statements.join("\n  ")
-        ));
-    }
-    source.notes.extend(problems.iter().map(|problem| format!("skipped {problem}")));
+    let notes = expired.iter().map(|((database, policy), count)| {
+        format!("skipped {count} shard groups of {database}.{policy}, which have expired")
+    });
+    let notes: Vec<String> = notes.collect();
+    source.notes.extend(notes);
     let expired = source.groups.extract_if(.., |group| is_expired(group, &source.schema, target));
     source.skipped_shards += expired.map(|group| group.shards.len()).sum::<usize>();
     Ok(())

@@ -13,34 +13,31 @@ mod plan;
 mod schema;
 mod select;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use futures_lite::future::block_on;
 use tidemark_cli::outln;
-use tidemark_cli::server::{RestoreArgs, config_file};
-use tidemark_config::EffectiveConfig;
-use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_cli::server::RestoreArgs;
 use tidemark_engine::model::{NodeId, ShardId};
-use tidemark_meta::store::offline;
+use tidemark_meta::directory_kind::is_backup;
 use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use self::data::GroupRestore;
 use self::plan::{NewNames, Task};
-use self::select::{MONITOR_DATABASE, Request, Selector};
+use self::select::{Request, Selector};
+use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::login::{DEFAULT_HOST, connect};
 use crate::common::metadata::Schema;
-use crate::common::offline_server::OfflineServer;
+use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
+use crate::common::restore_target::{peek_metadata, temp_dir, with_target};
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
-use crate::common::temp_dir::TempDir;
 use crate::common::units::{format_duration, format_size, now_ns, parse_time};
-use crate::common::work_dir::WorkDir;
-use crate::repository::Repository;
+use crate::import::{is_influxdb_backup, restore_influxdb_backup};
 use crate::repository::scope::Scope;
 use crate::repository::snapshot::Snapshot;
+use crate::repository::{Repository, has_history};
 use crate::storage::Access;
-use crate::{Result, failed_to};
 
 /// How long to wait for all nodes to apply the earlier deletes.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,54 +46,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Restores from a repository, or from backups in InfluxDB's formats. Returns whether everything was
 /// restored.
 pub fn restore(args: &RestoreArgs) -> Result<bool> {
-    let is_online = (args.portable || args.online) && args.config.is_none();
-    let host = if args.host.is_empty() && is_online { DEFAULT_HOST } else { &args.host };
-    if crate::import::is_influxdb_backup(&args.dir) {
-        return crate::import::restore_influxdb_backup(args, host);
+    // A directory may hold both kinds.
+    let prefers_influxdb = args.portable || !is_backup(&args.dir) && !has_history(&args.dir)?;
+    if prefers_influxdb && is_influxdb_backup(&args.dir) {
+        return restore_influxdb_backup(args);
     }
-    restore_snapshots(args, host)
-}
-
-/// Restores from a repository into the server at `host`, or into a stopped one if that is empty. Returns
-/// whether everything was restored.
-fn restore_snapshots(args: &RestoreArgs, host: &str) -> Result<bool> {
     if !args.newrp.is_empty() && args.selection.retention_policy().is_empty() && args.shard.is_none() {
         return Err("-newrp requires -retention".to_owned());
     }
     let repository = Repository::open(&args.dir, Access::Read)?;
-    if let Some(dir) = &args.work {
-        std::fs::create_dir_all(dir).map_err(failed_to("create directory", dir))?;
-    }
-    let temp = args.work.as_deref().map_or_else(TempDir::new, TempDir::new_in)?;
-    let (request, snapshots) = select(args, &repository, temp.path())?;
+    let (request, snapshots) = select(args, &repository, temp_dir(args, None)?.path())?;
     snapshots.iter().for_each(|snapshot| outln!("using {}", snapshot.describe()));
     let names = NewNames { database: non_empty(&args.newdb), policy: non_empty(&args.newrp) };
     let mut schema = schema::collect(&snapshots);
     schema.select(request.scope.database.as_deref(), request.scope.policy.as_deref());
     schema.rename(names.database, names.policy).iter().for_each(|note| outln!("note: {note}"));
     let restore = Restore { args, repository: &repository, request, snapshots: &snapshots, schema, names };
-
-    if !host.is_empty() {
-        let target = AdminClient { connection: connect(host, &args.login)? };
-        return match args.dry_run {
-            true => restore.print_plan(&target.metadata()?),
-            false => restore.run(&target, temp.path()),
-        };
+    match args.dry_run {
+        true => restore.print_plan(&peek_metadata(args)?),
+        false => with_target(args, |target, temp| restore.run(target, temp.path())),
     }
-    let config_path = config_file(args.config.as_ref());
-    let config = EffectiveConfig::load(config_path.as_deref(), |name| std::env::var(name).ok());
-    let config = config.and_then(|effective| effective.config()).map_err(|error| error.to_string())?;
-    if args.dry_run {
-        return restore
-            .print_plan(&block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal")).meta);
-    }
-    let work = WorkDir::open(&config.data.dir.join("restore"))?;
-    let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, work.path())?;
-    let restored =
-        restore.run(&AdminClient { connection }, if args.work.is_some() { temp.path() } else { work.path() });
-    let stopped = server.stop();
-    let is_complete = restored?;
-    stopped.and_then(|()| work.remove()).map(|()| is_complete)
 }
 
 fn non_empty(text: &str) -> Option<&str> {
@@ -153,34 +122,20 @@ impl<'a> Restore<'a> {
     /// Returns the shard groups to restore. Fails if retention would delete one, unless it may be skipped.
     fn plan(&self, target: &ClusterMeta) -> Result<Vec<Task<'a>>> {
         let (parts, now) = (select::parts(self.snapshots, &self.request.scope), now_ns());
-        let (mut tasks, mut refusals) = (Vec::new(), Vec::<(Task<'_>, i64)>::new());
-        for task in plan::tasks(&parts, self.names, target) {
-            match task.expiring_duration(&self.schema, target, now) {
-                None => tasks.push(task),
-                // Old statistics are no reason to refuse a restore that did not ask for them by name.
-                Some(_) if self.args.skip_expired || self.is_incidental(&task) => {
-                    outln!("note: skipped {}, which has expired", task.describe());
-                }
-                Some(duration) => {
-                    let RequiredRange { database, policy, .. } = &task.target;
-                    refusals.pop_if(|(it, _)| (&it.target.database, &it.target.policy) == (database, policy));
-                    refusals.push((task, duration));
-                }
-            }
+        let tasks = plan::tasks(&parts, self.names, target).into_iter();
+        let (expired, tasks): (Vec<_>, _) =
+            tasks.partition(|task| task.is_expired(&self.schema, target, now));
+        let may_skip = |database| {
+            self.args.skip_expired || database == MONITOR_DATABASE && self.request.scope.database.is_none()
+        };
+        let policies =
+            expired.iter().map(|task| (task.target.database.as_str(), task.target.policy.as_str()));
+        let refused: BTreeSet<_> = policies.filter(|(database, _)| !may_skip(*database)).collect();
+        if !refused.is_empty() {
+            return Err(expiry_error(&self.schema, &refused, target));
         }
-        let reasons: Vec<String> =
-            refusals.iter().map(|(task, duration)| task.expiry_error(*duration, target)).collect();
-        match reasons.is_empty() {
-            true => Ok(tasks),
-            false => Err(format!(
-                "nothing was restored:\n{}\nor add -skip-expired to restore only the newer points",
-                reasons.join("\n")
-            )),
-        }
-    }
-
-    fn is_incidental(&self, task: &Task<'_>) -> bool {
-        task.target.database == MONITOR_DATABASE && self.request.scope.database.is_none()
+        expired.iter().for_each(|task| outln!("note: skipped {}, which has expired", task.describe()));
+        Ok(tasks)
     }
 
     /// Returns whether the snapshots list every shard that is needed. Does not read the files.

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::model::TimeRange;
-use tidemark_influxql::duration::format_duration_go;
-use tidemark_influxql::quote_ident;
 use tidemark_meta::ClusterMeta;
 
 use super::select::Part;
@@ -39,41 +37,15 @@ impl Task<'_> {
         shards.flat_map(|shard| &shard.files).map(|file| file.bytes).fold(0, u64::saturating_add)
     }
 
-    /// Returns the policy's duration if it would delete the shard group at time `now`.
-    pub(super) fn expiring_duration(&self, schema: &Schema, target: &ClusterMeta, now: i64) -> Option<i64> {
+    /// Returns whether retention would delete the shard group at time `now`.
+    pub(super) fn is_expired(&self, schema: &Schema, target: &ClusterMeta, now: i64) -> bool {
         let RequiredRange { database, policy, time } = &self.target;
         let restored = || {
             let database = schema.databases.iter().find(|it| it.name == *database)?;
             Some(database.policies.iter().find(|it| it.name == *policy)?.duration)
         };
-        let duration = target.retention_policy(database, policy).map(|it| it.duration).or_else(restored)?;
-        (duration > 0 && time.end.saturating_add(duration) < now).then_some(duration)
-    }
-
-    /// Returns why the task is refused, and what to do about it.
-    pub(super) fn expiry_error(&self, duration: i64, target: &ClusterMeta) -> String {
-        let RequiredRange { database, policy, time } = &self.target;
-        let (quoted_database, quoted_policy) = (quote_ident(database), quote_ident(policy));
-        let replicas = self.parts.first().map_or(1, |part| part.group.policy.replica_n);
-        let statement = match (target.database(database), target.retention_policy(database, policy)) {
-            (_, Some(_)) => {
-                format!("ALTER RETENTION POLICY {quoted_policy} ON {quoted_database} DURATION INF")
-            }
-            (Some(_), _) => format!(
-                "CREATE RETENTION POLICY {quoted_policy} ON {quoted_database} DURATION INF REPLICATION \
-                 {replicas}"
-            ),
-            _ => format!(
-                "CREATE DATABASE {quoted_database} WITH DURATION INF REPLICATION {replicas} NAME \
-                 {quoted_policy}"
-            ),
-        };
-        format!(
-            "retention policy {database}.{policy} keeps points for {}, so it would delete those before {} at \
-             once; to keep them, first run: {statement}",
-            format_duration_go(duration),
-            format_time(time.end)
-        )
+        let duration = target.retention_policy(database, policy).map(|it| it.duration).or_else(restored);
+        duration.is_some_and(|duration| duration > 0 && time.end.saturating_add(duration) < now)
     }
 }
 

@@ -13,6 +13,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{ShardId, ShardRef, TimeRange};
 
 use crate::Result;
+use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::shard_groups::subtract;
 use crate::common::temp_dir::TempDir;
 use crate::common::units::format_time;
@@ -20,9 +21,6 @@ use crate::repository::checkout::{Checkout, Verification};
 use crate::repository::scope::{Group, Scope};
 use crate::repository::snapshot::{Snapshot, StoredShard};
 use crate::repository::{Entry, Repository};
-
-/// The database of the server's own statistics. Even a new cluster has points in it.
-pub(super) const MONITOR_DATABASE: &str = "_internal";
 
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -143,6 +141,7 @@ impl Selector<'_> {
         request: &Request,
         empty_shards: &mut HashSet<String>,
     ) -> Result<bool> {
+        // Even a new cluster has statistics.
         let is_relevant = |group: &Group<'_>| {
             group.database.name != MONITOR_DATABASE
                 || request.scope.database.is_some()

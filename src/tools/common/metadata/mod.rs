@@ -9,11 +9,13 @@
 //! ```text
 //! apply.rs     creates the objects and verifies them
 //! catch_up.rs  computes the windows that a new continuous query has missed
+//! expiry.rs    explains how to restore points that would expire at once
 //! scope.rs     selects and renames a database or retention policy
 //! ```
 
 mod apply;
 mod catch_up;
+pub(crate) mod expiry;
 mod scope;
 
 use tidemark_cli::outln;

@@ -1,0 +1,59 @@
+//! Opens the server that `restore` writes to, whatever the format of the backup.
+
+use std::path::Path;
+
+use futures_lite::future::block_on;
+use tidemark_cli::server::{RestoreArgs, config_file};
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_meta::ClusterMeta;
+use tidemark_meta::store::offline;
+
+use super::admin_client::AdminClient;
+use super::login::{DEFAULT_HOST, connect};
+use super::offline_server::{OfflineServer, load_config};
+use super::temp_dir::TempDir;
+use super::work_dir::WorkDir;
+use crate::{Result, failed_to};
+
+/// Returns the address of the running server, or `None` if the target is a stopped one.
+fn host(args: &RestoreArgs) -> Option<&str> {
+    let is_online = (args.portable || args.online) && args.config.is_none();
+    Some(args.host.as_str()).filter(|host| !host.is_empty()).or(is_online.then_some(DEFAULT_HOST))
+}
+
+/// Returns the target's metadata without changing anything, for a dry run.
+pub(crate) fn peek_metadata(args: &RestoreArgs) -> Result<ClusterMeta> {
+    if let Some(host) = host(args) {
+        return AdminClient { connection: connect(host, &args.login)? }.metadata();
+    }
+    let config = load_config(config_file(args.config.as_ref()).as_deref())?;
+    let stored = block_on(offline::read(BlockingDisk::new(&*config.meta.dir), "journal"));
+    Ok(ClusterMeta::clone(&stored.meta))
+}
+
+/// Creates a temporary directory in `-work`, or else in `default_parent` or the usual place.
+pub(crate) fn temp_dir(args: &RestoreArgs, default_parent: Option<&Path>) -> Result<TempDir> {
+    if let Some(dir) = &args.work {
+        std::fs::create_dir_all(dir).map_err(failed_to("create directory", dir))?;
+    }
+    args.work.as_deref().or(default_parent).map_or_else(TempDir::new, TempDir::new_in)
+}
+
+/// Calls `restore` with a client for the target and a temporary directory.
+pub(crate) fn with_target(
+    args: &RestoreArgs,
+    restore: impl FnOnce(&AdminClient, &TempDir) -> Result<bool>,
+) -> Result<bool> {
+    if let Some(host) = host(args) {
+        return restore(&AdminClient { connection: connect(host, &args.login)? }, &temp_dir(args, None)?);
+    }
+    let config_path = config_file(args.config.as_ref());
+    let config = load_config(config_path.as_deref())?;
+    let server_dir = WorkDir::open(&config.data.dir.join("restore"))?;
+    let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, server_dir.path())?;
+    let restored =
+        temp_dir(args, Some(&config.data.dir)).and_then(|temp| restore(&AdminClient { connection }, &temp));
+    // If the server fails, its log stays.
+    let stopped = server.stop().and_then(|()| server_dir.remove());
+    restored.and_then(|is_complete| stopped.map(|()| is_complete))
+}
