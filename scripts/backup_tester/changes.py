@@ -1,0 +1,310 @@
+"""The steps that change the source cluster. Each applies the same change to the model."""
+
+import time
+from collections import Counter
+from collections.abc import Callable
+from random import Random
+from typing import TypeVar
+
+from . import observe
+from .cluster import Cluster, Node, NotYet, retry
+from .model import (
+    CUT_OFFSET,
+    DAY,
+    END,
+    HOUR,
+    PERIOD,
+    SHARD_DURATIONS,
+    START,
+    Entry,
+    Point,
+    Policy,
+    State,
+    Value,
+)
+
+# Few names and times, so that steps often overwrite, delete and recreate the same things.
+DATABASES = ("db1", "db2", "db3")
+POLICIES = ("autogen", "rp2", "rp3")
+MEASUREMENTS = ("cpu", "mem", "disk")
+HOSTS = ("a", "b", "c", "d", "e")
+USERS = ("ann", "bob")
+# The first and last seconds of shard groups, and times inside them.
+TIMES = sorted(t for day in range(START, END, DAY) for t in (day, day + DAY // 2, day + DAY - 1))
+FIELD_TYPES = {"f": "float", "i": "integer", "u": "unsigned", "s": "string", "b": "boolean"}
+
+Item = TypeVar("Item")
+
+
+class NotApplicable(Exception):
+    """The step needs something that does not exist. It has changed nothing."""
+
+
+class Journal:
+    """The actions of a sequence, and counts for the summary."""
+
+    def __init__(self) -> None:
+        self.actions: list[str] = []
+        self.counts: Counter[str] = Counter()
+
+
+def pick(random: Random, items: list[Item]) -> Item:
+    if not items:
+        raise NotApplicable
+    return random.choice(items)
+
+
+class Source:
+    """The cluster that is backed up, with its model."""
+
+    def __init__(self, cluster: Cluster, random: Random, journal: Journal) -> None:
+        self.cluster = cluster
+        self.state = State()
+        self._random = random
+        self._journal = journal
+
+    def steps(self) -> dict[Callable[[], None], float]:
+        """Returns the steps with their weights."""
+        return {
+            self.write: 22,
+            self.overwrite: 10,
+            self.delete: 6,
+            self.drop_series: 3,
+            self.drop_measurement: 3,
+            self.create_database: 4,
+            self.drop_database: 2,
+            self.create_policy: 4,
+            self.alter_policy: 2,
+            self.drop_policy: 2,
+            self.expire: 4,
+            self.create_user: 2,
+            self.drop_user: 0.5,
+            self.grant: 4,
+            self.revoke: 1,
+            self.create_query: 3,
+            self.drop_query: 1,
+            self.flush: 4,
+            self.kill_servers: 3,
+        }
+
+    def any_node(self) -> Node:
+        return self._random.choice(self.cluster.nodes)
+
+    def write(self) -> None:
+        entry = pick(self._random, self.state.entries("policy"))
+        first = self._policy(entry).writable_from()
+        times = self._random.sample([t for t in TIMES if t >= first], self._random.randint(1, 6))
+        measurements = self._random.sample(MEASUREMENTS, self._random.randint(1, 2))
+        hosts = self._random.sample(HOSTS, self._random.randint(1, 4))
+        self._write_rows(entry, [(m, host, t) for m in measurements for host in hosts for t in times])
+
+    def overwrite(self) -> None:
+        """Writes random fields of existing rows."""
+        chosen = pick(self._random, sorted(self.state.points))
+        entry = Entry("policy", chosen.database, chosen.policy)
+        first = self._policy(entry).writable_from()
+        rows = {(p.measurement, p.host, p.time) for p in self.state.points if p[:2] == chosen[:2]}
+        writable = sorted(row for row in rows if row[2] >= first)
+        if not writable:
+            raise NotApplicable
+        self._write_rows(entry, self._random.sample(writable, min(len(writable), 20)))
+
+    def delete(self) -> None:
+        chosen = pick(self._random, sorted(self.state.points))
+        start, end = (chosen.time + DAY * self._random.randint(*days) for days in ((-3, 0), (1, 4)))
+        hosts = self._random.choice([HOSTS, (chosen.host,)])
+        measurements = self._random.choice([MEASUREMENTS, (chosen.measurement,)])
+        source = f" FROM {chosen.measurement}" if len(measurements) == 1 else ""
+        host = f" AND host = '{chosen.host}'" if len(hosts) == 1 else ""
+        self._execute(f"DELETE{source} WHERE time >= {start}s AND time < {end}s{host}", chosen.database)
+        self._remove(
+            chosen, lambda p: p.measurement in measurements and p.host in hosts and start <= p.time < end
+        )
+
+    def drop_series(self) -> None:
+        chosen = pick(self._random, sorted(self.state.points))
+        self._execute(f"DROP SERIES FROM {chosen.measurement} WHERE host = '{chosen.host}'", chosen.database)
+        self._remove(chosen, lambda p: p.measurement == chosen.measurement and p.host == chosen.host)
+
+    def drop_measurement(self) -> None:
+        chosen = pick(self._random, sorted(self.state.points))
+        self._execute(f"DROP MEASUREMENT {chosen.measurement}", chosen.database)
+        self._remove(chosen, lambda p: p.measurement == chosen.measurement)
+
+    def create_database(self) -> None:
+        database = self._pick_absent([Entry("database", name) for name in DATABASES])
+        name, policy = self._random.choice(POLICIES), self._new_policy()
+        self._execute(f"CREATE DATABASE {database.database} WITH {clauses(policy)} NAME {name}")
+        self.state.metadata[database] = "exists"
+        self.state.metadata[Entry("policy", database.database, name)] = policy
+        self.state.metadata[Entry("default", database.database)] = name
+
+    def drop_database(self) -> None:
+        database = pick(self._random, self.state.entries("database")).database
+        self._execute(f"DROP DATABASE {database}")
+        self.state.remove_entries(lambda entry: entry.database == database)
+        self.state.remove_points(lambda point: point.database == database)
+
+    def create_policy(self) -> None:
+        database = pick(self._random, self.state.entries("database")).database
+        entry = self._pick_absent([Entry("policy", database, name) for name in POLICIES])
+        self._set_policy("CREATE", entry, self._new_policy())
+
+    def alter_policy(self) -> None:
+        """Changes all settings. The new duration expires nothing."""
+        self._set_policy("ALTER", pick(self._random, self.state.entries("policy")), self._new_policy())
+        self.cluster.wait_until_replicated()
+
+    def drop_policy(self) -> None:
+        entry = pick(self._random, self.state.entries("policy"))
+        self._execute(f"DROP RETENTION POLICY {entry.name} ON {entry.database}")
+        del self.state.metadata[entry]
+        if self.state.metadata.get(Entry("default", entry.database)) == entry.name:
+            del self.state.metadata[Entry("default", entry.database)]
+        self.state.remove_points(lambda point: point[:2] == (entry.database, entry.name))
+
+    def expire(self) -> None:
+        """Shortens a policy so that the first period expires, and waits until its shard groups are gone."""
+        cut = START + PERIOD
+        chosen = pick(self._random, sorted(point for point in self.state.points if point.time < cut))
+        entry = Entry("policy", chosen.database, chosen.policy)
+        self._set_policy("ALTER", entry, self._policy(entry)._replace(duration=duration_since(cut)))
+        self.state.remove_points(lambda point: point[:2] == chosen[:2] and point.time < cut)
+
+        def check_groups() -> None:
+            for node in self.cluster.nodes:
+                if any(group[:2] == chosen[:2] and group.end <= cut for group in observe.read_groups(node)):
+                    raise NotYet(f"{node.name} lists an expired shard group")
+
+        retry(check_groups)
+
+    def create_user(self) -> None:
+        user = self._pick_absent([Entry("user", "", name) for name in USERS])
+        role, suffix = self._random.choice([("ordinary", ""), ("admin", " WITH ALL PRIVILEGES")])
+        self._execute(f"CREATE USER {user.name} WITH PASSWORD 'secret'{suffix}")
+        self.state.metadata[user] = role
+
+    def drop_user(self) -> None:
+        user = pick(self._random, self.state.entries("user")).name
+        self._execute(f"DROP USER {user}")
+        self.state.remove_entries(lambda entry: entry.kind in ("user", "grant") and entry.name == user)
+
+    def grant(self) -> None:
+        user = pick(self._random, self.state.entries("user")).name
+        database = pick(self._random, self.state.entries("database")).database
+        privilege = self._random.choice(["READ", "WRITE", "ALL PRIVILEGES"])
+        self._execute(f"GRANT {privilege} ON {database} TO {user}")
+        self.state.metadata[Entry("grant", database, user)] = privilege
+
+    def revoke(self) -> None:
+        grant = pick(self._random, self.state.entries("grant"))
+        self._execute(f"REVOKE ALL PRIVILEGES ON {grant.database} FROM {grant.name}")
+        del self.state.metadata[grant]
+
+    def create_query(self) -> None:
+        policy = pick(self._random, self.state.entries("policy"))
+        query = self._pick_absent([Entry("query", policy.database, name) for name in ("cq1", "cq2")])
+        prefix, minutes = f"{policy.database}.{policy.name}", self._random.randint(1, 59)
+        # This is the form in which the server lists it.
+        statement = (
+            f"CREATE CONTINUOUS QUERY {query.name} ON {query.database} BEGIN "
+            f"SELECT mean(f) INTO {prefix}.means FROM {prefix}.cpu GROUP BY time({minutes}m) END"
+        )
+        self._execute(statement)
+        self.state.metadata[query] = statement
+
+    def drop_query(self) -> None:
+        query = pick(self._random, self.state.entries("query"))
+        self._execute(f"DROP CONTINUOUS QUERY {query.name} ON {query.database}")
+        del self.state.metadata[query]
+
+    def flush(self) -> None:
+        """Waits until the caches are in TSM files. The following steps then overlap the compactions."""
+        if not self.cluster.layout.compacts:
+            raise NotApplicable
+        self._journal.actions.append("wait until the caches are empty")
+
+        def check_caches() -> None:
+            if any(node.metrics("cache_rows").total() for node in self.cluster.nodes):
+                raise NotYet("a cache is not empty")
+
+        retry(check_caches)
+
+    def kill_servers(self) -> None:
+        nodes = self._random.choice([self.cluster.nodes, [self.any_node()]])
+        self._journal.actions.append(f"kill -9 and start {', '.join(node.name for node in nodes)}")
+        self.cluster.restart(nodes)
+
+    def _execute(self, statement: str, database: str = "") -> None:
+        node = self.any_node()
+        self._journal.actions.append(f"{node.name}: {statement}" + (f" (on {database})" if database else ""))
+        retry(lambda: node.query([statement], database))
+
+    def _write_rows(self, policy: Entry, rows: list[tuple[str, str, int]]) -> None:
+        lines = []
+        for measurement, host, timestamp in rows:
+            fields = []
+            for field in self._random.sample(list(FIELD_TYPES), self._random.randint(1, 3)):
+                kind = FIELD_TYPES[field]
+                point = Point(policy.database, policy.name, measurement, host, timestamp, field, kind)
+                self.state.points[point], literal = random_value(self._random, kind)
+                fields.append(f"{field}={literal}")
+            lines.append(f"{measurement},host={host} {','.join(fields)} {timestamp}")
+        node = self.any_node()
+        path = f"/write?db={policy.database}&rp={policy.name}&precision=s&unsigned=true&consistency=all"
+        self._journal.actions.append("\n".join([f"{node.name}: {path}, {len(lines)} lines", *lines]))
+        retry(lambda: node.request(path, "\n".join(lines)))
+        if len(self.cluster.nodes) > 1:
+            # A later write through another node is only guaranteed to win after 10 ms.
+            time.sleep(0.01)
+
+    def _remove(self, chosen: Point, condition: Callable[[Point], bool]) -> None:
+        """Removes points from all policies of the chosen point's database, as deletes do."""
+        self.state.remove_points(lambda point: point.database == chosen.database and condition(point))
+
+    def _pick_absent(self, entries: list[Entry]) -> Entry:
+        return pick(self._random, [entry for entry in entries if entry not in self.state.metadata])
+
+    def _policy(self, entry: Entry) -> Policy:
+        policy = self.state.policy(entry.database, entry.name)
+        assert policy is not None
+        return policy
+
+    def _new_policy(self) -> Policy:
+        duration = self._random.choice([0, 0, duration_since(START - PERIOD * self._random.randint(1, 9))])
+        return Policy(duration, self._random.choice(SHARD_DURATIONS), self._random.randint(1, 3))
+
+    def _set_policy(self, verb: str, entry: Entry, policy: Policy) -> None:
+        default = self._random.choice(["", "", " DEFAULT"])
+        self._execute(f"{verb} RETENTION POLICY {entry.name} ON {entry.database} {clauses(policy)}{default}")
+        self.state.metadata[entry] = policy
+        if default:
+            self.state.metadata[Entry("default", entry.database)] = entry.name
+
+
+def duration_since(period_start: int) -> int:
+    """Returns a duration of whole hours that expires the shard groups before a period."""
+    return (int(time.time()) - period_start - CUT_OFFSET) // HOUR * HOUR
+
+
+def clauses(policy: Policy) -> str:
+    duration = f"{policy.duration // HOUR}h" if policy.duration else "INF"
+    return (
+        f"DURATION {duration} REPLICATION {policy.replication} SHARD DURATION {policy.shard_duration // DAY}d"
+    )
+
+
+def random_value(random: Random, kind: str) -> tuple[Value, str]:
+    """Returns a value and its line protocol. Most integers would not survive a conversion to float."""
+    number = random.getrandbits(random.choice([8, 64]))
+    match kind:
+        case "float":
+            return number / 7, repr(number / 7)
+        case "integer":
+            return -(number // 2), f"{-(number // 2)}i"
+        case "unsigned":
+            return number, f"{number}u"
+        case "string":
+            return f'é "{number}"', f'"é \\"{number}\\""'
+        case _:
+            return number % 2 == 0, str(number % 2 == 0)

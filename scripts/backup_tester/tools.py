@@ -1,0 +1,111 @@
+"""Runs `tidemarkd backup` and `tidemarkd restore`, and interrupts them."""
+
+import json
+import subprocess
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+from .changes import Journal
+from .cluster import TIMEOUT, Row
+from .model import Scope, Violation
+
+# The latest run time of each command in seconds, which later sequences of this process inherit. It scales the
+# delay of an interruption to the build and to the machine's load.
+run_times: dict[str, float] = {}
+FIRST_RUN_TIME = 0.05
+
+
+class Interruption(NamedTuple):
+    # The delay, as a fraction of the command's expected run time.
+    fraction: float
+    # Called instead of killing the tool, if set.
+    kill_servers: Callable[[], None] | None
+
+
+class Exit(NamedTuple):
+    status: int
+    stdout: str
+    stderr: str
+    was_interrupted: bool
+
+    def expect(self, status: int) -> "Exit":
+        if self.status != status:
+            raise Violation(
+                f"expected exit status {status}, found {self.status}:\n{self.stdout}{self.stderr}"
+            )
+        return self
+
+
+class Tools:
+    def __init__(self, binary: Path, directory: Path, journal: Journal) -> None:
+        self._binary = binary
+        self._directory = directory
+        self._journal = journal
+
+    def run(self, command: str, flags: list[str], interruption: Interruption | None = None) -> Exit:
+        """Runs a command, such as `backup prune`, on the sequence's repository."""
+        arguments = [*command.split(), *flags, "repository"]
+        self._journal.actions.append(" ".join(["tidemarkd", *arguments]))
+        begun = time.monotonic()
+        with subprocess.Popen(
+            [str(self._binary), *arguments],
+            cwd=self._directory,
+            env={"TMPDIR": str(self._directory)},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        ) as process:
+            try:
+                was_interrupted = interruption is not None and self._interrupt(process, command, interruption)
+                stdout, stderr = process.communicate(timeout=TIMEOUT)
+            except subprocess.TimeoutExpired:
+                raise Violation(f"{command} did not finish within {TIMEOUT} s") from None
+            finally:
+                process.kill()
+        seconds = time.monotonic() - begun
+        outcome = f"  exit status {process.returncode} after {seconds:.2f} s"
+        self._journal.actions.append(f"{outcome}\n{stdout}{stderr}".rstrip())
+        if process.returncode == 0 and not was_interrupted:
+            run_times[command] = seconds
+        if process.returncode not in ((0, 1, -9) if was_interrupted else (0, 1)):
+            raise Violation(f"{command} crashed with status {process.returncode}:\n{stderr}")
+        return Exit(process.returncode, stdout, stderr, was_interrupted)
+
+    def list_snapshots(self) -> list[Row]:
+        rows: list[Row] = json.loads(self.run("backup list", ["-json"]).expect(0).stdout)
+        return rows
+
+    def _interrupt(self, process: subprocess.Popen[str], command: str, interruption: Interruption) -> bool:
+        """Returns whether the tool was still running after the delay."""
+        delay = interruption.fraction * run_times.get(command, FIRST_RUN_TIME)
+        time.sleep(delay)
+        if process.poll() is not None:
+            self._journal.counts[f"kills that came after the end of {command}"] += 1
+            return False
+        if interruption.kill_servers:
+            self._journal.counts[f"kills of servers during {command}"] += 1
+            interruption.kill_servers()
+        else:
+            self._journal.counts[f"kills of a running {command}"] += 1
+            self._journal.actions.append(f"  kill -9 after {delay * 1000:.0f} ms")
+            process.kill()
+        return True
+
+
+def scope_flags(scope: Scope) -> list[str]:
+    values = {
+        "-db": scope.database,
+        "-rp": scope.policy,
+        "-measurement": scope.measurement,
+        "-start": scope.start and format_time(scope.start),
+        "-end": scope.end and format_time(scope.end),
+    }
+    return [word for flag, value in values.items() if value for word in (flag, value)]
+
+
+def format_time(seconds: int) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
