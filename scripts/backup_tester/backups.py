@@ -11,7 +11,7 @@ from .tools import Exit, Interruption, Tools, scope_flags
 
 # The share of the tools' runs that are interrupted.
 INTERRUPTED = 0.35
-# Few ranges, so that prune sees several snapshots of a scope. No bound is on the edge of a shard group.
+# Some of these ranges cover others, which matters to prune. No bound is on the edge of a shard group.
 EARLY, LATE = START + 3 * DAY + HOUR, START + 8 * DAY + HOUR
 BACKUP_RANGES = ((EARLY, None), (LATE, None), (None, LATE), (EARLY, LATE))
 
@@ -70,9 +70,11 @@ class Backups:
         snapshot = pick(self._random, self.snapshots)
         request = self._restore_request(snapshot)
         flags = ["-host", self._source.any_node().address, *scope_flags(request)]
-        if self._random.random() < 0.6 and (newest := predict.newest(self.snapshots, request)):
+        newest = predict.newest(self.snapshots, request)
+        # It is rare that the data is not simply that of the last snapshot, so those cases are always tested.
+        if newest and (newest is not self.snapshots[-1] or self._random.random() < 0.6):
             snapshot = newest
-            self._journal.counts["restores without -snapshot"] += 1
+            self._journal.counts[f"restores without -snapshot, from {self._describe(newest)}"] += 1
         else:
             flags += ["-snapshot", snapshot.id]
         replaces, skips_expired = self._random.random() < 0.5, self._random.random() < 0.3
@@ -138,6 +140,11 @@ class Backups:
             self._random.choice([None, None, self._random.choice(starts)]),
             self._random.choice([None, None, self._random.choice(ends or [point.time + 1])]),
         )
+
+    def _describe(self, snapshot: Snapshot) -> str:
+        if snapshot is self.snapshots[-1]:
+            return "the last snapshot"
+        return "an older snapshot" if snapshot in self.snapshots else "two snapshots"
 
     def _check_list(self, rows: list[Row]) -> None:
         expected = [(snapshot.id, snapshot.scope, True) for snapshot in self.snapshots]

@@ -173,8 +173,8 @@ class Cluster:
         retry(lambda: first.request("/ready"))
         for node in others:
             node.start()
-        retry(self._check_voters)
         self.wait_until_replicated()
+        retry(self._check_voters)
 
     def restart(self, nodes: list[Node]) -> None:
         """Kills the nodes with SIGKILL, and returns when the cluster has recovered."""

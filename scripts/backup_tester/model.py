@@ -98,6 +98,9 @@ class Scope(NamedTuple):
     def has_time_range(self) -> bool:
         return self.start is not None or self.end is not None
 
+    def covers_time_range(self, other: "Scope") -> bool:
+        return (self.start or START) <= (other.start or START) and (self.end or END) >= (other.end or END)
+
     def overlaps(self, group: Group) -> bool:
         return (
             self.has_policy(group.database, group.policy)

@@ -33,11 +33,15 @@ def backup(source: State, groups: list[Group], scope: Scope) -> State:
 
 def keep_last(snapshots: list[Snapshot], count: int) -> list[Snapshot]:
     """Returns the snapshots that `prune -keep-last` keeps. Both lists are oldest first."""
-    return [
-        snapshot
-        for index, snapshot in enumerate(snapshots)
-        if sum(newer.scope == snapshot.scope for newer in snapshots[index + 1 :]) < count
-    ]
+    kept: list[Snapshot] = []
+    for snapshot in reversed(snapshots):
+        scope = snapshot.scope
+        newer = [
+            s.scope for s in kept if (s.scope.database, s.scope.policy) == (scope.database, scope.policy)
+        ]
+        if len(newer) < count or not any(other.covers_time_range(scope) for other in newer):
+            kept.insert(0, snapshot)
+    return kept
 
 
 def selected_points(snapshot: Snapshot, request: Scope) -> dict[Point, Value]:
