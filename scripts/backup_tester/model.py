@@ -98,8 +98,13 @@ class Scope(NamedTuple):
     def has_time_range(self) -> bool:
         return self.start is not None or self.end is not None
 
-    def covers_time_range(self, other: "Scope") -> bool:
-        return (self.start or START) <= (other.start or START) and (self.end or END) >= (other.end or END)
+    def covers(self, other: "Scope") -> bool:
+        return (
+            self.database in (None, other.database)
+            and self.policy in (None, other.policy)
+            and (self.start or START) <= (other.start or START)
+            and (self.end or END) >= (other.end or END)
+        )
 
     def overlaps(self, group: Group) -> bool:
         return (

@@ -33,13 +33,14 @@ def backup(source: State, groups: list[Group], scope: Scope) -> State:
 
 def keep_last(snapshots: list[Snapshot], count: int) -> list[Snapshot]:
     """Returns the snapshots that `prune -keep-last` keeps. Both lists are oldest first."""
+
+    def counted_as(scope: Scope) -> tuple[str | None, str | None, bool]:
+        return scope.database, scope.policy, scope.has_time_range()
+
     kept: list[Snapshot] = []
     for snapshot in reversed(snapshots):
-        scope = snapshot.scope
-        newer = [
-            s.scope for s in kept if (s.scope.database, s.scope.policy) == (scope.database, scope.policy)
-        ]
-        if len(newer) < count or not any(other.covers_time_range(scope) for other in newer):
+        rank = sum(counted_as(newer.scope) == counted_as(snapshot.scope) for newer in kept)
+        if rank < count or not any(newer.scope.covers(snapshot.scope) for newer in kept):
             kept.insert(0, snapshot)
     return kept
 
