@@ -49,6 +49,7 @@ pub struct BackupArgs {
 
 #[derive(Debug, PartialEq, Args)]
 pub struct ListArgs {
+    /// A directory or `s3://BUCKET/PREFIX`.
     #[arg(value_name = "REPOSITORY", value_parser = path)]
     pub dir: PathBuf,
     /// Print JSON instead of a table.
@@ -58,6 +59,7 @@ pub struct ListArgs {
 
 #[derive(Debug, PartialEq, Args)]
 pub struct VerifyArgs {
+    /// A directory or `s3://BUCKET/PREFIX`.
     #[arg(value_name = "REPOSITORY", value_parser = path)]
     pub dir: PathBuf,
     /// Verify only this snapshot.
@@ -67,6 +69,7 @@ pub struct VerifyArgs {
 
 #[derive(Debug, PartialEq, Args)]
 pub struct PruneArgs {
+    /// A directory or `s3://BUCKET/PREFIX`.
     #[arg(value_name = "REPOSITORY", value_parser = path)]
     pub dir: PathBuf,
     /// Keep this many of the newest snapshots.

@@ -5,7 +5,7 @@
 # Fails for a flag that takes no value.
 _tidemark_words() {
     case $1 in
-        'tidemarkd') echo 'run config backup backup list backup verify backup prune restore inspect import-influxdb export-influxdb version help' ;;
+        'tidemarkd') echo 'run config backup restore inspect import-influxdb export-influxdb version help' ;;
         'tidemarkd flags') echo '-help' ;;
         'tidemarkd run') ;;
         'tidemarkd run -config') ;;
@@ -19,7 +19,7 @@ _tidemark_words() {
         'tidemarkd config') ;;
         'tidemarkd config -config') ;;
         'tidemarkd config flags') echo '-config -show-secrets -help' ;;
-        'tidemarkd backup') ;;
+        'tidemarkd backup') echo 'list verify prune' ;;
         'tidemarkd backup -host') ;;
         'tidemarkd backup -username') ;;
         'tidemarkd backup -password') ;;
@@ -85,7 +85,7 @@ _tidemark_words() {
         'tidemarkd export-influxdb flags') echo '-config -backup -help' ;;
         'tidemarkd version') ;;
         'tidemarkd version flags') echo '-help' ;;
-        'tidemarkd help') echo 'run config backup backup list backup verify backup prune restore inspect import-influxdb export-influxdb version help' ;;
+        'tidemarkd help') echo 'run config backup restore inspect import-influxdb export-influxdb version help' ;;
         'tidemarkd help flags') echo '-help' ;;
         'tidemark') ;;
         'tidemark -host') ;;
@@ -118,6 +118,11 @@ _tidemark_candidates() {
     elif [[ $context == tidemarkd && $# -gt 0 ]]; then
         context="tidemarkd $1"
         shift
+        # Some commands have two words.
+        if _tidemark_words "$context ${1-} flags" >/dev/null; then
+            context="$context $1"
+            shift
+        fi
     fi
     for word in "$@"; do
         if [[ -n $flag ]]; then
