@@ -17,11 +17,14 @@ use std::path::{Path, PathBuf};
 use tidemark_engine::disk::file_system::sync_dir;
 
 use super::{Access, LOCKS_DIR, Lock, Object, Storage};
+use crate::common::file_owner::Owner;
 use crate::common::owned_dir::{create_private_directory, private_file, write_private};
 use crate::{Result, failed_to};
 
 pub(super) struct LocalStorage {
     root: PathBuf,
+    /// If root writes to another user's directory, that user gets the new files, and can still use it.
+    owner: Option<Owner>,
 }
 
 struct FileLock {
@@ -52,7 +55,17 @@ fn parent(path: &Path) -> &Path {
 
 impl LocalStorage {
     pub(super) fn new(root: &Path) -> Self {
-        Self { root: root.to_owned() }
+        Self { root: root.to_owned(), owner: Owner::for_dir(root).filter(|_| root.is_dir()) }
+    }
+
+    fn give_to_owner(&self, path: &Path) -> io::Result<()> {
+        self.owner.map_or(Ok(()), |owner| owner.chown(path))
+    }
+
+    fn open_lock_file(&self, key: &str) -> Result<File> {
+        let path = self.create_parents(key)?;
+        let file = private_file().create(true).open(&path);
+        file.and_then(|file| self.give_to_owner(&path).map(|()| file)).map_err(failed_to("open", &path))
     }
 
     /// Durably creates the directories that lead to an object. Returns the object's path.
@@ -61,7 +74,8 @@ impl LocalStorage {
         for name in key.split('/') {
             if !path.is_dir() {
                 create_private_directory(&path)
-                    .and_then(|_| sync_dir(parent(&path)))
+                    .and_then(|_| self.give_to_owner(&path))
+                    .and_then(|()| sync_dir(parent(&path)))
                     .map_err(failed_to("create directory", &path))?;
             }
             path.push(name);
@@ -86,8 +100,7 @@ impl LocalStorage {
             (file.try_lock_shared(), file)
         } else {
             // NFS needs write access for an exclusive lock.
-            let file = private_file().create(true).open(self.create_parents(&key)?);
-            let file = file.map_err(failed_to("open", &path))?;
+            let file = self.open_lock_file(&key)?;
             (file.try_lock(), file)
         };
         match locked {
@@ -155,7 +168,9 @@ impl Storage for LocalStorage {
 
     /// `path` must be on the storage's file system.
     fn put_file(&self, key: &str, path: &Path) -> Result<()> {
-        File::open(path).and_then(|file| file.sync_all()).map_err(failed_to("write", path))?;
+        self.give_to_owner(path)
+            .and_then(|()| File::open(path)?.sync_all())
+            .map_err(failed_to("write", path))?;
         let target = self.create_parents(key)?;
         fs::rename(path, &target)
             .and_then(|()| sync_dir(parent(&target)))
@@ -190,8 +205,7 @@ impl Storage for LocalStorage {
         }
         if access == Access::Add {
             // Readers do not create the file that they lock.
-            let path = self.root.join(LOCKS_DIR).join("delete");
-            private_file().create(true).open(&path).map_err(failed_to("open", &path))?;
+            self.open_lock_file(&format!("{LOCKS_DIR}/delete"))?;
         } else {
             files.extend(self.lock_file("delete", access)?);
         }
