@@ -211,3 +211,32 @@ fn restore_dry_run_changes_nothing() {
     }
     assert_eq!(repository.tree(), backup);
 }
+
+#[test]
+fn restore_names_the_snapshot_with_data_that_the_newest_lacks() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    let old = repository.snapshot(&node, "");
+    let rebuilt = node_with(&[]);
+    execute(&rebuilt, "CREATE DATABASE new");
+    write(&rebuilt, "new", &["m v=2 2"]);
+    repository.snapshot(&rebuilt, "");
+    repository
+        .restore(&rebuilt, "")
+        .succeeds()
+        .prints("has points of d.autogen")
+        .prints(&format!("-snapshot {old}"));
+}
+
+#[test]
+fn older_snapshot_does_not_supply_what_was_dropped_before_a_limited_one() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    execute(&node, "CREATE DATABASE gone");
+    write(&node, "gone", &["m v=1 1"]);
+    repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE gone; DROP DATABASE d; CREATE DATABASE d");
+    write(&node, "d", &["m v=2 1000"]);
+    repository.snapshot(&node, "-since 1970-02-01T00:00:00Z");
+    repository.restore(&node, "").succeeds().prints("has points of d.autogen, gone.autogen");
+    assert_points(&node, "d", &["m v=2 1000"]);
+    assert!(!execute(&node, "SHOW DATABASES").contains("gone"));
+}

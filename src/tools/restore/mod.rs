@@ -1,14 +1,16 @@
 //! `tidemarkd restore`: restores snapshots into a stopped or running server.
 //!
 //! ```text
-//! select.rs  chooses the snapshots
-//! schema.rs  collects their metadata
-//! plan.rs    maps their data to the target's shard groups
-//! data.rs    converts and uploads one shard group
+//! select.rs     chooses the snapshots
+//! leftovers.rs  points out requested data that only other snapshots have
+//! schema.rs     collects the metadata
+//! plan.rs       maps the data to the target's shard groups
+//! data.rs       converts and uploads one shard group
 //! ```
 //! Every step can be repeated, so running the same command again completes an interrupted restore.
 
 mod data;
+mod leftovers;
 mod plan;
 mod schema;
 mod select;
@@ -56,7 +58,6 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     }
     let repository = Repository::open(&args.dir, Access::Read)?;
     let (request, snapshots) = select(args, &repository, temp_dir(args, None)?.path())?;
-    snapshots.iter().for_each(|snapshot| outln!("using {}", snapshot.describe()));
     let names = NewNames { database: non_empty(&args.newdb), policy: non_empty(&args.newrp) };
     let mut schema = schema::collect(&snapshots);
     schema.select(request.scope.database.as_deref(), request.scope.policy.as_deref());
@@ -104,6 +105,9 @@ fn select(
         };
         request.scope.database = Some(name.clone());
     }
+    snapshots.iter().for_each(|snapshot| outln!("using {}", snapshot.describe()));
+    let notes = leftovers::notes(&snapshots, selector.older_than(&snapshots[0]), &request);
+    notes.iter().for_each(|note| outln!("note: {note}"));
     Ok((request, snapshots))
 }
 
@@ -175,6 +179,9 @@ impl<'a> Restore<'a> {
     }
 
     fn run(&self, target: &AdminClient, temp_parent: &Path) -> Result<bool> {
+        if target.is_previous_release()? {
+            return Err("the server runs an earlier release; upgrade it before you restore".to_owned());
+        }
         let (started, tasks) = (Instant::now(), self.plan(&target.metadata()?)?);
         let mut metadata = self.schema.create_containers(target)?;
         let (restored, values) = self.restore_data(&tasks, target, temp_parent)?;

@@ -53,7 +53,7 @@ impl Task<'_> {
 /// with the range of the source's.
 pub(super) fn tasks<'s>(parts: &[Part<'s>], names: NewNames<'_>, target: &ClusterMeta) -> Vec<Task<'s>> {
     let mut policies: BTreeMap<(&str, &str), BTreeMap<i64, Task<'s>>> = BTreeMap::new();
-    for part in parts.iter().filter(|part| !is_empty(part)) {
+    for part in parts {
         let database = names.database.unwrap_or(&part.group.database.name);
         let policy = names.policy.unwrap_or(&part.group.policy.name);
         let (tasks, source_range) =
@@ -73,11 +73,4 @@ pub(super) fn tasks<'s>(parts: &[Part<'s>], names: NewNames<'_>, target: &Cluste
         }
     }
     policies.into_values().flat_map(BTreeMap::into_values).collect()
-}
-
-/// Returns whether all shards of the part are known to have no files, like a group that was created in
-/// advance.
-fn is_empty(Part { snapshot, group, .. }: &Part<'_>) -> bool {
-    let mut shards = group.info.shards.iter();
-    shards.all(|shard| snapshot.shard(shard.id).is_ok_and(|shard| shard.files.is_empty() && !shard.is_stale))
 }

@@ -7,10 +7,10 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use futures_lite::future::block_on;
-use tidemark_cli::outln;
 use tidemark_engine::compact::offline::RowReader;
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{ShardId, ShardRef, TimeRange};
+use tidemark_meta::ShardGroupInfo;
 
 use crate::Result;
 use crate::common::metadata::expiry::MONITOR_DATABASE;
@@ -77,6 +77,11 @@ impl Selector<'_> {
         self.entries.iter().rev().map(load).filter(move |loaded| !loaded.as_ref().is_ok_and(is_late))
     }
 
+    /// Returns the readable snapshots that come before `primary`, newest first.
+    pub(super) fn older_than(&self, primary: &Snapshot) -> impl Iterator<Item = Snapshot> {
+        self.newest_first().flatten().skip_while(|snapshot| snapshot.id != primary.id).skip(1)
+    }
+
     /// Narrows `scope` to the shard group that has `shard`.
     pub(super) fn scope_of_shard(&self, scope: &Scope, shard: ShardId) -> Result<Scope> {
         for snapshot in self.newest_first() {
@@ -111,9 +116,6 @@ impl Selector<'_> {
             {
                 selected.push(older);
             }
-        }
-        if let Some(note) = snapshots.flatten().find_map(|older| recreation(&selected[0], &older, request)) {
-            outln!("note: {note}");
         }
         Ok(selected)
     }
@@ -180,20 +182,10 @@ impl Selector<'_> {
     }
 }
 
-/// Returns a note if a requested database or policy was dropped and created again between two snapshots.
-/// Telegraf does that by itself, so the newest snapshot may have only the points since the drop.
-fn recreation(newer: &Snapshot, older: &Snapshot, request: &Request) -> Option<String> {
-    let (database, policy) = request.scope.policies(&newer.meta).find(|(database, policy)| {
-        let previous = older.meta.retention_policy(&database.name, &policy.name);
-        previous.is_some_and(|it| it.id != policy.id || older.meta.cluster_id != newer.meta.cluster_id)
-    })?;
-    Some(format!(
-        "{}.{} was created again after {}; add -snapshot {} to restore its earlier points",
-        database.name,
-        policy.name,
-        older.describe(),
-        older.id
-    ))
+/// Returns whether a shard group has files in the snapshot, or may have had some that are missing from it.
+pub(super) fn has_files(snapshot: &Snapshot, group: &ShardGroupInfo) -> bool {
+    let is_empty = |shard: &StoredShard| shard.files.is_empty() && !shard.is_stale;
+    !group.shards.iter().all(|shard| snapshot.shard(shard.id).is_ok_and(is_empty))
 }
 
 /// Returns what each of the selected snapshots supplies: the requested data that no newer one covers.
@@ -203,6 +195,13 @@ pub(super) fn parts<'s>(snapshots: &'s [Snapshot], scope: &Scope) -> Vec<Part<'s
         for group in scope.groups(&snapshot.meta) {
             let (database, policy) = (&group.database.name, &group.policy.name);
             let newer = snapshots[..at].iter().filter(|newer| newer.scope.has_policy(database, policy));
+            // The points of a policy that was dropped later stay dropped, even if it was created again.
+            let has_same_policy = |newer: &Snapshot| {
+                newer.meta.retention_policy(database, policy).is_some_and(|it| it.id == group.policy.id)
+            };
+            if !has_files(snapshot, group.info) || !newer.clone().all(has_same_policy) {
+                continue;
+            }
             // A snapshot has whole shard groups, which may reach beyond its time range.
             let covered = newer.flat_map(|newer| {
                 let groups = newer.meta.retention_policy(database, policy).into_iter();
