@@ -108,7 +108,7 @@ pub struct RestoreArgs {
     /// Restore this snapshot, as listed by `tidemarkd backup list`.
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
-    /// Ignore the snapshots that were taken after this RFC 3339 time.
+    /// Ignore the snapshots that were completed after this RFC 3339 time.
     #[arg(long, value_name = "TIME")]
     pub time: Option<String>,
     #[command(flatten)]

@@ -211,3 +211,32 @@ fn exports_of_an_incomplete_snapshot_fail() {
         .fails_with("MISSING: d.autogen, group 1 ");
     repository.run("inspect export").fails_with("m v=2 ");
 }
+
+#[test]
+fn drop_during_a_backup_makes_its_snapshot_incomplete() {
+    let (node, repository) = (node_with(&["m v=1 1", "m v=2 1000", "m v=3 2000"]), Repository::new());
+    // At this rate, each of the three files takes about a second.
+    let mut slow = repository.spawn(&format!("backup -host {} -rate 4k", node.client().address));
+    wait_until("the first file is downloaded", || {
+        repository.files("part").iter().any(|path| path.starts_with(repository.path.join("files")))
+    });
+    execute(&node, "DROP DATABASE d");
+    assert!(!slow.0.wait().expect("failed to wait for the backup").success());
+    repository.run("backup list").succeeds().prints("incomplete");
+    repository.restore(&node, "").fails_with("it was dropped during the backup");
+}
+
+#[test]
+fn shard_that_the_server_has_lost_is_not_backed_up_as_empty() {
+    let (mut node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    let first = repository.snapshot(&node, "");
+    node.stop();
+    fs::remove_dir_all(node.data_root().join("data/data/1/1")).expect("failed to remove the shard");
+    node.restart();
+    repository.backup(&node, "").fails_with("the server has lost the files");
+    repository.run("backup prune -keep-last 1").succeeds();
+    repository.restore(&node, "").fails_with(&format!("-snapshot {first}"));
+    repository.restore(&node, &format!("-snapshot {first}")).succeeds();
+    assert_points(&node, "d", &["m v=1 1"]);
+    repository.snapshot(&node, "");
+}

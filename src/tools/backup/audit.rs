@@ -3,9 +3,10 @@
 //! Reading everything would make each backup as slow as the first. A run therefore reads only the files whose
 //! size or stamp has changed since their last check, and a sample of those that were checked longest ago.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tidemark_cli::outln;
+use tidemark_engine::model::ShardId;
 
 use crate::Result;
 use crate::common::units::now_ns;
@@ -41,13 +42,22 @@ pub(super) struct Audit {
     /// The checks of files that no earlier snapshot has.
     new_checks: Vec<FileCheck>,
     has_unreadable_snapshot: bool,
+    /// The cluster that is being backed up.
+    cluster_id: u64,
+    /// Its shards that had files when they were last backed up.
+    shards_with_files: HashSet<ShardId>,
 }
 
 impl Audit {
     /// Reads all snapshots, restores their lost copies, and checks their files.
-    pub(super) fn run(repository: &Repository, sample: Sample) -> Result<Self> {
-        let mut audit =
-            Self { files: BTreeMap::new(), new_checks: Vec::new(), has_unreadable_snapshot: false };
+    pub(super) fn run(repository: &Repository, cluster_id: u64, sample: Sample) -> Result<Self> {
+        let mut audit = Self {
+            files: BTreeMap::new(),
+            new_checks: Vec::new(),
+            has_unreadable_snapshot: false,
+            cluster_id,
+            shards_with_files: HashSet::new(),
+        };
         let checks = audit.read_snapshots(repository)?;
         let mut objects = repository.storage.list(FILES_DIR)?;
         if audit.files.keys().any(|key| legacy::is_shard_key(key)) {
@@ -90,7 +100,8 @@ impl Audit {
                 Ok(loaded) => loaded,
                 Err(problem) => {
                     outln!(
-                        "CORRUPT: {problem}; remove it with `tidemarkd backup prune -snapshot {}`",
+                        "CORRUPT: {problem}; if it cannot be made readable again, remove it with `tidemarkd \
+                         backup prune -snapshot {}`",
                         entry.id
                     );
                     self.has_unreadable_snapshot = true;
@@ -106,9 +117,21 @@ impl Audit {
                     || KnownFile { file: file.clone(), snapshots: Vec::new(), state: Err(String::new()) };
                 self.files.entry(file.key.clone()).or_insert_with(unchecked).snapshots.push(entry.id.clone());
             }
+            for (id, shard) in snapshot.shards.iter().filter(|_| snapshot.meta.cluster_id == self.cluster_id)
+            {
+                match shard {
+                    Ok(shard) if shard.files.is_empty() => _ = self.shards_with_files.remove(id),
+                    Ok(_) => _ = self.shards_with_files.insert(*id),
+                    Err(_) => {}
+                }
+            }
             checks = snapshot.checks;
         }
         Ok(checks)
+    }
+
+    pub(super) fn had_files(&self, shard: ShardId) -> bool {
+        self.shards_with_files.contains(&shard)
     }
 
     /// Returns `None` if no snapshot has the file, and otherwise the file if it is intact.

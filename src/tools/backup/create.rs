@@ -33,14 +33,15 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let staging = args.portable.then(|| portable::Staging::open(&args.dir)).transpose()?;
     let repository =
         Repository::open_or_create(&staging.as_ref().map_or(args.dir.clone(), |it| it.repository()))?;
-    let mut audit = Audit::run(&repository, if args.verify { Sample::All } else { Sample::Rotating })?;
+    let mut audit =
+        Audit::run(&repository, meta.cluster_id, if args.verify { Sample::All } else { Sample::Rotating })?;
 
     if meta.nodes.len() > 1 {
         outln!("waiting up to 30 s for the replicas to receive all earlier writes");
     }
     // Fetch the metadata after the backup point, so that it has every shard that acknowledged an earlier
     // write.
-    let (time, point) = (now_ns(), server.backup_point()?);
+    let mut point = server.backup_point()?;
     let mut meta = server.metadata()?;
     for node in &point.unreachable {
         let name = meta.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
@@ -48,6 +49,10 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
             "note: node {node}{name} is unreachable; recent writes that only it received are not in \
              the backup"
         );
+    }
+    if meta.nodes.len() > 1 && !server.is_previous_release()? {
+        // Any timestamp above 0 makes the server insist on replicas that are current.
+        point.timestamp = point.timestamp.max(1);
     }
     let scope = resolve_scope(&scope, args.shard, &meta)?;
     scope.apply(&mut meta);
@@ -63,7 +68,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let Downloaded { shards, checks, bytes: downloaded } = download.run(&mut meta)?;
     let is_sound = audit.conclude(checks);
 
-    let source = server.connection.target().address.url();
+    let (time, source) = (now_ns(), server.connection.target().address.url());
     let mut snapshot =
         Snapshot { id: String::new(), time, source, scope, meta, shards, checks: audit.into_checks() };
     snapshot.shortfalls().for_each(|shortfall| outln!("MISSING: {shortfall}"));

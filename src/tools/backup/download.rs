@@ -15,6 +15,7 @@ use tidemark_meta::{BackupPoint, ClusterMeta, ShardInfo};
 
 use super::audit::Audit;
 use crate::common::admin_client::{AdminClient, RetryPolicy, ShardReplica};
+use crate::common::file_owner::Owner;
 use crate::common::owned_dir::{create_private_directory, private_file};
 use crate::common::temp_dir::TempDir;
 use crate::common::units::{format_size, now_ns};
@@ -74,7 +75,7 @@ enum ShardError {
     Unavailable(String),
     /// The same, because a file arrived corrupt.
     Corrupt(String),
-    /// Writing the backup failed, which aborts it.
+    /// Writing the backup failed or the server has stopped responding, which aborts the backup.
     Local(String),
 }
 
@@ -87,30 +88,20 @@ impl From<String> for ShardError {
 type ShardResult<'m> = (Group<'m>, ShardId, Result<StoredShard, ShardError>);
 
 impl Download<'_> {
-    /// Backs up every shard in `meta`. Removes from it the groups that were dropped in the meantime.
+    /// Backs up every shard in `meta`. Removes from it the groups that have expired in the meantime.
     pub(super) fn run(self, meta: &mut ClusterMeta) -> Result<Downloaded> {
         let mut downloaded = match self.repository.storage.local_path(FILES_DIR) {
             Some(dir) => {
-                create_private_directory(&dir).map_err(failed_to("create directory", &dir))?;
+                let owner = Owner::for_dir(&dir);
+                create_private_directory(&dir)
+                    .and_then(|_| owner.map_or(Ok(()), |owner| owner.chown(&dir)))
+                    .map_err(failed_to("create directory", &dir))?;
                 self.run_workers(meta, &dir)?
             }
             None => self.run_workers(meta, TempDir::new()?.path())?,
         };
-        let shards = &mut downloaded.shards;
-        if shards.values().any(Result::is_err) {
-            // A server that is down by now has dropped nothing that this run could know of.
-            let current = self.server.metadata().unwrap_or_else(|_| meta.clone());
-            let has_failed = |shard: &ShardInfo| shards.get(&shard.id).is_some_and(Result::is_err);
-            let mut dropped = BTreeSet::new();
-            for group in groups(meta).filter(|group| group.info.shards.iter().any(has_failed)) {
-                if current.live_group(group.info.id).is_none() {
-                    outln!("{group}: dropped during the backup");
-                    dropped.insert(group.info.id);
-                }
-            }
-            retain_groups(meta, |group| !dropped.contains(&group.id));
-            let kept: BTreeSet<ShardId> = meta.live_shards().map(|(_, shard)| shard.id).collect();
-            shards.retain(|shard, _| kept.contains(shard));
+        if downloaded.shards.values().any(Result::is_err) {
+            explain_removed_groups(&mut downloaded.shards, meta, &self.server.metadata()?);
         }
         Ok(downloaded)
     }
@@ -151,6 +142,31 @@ impl Download<'_> {
     }
 }
 
+/// Handles the shards that failed because their group is no longer in the `current` metadata. An expired
+/// group is left out. A dropped one makes the snapshot incomplete, so that it does not pass for the state
+/// before an accidental drop.
+fn explain_removed_groups(
+    shards: &mut BTreeMap<ShardId, Result<StoredShard>>,
+    meta: &mut ClusterMeta,
+    current: &ClusterMeta,
+) {
+    let mut expired = BTreeSet::new();
+    for group in groups(meta).filter(|group| current.live_group(group.info.id).is_none()) {
+        let ids = || group.info.shards.iter().map(|shard| shard.id);
+        if group.info.end < group.policy.retention_cutoff(now_ns()) {
+            outln!("{group}: expired during the backup");
+            expired.insert(group.info.id);
+            ids().for_each(|id| _ = shards.remove(&id));
+        }
+        for id in ids() {
+            if let Some(Err(reason)) = shards.get_mut(&id) {
+                "it was dropped during the backup".clone_into(reason);
+            }
+        }
+    }
+    retain_groups(meta, |group| !expired.contains(&group.id));
+}
+
 /// Collects the workers' results, and prints a line for each shard group that is done.
 fn collect(
     finished: flume::Receiver<ShardResult<'_>>,
@@ -181,11 +197,19 @@ impl Worker<'_> {
         let mut attempts_left = if self.job.skip_errors { 1 } else { MAX_ATTEMPTS };
         loop {
             let (owner, manifest, is_stale) = self.fetch_manifest(group, shard, suspect)?;
+            // Compaction can remove all files, but never resets their numbers.
+            if manifest.next_file <= 1 && shard.owners.len() == 1 && self.job.audit.had_files(shard.id) {
+                return Err(ShardError::Unavailable(
+                    "the server has lost the files that an earlier snapshot has; restore them, or run \
+                     DROP SHARD"
+                        .to_owned(),
+                ));
+            }
             let replica = ShardReplica::new(group.info, shard, owner);
             let files = manifest.files.iter().map(|file| self.fetch_file(replica, id, file)).collect();
             attempts_left -= 1;
             match files {
-                Err(ShardError::Unavailable(_)) if attempts_left > 0 => {}
+                Err(ShardError::Unavailable(_)) if attempts_left > 0 => self.job.server.ping()?,
                 Err(ShardError::Corrupt(_)) if attempts_left > 0 => suspect = Some(owner),
                 Err(ShardError::Corrupt(error)) => {
                     return Err(ShardError::Corrupt(format!("node {owner}: {error}")));
@@ -207,11 +231,14 @@ impl Worker<'_> {
         let retry = if is_down || self.job.skip_errors { RetryPolicy::Never } else { RetryPolicy::Backoff };
         let snapshot =
             |timestamp, retry| self.job.server.snapshot_shard(group.info, shard, timestamp, suspect, retry);
-        // Any timestamp above 0 makes the server insist on a replica that is current.
-        let ((owner, bytes), is_stale) = match snapshot(self.job.point.timestamp.max(1), retry) {
+        let ((owner, bytes), is_stale) = match snapshot(self.job.point.timestamp, retry) {
             Ok(listed) => (listed, false),
             Err(error) => {
+                self.job.server.ping()?;
                 self.unreachable.extend(shard.serving_replicas());
+                if self.job.point.timestamp == 0 {
+                    return Err(ShardError::Unavailable(error));
+                }
                 (snapshot(0, RetryPolicy::Never).map_err(|_| ShardError::Unavailable(error))?, true)
             }
         };
@@ -293,6 +320,9 @@ impl Worker<'_> {
     /// Downloads a file to `path`, or the rest of it.
     fn download(&mut self, replica: ShardReplica, file: &FileEntry, path: &Path) -> Result<(), ShardError> {
         let output = private_file().create(true).open(path).map_err(failed_to("open", path))?;
+        Owner::for_dir(self.parts_dir)
+            .map_or(Ok(()), |owner| owner.chown(path))
+            .map_err(failed_to("change the owner of", path))?;
         let present = output.metadata().map_err(failed_to("stat", path))?.len();
         // A complete file may be a link to a legacy backup, which must not be written to.
         if present == file.bytes {

@@ -33,7 +33,11 @@ impl Candidate {
     }
 
     fn supersedes(&self, older: &Self) -> bool {
-        self.is_complete && self.cluster_id == older.cluster_id && self.scope.covers(&older.scope)
+        // The previous release can update its own backup, which is always listed first.
+        self.is_complete
+            && self.time >= older.time
+            && self.cluster_id == older.cluster_id
+            && self.scope.covers(&older.scope)
     }
 }
 
@@ -97,6 +101,11 @@ mod tests {
         check(&snapshots, [0, 0, 2, 0], "-k--k");
         check(&snapshots, [0, 0, 0, 9], "k-k-k");
         check(&snapshots, [2, 0, 2, 0], "-k-kk");
+    }
+
+    #[test]
+    fn snapshot_with_a_later_time_than_its_successors_is_kept() {
+        check(&[on("2026-01-02T01"), on("2026-01-01T01")], [1, 0, 0, 0], "kk");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tidemark_cli::errln;
 use tidemark_engine::index::fields::FieldDefinition;
@@ -27,9 +27,13 @@ const CHUNK_BYTES: usize = 1 << 20;
 const MAX_ATTEMPTS: u32 = 10;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Time allowed for the ping that precedes the first request. Other requests have no time limit, because the
-/// server may have to flush or verify a large file.
+/// Time allowed for a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time allowed for a request, unless the server has to flush a shard, or to verify or rewrite one.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Time allowed for recording a backup. It covers a leader election.
 const RECORD_BACKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +51,21 @@ impl AdminClient {
     pub(crate) fn metadata(&self) -> Result<ClusterMeta> {
         let bytes = request(&self.connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
         decode_meta(&bytes).map_err(|error| format!("invalid metadata from the server: {}", error.0))
+    }
+
+    /// Returns whether the server runs release 7031218 or an earlier one, which has an older metadata format.
+    pub(crate) fn is_previous_release(&self) -> Result<bool> {
+        let bytes = request(&self.connection, "GET", "catalogue", &[("format", FORMAT.into())], None)?;
+        Ok(bytes.first() != Some(&FORMAT))
+    }
+
+    /// Fails if the server does not respond.
+    pub(crate) fn ping(&self) -> Result<()> {
+        let (url, pinged) =
+            (self.connection.target().address.url(), self.connection.with_timeout(PING_TIMEOUT).ping());
+        pinged.map(drop).map_err(|failure| {
+            format!("{url} has stopped responding: {failure}; run the same command again to resume")
+        })
     }
 
     /// Commits a metadata command. Returns the id of the object that it created or found.
@@ -249,6 +268,11 @@ fn request_with(
     parameters: &[(&str, u64)],
     body: Option<&[u8]>,
 ) -> Result<Vec<u8>> {
+    let connection = &connection.with_timeout(match (path, body) {
+        ("restore", _) | ("file", Some([])) => INSTALL_TIMEOUT,
+        ("files", _) => FLUSH_TIMEOUT,
+        _ => REQUEST_TIMEOUT,
+    });
     let path = format!("move/{path}");
     let values: Vec<String> = parameters.iter().map(|(_, value)| value.to_string()).collect();
     let names = parameters.iter().map(|(name, _)| *name);
@@ -262,7 +286,7 @@ fn request_with(
     };
     let version = version.map_err(|failure| request_failure::explain_unreachable(target, &failure))?;
     let mut backoff = INITIAL_BACKOFF;
-    let mut attempts = 0;
+    let (mut attempts, mut first_failure) = (0, None);
     loop {
         attempts += 1;
         let failure = match connection.exchange(method, &path, &parameters, body) {
@@ -279,11 +303,11 @@ fn request_with(
         if retry == RetryPolicy::Never {
             return Err(reason);
         }
-        if attempts == MAX_ATTEMPTS {
+        let total_wait = INITIAL_BACKOFF * (2u32.pow(MAX_ATTEMPTS - 1) - 1);
+        if attempts == MAX_ATTEMPTS || first_failure.get_or_insert_with(Instant::now).elapsed() > total_wait {
             return Err(format!("{reason} (gave up after {attempts} attempts)"));
         }
         if attempts == 1 {
-            let total_wait = INITIAL_BACKOFF * (2u32.pow(MAX_ATTEMPTS - 1) - 1);
             errln!("note: {reason}; retrying for up to {} s", total_wait.as_secs());
         }
         std::thread::sleep(backoff);

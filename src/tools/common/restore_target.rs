@@ -50,7 +50,12 @@ pub(crate) fn with_target(
     let config_path = config_file(args.config.as_ref());
     let config = load_config(config_path.as_deref())?;
     let server_dir = WorkDir::open(&config.data.dir.join("restore"))?;
-    let (server, connection) = OfflineServer::start(config_path.as_deref(), &config, server_dir.path())?;
+    let (server, connection) = match OfflineServer::start(config_path.as_deref(), &config, server_dir.path())
+    {
+        Ok(started) => started,
+        // The error quotes the log.
+        Err(error) => return server_dir.remove().and(Err(error)),
+    };
     let restored =
         temp_dir(args, Some(&config.data.dir)).and_then(|temp| restore(&AdminClient { connection }, &temp));
     // If the server fails, its log stays.

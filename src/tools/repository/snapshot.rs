@@ -22,7 +22,7 @@ const FORMAT: u32 = 1;
 pub(crate) struct Snapshot {
     /// Eight hexadecimal digits of the checksum. Empty until the snapshot is saved.
     pub id: String,
-    /// When the backup began, in Unix nanoseconds.
+    /// When the last shard had been copied, in Unix nanoseconds. No later change is in the snapshot.
     pub time: i64,
     /// The address of the server.
     pub source: String,
@@ -166,8 +166,9 @@ impl Snapshot {
         self.time.saturating_sub(self.time.rem_euclid(1_000_000_000))
     }
 
-    /// Returns the ID, time and scope for messages.
+    /// Returns the ID, time, scope and source for messages.
     pub(crate) fn describe(&self) -> String {
-        format!("snapshot {} of {} ({})", self.id, format_time(self.rounded_time()), self.scope)
+        let Self { id, scope, source, .. } = self;
+        format!("snapshot {id} of {} ({scope}; {source})", format_time(self.rounded_time()))
     }
 }
