@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardInfo};
 
 use super::audit::Audit;
+use super::pacing::{lower_priority, write_through};
 use crate::common::admin_client::{AdminClient, RetryPolicy, ShardReplica};
 use crate::common::file_owner::Owner;
 use crate::common::owned_dir::{create_private_directory, private_file};
@@ -30,7 +30,7 @@ const CHUNK_BYTES: u64 = 1 << 20;
 
 /// Shards in progress, unless the rate is limited. Each waits in turn for the server's disk, the network and
 /// the repository's disk.
-const WORKERS: usize = 3;
+const WORKERS: usize = 2;
 
 /// Attempts per shard. An attempt fails if, for example, the replica restarts during the download.
 const MAX_ATTEMPTS: usize = 3;
@@ -112,6 +112,7 @@ impl Download<'_> {
             group.info.shards.iter().for_each(|shard| _ = jobs.send((group, shard)));
         }
         let work = |results: flume::Sender<_>| {
+            lower_priority();
             let (unreachable, started) = (self.point.unreachable.iter().copied().collect(), Instant::now());
             let mut worker = Worker {
                 job: self,
@@ -331,7 +332,7 @@ impl Worker<'_> {
         let resume_at = if present < file.bytes { present - present % CHUNK_BYTES } else { 0 };
         for at in (resume_at..file.bytes).step_by(CHUNK_BYTES as usize) {
             let chunk = self.read(replica, file, at)?;
-            output.write_all_at(&chunk, at).map_err(failed_to("write", path))?;
+            write_through(&output, &chunk, at).map_err(failed_to("write", path))?;
             self.throttle(chunk.len() as u64);
         }
         Ok(output.set_len(file.bytes).map_err(failed_to("write", path))?)

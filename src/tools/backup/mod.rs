@@ -4,6 +4,7 @@
 //! create.rs    adds a snapshot
 //! audit.rs     checks what the repository already has
 //! download.rs  fetches and verifies the files that it lacks
+//! pacing.rs    keeps the download from delaying the server
 //! portable.rs  writes InfluxDB's portable format instead
 //! list.rs      backup list
 //! prune.rs     backup prune
@@ -15,5 +16,6 @@ pub(crate) mod create;
 mod download;
 mod keep;
 pub(crate) mod list;
+mod pacing;
 mod portable;
 pub(crate) mod prune;
