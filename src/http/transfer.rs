@@ -108,6 +108,7 @@ impl Http {
             | Command::AlterRetentionPolicy { .. }
             | Command::CreateUser { .. }
             | Command::SetPrivilege { .. }
+            | Command::CreateContinuousQuery { .. }
             | Command::RecordContinuousQueryRuns { .. }
             | Command::CreateSubscription { .. } => {}
             _ => return Err(ApiError::forbidden("this metadata command is not allowed through /move")),

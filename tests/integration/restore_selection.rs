@@ -240,3 +240,15 @@ fn older_snapshot_does_not_supply_what_was_dropped_before_a_limited_one() {
     assert_points(&node, "d", &["m v=2 1000"]);
     assert!(!execute(&node, "SHOW DATABASES").contains("gone"));
 }
+
+#[test]
+fn whole_restore_keeps_a_continuous_query_whose_policy_was_dropped() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    execute(&node, "CREATE CONTINUOUS QUERY q ON d BEGIN SELECT max(v) INTO n FROM m GROUP BY time(1h) END");
+    execute(&node, "DROP RETENTION POLICY autogen ON d");
+    let queries = execute(&node, "SHOW CONTINUOUS QUERIES");
+    repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE d");
+    repository.restore(&node, "").succeeds().prints("cannot run until d.autogen exists");
+    assert_eq!(execute(&node, "SHOW CONTINUOUS QUERIES"), queries);
+}

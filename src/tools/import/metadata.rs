@@ -27,7 +27,11 @@ pub(super) fn to_schema(metadata: &influxdb::InfluxMeta, last_run: Option<i64>) 
         policies: database.policies.iter().map(to_policy).collect(),
         continuous_queries: database.continuous_queries.iter().map(to_query).collect(),
     });
-    Schema { databases: databases.collect(), users: metadata.users.iter().map(to_user).collect() }
+    Schema {
+        databases: databases.collect(),
+        users: metadata.users.iter().map(to_user).collect(),
+        is_whole: false,
+    }
 }
 
 fn to_policy(policy: &influxdb::Policy) -> Policy {

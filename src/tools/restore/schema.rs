@@ -1,6 +1,6 @@
 //! Collects the metadata that a restore applies.
 
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun, DatabaseInfo, RetentionPolicyInfo, UserInfo};
+use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, UserInfo};
 
 use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema, User};
 use crate::repository::snapshot::Snapshot;
@@ -8,7 +8,8 @@ use crate::repository::snapshot::Snapshot;
 /// Returns the metadata of `snapshots`, which are given newest first. An older snapshot adds only what is
 /// outside the scopes of the newer ones.
 pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
-    let mut schema = Schema::default();
+    let is_whole = snapshots.iter().any(|it| it.scope.database.is_none() && it.scope.policy.is_none());
+    let mut schema = Schema { is_whole, ..Schema::default() };
     for (at, Snapshot { meta, scope, .. }) in snapshots.iter().enumerate() {
         let newer = || snapshots[..at].iter().map(|newer| &newer.scope);
         for info in &meta.databases {
@@ -46,11 +47,7 @@ fn convert_database(info: &DatabaseInfo, policies: Vec<Policy>, meta: &ClusterMe
     let queries = info.continuous_queries.iter().map(|query| {
         let run =
             meta.continuous_query_runs.iter().find(|run| run.database == info.id && run.name == query.name);
-        ContinuousQuery {
-            name: query.name.clone(),
-            query: query.query.clone(),
-            run: run.map(without_versions),
-        }
+        ContinuousQuery { name: query.name.clone(), query: query.query.clone(), run: run.cloned() }
     });
     Database {
         name: info.name.clone(),
@@ -58,13 +55,6 @@ fn convert_database(info: &DatabaseInfo, policies: Vec<Policy>, meta: &ClusterMe
         policies,
         continuous_queries: queries.collect(),
     }
-}
-
-/// Versions mean nothing in another cluster.
-fn without_versions(run: &ContinuousQueryRun) -> ContinuousQueryRun {
-    let mut run = run.clone();
-    run.recompute.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
-    run
 }
 
 fn convert_policy(info: &RetentionPolicyInfo) -> Policy {

@@ -238,26 +238,36 @@ impl<'a> Applier<'a> {
         let statement = Statement::CreateContinuousQuery(create.clone()).to_string();
         let existing = find_query(&self.before, database, query).map(|existing| existing.query.clone());
         let mut run = query.run.clone();
+        let is_present = move |meta: &ClusterMeta| find_query(meta, database, query).is_some();
         match &existing {
             Some(text) if *text != statement && *text != query.query => {
                 self.note_difference(&description, "a different definition");
                 run = None;
             }
             Some(_) => {}
-            None => {
-                if let Some(absent) = self.absent_dependency(database, &mut create) {
+            None => match self.absent_dependency(database, &mut create) {
+                None => {}
+                Some(absent) if self.schema.is_whole => {
+                    self.outcome.notes.push(format!("{description} cannot run until {absent} exists"));
+                    // The statement would be rejected.
+                    let (database, name) = (database.name.clone(), query.name.clone());
+                    let command = Command::CreateContinuousQuery { database, name, query: statement };
+                    return self
+                        .ensure(&description, is_present, |target| target.propose(&command))
+                        .map(drop);
+                }
+                Some(absent) => {
                     self.outcome
                         .notes
                         .push(format!("skipped {description}, because {absent} is not included"));
                     return Ok(());
                 }
-            }
+            },
         }
         // A running server schedules a new query from the current time, and then overwrites any recorded
         // progress. The missed windows are therefore computed first, and a query that exists has them all. A
         // second pass covers the windows that end during the first. A temporary server runs no queries.
         let is_running = self.target.connection.target().unix.is_none();
-        let is_present = move |meta: &ClusterMeta| find_query(meta, database, query).is_some();
         if is_running && existing.is_none() {
             self.catch_up(&description, &create, &mut run);
         }

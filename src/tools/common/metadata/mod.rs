@@ -30,6 +30,9 @@ use crate::Result;
 pub(crate) struct Schema {
     pub databases: Vec<Database>,
     pub users: Vec<User>,
+    /// Whether this is all the metadata of a Tidemark cluster. A continuous query that uses a missing
+    /// retention policy is then kept, because the source had it in that state.
+    pub is_whole: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -12,6 +12,7 @@ impl Schema {
         if database.is_none() && policy.is_none() {
             return;
         }
+        self.is_whole = false;
         self.databases.retain(|candidate| database.is_none_or(|name| candidate.name == name));
         if let Some(name) = policy {
             for database in &mut self.databases {
@@ -133,7 +134,7 @@ mod tests {
             privileges: vec![(database.into(), Privilege::Read)],
         };
         let other = Database { name: "other".into(), ..Database::default() };
-        Schema { databases: vec![database, other], users: vec![user("d"), user("other")] }
+        Schema { databases: vec![database, other], users: vec![user("d"), user("other")], is_whole: true }
     }
 
     #[test]
