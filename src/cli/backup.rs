@@ -108,7 +108,7 @@ pub struct RestoreArgs {
     /// Restore this snapshot, as listed by `tidemarkd backup list`.
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
-    /// Ignore the snapshots that were completed after this RFC 3339 time.
+    /// Ignore the snapshots or portable backups that were made after this RFC 3339 time.
     #[arg(long, value_name = "TIME")]
     pub time: Option<String>,
     #[command(flatten)]
@@ -137,6 +137,9 @@ pub struct RestoreArgs {
     /// Skip the shard groups that their retention policy would delete at once, instead of failing.
     #[arg(long)]
     pub skip_expired: bool,
+    /// For backups in InfluxDB's formats: report absent archives only as notes.
+    #[arg(long)]
+    pub ignore_missing: bool,
     /// Print what would be restored, and change nothing.
     #[arg(long)]
     pub dry_run: bool,

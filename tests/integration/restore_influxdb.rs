@@ -8,6 +8,8 @@ use crate::import_metadata::{assert_shows, continuous_query, full_metadata};
 use crate::import_sources::{ALL_VALUES, Format, TIME, create_source, metadata, values};
 use crate::move_in::WEEK;
 use crate::support::Node;
+use crate::support::points::{assert_points, execute, node_with, write};
+use crate::support::repository::Repository;
 
 /// Restores the directory `source` into the running node.
 fn restore(node: &Node, flags: &str) -> std::process::Output {
@@ -116,4 +118,41 @@ fn own_portable_backup_restores_into_a_stopped_server() {
     stdout_of_success(&tidemarkd(&node, &["restore", "-db", "d", "source"]));
     node.restart();
     assert_eq!(values(&node, "d"), "[[1,1]]");
+}
+
+#[test]
+fn portable_backups_of_single_databases_add_up() {
+    let (node, backups) = (node_with(&["m v=1 1"]), Repository::new());
+    execute(&node, "CREATE DATABASE e");
+    write(&node, "e", &["m v=2 1"]);
+    for database in ["d", "e"] {
+        backups.backup(&node, &format!("-portable -db {database}")).succeeds();
+    }
+    execute(&node, "DROP DATABASE d; DROP DATABASE e");
+    backups.restore(&node, "").succeeds();
+    assert_points(&node, "d", &["m v=1 1"]);
+    assert_points(&node, "e", &["m v=2 1"]);
+}
+
+#[test]
+fn older_portable_backup_can_be_selected_and_does_not_block_a_newer_one() {
+    let (node, backups) = (node_with(&["m v=1 1"]), Repository::new());
+    backups.backup(&node, "-portable").succeeds();
+    let manifest = backups.files("manifest").remove(0);
+    let name = manifest.file_stem().unwrap_or_default().to_string_lossy();
+    let time = chrono::NaiveDateTime::parse_from_str(&name, "%Y%m%dT%H%M%SZ").expect("invalid name");
+    execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+    write(&node, "d", &["m v=2 2"]);
+    backups.backup(&node, "-portable").succeeds();
+    backups.restore(&node, "-newdb new").succeeds().prints("restore -time");
+    assert_points(&node, "new", &["m v=2 2"]);
+    backups.restore(&node, &format!("-newdb old -time {}", time.and_utc().to_rfc3339())).succeeds();
+    assert_points(&node, "old", &["m v=1 1"]);
+
+    backups.backup(&node, "-portable -db d").succeeds();
+    let mut manifests = backups.files("manifest");
+    manifests.sort();
+    std::fs::remove_file(&manifests[1]).expect("failed to remove the manifest");
+    backups.restore(&node, "-db d -newdb last").succeeds().prints("no manifest lists");
+    assert_points(&node, "last", &["m v=2 2"]);
 }

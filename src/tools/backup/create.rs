@@ -55,6 +55,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         point.timestamp = point.timestamp.max(1);
     }
     let scope = resolve_scope(&scope, args.shard, &meta)?;
+    let unscoped = meta.clone();
     scope.apply(&mut meta);
     let (skip_errors, point) = (args.skip_errors, &point);
     let download = Download {
@@ -73,7 +74,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
         Snapshot { id: String::new(), time, source, scope, meta, shards, checks: audit.into_checks() };
     snapshot.shortfalls().for_each(|shortfall| outln!("MISSING: {shortfall}"));
     let outcome = match staging {
-        Some(staging) => staging.convert(repository, &snapshot)?,
+        Some(staging) => staging.convert(repository, &snapshot, unscoped)?,
         None => repository.add(&mut snapshot).map(|()| format!("snapshot {}", snapshot.id))?,
     };
     let (missing, total) = (snapshot.shortfalls().count(), snapshot.shards.len());

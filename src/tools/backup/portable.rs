@@ -60,7 +60,16 @@ impl Staging {
     }
 
     /// Writes the portable backup. Returns its name for messages.
-    pub(super) fn convert(self, repository: Repository, snapshot: &Snapshot) -> Result<String> {
+    ///
+    /// Like influxd, it saves the `unscoped` metadata. Otherwise the backup of one database would show the
+    /// others in the same directory as dropped.
+    pub(super) fn convert(
+        self,
+        repository: Repository,
+        snapshot: &Snapshot,
+        mut unscoped: ClusterMeta,
+    ) -> Result<String> {
+        unscoped.users.retain(|_| snapshot.scope.database.is_none());
         let checkout = Checkout::new(TempDir::new_in(self.directory.path())?);
         for (group, shard) in snapshot.meta.live_shards() {
             if let Ok(stored) = snapshot.shard(shard.id) {
@@ -68,7 +77,7 @@ impl Staging {
                 checkout.add_shard(&repository, (shard, stored), Verification::Skipped)?;
             }
         }
-        let name = write(&snapshot.meta, checkout.path(), &self.output)?;
+        let name = write(&snapshot.meta, &unscoped, checkout.path(), &self.output)?;
         drop((checkout, repository));
         if snapshot.is_complete() {
             self.directory.remove()?;
@@ -78,7 +87,7 @@ impl Staging {
 }
 
 /// Converts the shards in `native_dir` to a portable backup in `dir`. Returns the prefix of its file names.
-fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
+fn write(meta: &ClusterMeta, unscoped: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
     let unpacked = native_dir.join("influxdb");
     write_tsm_files(meta, native_dir, ".", &unpacked)?;
     let file_prefix = unused_file_prefix(dir)?;
@@ -105,7 +114,7 @@ fn write(meta: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
             }
         }
     }
-    let (metadata, users_needing_password_reset) = to_influxdb_meta(meta)?;
+    let (metadata, users_needing_password_reset) = to_influxdb_meta(unscoped)?;
     let inner = metadata.encode_to_vec();
     let (size, file_name) = (inner.len(), format!("{file_prefix}.meta"));
     let outer = PortableMeta { data: inner, last_node_id: 0 };

@@ -88,8 +88,14 @@ impl<'a> Name<'a> {
         Some(Self::LegacyArchive { location, shard: number(shard, 5)?, increment })
     }
 
-    fn is_portable(&self) -> bool {
-        !matches!(self, Self::LegacyMeta { .. } | Self::LegacyArchive { .. })
+    /// Returns `None` for a file of a legacy backup.
+    fn portable_time(&self) -> Option<&'a str> {
+        match *self {
+            Self::Manifest { time } | Self::PortableMeta { time } | Self::PortableArchive { time, .. } => {
+                Some(time)
+            }
+            Self::LegacyMeta { .. } | Self::LegacyArchive { .. } => None,
+        }
     }
 }
 
@@ -102,11 +108,20 @@ pub(crate) fn is_influxdb_backup(dir: &Path) -> bool {
     entries(dir).is_ok_and(|entries| entries.iter().any(|(name, _)| Name::parse(name).is_some()))
 }
 
-/// Lists the backups in a directory. If `database` is given, the metadata is the newest that has it.
-pub(super) fn list(dir: &Path, database: Option<&str>) -> Result<Inventory> {
+/// Lists the backups in a directory. If `database` is given, the metadata is the newest that has it. Portable
+/// backups from after `until` are ignored.
+pub(super) fn list(dir: &Path, database: Option<&str>, until: Option<i64>) -> Result<Inventory> {
     let entries = entries(dir)?;
     let files = entries.iter().filter_map(|(name, path)| Some((Name::parse(name)?, path.as_path())));
-    let (portable, legacy): (Vec<_>, Vec<_>) = files.partition(|(name, _)| name.is_portable());
+    let (mut portable, legacy): (Vec<_>, Vec<_>) =
+        files.partition(|(name, _)| name.portable_time().is_some());
+    if let Some(until) = until {
+        portable
+            .retain(|(name, _)| name.portable_time().and_then(parse_time).is_some_and(|time| time <= until));
+        if portable.is_empty() {
+            return Err(format!("{} has no portable backup that is as old as -time", dir.display()));
+        }
+    }
     let mut inventory = match portable.is_empty() {
         true => list_legacy(dir, &legacy, database)?,
         false => list_portable(dir, &portable, database)?,
@@ -199,7 +214,7 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
             "no manifest lists {}; {time}.manifest is lost or corrupt, or that backup was interrupted",
             path.display()
         );
-        Some((shard, path.display().to_string(), message))
+        Some((shard, *time, *path, message))
     });
     let unlisted: Vec<_> = unlisted.collect();
     let newest = read_newest(&metadata_paths, database, PortableMeta::read);
@@ -210,12 +225,24 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         .map_err(with_cause)?;
     let locations: BTreeMap<u64, String> =
         listed_shards(&metadata).map(|shard| (shard.id, location(shard.database, shard.policy))).collect();
-    for (id, origin, message) in unlisted {
-        let shard = shards.entry((locations.get(&id).cloned().unwrap_or_default(), id)).or_default();
-        shard.origin = origin;
-        shard.files.missing.push(message);
-    }
     let (time, manifest) = manifests[at];
+    for (id, backup_time, path, message) in unlisted {
+        // What is left of an older backup can be used without its manifest, and must not block the newer one.
+        let is_older = backup_time < time;
+        if is_older && !locations.contains_key(&id) {
+            notes.push(message);
+            continue;
+        }
+        let shard = shards.entry((locations.get(&id).cloned().unwrap_or_default(), id)).or_default();
+        shard.origin = path.display().to_string();
+        if is_older {
+            notes.push(message);
+            shard.files.archives.push(path.to_owned());
+            shard.files.archives.sort();
+        } else {
+            shard.files.missing.push(message);
+        }
+    }
     let written_at = parse_time(time).or_else(|| modified_at(manifest));
     let explain_absence = Box::new(move |shard: ListedShard<'_>| match starts_after(shard, written_at) {
         true => Absence::NeverWritten,

@@ -101,7 +101,10 @@ impl Inventory {
             let is_older = self.has_older_backups && (1..=self.metadata.last_shard_id).contains(&id);
             if !live.contains(&id) && (deleted.contains(&id) || is_older) {
                 skipped_shards += 1;
-                self.notes.push(format!("skipped {origin}, because InfluxDB has deleted the shard since"));
+                self.notes.push(format!(
+                    "skipped {origin}, because a newer backup shows it as deleted; `restore -time` \
+                     selects an older one"
+                ));
             } else {
                 let unlisted_message =
                     || format!("{origin} is not imported, because {metadata_path} lacks it");

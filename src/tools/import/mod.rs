@@ -43,6 +43,7 @@ use std::path::{Path, PathBuf};
 
 use tidemark_cli::outln;
 use tidemark_cli::server::{ImportArgs, config_file};
+use tidemark_meta::ClusterMeta;
 
 use super::Result;
 use super::common::admin_client::AdminClient;
@@ -114,7 +115,9 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     if !is_online && !args.meta_only || args.finish {
         let mut outcome = source.schema.create_services(&target)?;
         outcome.merge(retention.resume()?);
-        outcome.notes.extend(retention::expiry_notes(&source, &target.metadata()?));
+        let meta = target.metadata()?;
+        outcome.notes.extend(retention::expiry_notes(&source, &meta));
+        outcome.notes.extend(args.finish.then(|| note_absent_groups(&source, &meta)).flatten());
         is_complete &= outcome.print();
         metadata.merge(outcome);
     } else if is_online {
@@ -149,7 +152,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
 fn open_source(path: &Path) -> Result<Source> {
     let is_server = path.is_file() || path.join("meta/meta.db").is_file();
     let inventory = match !is_server && is_influxdb_backup(path) {
-        true => backups::list(path, None)?,
+        true => backups::list(path, None, None)?,
         false => directory::list(path)?,
     };
     Ok(inventory.into_source())
@@ -175,6 +178,20 @@ fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outc
         work.set_incomplete_groups(cluster_id, &incomplete_groups - &own_groups)?;
     }
     Ok((outcome, totals))
+}
+
+/// Returns a note if the target has no shard group for some of the source's data.
+fn note_absent_groups(source: &Source, target: &ClusterMeta) -> Option<String> {
+    let absent = source.groups.iter().filter(|group| !group.is_empty()).filter(|group| {
+        let policy = target.retention_policy(&group.database, &group.policy);
+        policy.is_none_or(|policy| policy.groups_in(group.time_range()).next().is_none())
+    });
+    let count = absent.count();
+    (count > 0).then(|| {
+        format!(
+            "{count} shard groups of the source are not on the server; to import them, run without -finish"
+        )
+    })
 }
 
 /// Reports the shard groups of incomplete imports. Returns whether none of them is in `source`. The others
