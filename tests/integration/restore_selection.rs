@@ -1,8 +1,8 @@
 //! Tests which snapshots, points and metadata a restore selects.
 
-use crate::support::Node;
 use crate::support::points::{QUIET, assert_points, execute, node_with, write};
 use crate::support::repository::{Repository, read_tree};
+use crate::support::{Node, wait_until};
 
 const POINTS: &[&str] = &["m v=1 1", "m v=2 2", "m v=3 3", "m v=100 100", "n v=4 2"];
 
@@ -251,4 +251,37 @@ fn whole_restore_keeps_a_continuous_query_whose_policy_was_dropped() {
     execute(&node, "DROP DATABASE d");
     repository.restore(&node, "").succeeds().prints("cannot run until d.autogen exists");
     assert_eq!(execute(&node, "SHOW CONTINUOUS QUERIES"), queries);
+}
+
+#[test]
+fn restore_neither_recomputes_nor_opens_up_an_existing_database() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    execute(&node, "CREATE DATABASE sums; CREATE USER u WITH PASSWORD 'secret'; GRANT READ ON d TO u");
+    execute(
+        &node,
+        "CREATE CONTINUOUS QUERY q ON d RESAMPLE EVERY 1s FOR 3s BEGIN SELECT sum(v) AS v \
+         INTO sums.autogen.n FROM m GROUP BY time(1s) END",
+    );
+    let second = chrono::Utc::now().timestamp();
+    let write_now = |database: &str, line: &str| {
+        assert_eq!(
+            node.client().write(&format!("db={database}&precision=s"), &format!("{line} {second}")).status,
+            204
+        );
+    };
+    let sum = || node.client().query("sums", &format!("SELECT v FROM n WHERE time = {second}s"));
+    write_now("d", "m v=1");
+    wait_until("the query has run", || sum().contains(",1]"));
+    repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE d");
+    write_now("sums", "n v=101");
+    // From then on, the query's regular runs no longer cover that window.
+    wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 4);
+    repository.restore(&node, "-db d").succeeds();
+    assert!(sum().contains(",101]"), "{}", sum());
+    repository
+        .restore(&node, "-db d -newdb sums")
+        .succeeds()
+        .prints("skipped the privilege of user u on sums");
+    assert!(!execute(&node, "SHOW GRANTS FOR u").contains("sums"));
 }

@@ -18,6 +18,7 @@ use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
 use crate::common::restore_target::{peek_metadata, with_target};
 use crate::common::temp_dir::TempDir;
+use crate::common::units::parse_time;
 use crate::common::work_dir::WorkDir;
 
 /// The file that lists skipped values. It is created next to the temporary directory.
@@ -31,7 +32,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     let unsupported = [
         ("snapshot", args.snapshot.is_some()),
-        ("time", args.time.is_some()),
         ("measurement", args.measurement.is_some()),
         ("start", args.start.is_some()),
         ("end", args.end.is_some()),
@@ -40,15 +40,21 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     if let Some((name, _)) = unsupported.into_iter().find(|(_, is_given)| *is_given) {
         return Err(format!("-{name} needs a repository, but {} has InfluxDB's format", args.dir.display()));
     }
-    let mut source = backups::list(&args.dir, non_empty(args.selection.database()))?.into_source();
+    let until = args.time.as_ref().map(|text| parse_time("time", text)).transpose()?;
+    let mut source = backups::list(&args.dir, non_empty(args.selection.database()), until)?.into_source();
     select(&mut source, args)?;
+    if args.ignore_missing {
+        source.ignore_missing();
+    }
     rename(&mut source, non_empty(&args.newdb), non_empty(&args.newrp))?;
     if args.dry_run {
         check_retention(&mut source, &peek_metadata(args)?, args)?;
         return Ok(progress::print_dry_run(&source));
     }
     with_target(args, |target, temp| {
-        check_retention(&mut source, &target.metadata()?, args)?;
+        let before = target.metadata()?;
+        check_retention(&mut source, &before, args)?;
+        source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
         restore(&source, target, temp)
     })
 }
@@ -73,7 +79,10 @@ fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool
     let is_complete = totals.is_complete() && metadata.failures.is_empty();
     match is_complete {
         true => outln!("restore complete: existing values were kept"),
-        false => outln!("restore incomplete: see the lines above"),
+        false if source.missing().is_empty() => outln!("restore incomplete: see the lines above"),
+        false => outln!(
+            "restore incomplete: put the missing files back, or add -ignore-missing to do without them"
+        ),
     }
     Ok(is_complete)
 }

@@ -53,6 +53,9 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     if prefers_influxdb && is_influxdb_backup(&args.dir) {
         return restore_influxdb_backup(args);
     }
+    if args.ignore_missing {
+        return Err("-ignore-missing applies only to backups in InfluxDB's formats".to_owned());
+    }
     if !args.newrp.is_empty() && args.selection.retention_policy().is_empty() && args.shard.is_none() {
         return Err("-newrp requires -retention".to_owned());
     }
@@ -182,11 +185,16 @@ impl<'a> Restore<'a> {
         if target.is_previous_release()? {
             return Err("the server runs an earlier release; upgrade it before you restore".to_owned());
         }
-        let (started, tasks) = (Instant::now(), self.plan(&target.metadata()?)?);
-        let mut metadata = self.schema.create_containers(target)?;
+        let (started, before, mut schema) = (Instant::now(), target.metadata()?, self.schema.clone());
+        let tasks = self.plan(&before)?;
+        schema
+            .spare_existing(&before, self.names.database.is_some())
+            .iter()
+            .for_each(|note| outln!("note: {note}"));
+        let mut metadata = schema.create_containers(target)?;
         let (restored, values) = self.restore_data(&tasks, target, temp_parent)?;
         if !self.request.selects_points() {
-            metadata.merge(self.schema.create_services(target)?);
+            metadata.merge(schema.create_services(target)?);
         }
         let is_complete = metadata.print() && restored == tasks.len();
         if restored < tasks.len() {

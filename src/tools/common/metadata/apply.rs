@@ -186,7 +186,12 @@ impl<'a> Applier<'a> {
                     self.note_difference(&description, "a different administrator status");
                 }
                 Some(existing) if existing.hash != *hash => {
-                    self.note_difference(&description, "a different password hash");
+                    self.outcome.notes.push(format!(
+                        "{description} already exists and keeps its password, but gets any missing privileges"
+                    ));
+                }
+                None if user.admin => {
+                    self.outcome.notes.push(format!("creating administrator {}", user.name))
                 }
                 _ => {}
             }
