@@ -285,3 +285,34 @@ fn restore_neither_recomputes_nor_opens_up_an_existing_database() {
         .prints("skipped the privilege of user u on sums");
     assert!(!execute(&node, "SHOW GRANTS FOR u").contains("sums"));
 }
+
+#[test]
+fn dropped_shard_is_restored_from_a_snapshot_that_has_it() {
+    let (node, repository) = (Node::start(&QUIET.replace("cores = 1", "cores = 2")), Repository::new());
+    let lines = Vec::from_iter((10..30).map(|host| format!("m,host={host} v=1 1")));
+    let lines = Vec::from_iter(lines.iter().map(String::as_str));
+    execute(&node, "CREATE DATABASE d; CREATE USER gone WITH PASSWORD 'secret'");
+    write(&node, "d", &lines);
+    let first = repository.snapshot(&node, "");
+    execute(&node, "DROP SHARD 1; DROP USER gone");
+    repository.snapshot(&node, "");
+    repository.restore(&node, "").succeeds().prints(&format!("add -snapshot {first}"));
+    repository.restore(&node, "-shard 1").succeeds();
+    assert_points(&node, "d", &lines);
+    repository.restore(&node, &format!("-measurement m -snapshot {first}")).succeeds();
+    assert!(!execute(&node, "SHOW USERS").contains("gone"));
+}
+
+#[test]
+fn newer_snapshot_of_one_database_counts_even_without_points() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    repository.snapshot(&node, "");
+    execute(&node, "DROP MEASUREMENT m; CREATE DATABASE z");
+    for flags in ["-db d", "-db z"] {
+        repository.snapshot(&node, flags);
+    }
+    execute(&node, "DROP DATABASE z");
+    repository.restore(&node, "").succeeds();
+    assert_points(&node, "d", &[]);
+    assert!(execute(&node, "SHOW DATABASES").contains(r#"["z"]"#));
+}

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_meta::ShardGroupInfo;
+
 use super::select::{Request, has_files};
 use crate::common::metadata::expiry::MONITOR_DATABASE;
 use crate::common::units::now_ns;
@@ -48,6 +50,8 @@ pub(super) fn notes(
 /// Returns whether a selected snapshot has a later state of the shard group, or the group has expired.
 fn is_restored(group: Group<'_>, source: &Snapshot, selected: &[Snapshot]) -> bool {
     let (database, policy) = (&group.database.name, &group.policy.name);
+    // `DROP SHARD` replaces a shard with an empty one.
+    let ids = |info: &ShardGroupInfo| Vec::from_iter(info.shards.iter().map(|shard| shard.id));
     for used in selected.iter().filter(|used| used.scope.has_policy(database, policy)) {
         let is_same = |id| used.meta.cluster_id == source.meta.cluster_id && id == group.policy.id;
         let Some(later) = used.meta.retention_policy(database, policy).filter(|it| is_same(it.id)) else {
@@ -55,7 +59,7 @@ fn is_restored(group: Group<'_>, source: &Snapshot, selected: &[Snapshot]) -> bo
         };
         let mut groups = later.groups_in(group.info.range());
         if group.info.end < later.retention_cutoff(now_ns())
-            || groups.any(|info| info.id == group.info.id && has_files(used, info))
+            || groups.any(|info| ids(info) == ids(group.info) && has_files(used, info))
         {
             return true;
         }

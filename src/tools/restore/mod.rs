@@ -64,6 +64,10 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     let names = NewNames { database: non_empty(&args.newdb), policy: non_empty(&args.newrp) };
     let mut schema = schema::collect(&snapshots);
     schema.select(request.scope.database.as_deref(), request.scope.policy.as_deref());
+    if request.selects_points() {
+        // A restore of some points must not bring back dropped users.
+        schema.users.iter_mut().for_each(|user| user.hash = None);
+    }
     schema.rename(names.database, names.policy).iter().for_each(|note| outln!("note: {note}"));
     let restore = Restore { args, repository: &repository, request, snapshots: &snapshots, schema, names };
     match args.dry_run {
@@ -93,7 +97,8 @@ fn select(
     if let Some(shard) = args.shard {
         scope = selector.scope_of_shard(&scope, ShardId(shard))?;
     }
-    let mut request = Request { scope, measurement: args.measurement.clone() };
+    let mut request =
+        Request { scope, measurement: args.measurement.clone(), shard: args.shard.map(ShardId) };
     let snapshots = selector.select(&request)?;
     if !args.newdb.is_empty() && request.scope.database.is_none() {
         let databases = snapshots.iter().flat_map(|snapshot| &snapshot.meta.databases).map(|it| &it.name);
