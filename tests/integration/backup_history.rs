@@ -233,10 +233,32 @@ fn shard_that_the_server_has_lost_is_not_backed_up_as_empty() {
     node.stop();
     fs::remove_dir_all(node.data_root().join("data/data/1/1")).expect("failed to remove the shard");
     node.restart();
-    repository.backup(&node, "").fails_with("the server has lost the files");
+    for _ in 0..2 {
+        repository.backup(&node, "").fails_with("the server has lost files");
+    }
     repository.run("backup prune -keep-last 1").succeeds();
     repository.restore(&node, "").fails_with(&format!("-snapshot {first}"));
     repository.restore(&node, &format!("-snapshot {first}")).succeeds();
     assert_points(&node, "d", &["m v=1 1"]);
     repository.snapshot(&node, "");
+    // A new write must not hide the loss.
+    node.stop();
+    fs::remove_dir_all(node.data_root().join("data/data/1/1")).expect("failed to remove the shard");
+    node.restart();
+    write(&node, "d", &["m v=2 2"]);
+    repository.backup(&node, "").fails_with("the server has lost files");
+    repository.snapshot(&node, "");
+}
+
+#[test]
+fn file_that_cannot_be_read_is_not_called_corrupt() {
+    let (node, repository) = (node_with(&["m v=1 1"]), Repository::new());
+    repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE d");
+    // Unlike a mode, a loop of links also stops root.
+    let file = repository.files("tsm").remove(0);
+    fs::remove_file(&file).expect("failed to remove the file");
+    std::os::unix::fs::symlink(&file, &file).expect("failed to create the link");
+    let output = repository.backup(&node, "").fails_with("when it can be read").text;
+    assert!(!output.contains("CORRUPT") && !output.contains("prune"), "{output}");
 }

@@ -63,7 +63,7 @@ _tidemark_words() {
         'tidemarkd restore -newdb') ;;
         'tidemarkd restore -newrp') ;;
         'tidemarkd restore -work') ;;
-        'tidemarkd restore flags') echo '-config -host -username -password -unsafeSsl -snapshot -time -database -db -retention -rp -measurement -start -end -shard -newdb -newrp -replace -skip-expired -dry-run -work -portable -online -help' ;;
+        'tidemarkd restore flags') echo '-config -host -username -password -unsafeSsl -snapshot -time -database -db -retention -rp -measurement -start -end -shard -newdb -newrp -replace -skip-expired -ignore-missing -dry-run -work -portable -online -help' ;;
         'tidemarkd inspect') echo 'report verify dump export' ;;
         'tidemarkd inspect -config') ;;
         'tidemarkd inspect -database') ;;

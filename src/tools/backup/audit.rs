@@ -3,15 +3,17 @@
 //! Reading everything would make each backup as slow as the first. A run therefore reads only the files whose
 //! size or stamp has changed since their last check, and a sample of those that were checked longest ago.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use tidemark_cli::outln;
 use tidemark_engine::model::ShardId;
+use tidemark_meta::ShardInfo;
 
 use crate::Result;
 use crate::common::units::now_ns;
-use crate::repository::files::{FILES_DIR, StoredFile, verify_file};
-use crate::repository::snapshot::FileCheck;
+use crate::repository::files::{FILES_DIR, StoredFile, is_file_key, verify_file};
+use crate::repository::problem::Problem;
+use crate::repository::snapshot::{FileCheck, StoredShard};
 use crate::repository::{Repository, legacy};
 use crate::storage::Object;
 
@@ -34,7 +36,7 @@ struct KnownFile {
     file: StoredFile,
     snapshots: Vec<String>,
     /// Its last check, or what is wrong with it.
-    state: Result<FileCheck>,
+    state: Result<FileCheck, Problem>,
 }
 
 pub(super) struct Audit {
@@ -44,8 +46,8 @@ pub(super) struct Audit {
     has_unreadable_snapshot: bool,
     /// The cluster that is being backed up.
     cluster_id: u64,
-    /// Its shards that had files when they were last backed up.
-    shards_with_files: HashSet<ShardId>,
+    /// The last backup of each of its shards, with the shard's owners at that time.
+    shards: HashMap<ShardId, (ShardInfo, StoredShard)>,
 }
 
 impl Audit {
@@ -56,12 +58,19 @@ impl Audit {
             new_checks: Vec::new(),
             has_unreadable_snapshot: false,
             cluster_id,
-            shards_with_files: HashSet::new(),
+            shards: HashMap::new(),
         };
         let checks = audit.read_snapshots(repository)?;
         let mut objects = repository.storage.list(FILES_DIR)?;
         if audit.files.keys().any(|key| legacy::is_shard_key(key)) {
             objects.extend(repository.storage.list(legacy::DATA_DIR)?);
+        }
+        if audit.files.is_empty() && objects.iter().any(|object| is_file_key(&object.key)) {
+            outln!(
+                "note: no snapshot lists the files in {}; unless a backup was interrupted, snapshots \
+                 are lost, and a prune would delete their files",
+                repository.storage.location(FILES_DIR)
+            );
         }
         let objects: HashMap<String, Object> = objects.into_iter().map(|it| (it.key.clone(), it)).collect();
         for check in checks.into_iter().filter(|_| sample == Sample::Rotating) {
@@ -99,11 +108,8 @@ impl Audit {
             let (snapshot, bad_copy) = match repository.load_and_check(&entry) {
                 Ok(loaded) => loaded,
                 Err(problem) => {
-                    outln!(
-                        "CORRUPT: {problem}; if it cannot be made readable again, remove it with `tidemarkd \
-                         backup prune -snapshot {}`",
-                        entry.id
-                    );
+                    let advice = format!("remove it with `tidemarkd backup prune -snapshot {}`", entry.id);
+                    outln!("{}: {}", problem.label(), problem.with_advice(&advice));
                     self.has_unreadable_snapshot = true;
                     continue;
                 }
@@ -113,25 +119,44 @@ impl Audit {
                 outln!("note: {}; restored it from the other copy", bad.problem);
             }
             for file in snapshot.files() {
-                let unchecked =
-                    || KnownFile { file: file.clone(), snapshots: Vec::new(), state: Err(String::new()) };
+                let unchecked = || KnownFile {
+                    file: file.clone(),
+                    snapshots: Vec::new(),
+                    state: Err(Problem::default()),
+                };
                 self.files.entry(file.key.clone()).or_insert_with(unchecked).snapshots.push(entry.id.clone());
             }
-            for (id, shard) in snapshot.shards.iter().filter(|_| snapshot.meta.cluster_id == self.cluster_id)
-            {
-                match shard {
-                    Ok(shard) if shard.files.is_empty() => _ = self.shards_with_files.remove(id),
-                    Ok(_) => _ = self.shards_with_files.insert(*id),
-                    Err(_) => {}
-                }
-            }
+            let shards = snapshot.meta.live_shards().filter(|_| snapshot.meta.cluster_id == self.cluster_id);
+            self.shards.extend(
+                shards.filter_map(|(_, it)| Some((it.id, (it.clone(), snapshot.shard(it.id).ok()?.clone())))),
+            );
             checks = snapshot.checks;
         }
         Ok(checks)
     }
 
-    pub(super) fn had_files(&self, shard: ShardId) -> bool {
-        self.shards_with_files.contains(&shard)
+    /// Returns whether a shard's only replica was emptied or rolled back since its last backup. That shows in
+    /// its file numbers, which are otherwise never reused. A shard that is still empty stays lost.
+    pub(super) fn has_lost_files(&self, shard: &ShardInfo, now: &StoredShard) -> bool {
+        let Some((_, before)) = self.shards.get(&shard.id).filter(|(it, _)| {
+            shard.owners.len() == 1
+                && it.epoch == shard.epoch
+                && it.serving_replicas().eq(shard.serving_replicas())
+        }) else {
+            return false;
+        };
+        let numbered = |shard: &StoredShard| -> Vec<_> {
+            shard
+                .manifest
+                .files
+                .iter()
+                .map(|file| (file.id, file.bytes, file.rows, file.time_min, file.time_max))
+                .collect()
+        };
+        let (old, new) = (numbered(before), numbered(now));
+        now.manifest.next_file < before.manifest.next_file
+            || new.iter().any(|file| old.iter().any(|other| other.0 == file.0 && other != file))
+            || before.has_lost_files && now.manifest.next_file <= 1
     }
 
     /// Returns `None` if no snapshot has the file, and otherwise the file if it is intact.
@@ -155,11 +180,12 @@ impl Audit {
         let mut is_sound = !self.has_unreadable_snapshot;
         for KnownFile { snapshots, state, .. } in self.files.values() {
             let Err(problem) = state else { continue };
-            outln!(
-                "CORRUPT: {problem}; this run cannot replace it, so restore it from a copy or remove each of \
-                 these with `tidemarkd backup prune -snapshot ID`: {}",
+            let advice = format!(
+                "this run cannot replace it, so restore it from a copy or remove each of these with \
+                 `tidemarkd backup prune -snapshot ID`: {}",
                 snapshots.join(", ")
             );
+            outln!("{}: {}", problem.label(), problem.with_advice(&advice));
             is_sound = false;
         }
         is_sound

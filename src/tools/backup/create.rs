@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use tidemark_cli::server::BackupArgs;
 use tidemark_cli::{errln, outln};
-use tidemark_engine::model::ShardId;
+use tidemark_engine::model::{ShardId, TimeRange};
 use tidemark_meta::ClusterMeta;
 
 use super::audit::{Audit, Sample};
@@ -80,7 +80,10 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     let (missing, total) = (snapshot.shortfalls().count(), snapshot.shards.len());
     if missing > 0 {
         outln!("{missing} shards are missing; run the same command again when they are available");
-    } else if is_sound && let Err(error) = server.record_backup() {
+    } else if is_sound
+        && snapshot.scope.time == TimeRange::ALL
+        && let Err(error) = server.record_backup()
+    {
         errln!("note: {error}");
     }
     outln!(
@@ -103,6 +106,9 @@ fn requested_scope(args: &BackupArgs) -> Result<Scope> {
         [&args.start, &args.since, &args.end].map(|it| (!it.is_empty()).then_some(it.as_str()));
     if start.is_some() && since.is_some() {
         return Err("-since and -start are the same flag; give only one".to_owned());
+    }
+    if let Some(word @ ("list" | "verify" | "prune")) = args.dir.to_str().filter(|_| !args.dir.exists()) {
+        return Err(format!("put {word} right after backup, or write ./{word} to name a directory"));
     }
     if args.portable && args.verify {
         return Err("-verify checks a repository, so it cannot be used with -portable".to_owned());

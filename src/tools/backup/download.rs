@@ -198,14 +198,6 @@ impl Worker<'_> {
         let mut attempts_left = if self.job.skip_errors { 1 } else { MAX_ATTEMPTS };
         loop {
             let (owner, manifest, is_stale) = self.fetch_manifest(group, shard, suspect)?;
-            // Compaction can remove all files, but never resets their numbers.
-            if manifest.next_file <= 1 && shard.owners.len() == 1 && self.job.audit.had_files(shard.id) {
-                return Err(ShardError::Unavailable(
-                    "the server has lost the files that an earlier snapshot has; restore them, or run \
-                     DROP SHARD"
-                        .to_owned(),
-                ));
-            }
             let replica = ShardReplica::new(group.info, shard, owner);
             let files = manifest.files.iter().map(|file| self.fetch_file(replica, id, file)).collect();
             attempts_left -= 1;
@@ -215,7 +207,13 @@ impl Worker<'_> {
                 Err(ShardError::Corrupt(error)) => {
                     return Err(ShardError::Corrupt(format!("node {owner}: {error}")));
                 }
-                files => return Ok(StoredShard { files: files?, manifest, is_stale }),
+                files => {
+                    let stored = StoredShard { files: files?, manifest, is_stale, has_lost_files: false };
+                    return Ok(StoredShard {
+                        has_lost_files: self.job.audit.has_lost_files(shard, &stored),
+                        ..stored
+                    });
+                }
             }
         }
     }

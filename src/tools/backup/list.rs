@@ -18,7 +18,7 @@ pub fn list_snapshots(args: &ListArgs) -> Result<bool> {
     let mut rows = vec![["ID", "TIME", "SIZE", "STATE", "SOURCE", "SCOPE"].map(str::to_owned)];
     for entry in &entries {
         match repository.load(entry) {
-            Err(problem) => errln!("CORRUPT: snapshot {}: {problem}", entry.id),
+            Err(problem) => errln!("{}: snapshot {}: {problem}", problem.label(), entry.id),
             Ok(snapshot) => {
                 objects.push(to_json(&snapshot));
                 rows.push(to_row(&snapshot));

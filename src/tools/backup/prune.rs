@@ -72,9 +72,9 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
         objects.iter().try_for_each(|object| repository.delete_file(&object.key))?;
         repository.storage.abort_uploads(&is_file_key)?;
     }
-    unreadable
-        .iter()
-        .for_each(|problem| outln!("CORRUPT: {problem}; no file is deleted until it is removed"));
+    unreadable.iter().for_each(|problem| {
+        outln!("{problem}; no file is deleted until that snapshot is readable or removed")
+    });
     outln!(
         "{} {} snapshots and {} files ({}); {} snapshots remain",
         if args.dry_run { "would remove" } else { "removed" },
@@ -96,10 +96,8 @@ fn select_by_rules(
     let (mut candidates, mut names) = (Vec::new(), Vec::new());
     for entry in entries {
         let snapshot = repository.load(entry).map_err(|problem| {
-            format!(
-                "nothing was removed, because {problem}; remove that snapshot with -snapshot {}",
-                entry.id
-            )
+            let advice = format!("remove that snapshot with -snapshot {}", entry.id);
+            format!("nothing was removed, because {}", problem.with_advice(&advice))
         })?;
         names.push(snapshot.describe());
         let (time, cluster_id, is_complete) =
@@ -124,7 +122,7 @@ fn needed_files(repository: &Repository, entries: &[Entry]) -> (BTreeMap<String,
     for entry in entries {
         match repository.load(entry) {
             Ok(snapshot) => needed.extend(snapshot.files().map(|file| (file.key.clone(), file.bytes))),
-            Err(problem) => unreadable.push(format!("snapshot {}: {problem}", entry.id)),
+            Err(problem) => unreadable.push(format!("{}: snapshot {}: {problem}", problem.label(), entry.id)),
         }
     }
     (needed, unreadable)

@@ -89,7 +89,7 @@ fn add_file(
     verification: Verification,
 ) -> Result<()> {
     let Some(original) = repository.storage.local_path(&file.key) else {
-        return read_file(&*repository.storage, file, Some(path)).map(drop);
+        return Ok(read_file(&*repository.storage, file, Some(path)).map(drop)?);
     };
     if verification == Verification::Required {
         read_file(&*repository.storage, file, None)?;

@@ -18,6 +18,7 @@ use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
+use super::problem::Problem;
 use crate::common::owned_dir::private_file;
 use crate::common::temp_dir::TempDir;
 use crate::storage::Storage;
@@ -119,7 +120,7 @@ pub(crate) fn read_through(
 }
 
 /// Reads a whole file and verifies it. Returns its checksum.
-pub(crate) fn verify_file(storage: &dyn Storage, file: &StoredFile) -> Result<u64> {
+pub(crate) fn verify_file(storage: &dyn Storage, file: &StoredFile) -> Result<u64, Problem> {
     if file.checksum.is_some() || storage.local_path(&file.key).is_some() {
         return read_file(storage, file, None);
     }
@@ -129,9 +130,13 @@ pub(crate) fn verify_file(storage: &dyn Storage, file: &StoredFile) -> Result<u6
 
 /// Verifies a file while it copies it to a new file at `copy`, if that is given. Returns its checksum. A
 /// file without a checksum needs a copy unless the storage is local.
-pub(super) fn read_file(storage: &dyn Storage, file: &StoredFile, copy: Option<&Path>) -> Result<u64> {
+pub(super) fn read_file(
+    storage: &dyn Storage,
+    file: &StoredFile,
+    copy: Option<&Path>,
+) -> Result<u64, Problem> {
     let location = storage.location(&file.key);
-    let reader = storage.open(&file.key)?.ok_or_else(|| format!("{location} is missing"))?;
+    let reader = storage.open(&file.key)?.ok_or_else(|| Problem::missing(&location))?;
     let (length, checksum) = match copy {
         None => read_through(reader, &location, |_| Ok(()))?,
         Some(path) => {
@@ -147,16 +152,16 @@ pub(super) fn read_file(storage: &dyn Storage, file: &StoredFile, copy: Option<&
         (expected, _) if expected == Some(checksum) => Ok(()),
         _ => Err("checksum mismatch".to_owned()),
     };
-    verified.map(|()| checksum).map_err(|reason| format!("{location} is corrupt: {reason}"))
+    verified.map(|()| checksum).map_err(|reason| Problem::corrupt(&location, &reason))
 }
 
 /// Reads a small object into memory.
-pub(super) fn read_object(storage: &dyn Storage, key: &str) -> Result<Vec<u8>> {
+pub(super) fn read_object(storage: &dyn Storage, key: &str) -> Result<Vec<u8>, Problem> {
     let (location, mut bytes) = (storage.location(key), Vec::new());
-    let missing = || format!("{location} is missing");
+    let missing = || Problem::missing(&location);
     if storage.stat(key)?.ok_or_else(missing)?.bytes > OBJECT_BYTES_MAX {
-        return Err(format!("{location} is corrupt: it is larger than {OBJECT_BYTES_MAX} bytes"));
+        return Err(Problem::corrupt(&location, &format!("it is larger than {OBJECT_BYTES_MAX} bytes")));
     }
     let read = storage.open(key)?.ok_or_else(missing)?.take(OBJECT_BYTES_MAX).read_to_end(&mut bytes);
-    read.map(|_| bytes).map_err(|error| format!("failed to read {location}: {error}"))
+    Ok(read.map(|_| bytes).map_err(|error| format!("failed to read {location}: {error}"))?)
 }

@@ -22,6 +22,7 @@ pub(crate) use tidemark_meta::directory_kind::BACKUP_METADATA_FILE as METADATA_K
 
 use super::files::{StoredFile, anchored, read_object};
 use super::location::reject_foreign_shards;
+use super::problem::Problem;
 use super::scope::{Scope, groups};
 use super::snapshot::{Snapshot, StoredShard};
 use crate::Result;
@@ -56,12 +57,12 @@ fn shards(meta: &ClusterMeta) -> impl Iterator<Item = ShardRef> {
     })
 }
 
-pub(super) fn read_metadata(storage: &dyn Storage, key: &str) -> Result<ClusterMeta> {
+pub(super) fn read_metadata(storage: &dyn Storage, key: &str) -> Result<ClusterMeta, Problem> {
     let bytes = read_object(storage, key)?;
-    decode_meta(&bytes).map_err(|error| format!("{} is corrupt: {}", storage.location(key), error.0))
+    decode_meta(&bytes).map_err(|error| Problem::corrupt(&storage.location(key), error.0))
 }
 
-pub(super) fn load(storage: &dyn Storage) -> Result<Snapshot> {
+pub(super) fn load(storage: &dyn Storage) -> Result<Snapshot, Problem> {
     let meta = read_metadata(storage, METADATA_KEY)?;
     let written = storage.local_path(METADATA_KEY).and_then(|path| fs::metadata(path).ok());
     Ok(Snapshot {
@@ -83,7 +84,7 @@ fn load_shard(storage: &dyn Storage, shard: ShardRef) -> Result<StoredShard> {
     let files = manifest.files.iter();
     let files =
         files.map(|file| StoredFile { key: file_key(shard, file.id), bytes: file.bytes, checksum: None });
-    Ok(StoredShard { files: files.collect(), manifest, is_stale: false })
+    Ok(StoredShard { files: files.collect(), manifest, is_stale: false, has_lost_files: false })
 }
 
 /// Makes a legacy backup private, because it has password hashes. Ignores errors, because some network

@@ -16,6 +16,7 @@ pub(crate) mod checkout;
 pub(crate) mod files;
 pub(crate) mod legacy;
 pub(crate) mod location;
+pub(crate) mod problem;
 pub(crate) mod scope;
 pub(crate) mod snapshot;
 pub(crate) mod verify;
@@ -26,6 +27,7 @@ use std::path::Path;
 use tidemark_meta::directory_kind::BACKUP_MARKER;
 
 use self::files::{FILES_DIR, read_object};
+use self::problem::Problem;
 use self::snapshot::Snapshot;
 use crate::Result;
 use crate::storage::{self, Access, LOCKS_DIR, Lock, Object, Storage};
@@ -71,7 +73,7 @@ impl Entry {
 pub(crate) struct BadCopy {
     key: String,
     pub is_missing: bool,
-    pub problem: String,
+    pub problem: Problem,
 }
 
 impl Repository {
@@ -128,30 +130,29 @@ impl Repository {
         }
     }
 
-    pub(crate) fn load(&self, entry: &Entry) -> Result<Snapshot> {
+    pub(crate) fn load(&self, entry: &Entry) -> Result<Snapshot, Problem> {
         if entry.is_legacy() {
             return legacy::load(&*self.storage);
         }
         let [first, second] = entry.keys();
-        self.load_copy(entry, &first).or_else(|problem| {
-            self.load_copy(entry, &second).map_err(|other| format!("{problem}, and {other}"))
-        })
+        self.load_copy(entry, &first)
+            .or_else(|problem| self.load_copy(entry, &second).map_err(|other| problem.and(other)))
     }
 
     pub(crate) fn load_newest(&self) -> Result<Snapshot> {
         let newest = self.entries()?.pop();
-        self.load(&newest.ok_or_else(|| format!("{} has no snapshots", self.storage.location("")))?)
+        Ok(self.load(&newest.ok_or_else(|| format!("{} has no snapshots", self.storage.location("")))?)?)
     }
 
-    fn load_copy(&self, entry: &Entry, key: &str) -> Result<Snapshot> {
-        let corrupt = |reason| format!("{} is corrupt: {reason}", self.storage.location(key));
+    fn load_copy(&self, entry: &Entry, key: &str) -> Result<Snapshot, Problem> {
+        let corrupt = |reason| Problem::corrupt(&self.storage.location(key), reason);
         let snapshot =
             Snapshot::decode(&read_object(&*self.storage, key)?).map_err(|error| corrupt(error.0))?;
         if snapshot.id == entry.id { Ok(snapshot) } else { Err(corrupt("it holds another snapshot")) }
     }
 
     /// Like [`load`](Self::load), but reads both copies.
-    pub(crate) fn load_and_check(&self, entry: &Entry) -> Result<(Snapshot, Option<BadCopy>)> {
+    pub(crate) fn load_and_check(&self, entry: &Entry) -> Result<(Snapshot, Option<BadCopy>), Problem> {
         if entry.is_legacy() {
             return Ok((legacy::load(&*self.storage)?, None));
         }
@@ -160,7 +161,7 @@ impl Repository {
             (Ok(snapshot), Ok(_)) => return Ok((snapshot, None)),
             (Ok(snapshot), Err(problem)) => (snapshot, second, problem),
             (Err(problem), Ok(snapshot)) => (snapshot, first, problem),
-            (Err(problem), Err(other)) => return Err(format!("{problem}, and {other}")),
+            (Err(problem), Err(other)) => return Err(problem.and(other)),
         };
         Ok((snapshot, Some(BadCopy { is_missing: self.storage.stat(&key)?.is_none(), key, problem })))
     }
@@ -225,7 +226,7 @@ fn check_location(storage: &dyn Storage) -> Result<()> {
         return Ok(());
     }
     let reason = if names.iter().any(|name| name == legacy::METADATA_KEY) {
-        legacy::read_metadata(storage, legacy::METADATA_KEY).err()
+        legacy::read_metadata(storage, legacy::METADATA_KEY).err().map(String::from)
     } else {
         // An interrupted first backup leaves these behind. That of release 7031218 leaves only `data`.
         let leftovers = ["lost+found", LOCKS_DIR, legacy::DATA_DIR, &format!("{BACKUP_MARKER}.part")];

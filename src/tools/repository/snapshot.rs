@@ -42,6 +42,8 @@ pub(crate) struct StoredShard {
     pub files: Vec<StoredFile>,
     /// Whether it came from a replica that may have lacked acknowledged writes.
     pub is_stale: bool,
+    /// Whether the server had lost files that the previous snapshot has.
+    pub has_lost_files: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,14 +59,15 @@ binary_struct!(FileCheck { key, stamp, time });
 
 impl BinaryCodec for StoredShard {
     fn put(&self, out: &mut Vec<u8>) {
-        (self.manifest.to_bytes(), self.files.clone(), self.is_stale).put(out);
+        (self.manifest.to_bytes(), self.files.clone(), (self.is_stale, self.has_lost_files)).put(out);
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        let (manifest, files, is_stale): (Vec<u8>, Vec<StoredFile>, bool) = BinaryCodec::take(bytes)?;
+        let (manifest, files, (is_stale, has_lost_files)): (Vec<u8>, Vec<StoredFile>, _) =
+            BinaryCodec::take(bytes)?;
         let manifest = Manifest::from_bytes(&manifest).map_err(|(_, reason)| Malformed(reason))?;
         match files.len() == manifest.files.len() && files.iter().all(|file| is_file_key(&file.key)) {
-            true => Ok(Self { manifest, files, is_stale }),
+            true => Ok(Self { manifest, files, is_stale, has_lost_files }),
             false => Err(Malformed("invalid list of files")),
         }
     }
@@ -133,6 +136,10 @@ impl Snapshot {
     /// Returns why a shard may lack acknowledged writes, if it may.
     pub(crate) fn shortfall(&self, id: ShardId) -> Option<String> {
         match self.shard(id) {
+            Ok(shard) if shard.has_lost_files => Some(format!(
+                "the server has lost files of shard {id} that an earlier snapshot has; restore that one with \
+                 -snapshot, or run DROP SHARD"
+            )),
             Ok(shard) => {
                 shard.is_stale.then(|| format!("shard {id} came from a replica that had not caught up"))
             }

@@ -31,13 +31,13 @@ pub(crate) fn verify(location: &Path, id: Option<&str>) -> Result<bool> {
         let (snapshot, bad_copy) = match repository.load_and_check(entry) {
             Ok(loaded) => loaded,
             Err(problem) => {
-                report("CORRUPT", &problem);
+                report(problem.label(), &problem.to_string());
                 continue;
             }
         };
         if let Some(bad) = bad_copy {
             // A process that is killed between the two copies leaves one.
-            let kind = if bad.is_missing { "note" } else { "CORRUPT" };
+            let kind = if bad.is_missing { "note" } else { bad.problem.label() };
             report(kind, &format!("{}; the next backup restores it from the other copy", bad.problem));
         }
         // An older snapshot that was saved as incomplete is nothing new.
@@ -48,7 +48,7 @@ pub(crate) fn verify(location: &Path, id: Option<&str>) -> Result<bool> {
             let is_intact = is_intact_by_key.entry((file.key.clone(), file.checksum)).or_insert_with(|| {
                 bytes = bytes.saturating_add(file.bytes);
                 verify_file(&*repository.storage, file)
-                    .inspect_err(|problem| report("CORRUPT", problem))
+                    .inspect_err(|problem| report(problem.label(), &problem.to_string()))
                     .is_ok()
             });
             bad_files += usize::from(!*is_intact);
@@ -56,7 +56,7 @@ pub(crate) fn verify(location: &Path, id: Option<&str>) -> Result<bool> {
         let state = match bad_files {
             0 if snapshot.is_complete() => "ok".to_owned(),
             0 => "incomplete".to_owned(),
-            count => format!("{count} files are missing or corrupt"),
+            count => format!("{count} files are corrupt or cannot be read"),
         };
         usable += usize::from(state == "ok");
         outln!("{}: {state}", snapshot.describe());

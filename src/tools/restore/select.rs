@@ -29,6 +29,8 @@ const SECOND_NS: i64 = 1_000_000_000;
 pub(super) struct Request {
     pub scope: Scope,
     pub measurement: Option<String>,
+    /// A shard that the primary snapshot must have.
+    pub shard: Option<ShardId>,
 }
 
 impl Request {
@@ -67,7 +69,9 @@ impl Selector<'_> {
     /// one.
     fn newest_first(&self) -> impl Iterator<Item = Result<Snapshot>> {
         let load = |entry| {
-            self.repository.load(entry).map_err(|problem| format!("{problem}; choose another with -snapshot"))
+            self.repository
+                .load(entry)
+                .map_err(|problem| problem.with_advice("choose another with -snapshot"))
         };
         // A time in whole seconds, as `backup list` prints it, includes that whole second.
         let until = self
@@ -92,28 +96,41 @@ impl Selector<'_> {
         Err(format!("the backup has no shard {shard} in {scope}"))
     }
 
-    /// Returns the primary snapshot, and then the older ones that the request needs.
+    /// Returns the snapshots that the request needs, newest first.
     pub(super) fn select(&self, request: &Request) -> Result<Vec<Snapshot>> {
-        let (mut snapshots, mut fallback, mut empty_shards) = (self.newest_first(), None, HashSet::new());
+        let (mut snapshots, mut without_points, mut empty_shards) =
+            (self.newest_first(), Vec::new(), HashSet::new());
         let primary = loop {
             match snapshots.next().transpose()? {
-                None => return Ok(vec![fallback.ok_or_else(|| self.not_found(request))?]),
+                None if without_points.is_empty() => return Err(self.not_found(request)),
+                None => return Ok(without_points),
+                Some(snapshot) if request.shard.is_some_and(|id| !snapshot.shards.contains_key(&id)) => {}
                 Some(snapshot) if self.has_points(&snapshot, request, &mut empty_shards)? => break snapshot,
                 // A database without points is still worth restoring.
                 Some(snapshot)
                     if !request.selects_points() && request.scope.check_names(&snapshot.meta).is_ok() =>
                 {
-                    fallback.get_or_insert(snapshot);
+                    let is_part =
+                        snapshot.scope.time == TimeRange::ALL && !snapshot.scope.covers(&request.scope);
+                    if without_points.is_empty() || is_part && !is_covered(&without_points, &snapshot) {
+                        without_points.push(snapshot);
+                    }
                 }
                 Some(_) => {}
             }
         };
-        let mut selected = vec![primary];
+        // A newer snapshot of one database or policy has the last word on it, even without points.
+        let mut selected = without_points;
+        selected.retain(|it: &Snapshot| {
+            it.meta.cluster_id == primary.meta.cluster_id
+                && it.scope.time == TimeRange::ALL
+                && !it.scope.covers(&request.scope)
+                && !it.scope.covers(&primary.scope)
+        });
+        selected.push(primary);
         while !selected.iter().any(|snapshot| snapshot.scope.covers(&request.scope)) {
             let Some(older) = snapshots.next().transpose()? else { break };
-            if older.meta.cluster_id == selected[0].meta.cluster_id
-                && !selected.iter().any(|newer| newer.scope.covers(&older.scope))
-            {
+            if older.meta.cluster_id == selected[0].meta.cluster_id && !is_covered(&selected, &older) {
                 selected.push(older);
             }
         }
@@ -153,7 +170,10 @@ impl Selector<'_> {
             for shard in
                 group.info.shards.iter().map(|shard| ShardRef { group: group.info.id, shard: shard.id })
             {
-                let Ok(stored) = snapshot.shard(shard.shard) else { return Ok(true) };
+                let (Ok(stored), None) = (snapshot.shard(shard.shard), snapshot.shortfall(shard.shard))
+                else {
+                    return Ok(true);
+                };
                 let content = format!("{:?}", (&stored.files, &stored.manifest.tombstones));
                 if stored.files.is_empty() || empty_shards.contains(&content) {
                     continue;
@@ -182,9 +202,13 @@ impl Selector<'_> {
     }
 }
 
+fn is_covered(newer: &[Snapshot], older: &Snapshot) -> bool {
+    newer.iter().any(|newer| newer.scope.covers(&older.scope))
+}
+
 /// Returns whether a shard group has files in the snapshot, or may have had some that are missing from it.
 pub(super) fn has_files(snapshot: &Snapshot, group: &ShardGroupInfo) -> bool {
-    let is_empty = |shard: &StoredShard| shard.files.is_empty() && !shard.is_stale;
+    let is_empty = |shard: &StoredShard| shard.files.is_empty() && !shard.is_stale && !shard.has_lost_files;
     !group.shards.iter().all(|shard| snapshot.shard(shard.id).is_ok_and(is_empty))
 }
 
