@@ -78,6 +78,8 @@ class Group(NamedTuple):
     policy: str
     start: int
     end: int
+    # Differs for a group that was dropped and created again.
+    id: int
 
     def contains(self, point: Point) -> bool:
         return self[:2] == point[:2] and self.start <= point.time < self.end

@@ -26,6 +26,7 @@ def read_groups(node: Node) -> list[Group]:
             row["retention_policy"],
             parse_time(row["start_time"]),
             parse_time(row["end_time"]),
+            row["id"],
         )
         for row in rows
     ]
