@@ -187,7 +187,7 @@ fn reject_backup_dirs(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the root of a backup if `directory` is that root or lies in one of its own subdirectories. Returns
+/// Returns the root of a backup if `directory` is that root or is in one of its own subdirectories. Returns
 /// `None` for an empty path, which means that the setting is not configured.
 fn enclosing_backup(directory: &Path) -> Option<PathBuf> {
     [std::path::absolute(directory).ok()?, resolve(directory)?].iter().find_map(|path| {

@@ -54,7 +54,7 @@ impl Lock for S3Lock {
     }
 }
 
-/// Stands in for the lock of a reader that may not write to the bucket.
+/// Used instead of a lock by a reader that may not write to the bucket.
 struct NoLock;
 
 impl Lock for NoLock {
