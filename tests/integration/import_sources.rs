@@ -205,11 +205,13 @@ fn absent_and_unlisted_shards_fail_unless_they_are_ignored() {
         assert_eq!(import_influxdb(&node, &["-dry-run"]).0, Some(1), "{script}");
         let (status, output) = import_influxdb(&node, &["-ignore-missing"]);
         assert!(status == Some(0) && output.contains(named), "{script}: {output}");
+        assert!(output.contains("import complete, except for"), "{script}: {output}");
     };
     check(Format::Directory, "rm -r data wal", "data/d/autogen/2", 0);
     check(Format::Directory, "rm -r data/d/autogen/1", "data/d/autogen/1", 1);
     check(Format::Directory, "rm -r wal", "wal/d/autogen/1", 1);
     check(Format::Directory, "cp -r data/d/autogen/2 data/d/autogen/3", "data/d/autogen/3", 2);
+    check(Format::Legacy, "rm d.autogen.*", "d.autogen.00001.00", 0);
     check(Format::Legacy, "cp d.autogen.00002.00 d.autogen.00003.00", "d.autogen.00003.00", 2);
     check(Format::Legacy, "cp meta.00 meta.01; mv d.autogen.00002.00 d.autogen.00002.01", "00002.00", 1);
     check(Format::Portable, "cp *.s2.tar.gz 20250102T030405Z.s2.tar.gz", "20250102T030405Z.manifest", 1);

@@ -52,6 +52,22 @@ fn restore_selects_and_renames() {
 }
 
 #[test]
+fn legacy_backup_without_archives_needs_ignore_missing() {
+    let node = Node::start(ONE_CORE);
+    let source = node.data_root().join("source");
+    create_source(&source, Format::Legacy, &full_metadata());
+    for name in ["d.autogen.00001.00", "d.autogen.00002.00"] {
+        std::fs::remove_file(source.join(name)).expect("failed to remove the archive");
+    }
+    for flags in ["", "-db d"] {
+        let output = restore(&node, flags);
+        let is_named = String::from_utf8_lossy(&output.stdout).contains("d.autogen.00001.00 does not exist");
+        assert!(output.status.code() == Some(1) && is_named, "{flags}: {output:?}");
+        stdout_of_success(&restore(&node, &format!("{flags} -ignore-missing")));
+    }
+}
+
+#[test]
 fn second_restore_does_not_trust_the_first() {
     let node = Node::start(ONE_CORE);
     let source = node.data_root().join("source");

@@ -6,7 +6,7 @@
 //! legacy     meta.NN · <database>.<policy>.<shard>.NN, each a tar
 //! ```
 //! Neither format records its filters. A manifest at least lists the archives. A legacy backup is assumed to
-//! cover every retention policy of which it has an archive.
+//! cover every retention policy of which it has an archive. One without any archive lacks all its shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -300,7 +300,7 @@ fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) 
     let covered: BTreeSet<String> = shards.keys().map(|(location, _)| location.clone()).collect();
     let explain_absence = Box::new(move |shard: ListedShard<'_>| {
         let location = location(shard.database, shard.policy);
-        match (starts_after(shard, written_at), covered.contains(&location)) {
+        match (starts_after(shard, written_at), covered.is_empty() || covered.contains(&location)) {
             (true, _) => Absence::NeverWritten,
             (false, true) => Absence::Lost(dir.join(format!("{location}.{:05}.00", shard.id))),
             (false, false) => Absence::NotBackedUp,

@@ -24,6 +24,8 @@ pub(crate) struct Source {
     pub unlisted: Vec<UnlistedShard>,
     /// The number of shards with files that are left out on purpose. A note gives the reason.
     pub skipped_shards: usize,
+    /// Whether a note reports data that InfluxDB may have had, but that cannot be imported from this source.
+    pub is_partial: bool,
     /// Notes for the operator.
     pub notes: Vec<String>,
 }
@@ -126,6 +128,7 @@ impl ShardFiles {
 impl Source {
     /// Turns the messages about absent and unlisted files into notes.
     pub(crate) fn ignore_missing(&mut self) {
+        self.is_partial |= !self.missing().is_empty();
         let shards = self.groups.iter_mut().flat_map(|group| &mut group.shards);
         self.notes.extend(shards.flat_map(|shard| shard.missing.drain(..)));
         self.skipped_shards += self.unlisted.len();
