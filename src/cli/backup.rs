@@ -87,6 +87,9 @@ pub struct PruneArgs {
     /// Remove only this snapshot, even if it is corrupt or the last one.
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
+    /// Also delete the files that no snapshot lists. They may be the only copy if a snapshot was lost.
+    #[arg(long)]
+    pub delete_unlisted: bool,
     /// Print what would be removed, and change nothing.
     #[arg(long)]
     pub dry_run: bool,

@@ -240,7 +240,7 @@ fn shard_that_the_server_has_lost_is_not_backed_up_as_empty() {
     repository.restore(&node, "").fails_with(&format!("-snapshot {first}"));
     repository.restore(&node, &format!("-snapshot {first}")).succeeds();
     assert_points(&node, "d", &["m v=1 1"]);
-    repository.snapshot(&node, "");
+    let restored = repository.snapshot(&node, "");
     // A new write must not hide the loss.
     node.stop();
     fs::remove_dir_all(node.data_root().join("data/data/1/1")).expect("failed to remove the shard");
@@ -248,6 +248,11 @@ fn shard_that_the_server_has_lost_is_not_backed_up_as_empty() {
     write(&node, "d", &["m v=2 2"]);
     repository.backup(&node, "").fails_with("the server has lost files");
     repository.snapshot(&node, "");
+    for _ in 0..2 {
+        repository.run("backup prune -keep-last 1").succeeds().prints("before the server lost files");
+    }
+    repository.restore(&node, &format!("-snapshot {restored}")).succeeds();
+    assert_points(&node, "d", &["m v=1 1", "m v=2 2"]);
 }
 
 #[test]

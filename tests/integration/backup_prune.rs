@@ -44,12 +44,40 @@ fn prune_removes_only_its_own_unneeded_files() {
     symlink(repository.sibling("outside"), repository.path.join("files/999"))
         .expect("failed to create the link");
 
-    repository.run("backup prune -keep-last 1").succeeds().prints("removed 1 snapshots and 1 files");
+    let run = repository.run("backup prune -keep-last 1 -delete-unlisted");
+    run.succeeds().prints("removed 1 snapshots and 1 files");
     assert_eq!(repository.ids(), [second]);
     assert_eq!([shared.exists(), unneeded.exists()], [true, false]);
     user_files.iter().for_each(|path| assert_unchanged(path));
     repository.restore(&node, "-newdb e").succeeds();
     assert_points(&node, "e", &["m v=1 1"]);
+}
+
+#[test]
+fn files_of_a_lost_snapshot_are_deleted_only_on_request() {
+    let (node, repository, _) = two_snapshots();
+    let files = repository.files("tsm");
+    fs::remove_dir_all(repository.path.join("snapshots")).expect("failed to remove the snapshots");
+    let [_, newest] = [(); 2].map(|()| repository.snapshot(&node, ""));
+    repository.run("backup prune -keep-last 1").succeeds().prints("note: kept 1 files");
+    assert_eq!(repository.files("tsm"), files);
+    repository.run("backup prune -delete-unlisted").succeeds().prints("removed 0 snapshots and 1 files");
+    assert_eq!((repository.ids(), repository.files("tsm")), (vec![newest], files[..1].to_vec()));
+}
+
+#[test]
+fn next_prune_finishes_an_interrupted_one() {
+    for is_copy_deleted in [false, true] {
+        let (_node, repository, [_, second]) = two_snapshots();
+        let (first, files) = (repository.files("snapshot").remove(0), repository.files("tsm"));
+        fs::rename(&first, first.with_extension("pruned")).expect("failed to rename the snapshot");
+        if is_copy_deleted {
+            Fault::Remove.apply(&first.with_extension("copy"));
+        }
+        repository.run("backup prune -keep-last 1").succeeds().prints("snapshots and 1 files");
+        assert_eq!((repository.ids(), repository.files("tsm")), (vec![second], files[..1].to_vec()));
+        assert!(repository.files("pruned").is_empty());
+    }
 }
 
 #[test]
@@ -67,6 +95,7 @@ fn prune_refuses_without_a_valid_rule() {
     for (flags, expected) in [
         ("", "nothing would be kept"),
         ("-keep-last 0", "nothing would be kept"),
+        ("-keep-last 0 -delete-unlisted", "nothing would be kept"),
         (&format!("-keep-last 1 -snapshot {first}"), "cannot be used with"),
         (&format!("-snapshot {}", &first[..1]), "has no snapshot"),
     ] {
@@ -85,6 +114,7 @@ fn prune_deletes_no_file_while_a_snapshot_is_unreadable() {
     repository.run("backup prune -keep-last 1").fails_with(&format!("-snapshot {second}"));
     assert_eq!(repository.tree(), before);
     repository.run(&format!("backup prune -snapshot {first}")).fails_with("no file is deleted");
+    repository.run("backup prune -delete-unlisted").fails_with("no file is deleted");
     assert_eq!(repository.files("tsm"), files);
     repository.run(&format!("backup prune -snapshot {second}")).succeeds();
     assert!(repository.files("tsm").is_empty());

@@ -68,7 +68,7 @@ impl Audit {
         if audit.files.is_empty() && objects.iter().any(|object| is_file_key(&object.key)) {
             outln!(
                 "note: no snapshot lists the files in {}; unless a backup was interrupted, snapshots \
-                 are lost, and a prune would delete their files",
+                 are lost",
                 repository.storage.location(FILES_DIR)
             );
         }

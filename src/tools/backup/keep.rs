@@ -1,9 +1,16 @@
 //! Decides which snapshots a prune keeps. It performs no I/O.
 
+use std::collections::HashMap;
+
 use chrono::{DateTime, Datelike};
-use tidemark_engine::model::TimeRange;
+use tidemark_engine::model::{ShardId, TimeRange};
 
 use crate::repository::scope::Scope;
+use crate::repository::snapshot::Snapshot;
+
+const BEFORE_LOSS: &str = "the last one before the server lost files of a shard";
+const AFTER_LOSS: &str =
+    "it shows that the server lost files; once they are restored, remove it with -snapshot";
 
 /// How many snapshots, days, weeks and months to keep.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -21,6 +28,21 @@ pub(super) struct Candidate {
     pub cluster_id: u64,
     pub scope: Scope,
     pub is_complete: bool,
+    /// Each stored shard, and whether the server had lost files of it.
+    pub shards: Vec<(ShardId, bool)>,
+}
+
+impl From<&Snapshot> for Candidate {
+    fn from(snapshot: &Snapshot) -> Self {
+        let shards = snapshot.shards.iter();
+        Self {
+            time: snapshot.time,
+            cluster_id: snapshot.meta.cluster_id,
+            scope: snapshot.scope.clone(),
+            is_complete: snapshot.is_complete(),
+            shards: shards.filter_map(|(id, it)| Some((*id, it.as_ref().ok()?.has_lost_files))).collect(),
+        }
+    }
 }
 
 impl Candidate {
@@ -68,7 +90,31 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
             reasons[at].push("no newer complete snapshot covers it");
         }
     }
+    for (before, after) in losses(snapshots) {
+        for (at, reason) in [(before, BEFORE_LOSS), (after, AFTER_LOSS)] {
+            if !reasons[at].contains(&reason) {
+                reasons[at].push(reason);
+            }
+        }
+    }
     reasons
+}
+
+/// Returns the positions of the snapshots right before and after the server lost files of a shard. Later
+/// snapshots look complete once the shard is written again, but the first of the two may be the only copy,
+/// and the second is the only evidence of that.
+fn losses(snapshots: &[Candidate]) -> Vec<(usize, usize)> {
+    let (mut last_intact, mut losses) = (HashMap::new(), Vec::new());
+    for (at, snapshot) in snapshots.iter().enumerate() {
+        for (shard, has_lost_files) in &snapshot.shards {
+            let key = (snapshot.cluster_id, *shard);
+            match has_lost_files {
+                true => losses.extend(last_intact.remove(&key).map(|before| (before, at))),
+                false => _ = last_intact.insert(key, at),
+            }
+        }
+    }
+    losses
 }
 
 #[cfg(test)]
@@ -78,7 +124,13 @@ mod tests {
 
     fn on(date: &str) -> Candidate {
         let time = parse_time("time", &format!("{date}:00:00Z")).unwrap();
-        Candidate { time, cluster_id: 1, scope: Scope::ALL, is_complete: true }
+        Candidate {
+            time,
+            cluster_id: 1,
+            scope: Scope::ALL,
+            is_complete: true,
+            shards: vec![(ShardId(1), false)],
+        }
     }
 
     /// `expected` has a `k` for each snapshot that is kept, and a `-` for each other.
@@ -113,6 +165,14 @@ mod tests {
         let incomplete = |date| Candidate { is_complete: false, ..on(date) };
         let snapshots = [incomplete("2026-01-01T01"), on("2026-01-02T01"), incomplete("2026-01-03T01")];
         check(&snapshots, [1, 1, 0, 0], "-kk");
+    }
+
+    #[test]
+    fn snapshots_around_the_loss_of_a_shard_are_kept() {
+        let intact = || on("2026-01-01T01");
+        let lost = || Candidate { is_complete: false, shards: vec![(ShardId(1), true)], ..intact() };
+        check(&[intact(), intact(), lost(), lost(), intact(), intact()], [1, 0, 0, 0], "-kk--k");
+        check(&[lost(), intact()], [1, 0, 0, 0], "-k");
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! `tidemarkd backup prune`: the only command that deletes from a repository.
+//!
+//! A file is deleted if a removed snapshot lists it and no other does. That no snapshot lists a file is not
+//! enough, because the snapshot may be lost, or the repository may be a partial copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use tidemark_cli::outln;
 use tidemark_cli::server::PruneArgs;
@@ -10,57 +13,38 @@ use crate::Result;
 use crate::common::units::format_size;
 use crate::repository::files::{FILES_DIR, is_file_key, is_part_key};
 use crate::repository::{Entry, Repository, legacy};
-use crate::storage::Access;
+use crate::storage::{Access, Object};
 
-/// Removes snapshots, and then the files that no snapshot needs.
+/// Removes snapshots, and then the files that only they need.
 pub fn prune(args: &PruneArgs) -> Result<bool> {
-    let counts = [args.keep_last, args.keep_daily, args.keep_weekly, args.keep_monthly];
-    let [last, daily, weekly, monthly] = counts.map(Option::unwrap_or_default);
-    let rules = KeepRules { last, daily, weekly, monthly };
-    match &args.snapshot {
-        Some(_) if counts.iter().any(Option::is_some) => {
-            return Err("-snapshot cannot be used with the -keep flags".to_owned());
-        }
-        None if rules == KeepRules::default() => {
-            return Err(
-                "nothing would be kept; give -keep-last, -keep-daily, -keep-weekly or -keep-monthly \
-                        with a number above 0, or -snapshot"
-                    .to_owned(),
-            );
-        }
-        _ => {}
-    }
+    let rules = requested_rules(args)?;
     let repository = Repository::open(&args.dir, if args.dry_run { Access::Read } else { Access::Delete })?;
     let (mut kept, verb) = (repository.entries()?, if args.dry_run { "would remove" } else { "remove" });
-    let removed = match &args.snapshot {
-        Some(id) => vec![repository.find(id).inspect(|entry| outln!("{verb} snapshot {}", entry.id))?],
-        None => select_by_rules(&repository, &kept, rules, verb)?,
+    let removed = match (&args.snapshot, rules) {
+        (Some(id), _) => vec![repository.find(id).inspect(|entry| outln!("{verb} snapshot {}", entry.id))?],
+        (None, Some(rules)) => select_by_rules(&repository, &kept, rules, verb)?,
+        (None, None) => Vec::new(),
     };
     kept.retain(|entry| !removed.contains(entry));
 
     let (needed, unreadable) = needed_files(&repository, &kept);
     let mut objects = repository.storage.list(FILES_DIR)?;
-    if args.snapshot.is_none() && !removed.is_empty() {
+    if rules.is_some() && !removed.is_empty() {
         if kept.iter().any(Entry::is_legacy) {
             objects.extend(repository.storage.list(legacy::DATA_DIR)?);
         }
-        let sizes: BTreeMap<&String, u64> =
-            objects.iter().map(|object| (&object.key, object.bytes)).collect();
-        // An older snapshot may be the last one that can be restored.
-        if let Some((key, _)) = needed.iter().find(|(key, bytes)| sizes.get(key) != Some(bytes)) {
-            return Err(format!(
-                "nothing was removed, because {} is missing or has the wrong size; run \
-                 `tidemarkd backup verify`",
-                repository.storage.location(key)
-            ));
-        }
+        check_present(&repository, &needed, &objects)?;
     }
     // Any file may belong to a snapshot that cannot be read.
     objects.retain(|it| {
         unreadable.is_empty()
             && (is_part_key(&it.key) || is_file_key(&it.key) && !needed.contains_key(&it.key))
     });
-    objects.extend(repository.unfinished_snapshots()?);
+    let released = released_files(&repository, &removed)?;
+    let (mut deleted, unlisted): (Vec<_>, Vec<_>) = objects
+        .into_iter()
+        .partition(|it| args.delete_unlisted || is_part_key(&it.key) || released.contains(&it.key));
+    deleted.extend(repository.unfinished_snapshots()?);
     // A legacy backup whose metadata is corrupt is removed without its files.
     let legacy_files = match removed.iter().any(Entry::is_legacy) {
         true => legacy::shard_files(&*repository.storage, legacy::METADATA_KEY).unwrap_or_default(),
@@ -69,21 +53,79 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     if !args.dry_run {
         removed.iter().try_for_each(|entry| repository.remove(entry))?;
         legacy::delete_files(&*repository.storage)?;
-        objects.iter().try_for_each(|object| repository.delete_file(&object.key))?;
+        deleted.iter().try_for_each(|object| repository.delete_file(&object.key))?;
+        if unreadable.is_empty() {
+            repository.pruned_entries()?.iter().try_for_each(|entry| repository.forget(entry))?;
+        }
         repository.storage.abort_uploads(&is_file_key)?;
     }
     unreadable.iter().for_each(|problem| {
         outln!("{problem}; no file is deleted until that snapshot is readable or removed")
     });
+    if let Some(example) = unlisted.first() {
+        outln!(
+            "note: kept {} that no snapshot lists, such as {}; a backup was interrupted, or their snapshot \
+             is lost; if you do not need them, add -delete-unlisted",
+            describe_files(&unlisted),
+            repository.storage.location(&example.key)
+        );
+    }
     outln!(
-        "{} {} snapshots and {} files ({}); {} snapshots remain",
+        "{} {} snapshots and {}; {} snapshots remain",
         if args.dry_run { "would remove" } else { "removed" },
         removed.len(),
-        objects.len() + legacy_files.len(),
-        format_size(objects.iter().chain(&legacy_files).map(|object| object.bytes).sum()),
+        describe_files(&[deleted, legacy_files].concat()),
         kept.len()
     );
     Ok(unreadable.is_empty())
+}
+
+/// Returns `None` if no `-keep` flag is given.
+fn requested_rules(args: &PruneArgs) -> Result<Option<KeepRules>> {
+    let counts = [args.keep_last, args.keep_daily, args.keep_weekly, args.keep_monthly];
+    let [last, daily, weekly, monthly] = counts.map(Option::unwrap_or_default);
+    let (rules, has_rules) = (KeepRules { last, daily, weekly, monthly }, counts.iter().any(Option::is_some));
+    if has_rules && args.snapshot.is_some() {
+        Err("-snapshot cannot be used with the -keep flags".to_owned())
+    } else if !has_rules && (args.snapshot.is_some() || args.delete_unlisted) {
+        Ok(None)
+    } else if rules == KeepRules::default() {
+        Err("nothing would be kept; give -keep-last, -keep-daily, -keep-weekly or -keep-monthly with a \
+             number above 0, or -snapshot"
+            .to_owned())
+    } else {
+        Ok(Some(rules))
+    }
+}
+
+fn describe_files(objects: &[Object]) -> String {
+    format!("{} files ({})", objects.len(), format_size(objects.iter().map(|object| object.bytes).sum()))
+}
+
+/// Fails if a snapshot that would be kept lacks a file. An older one may be the last that can be restored.
+fn check_present(repository: &Repository, needed: &BTreeMap<String, u64>, objects: &[Object]) -> Result<()> {
+    let sizes: BTreeMap<&String, u64> = objects.iter().map(|object| (&object.key, object.bytes)).collect();
+    match needed.iter().find(|(key, bytes)| sizes.get(key) != Some(bytes)) {
+        None => Ok(()),
+        Some((key, _)) => Err(format!(
+            "nothing was removed, because {} is missing or has the wrong size; run `tidemarkd backup verify`",
+            repository.storage.location(key)
+        )),
+    }
+}
+
+/// Returns the keys of the files in the snapshots that this or an unfinished prune removes. The files of a
+/// corrupt snapshot are unknown.
+fn released_files(repository: &Repository, removed: &[Entry]) -> Result<HashSet<String>> {
+    let (pruned, mut keys) = (repository.pruned_entries()?, HashSet::new());
+    let earlier = pruned.iter().map(|entry| repository.load_pruned(entry));
+    for loaded in removed.iter().map(|entry| repository.load(entry)).chain(earlier) {
+        match loaded {
+            Ok(snapshot) => keys.extend(snapshot.files().map(|file| file.key.clone())),
+            Err(problem) => outln!("note: {problem}; the files of that snapshot count as unlisted"),
+        }
+    }
+    Ok(keys)
 }
 
 /// Prints the fate of each snapshot. Returns those that no rule keeps.
@@ -100,9 +142,7 @@ fn select_by_rules(
             format!("nothing was removed, because {}", problem.with_advice(&advice))
         })?;
         names.push(snapshot.describe());
-        let (time, cluster_id, is_complete) =
-            (snapshot.time, snapshot.meta.cluster_id, snapshot.is_complete());
-        candidates.push(Candidate { time, cluster_id, scope: snapshot.scope, is_complete });
+        candidates.push(Candidate::from(&snapshot));
     }
     let mut removed = Vec::new();
     for ((entry, name), reasons) in entries.iter().zip(names).zip(reasons_to_keep(&candidates, rules)) {

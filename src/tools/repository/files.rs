@@ -165,3 +165,11 @@ pub(super) fn read_object(storage: &dyn Storage, key: &str) -> Result<Vec<u8>, P
     let read = storage.open(key)?.ok_or_else(missing)?.take(OBJECT_BYTES_MAX).read_to_end(&mut bytes);
     Ok(read.map(|_| bytes).map_err(|error| format!("failed to read {location}: {error}"))?)
 }
+
+/// Gives a small object another key. A directory needs no free space for that, so a full one can be pruned.
+pub(super) fn move_object(storage: &dyn Storage, from: &str, to: &str) -> Result<()> {
+    match storage.local_path(from) {
+        Some(path) => storage.put_file(to, &path),
+        None => storage.put(to, &read_object(storage, from)?).and_then(|()| storage.delete(from)),
+    }
+}

@@ -20,7 +20,7 @@ use tidemark_meta::ClusterMeta;
 use tidemark_meta::codec::decode_meta;
 pub(crate) use tidemark_meta::directory_kind::BACKUP_METADATA_FILE as METADATA_KEY;
 
-use super::files::{StoredFile, anchored, read_object};
+use super::files::{StoredFile, anchored, move_object, read_object};
 use super::location::reject_foreign_shards;
 use super::problem::Problem;
 use super::scope::{Scope, groups};
@@ -103,10 +103,10 @@ pub(super) fn restrict(storage: &dyn Storage) {
 pub(super) fn remove(storage: &dyn Storage) -> Result<()> {
     storage.local_path("").map_or(Ok(()), |root| reject_foreign_shards(&root))?;
     // Without the metadata, nothing shows which files in `data` belong to it. They stay.
-    if read_metadata(storage, METADATA_KEY).is_ok() {
-        storage.put(PRUNED_KEY, &read_object(storage, METADATA_KEY)?)?;
+    match read_metadata(storage, METADATA_KEY) {
+        Ok(_) => move_object(storage, METADATA_KEY, PRUNED_KEY),
+        Err(_) => storage.delete(METADATA_KEY),
     }
-    storage.delete(METADATA_KEY)
 }
 
 /// Returns the files of the shards that are listed in the metadata at `metadata_key`.

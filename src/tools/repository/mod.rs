@@ -5,12 +5,14 @@
 //! .tidemark-backup                       marks the location as a repository
 //! snapshots/<sequence>-<id>.snapshot     the metadata and the list of files (snapshot.rs)
 //! snapshots/<sequence>-<id>.copy         the same bytes, so that losing one file loses no snapshot
+//! snapshots/<sequence>-<id>.pruned       a removed snapshot, until its files are deleted
 //! files/<group>/<shard>/<hash>.tsm       (files.rs)
 //! `catalogue`, data/                     a backup of release 7031218 (legacy.rs)
 //! ```
 //!
 //! Invariant: a snapshot is written after its files are durable, and removed before they are deleted. A
 //! process that is killed therefore leaves only unused files, or a snapshot with one of its two copies.
+//! A file that no snapshot lists may still be needed, because its snapshot may be lost.
 
 pub(crate) mod checkout;
 pub(crate) mod files;
@@ -26,13 +28,14 @@ use std::path::Path;
 
 use tidemark_meta::directory_kind::BACKUP_MARKER;
 
-use self::files::{FILES_DIR, read_object};
+use self::files::{FILES_DIR, move_object, read_object};
 use self::problem::Problem;
 use self::snapshot::Snapshot;
 use crate::Result;
 use crate::storage::{self, Access, LOCKS_DIR, Lock, Object, Storage};
 
 const SNAPSHOTS_DIR: &str = "snapshots";
+const PRUNED_EXTENSION: &str = "pruned";
 
 /// The shortest prefix of an ID that selects a snapshot.
 const ID_DIGITS_MIN: usize = 4;
@@ -63,9 +66,12 @@ impl Entry {
         self.sequence == 0
     }
 
+    fn key(&self, extension: &str) -> String {
+        format!("{SNAPSHOTS_DIR}/{:06}-{}.{extension}", self.sequence, self.id)
+    }
+
     fn keys(&self) -> [String; 2] {
-        ["snapshot", "copy"]
-            .map(|extension| format!("{SNAPSHOTS_DIR}/{:06}-{}.{extension}", self.sequence, self.id))
+        ["snapshot", "copy"].map(|extension| self.key(extension))
     }
 }
 
@@ -187,13 +193,35 @@ impl Repository {
         Ok(())
     }
 
-    /// Removes a snapshot, but not its files.
+    /// Removes a snapshot, but not its files. A readable one stays [pruned](Self::pruned_entries) until it is
+    /// [forgotten](Self::forget).
     pub(crate) fn remove(&self, entry: &Entry) -> Result<()> {
         self.lock.check()?;
         if entry.is_legacy() {
             return legacy::remove(&*self.storage);
         }
+        if let Some(key) = entry.keys().iter().find(|key| self.load_copy(entry, key).is_ok()) {
+            move_object(&*self.storage, key, &entry.key(PRUNED_EXTENSION))?;
+        }
         entry.keys().iter().try_for_each(|key| self.storage.delete(key))
+    }
+
+    /// Returns the removed snapshots whose files may not have been deleted yet.
+    pub(crate) fn pruned_entries(&self) -> Result<Vec<Entry>> {
+        let entry = |object: Object| {
+            let stem = object.key.strip_suffix(PRUNED_EXTENSION)?;
+            Entry::from_key(&format!("{stem}snapshot"))
+        };
+        Ok(self.storage.list(SNAPSHOTS_DIR)?.into_iter().filter_map(entry).collect())
+    }
+
+    pub(crate) fn load_pruned(&self, entry: &Entry) -> Result<Snapshot, Problem> {
+        self.load_copy(entry, &entry.key(PRUNED_EXTENSION))
+    }
+
+    /// Deletes what is left of a removed snapshot, after its files.
+    pub(crate) fn forget(&self, entry: &Entry) -> Result<()> {
+        self.delete_file(&entry.key(PRUNED_EXTENSION))
     }
 
     /// Returns the temporary files that interrupted writes of snapshots have left.
