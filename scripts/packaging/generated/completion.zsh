@@ -44,7 +44,7 @@ _tidemark_words() {
         'tidemarkd backup prune -keep-weekly') ;;
         'tidemarkd backup prune -keep-monthly') ;;
         'tidemarkd backup prune -snapshot') ;;
-        'tidemarkd backup prune flags') echo '-keep-last -keep-daily -keep-weekly -keep-monthly -snapshot -dry-run -help' ;;
+        'tidemarkd backup prune flags') echo '-keep-last -keep-daily -keep-weekly -keep-monthly -snapshot -delete-unlisted -dry-run -help' ;;
         'tidemarkd restore') ;;
         'tidemarkd restore -config') ;;
         'tidemarkd restore -host') ;;
