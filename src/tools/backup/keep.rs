@@ -1,6 +1,6 @@
 //! Decides which snapshots a prune keeps. It performs no I/O.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use chrono::{DateTime, Datelike};
 use tidemark_engine::model::{ShardId, TimeRange};
@@ -77,12 +77,15 @@ pub(super) fn reasons_to_keep(snapshots: &[Candidate], rules: KeepRules) -> Vec<
     let mut reasons = vec![Vec::new(); snapshots.len()];
     for (at, snapshot) in snapshots.iter().enumerate().rev() {
         let newer = || at + 1..snapshots.len();
-        for (name, count, period) in periods.iter().filter(|_| snapshot.is_complete) {
-            let kept = newer()
-                .filter(|it| reasons[*it].contains(name) && snapshots[*it].is_in_series_with(snapshot));
-            let kept: Vec<_> = kept.map(period).collect();
-            if kept.len() < *count && !kept.contains(&period(at)) {
-                reasons[at].push(*name);
+        // An incomplete snapshot ages like any other, but never displaces a complete one.
+        let displaces = |other: &Candidate| {
+            other.is_in_series_with(snapshot) && (other.is_complete || !snapshot.is_complete)
+        };
+        for (name, count, period) in periods {
+            let kept = newer().filter(|it| reasons[*it].contains(&name) && displaces(&snapshots[*it]));
+            let kept: HashSet<_> = kept.map(period).collect();
+            if kept.len() < count && !kept.contains(&period(at)) {
+                reasons[at].push(name);
             }
         }
         let is_superseded = newer().any(|it| !reasons[it].is_empty() && snapshots[it].supersedes(snapshot));
@@ -165,6 +168,9 @@ mod tests {
         let incomplete = |date| Candidate { is_complete: false, ..on(date) };
         let snapshots = [incomplete("2026-01-01T01"), on("2026-01-02T01"), incomplete("2026-01-03T01")];
         check(&snapshots, [1, 1, 0, 0], "-kk");
+        check(&snapshots, [3, 0, 0, 0], "kkk");
+        check(&snapshots, [0, 3, 0, 0], "kkk");
+        check(&snapshots, [0, 2, 0, 0], "-kk");
     }
 
     #[test]
