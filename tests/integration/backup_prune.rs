@@ -67,17 +67,24 @@ fn files_of_a_lost_snapshot_are_deleted_only_on_request() {
 
 #[test]
 fn next_prune_finishes_an_interrupted_one() {
-    for is_copy_deleted in [false, true] {
-        let (_node, repository, [_, second]) = two_snapshots();
-        let (first, files) = (repository.files("snapshot").remove(0), repository.files("tsm"));
-        fs::rename(&first, first.with_extension("pruned")).expect("failed to rename the snapshot");
-        if is_copy_deleted {
-            Fault::Remove.apply(&first.with_extension("copy"));
-        }
-        repository.run("backup prune -keep-last 1").succeeds().prints("snapshots and 1 files");
+    for is_by_id in [false, true] {
+        let (_node, repository, [first, second]) = two_snapshots();
+        let (path, files) = (repository.files("snapshot").remove(0), repository.files("tsm"));
+        Fault::Remove.apply(&path.with_extension("copy"));
+        fs::rename(&path, path.with_extension("pruned")).expect("failed to rename the snapshot");
+        let flags = if is_by_id { format!("-snapshot {first}") } else { "-keep-last 1".to_owned() };
+        repository.run(&format!("backup prune {flags}")).succeeds().prints("0 snapshots and 1 files");
         assert_eq!((repository.ids(), repository.files("tsm")), (vec![second], files[..1].to_vec()));
         assert!(repository.files("pruned").is_empty());
     }
+}
+
+#[test]
+fn repository_without_snapshots_is_emptied_only_on_request() {
+    let (_node, repository, _) = two_snapshots();
+    fs::remove_dir_all(repository.path.join("snapshots")).expect("failed to remove the snapshots");
+    repository.run("backup prune -keep-last 1 -delete-unlisted").fails_with("has no snapshots");
+    repository.run("backup prune -delete-unlisted").succeeds().prints("0 snapshots and 2 files");
 }
 
 #[test]
@@ -127,7 +134,9 @@ fn prune_refuses_if_a_kept_snapshot_lacks_a_file() {
     for fault in [Fault::Truncate, Fault::Remove] {
         fault.apply(&shared);
         let before = repository.tree();
-        repository.run("backup prune -keep-last 1").fails_with(path_str(&shared));
+        for flags in ["-keep-last 1", "-delete-unlisted"] {
+            repository.run(&format!("backup prune {flags}")).fails_with(path_str(&shared));
+        }
         assert_eq!(repository.tree(), before);
     }
 }

@@ -1,7 +1,7 @@
 //! `tidemarkd backup prune`: the only command that deletes from a repository.
 //!
 //! A file is deleted if a removed snapshot lists it and no other does. That no snapshot lists a file is not
-//! enough, because the snapshot may be lost, or the repository may be a partial copy.
+//! enough, because its snapshot may be lost.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -18,9 +18,11 @@ use crate::storage::{Access, Object};
 /// Removes snapshots, and then the files that only they need.
 pub fn prune(args: &PruneArgs) -> Result<bool> {
     let rules = requested_rules(args)?;
-    let repository = Repository::open(&args.dir, if args.dry_run { Access::Read } else { Access::Delete })?;
+    let open = if rules.is_some() { Repository::open } else { Repository::open_even_if_empty };
+    let repository = open(&args.dir, if args.dry_run { Access::Read } else { Access::Delete })?;
     let (mut kept, verb) = (repository.entries()?, if args.dry_run { "would remove" } else { "remove" });
     let removed = match (&args.snapshot, rules) {
+        (Some(id), _) if is_already_removed(&repository, &kept, id)? => Vec::new(),
         (Some(id), _) => vec![repository.find(id).inspect(|entry| outln!("{verb} snapshot {}", entry.id))?],
         (None, Some(rules)) => select_by_rules(&repository, &kept, rules, verb)?,
         (None, None) => Vec::new(),
@@ -29,7 +31,7 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
 
     let (needed, unreadable) = needed_files(&repository, &kept);
     let mut objects = repository.storage.list(FILES_DIR)?;
-    if rules.is_some() && !removed.is_empty() {
+    if args.snapshot.is_none() && (!removed.is_empty() || args.delete_unlisted) {
         if kept.iter().any(Entry::is_legacy) {
             objects.extend(repository.storage.list(legacy::DATA_DIR)?);
         }
@@ -98,6 +100,12 @@ fn requested_rules(args: &PruneArgs) -> Result<Option<KeepRules>> {
     }
 }
 
+/// Returns whether an unfinished prune has removed the snapshot.
+fn is_already_removed(repository: &Repository, entries: &[Entry], id: &str) -> Result<bool> {
+    let has_it = |entries: &[Entry]| entries.iter().any(|entry| entry.has_id(id));
+    Ok(!has_it(entries) && has_it(&repository.pruned_entries()?))
+}
+
 fn describe_files(objects: &[Object]) -> String {
     format!("{} files ({})", objects.len(), format_size(objects.iter().map(|object| object.bytes).sum()))
 }
@@ -128,7 +136,7 @@ fn released_files(repository: &Repository, removed: &[Entry]) -> Result<HashSet<
     Ok(keys)
 }
 
-/// Prints the fate of each snapshot. Returns those that no rule keeps.
+/// Prints whether each snapshot is kept. Returns those that no rule keeps.
 fn select_by_rules(
     repository: &Repository,
     entries: &[Entry],

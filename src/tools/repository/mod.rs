@@ -66,6 +66,11 @@ impl Entry {
         self.sequence == 0
     }
 
+    /// Returns whether `id` is this snapshot's ID, or a long enough prefix of it.
+    pub(crate) fn has_id(&self, id: &str) -> bool {
+        id.len() >= ID_DIGITS_MIN && self.id.starts_with(&id.to_ascii_lowercase())
+    }
+
     fn key(&self, extension: &str) -> String {
         format!("{SNAPSHOTS_DIR}/{:06}-{}.{extension}", self.sequence, self.id)
     }
@@ -106,6 +111,16 @@ impl Repository {
         Ok(Self { lock: storage.lock(access)?, storage })
     }
 
+    /// Like [`open`](Self::open), but also accepts a repository that has no snapshots left.
+    pub(crate) fn open_even_if_empty(location: &Path, access: Access) -> Result<Self> {
+        let storage = storage::open(location)?;
+        if storage.stat(BACKUP_MARKER)?.is_none() {
+            return Self::open(location, access);
+        }
+        check_location(&*storage)?;
+        Ok(Self { lock: storage.lock(access)?, storage })
+    }
+
     /// Opens a repository to add a snapshot. Creates it if the location is new or empty.
     pub(crate) fn open_or_create(location: &Path) -> Result<Self> {
         let storage = storage::open(location)?;
@@ -126,7 +141,7 @@ impl Repository {
     /// Returns the snapshot whose ID starts with `id`.
     pub(crate) fn find(&self, id: &str) -> Result<Entry> {
         let (mut entries, name) = (self.entries()?, self.storage.location(""));
-        entries.retain(|entry| id.len() >= ID_DIGITS_MIN && entry.id.starts_with(&id.to_ascii_lowercase()));
+        entries.retain(|entry| entry.has_id(id));
         match <[Entry; 1]>::try_from(entries) {
             Ok([entry]) => Ok(entry),
             Err(none) if none.is_empty() => {
@@ -200,10 +215,10 @@ impl Repository {
         if entry.is_legacy() {
             return legacy::remove(&*self.storage);
         }
-        if let Some(key) = entry.keys().iter().find(|key| self.load_copy(entry, key).is_ok()) {
-            move_object(&*self.storage, key, &entry.key(PRUNED_EXTENSION))?;
-        }
-        entry.keys().iter().try_for_each(|key| self.storage.delete(key))
+        let keys = entry.keys();
+        let readable = keys.iter().find(|key| self.load_copy(entry, key).is_ok());
+        keys.iter().filter(|key| Some(*key) != readable).try_for_each(|key| self.storage.delete(key))?;
+        readable.map_or(Ok(()), |key| move_object(&*self.storage, key, &entry.key(PRUNED_EXTENSION)))
     }
 
     /// Returns the removed snapshots whose files may not have been deleted yet.
