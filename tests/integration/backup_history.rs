@@ -251,6 +251,7 @@ fn shard_that_the_server_has_lost_is_not_backed_up_as_empty() {
     for _ in 0..2 {
         repository.run("backup prune -keep-last 1").succeeds().prints("before the server lost files");
     }
+    repository.restore(&node, "-dry-run").succeeds().prints(&format!("add -snapshot {restored}"));
     repository.restore(&node, &format!("-snapshot {restored}")).succeeds();
     assert_points(&node, "d", &["m v=1 1", "m v=2 2"]);
 }

@@ -79,7 +79,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     };
     let (missing, total) = (snapshot.shortfalls().count(), snapshot.shards.len());
     if missing > 0 {
-        outln!("{missing} shards are missing; run the same command again when they are available");
+        outln!("{missing} shards are missing; fix the causes above, and then run the same command again");
     } else if is_sound
         && snapshot.scope.time == TimeRange::ALL
         && let Err(error) = server.record_backup()

@@ -144,7 +144,7 @@ impl Download<'_> {
 }
 
 /// Handles the shards that failed because their group is no longer in the `current` metadata. An expired
-/// group is left out. A dropped one makes the snapshot incomplete, so that it does not pass for the state
+/// group is left out. A dropped one makes the snapshot incomplete, so that it is not mistaken for the state
 /// before an accidental drop.
 fn explain_removed_groups(
     shards: &mut BTreeMap<ShardId, Result<StoredShard>>,

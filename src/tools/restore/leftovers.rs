@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_engine::model::ShardId;
 use tidemark_meta::ShardGroupInfo;
 
 use super::select::{Request, has_files};
@@ -21,13 +22,24 @@ pub(super) fn notes(
     request: &Request,
 ) -> Vec<String> {
     let (mut notes, mut reported) = (Vec::new(), BTreeSet::new());
+    let mut lost_shards: BTreeSet<_> = selected.iter().flat_map(shards_with_lost_files).collect();
     for other in older {
-        let groups =
-            request.scope.groups(&other.meta).filter(|group| group.database.name != MONITOR_DATABASE);
-        let lost =
-            groups.filter(|group| has_files(&other, group.info) && !is_restored(*group, &other, selected));
-        let names = lost.map(|group| format!("{}.{}", group.database.name, group.policy.name));
-        let names: Vec<String> = names.filter(|name| reported.insert(name.clone())).collect();
+        let mut names = Vec::new();
+        for group in request.scope.groups(&other.meta).filter(|it| it.database.name != MONITOR_DATABASE) {
+            let has_points = |id: &ShardId| {
+                other.shard(*id).is_ok_and(|shard| !shard.files.is_empty() && !shard.has_lost_files)
+            };
+            let shards: Vec<_> = group.info.shards.iter().map(|shard| shard.id).filter(has_points).collect();
+            let is_lost = shards.iter().any(|id| lost_shards.contains(&(other.meta.cluster_id, *id)));
+            let name = format!("{}.{}", group.database.name, group.policy.name);
+            if (is_lost || !shards.is_empty() && !is_restored(group, &other, selected))
+                && reported.insert((name.clone(), is_lost))
+                && !names.contains(&name)
+            {
+                names.push(name);
+            }
+        }
+        lost_shards.extend(shards_with_lost_files(&other));
         if !names.is_empty() {
             notes.push(format!(
                 "{} has points of {} that were dropped or lost later; to restore them, add -snapshot {}",
@@ -45,6 +57,12 @@ pub(super) fn notes(
         }
     }
     notes
+}
+
+/// Returns the cluster and the ID of each shard of which the server had lost files.
+fn shards_with_lost_files(snapshot: &Snapshot) -> impl Iterator<Item = (u64, ShardId)> {
+    let shards = snapshot.shards.iter().filter(|(_, it)| it.as_ref().is_ok_and(|shard| shard.has_lost_files));
+    shards.map(|(id, _)| (snapshot.meta.cluster_id, *id))
 }
 
 /// Returns whether a selected snapshot has a later state of the shard group, or the group has expired.

@@ -119,7 +119,7 @@ impl Selector<'_> {
                 Some(_) => {}
             }
         };
-        // A newer snapshot of one database or policy has the last word on it, even without points.
+        // A newer snapshot of one database or policy takes precedence for it, even without points.
         let mut selected = without_points;
         selected.retain(|it: &Snapshot| {
             it.meta.cluster_id == primary.meta.cluster_id
