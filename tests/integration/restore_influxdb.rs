@@ -9,7 +9,7 @@ use crate::import_sources::{ALL_VALUES, Format, TIME, create_source, metadata, v
 use crate::move_in::WEEK;
 use crate::support::Node;
 use crate::support::points::{assert_points, execute, node_with, write};
-use crate::support::repository::Repository;
+use crate::support::repository::{Fault, Repository, find_files};
 
 /// Restores the directory `source` into the running node.
 fn restore(node: &Node, flags: &str) -> std::process::Output {
@@ -57,7 +57,7 @@ fn legacy_backup_without_archives_needs_ignore_missing() {
     let source = node.data_root().join("source");
     create_source(&source, Format::Legacy, &full_metadata());
     for name in ["d.autogen.00001.00", "d.autogen.00002.00"] {
-        std::fs::remove_file(source.join(name)).expect("failed to remove the archive");
+        fs::remove_file(source.join(name)).expect("failed to remove the archive");
     }
     for flags in ["", "-db d"] {
         let output = restore(&node, flags);
@@ -171,4 +171,35 @@ fn older_portable_backup_can_be_selected_and_does_not_block_a_newer_one() {
     std::fs::remove_file(&manifests[1]).expect("failed to remove the manifest");
     backups.restore(&node, "-db d -newdb last").succeeds().prints("no manifest lists");
     assert_points(&node, "last", &["m v=2 2"]);
+}
+
+#[test]
+fn portable_backup_of_one_database_does_not_hide_the_users_of_an_older_one() {
+    let (node, backups) = (node_with(&["m v=1 1"]), Repository::new());
+    execute(&node, "CREATE USER bob WITH PASSWORD 'secret'; GRANT READ ON d TO bob");
+    backups.backup(&node, "-portable").succeeds().prints(" 1 users");
+    backups.backup(&node, "-portable -db d").succeeds().prints(" 0 users");
+    execute(&node, "DROP USER bob");
+    backups.restore(&node, "").succeeds();
+    assert_shows(&node, "SHOW GRANTS FOR bob", r#"["d","READ"]"#);
+}
+
+#[test]
+fn incomplete_portable_backup_does_not_restore_as_complete() {
+    let (mut node, backups) = (node_with(&["m v=1 1"]), Repository::new());
+    node.stop();
+    let file = find_files(&node.data_root().join("data"), "tsm").remove(0);
+    let bytes = fs::read(&file).expect("failed to read the file");
+    Fault::FlipEarly.apply(&file);
+    node.restart();
+    backups.backup(&node, "-portable").fails_with("is incomplete");
+    backups.restore(&node, "-newdb e").fails_with("is an incomplete backup");
+    backups.restore(&node, "-newdb e -ignore-missing").succeeds().prints("restore complete, except for");
+
+    node.stop();
+    fs::write(&file, bytes).expect("failed to write the file");
+    node.restart();
+    backups.backup(&node, "-portable").succeeds();
+    backups.restore(&node, "-db d -newdb f").succeeds();
+    assert_points(&node, "f", &["m v=1 1"]);
 }

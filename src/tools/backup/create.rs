@@ -91,7 +91,7 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
          downloaded {} in {}",
         if missing == 0 { "saved" } else { "is incomplete" },
         snapshot.meta.databases.len(),
-        snapshot.meta.users.len(),
+        if args.portable && snapshot.scope.database.is_some() { 0 } else { snapshot.meta.users.len() },
         total - missing,
         groups(&snapshot.meta).count(),
         format_size(snapshot.bytes()),

@@ -1,5 +1,7 @@
 //! Writes a backup for `influxd restore -portable`: `TIME.manifest` (JSON), `TIME.meta`, and
 //! `TIME.s<shard>.tar.gz` for each non-empty shard.
+//!
+//! The manifest has two fields that influxd ignores: `missingShards`, and `omitsUsers`.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Write};
@@ -77,7 +79,7 @@ impl Staging {
                 checkout.add_shard(&repository, (shard, stored), Verification::Skipped)?;
             }
         }
-        let name = write(&snapshot.meta, &unscoped, checkout.path(), &self.output)?;
+        let name = write(snapshot, &unscoped, checkout.path(), &self.output)?;
         drop((checkout, repository));
         if snapshot.is_complete() {
             self.directory.remove()?;
@@ -87,14 +89,22 @@ impl Staging {
 }
 
 /// Converts the shards in `native_dir` to a portable backup in `dir`. Returns the prefix of its file names.
-fn write(meta: &ClusterMeta, unscoped: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
-    let unpacked = native_dir.join("influxdb");
+fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &Path) -> Result<String> {
+    let (meta, unpacked) = (&snapshot.meta, native_dir.join("influxdb"));
     write_tsm_files(meta, native_dir, ".", &unpacked)?;
     let file_prefix = unused_file_prefix(dir)?;
-    let mut files = Vec::new();
+    let (mut files, mut missing) = (Vec::new(), Vec::new());
     for database in &meta.databases {
         for policy in &database.retention_policies {
             for group in policy.live_groups() {
+                if let Some(reason) = group.shards.iter().find_map(|shard| snapshot.shortfall(shard.id)) {
+                    missing.push(json!({
+                        "database": database.name,
+                        "policy": policy.name,
+                        "shardID": group.id.0,
+                        "reason": reason,
+                    }));
+                }
                 let prefix = format!("{}/{}/{}", database.name, policy.name, group.id);
                 let (shard_dir, file_name) =
                     (unpacked.join("data").join(&prefix), format!("{file_prefix}.s{}.tar.gz", group.id));
@@ -121,7 +131,13 @@ fn write(meta: &ClusterMeta, unscoped: &ClusterMeta, native_dir: &Path, dir: &Pa
     let path = dir.join(&file_name);
     write_private(&path, &outer.encode_to_vec())?;
     let meta = json!({ "fileName": file_name, "size": size });
-    let manifest: Value = json!({ "meta": meta, "limited": false, "files": files });
+    let manifest: Value = json!({
+        "meta": meta,
+        "limited": false,
+        "files": files,
+        "missingShards": missing,
+        "omitsUsers": snapshot.scope.database.is_some(),
+    });
     let path = dir.join(format!("{file_prefix}.manifest"));
     write_private(&path, manifest.to_string().as_bytes())?;
     sync_dir(dir).map_err(failed_to("write", &path))?;

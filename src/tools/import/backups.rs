@@ -31,6 +31,21 @@ struct Manifest {
     limited: bool,
     #[serde(default)]
     files: Option<Vec<ShardFile>>,
+    /// Only Tidemark writes this field and the next.
+    #[serde(default)]
+    missing_shards: Vec<MissingShard>,
+    #[serde(default)]
+    omits_users: bool,
+}
+
+/// A shard that could not be backed up in full.
+#[derive(Deserialize)]
+struct MissingShard {
+    database: String,
+    policy: String,
+    #[serde(rename = "shardID")]
+    shard: u64,
+    reason: String,
 }
 
 #[derive(Deserialize)]
@@ -177,7 +192,7 @@ fn read_manifest(path: &Path) -> Result<Manifest> {
 /// Lists portable backups. `files` is sorted by name, which is oldest first.
 fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
     let (mut shards, mut notes, mut listed) = (FoundShards::new(), Vec::new(), BTreeSet::new());
-    let (mut manifests, mut metadata_paths) = (Vec::new(), Vec::new());
+    let (mut manifests, mut metadata_paths, mut incomplete) = (Vec::new(), Vec::new(), BTreeMap::new());
     for (name, path) in files {
         let Name::Manifest { time } = name else { continue };
         let manifest = read_manifest(path)?;
@@ -189,7 +204,9 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         }
         for file in manifest.files.unwrap_or_default() {
             let archive = dir.join(&file.file_name);
-            let shard = shards.entry((location(&file.database, &file.policy), file.shard)).or_default();
+            let key = (location(&file.database, &file.policy), file.shard);
+            incomplete.remove(&key);
+            let shard = shards.entry(key).or_default();
             shard.origin = format!("{} (listed in {})", archive.display(), path.display());
             listed.insert(archive.clone());
             if archive.is_file() {
@@ -199,8 +216,16 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
                 shard.files.missing.push(format!("{} does not exist", shard.origin));
             }
         }
+        for MissingShard { database, policy, shard, reason } in manifest.missing_shards {
+            incomplete.insert((location(&database, &policy), shard), (*path, reason));
+        }
         metadata_paths.push(dir.join(&manifest.meta.file_name));
-        manifests.push((*time, *path));
+        manifests.push((*time, *path, manifest.omits_users));
+    }
+    for (key, (path, reason)) in incomplete {
+        let shard = shards.entry(key).or_default();
+        shard.origin = path.display().to_string();
+        shard.files.missing.push(format!("{} is an incomplete backup: {reason}", shard.origin));
     }
     listed.extend(metadata_paths.iter().cloned());
     let unlisted = files.iter().filter(|(_, path)| !listed.contains(*path)).filter_map(|(name, path)| {
@@ -220,12 +245,20 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     let newest = read_newest(&metadata_paths, database, PortableMeta::read);
     let first_unlisted = unlisted.first().map(|(.., message)| message.clone());
     let with_cause = |error: String| first_unlisted.iter().fold(error, |error, cause| error + "\n" + cause);
-    let (at, metadata) = newest
+    let (at, mut metadata) = newest
         .and_then(|newest| newest.ok_or_else(|| format!("{} has no manifest", dir.display())))
         .map_err(with_cause)?;
+    match manifests[..=at].iter().rposition(|(.., omits_users)| !omits_users) {
+        Some(older) if older < at => {
+            let older = read_newest(&metadata_paths[older..=older], None, PortableMeta::read)?;
+            metadata.users = older.map(|(_, metadata)| metadata.users).unwrap_or_default();
+        }
+        Some(_) => {}
+        None => notes.push("the backup has no users, because it was limited to one database".to_owned()),
+    }
     let locations: BTreeMap<u64, String> =
         listed_shards(&metadata).map(|shard| (shard.id, location(shard.database, shard.policy))).collect();
-    let (time, manifest) = manifests[at];
+    let (time, manifest, _) = manifests[at];
     for (id, backup_time, path, message) in unlisted {
         // What is left of an older backup can be used without its manifest, and must not block the newer one.
         let is_older = backup_time < time;

@@ -102,8 +102,8 @@ impl Inventory {
             if !live.contains(&id) && (deleted.contains(&id) || is_older) {
                 skipped_shards += 1;
                 self.notes.push(format!(
-                    "skipped {origin}, because a newer backup shows it as deleted; `restore -time` \
-                     selects an older one"
+                    "skipped {origin}, because the newest metadata shows it as deleted; among portable \
+                     backups, `restore -time` selects an older one"
                 ));
             } else {
                 let unlisted_message =

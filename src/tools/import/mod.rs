@@ -76,7 +76,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         );
     }
     let mut source = open_source(&args.source)?;
-    if args.ignore_missing {
+    if args.ignore_missing || args.meta_only && args.dry_run {
         source.ignore_missing();
     }
     if args.dry_run {
