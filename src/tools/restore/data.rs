@@ -161,7 +161,8 @@ impl GroupRestore<'_> {
             if self.send_with_retries(group, shard, owner.node, files, is_whole)? {
                 outln!(
                     "note: shard {} had corrupt files and is readable again. Points that were only in their \
-                     unreadable parts are lost; see quarantine/ in the data directory of node {}",
+                     unreadable parts are lost, and values that those parts may have overwritten were taken \
+                     from the backup; see quarantine/ in the data directory of node {}",
                     shard.id,
                     owner.node
                 );

@@ -64,8 +64,19 @@ impl Schema {
                 // The target's results may come from points that are newer than the backup.
                 let into = source.parse(query).ok().and_then(|create| create.select.target);
                 let into = into.as_ref().map(|into| location(&into.measurement));
-                if into.is_some_and(|(name, policy)| target.retention_policy(name, policy).is_some()) {
-                    query.run = None;
+                let has_policy =
+                    into.is_some_and(|(name, policy)| target.retention_policy(name, policy).is_some());
+                let existing =
+                    target.database(&source.name).into_iter().flat_map(|it| &it.continuous_queries);
+                if has_policy
+                    && query.run.take().is_some()
+                    && existing.clone().all(|it| it.name != query.name)
+                {
+                    notes.push(format!(
+                        "continuous query {} of {} does not compute the windows since the backup, because \
+                         the retention policy that it writes to already exists; use SELECT INTO for them",
+                        query.name, source.name
+                    ));
                 }
             }
             for user in self.users.iter_mut().filter(|_| is_copy && target.database(&source.name).is_some()) {
