@@ -15,4 +15,5 @@ mod startup;
 mod store_corruption;
 mod support;
 mod tsm_sample;
+mod union;
 mod wear;

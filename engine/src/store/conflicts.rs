@@ -3,7 +3,8 @@
 //!
 //! 1. The higher version wins, if it is at or above the watermarks. Older versions may have been dropped.
 //! 2. The value of a stale replica loses.
-//! 3. The value with the higher [`Certainty`] wins.
+//! 3. The value with the higher [`Certainty`] wins. That of a replica that lacks an import is at most likely,
+//!    and loses a tie, because the import may have replaced it.
 //! 4. The value with the higher type and bits wins.
 
 use super::digest::value_bits;
@@ -12,8 +13,18 @@ use crate::compact::gap::Certainty;
 use crate::model::versions::is_version_column;
 use crate::model::{Column, Field, Rows};
 
+/// How complete a replica is, compared with the local one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Completeness {
+    /// It may lack writes and deletes whose versions are gone.
+    Stale,
+    /// It has all settled writes and deletes, but has missed a restore or an import.
+    LacksImport,
+    Complete,
+}
+
 /// What rules 2 to 4 compare. A stale replica's values have no certainty.
-type Rank = (Option<Certainty>, (u8, u64));
+type Rank = (Option<Certainty>, Completeness, (u8, u64));
 
 /// The outcome of one replica's conflicts with the others.
 pub(super) struct Outcome {
@@ -23,8 +34,8 @@ pub(super) struct Outcome {
     pub has_doubtful_loser: bool,
 }
 
-/// Compares the chunk of the replica `own` with the other `chunks`. `is_stale` has a flag for each replica.
-pub(super) fn resolve(chunks: &[Chunk], is_stale: &[bool], own: usize) -> Outcome {
+/// Compares the chunk of the replica `own` with the other `chunks`. `replicas` has an entry for each.
+pub(super) fn resolve(chunks: &[Chunk], replicas: &[Completeness], own: usize) -> Outcome {
     let rows = &chunks[own].rows;
     let winners = Rows { times: rows.times.clone(), ..Rows::default() };
     let mut outcome = Outcome { winners, has_doubtful_loser: false };
@@ -32,8 +43,13 @@ pub(super) fn resolve(chunks: &[Chunk], is_stale: &[bool], own: usize) -> Outcom
         let rank = |replica: usize, column: &Column, time: i64| -> Option<Rank> {
             let chunk = &chunks[replica];
             let row = chunk.rows.times.binary_search(&time).ok().filter(|row| column.is_present(*row))?;
-            let certainty = (!is_stale[replica]).then(|| chunk.provenance.certainty(&field.name, time));
-            Some((certainty, (column.field_type() as u8, value_bits(column, row))))
+            let certainty = chunk.provenance.certainty(&field.name, time);
+            let certainty = match replicas[replica] {
+                Completeness::Stale => None,
+                Completeness::LacksImport => Some(certainty.min(Certainty::Likely)),
+                Completeness::Complete => Some(certainty),
+            };
+            Some((certainty, replicas[replica], (column.field_type() as u8, value_bits(column, row))))
         };
         let others = chunks.iter().enumerate().filter(|(replica, _)| *replica != own);
         let rivals = others.flat_map(|(replica, chunk)| {
@@ -60,5 +76,5 @@ fn columns(rows: &Rows) -> impl Iterator<Item = (&Field, &Column)> {
 }
 
 fn is_doubtful_loser(own: Rank, best: Rank) -> bool {
-    own < best && own.1 != best.1 && best.0 < Some(Certainty::Certain)
+    own < best && own.2 != best.2 && best.0 < Some(Certainty::Certain)
 }

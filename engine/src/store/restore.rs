@@ -190,7 +190,7 @@ impl<D: Disk> Store<D> {
         }
         // Newer files may appear before the result is installed. Their versions are at least `settled`.
         let settled = self.settled_version(shard, true).min(source.manifest.watermark);
-        let mut reader = ContentReader(vec![open_files(&source).await?]);
+        let mut reader = ContentReader(vec![open_files(&source, source.tombstones.clone()).await?]);
         let mut doubtful = TsmWriter::create(disk, &shard.path(ids[0]), CompressionTier::Hot).await?;
         let mut certain = match TsmWriter::create(disk, &shard.path(ids[1]), CompressionTier::Hot).await {
             Ok(writer) => writer,

@@ -8,7 +8,7 @@
 use std::rc::Rc;
 
 use super::background::manifest_entry;
-use super::conflicts::resolve;
+use super::conflicts::{Completeness, resolve};
 use super::export::temporary_id;
 use super::repair::{deletes, refusal};
 use super::{Store, Transfer};
@@ -19,6 +19,7 @@ use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::ordering::merge_rows;
 use crate::compact::plan::LEVEL_FULL;
 use crate::compact::snapshot::write_rows;
+use crate::compact::tombstone::{Predicate, Tombstone};
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::coverage::Coverage;
@@ -31,8 +32,7 @@ use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 /// Another replica, whose files have been uploaded.
 pub(super) struct Source {
     pub manifest: Manifest,
-    /// Whether it may lack writes whose versions are gone.
-    pub is_stale: bool,
+    pub completeness: Completeness,
 }
 
 /// The readable rows of several replicas.
@@ -85,14 +85,20 @@ impl<D: Disk> Store<D> {
     ) -> Result<Option<Transfer>> {
         let state = shard.replica_state();
         let (_, file_set, local) = self.flush_for_export(shard.reference()).await?;
-        let (local_only, source_only) = match differences(&state, &local, source) {
+        let has_same_imports = source.coverage.as_ref().is_none_or(|saved| saved.imports == state.imports);
+        let differences = match has_same_imports {
+            true => differences(&state, &local, source),
+            false => Err(refusal("one of the two replicas lacks an import")),
+        };
+        let (local_only, source_only) = match differences {
             // The source is stale, which its reported state does not always show.
             Err(_) if state.is_corrupt && source.watermark.0 <= state.watermark => return Ok(None),
             differences => differences?,
         };
         let settled = source.watermark.max((state.watermark, 0));
-        let sources = [Source { manifest: source.clone(), is_stale: false }];
-        let union = self.write_union(shard, &file_set, &sources, id, settled).await?;
+        let sources = [Source { manifest: source.clone(), completeness: Completeness::Complete }];
+        let deletes = recent_deletes(source, settled);
+        let union = self.write_union(shard, &file_set, &sources, &deletes, id, settled).await?;
         let (local_gaps, source_gaps) = (&union.gaps[0], &union.gaps[1]);
         let is_lost = local_gaps.iter().any(|gap| source_gaps.iter().any(|other| gap.overlaps(other)))
             || may_hide(local_gaps, &local_only, settled);
@@ -107,12 +113,14 @@ impl<D: Disk> Store<D> {
     }
 
     /// Writes the readable rows of `local` and `sources` to the upload `id`, without the versions below
-    /// `settled`.
+    /// `settled`. Applies each of `deletes` to the replicas that lack it. The others may have restored rows
+    /// since, which it would remove too.
     pub(super) async fn write_union(
         &self,
         shard: &Shard<D>,
         local: &FileSet<D>,
         sources: &[Source],
+        deletes: &[Predicate],
         id: u64,
         settled: Version,
     ) -> Result<Union> {
@@ -123,14 +131,15 @@ impl<D: Disk> Store<D> {
         if free_bytes < files().map(|file| file.bytes).fold(0, u64::saturating_add) {
             return Err(Error::DiskFull { free_bytes });
         }
-        let (mut reader, mut is_stale) = (ContentReader(vec![open_files(local).await?]), vec![false]);
+        let content = open_files(local, tombstones_with(&local.manifest, deletes)?).await?;
+        let (mut reader, mut replicas) = (ContentReader(vec![content]), vec![Completeness::Complete]);
         for (index, source) in sources.iter().enumerate() {
-            reader.0.push(self.open_uploads(shard, index, &source.manifest).await?);
-            is_stale.push(source.is_stale);
+            reader.0.push(self.open_uploads(shard, index, &source.manifest, deletes).await?);
+            replicas.push(source.completeness);
         }
         inner.disk.create_dir_all(&shard.dir).await?;
         let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), CompressionTier::Hot).await?;
-        let has_doubtful_loser = match self.copy_union(&mut reader, &is_stale, &mut writer, settled).await {
+        let has_doubtful_loser = match self.copy_union(&mut reader, &replicas, &mut writer, settled).await {
             Ok(flags) => flags,
             Err(error) => return writer.abandon().await.and(Err(error)),
         };
@@ -144,8 +153,14 @@ impl<D: Disk> Store<D> {
         Ok(Union { file, gaps, has_doubtful_loser })
     }
 
-    async fn open_uploads(&self, shard: &Shard<D>, source: usize, manifest: &Manifest) -> Result<Content<D>> {
-        let mut content = Content::salvaging(Rc::new(manifest.compile_tombstones()?));
+    async fn open_uploads(
+        &self,
+        shard: &Shard<D>,
+        source: usize,
+        manifest: &Manifest,
+        deletes: &[Predicate],
+    ) -> Result<Content<D>> {
+        let mut content = Content::salvaging(tombstones_with(manifest, deletes)?);
         for file in &manifest.files {
             let path = shard.incoming_path(upload_id(source, file.id));
             content
@@ -159,19 +174,19 @@ impl<D: Disk> Store<D> {
     async fn copy_union(
         &self,
         reader: &mut ContentReader<D>,
-        is_stale: &[bool],
+        replicas: &[Completeness],
         writer: &mut TsmWriter<D>,
         settled: Version,
     ) -> Result<Vec<bool>> {
         let (yield_budget, mut charge) = (&self.0.yield_budget, MemoryCharge::new(&self.0.pools.compaction));
-        let mut has_doubtful_loser = vec![false; is_stale.len()];
+        let mut has_doubtful_loser = vec![false; replicas.len()];
         while let Some(key) = reader.next_key() {
             writer.begin_series(&key)?;
             while let Some(mut chunks) = reader.next_rows(&key, yield_budget).await? {
                 chunks.iter_mut().for_each(|chunk| chunk.rows.strip_versions(&((0, 0)..settled)));
                 let mut winners = Vec::new();
                 for (replica, flag) in has_doubtful_loser.iter_mut().enumerate() {
-                    let outcome = resolve(&chunks, is_stale, replica);
+                    let outcome = resolve(&chunks, replicas, replica);
                     *flag |= outcome.has_doubtful_loser;
                     winners.push(outcome.winners);
                 }
@@ -186,8 +201,29 @@ impl<D: Disk> Store<D> {
     }
 }
 
-pub(super) async fn open_files<D: Disk>(file_set: &FileSet<D>) -> Result<Content<D>> {
-    let mut content = Content::salvaging(file_set.tombstones.clone());
+/// Returns the tombstones of a replica, and one on all its files for each of `deletes` that it lacks.
+fn tombstones_with(manifest: &Manifest, deletes: &[Predicate]) -> Result<Rc<Vec<Rc<Tombstone>>>> {
+    let mut files: Vec<u64> = manifest.files.iter().map(|file| file.id).collect();
+    files.sort_unstable();
+    let is_applied = |delete: &Predicate| {
+        manifest
+            .coverage
+            .as_ref()
+            .zip(delete.span())
+            .is_some_and(|(saved, span)| saved.coverage.contains(&span))
+    };
+    let mut tombstones = manifest.compile_tombstones()?;
+    for delete in deletes.iter().filter(|delete| !is_applied(delete)) {
+        tombstones.push(Rc::new(Tombstone::new(delete.clone(), files.clone())?));
+    }
+    Ok(Rc::new(tombstones))
+}
+
+pub(super) async fn open_files<D: Disk>(
+    file_set: &FileSet<D>,
+    tombstones: Rc<Vec<Rc<Tombstone>>>,
+) -> Result<Content<D>> {
+    let mut content = Content::salvaging(tombstones);
     for file in file_set.files.iter() {
         content.add_file(file.entry, file.temporary_reader().await, b"").await?;
     }
@@ -195,7 +231,8 @@ pub(super) async fn open_files<D: Disk>(file_set: &FileSet<D>) -> Result<Content
 }
 
 /// Returns the batches that only the local files have, and those that only the source's have. Fails if one
-/// replica lacks something that the other has settled, because their union could undo a delete.
+/// replica lacks something that the other has settled, because their union could undo a delete. Ignores
+/// imports.
 pub(super) fn differences(
     state: &ReplicaState,
     local: &Manifest,
@@ -209,8 +246,7 @@ pub(super) fn differences(
         base: source_saved.base,
         ..ReplicaState::default()
     };
-    if state.imports != source_saved.imports
-        || state.is_stale(source_state.watermark, source_saved)
+    if state.is_stale(source_state.watermark, source_saved)
         || source_state.is_stale(state.watermark, local_saved)
         || state.conflicts_with(&source_saved.coverage)
         || source_state.conflicts_with(&local_saved.coverage)
@@ -226,19 +262,21 @@ fn may_hide(gaps: &[Gap], batches: &Coverage, settled: Version) -> bool {
     gaps.iter().filter_map(|gap| gap.file.versions.zip(first)).any(|((_, newest), first)| newest.0 >= first)
 }
 
+/// Returns the deletes of a replica that another one may lack, and that late batches must be checked against.
+pub(super) fn recent_deletes(manifest: &Manifest, settled: Version) -> Vec<Predicate> {
+    let deletes = manifest.coverage.iter().flat_map(|saved| deletes(manifest, &saved.coverage));
+    deletes.filter(|delete| delete.before >= Some(settled)).cloned().collect()
+}
+
 /// Returns a transfer that has the coverage of `source`, and `file` in place of its files and those of
-/// `local`.
+/// `local`. The [recent deletes](recent_deletes) of `source` must have been applied to `file`.
 pub(super) fn transfer_of(
     file: Option<FileEntry>,
     source: &Manifest,
     local: &Manifest,
     settled: Version,
 ) -> Transfer {
-    // The other replica's rows in the file may not have seen the source's recent deletes.
-    let deletes = source.coverage.iter().flat_map(|saved| deletes(source, &saved.coverage));
-    let recent = deletes.filter(|delete| delete.before >= Some(settled));
-    let tombstones =
-        recent.map(|delete| (delete.clone(), file.iter().map(|file| file.id).collect())).collect();
+    let tombstones = recent_deletes(source, settled).into_iter().map(|delete| (delete, Vec::new())).collect();
     let manifest =
         Manifest { files: file.into_iter().collect(), tombstones, watermark: settled, ..source.clone() };
     Transfer { since: None, manifest, superseded: local.files.iter().map(|file| file.id).collect() }

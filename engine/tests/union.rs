@@ -1,0 +1,120 @@
+//! Merges and salvages replicas that have restored rows.
+
+use tidemark_engine::model::{ShardRef, Version};
+
+use crate::overwrites::{Event, version};
+use crate::repair::{NOW, Replica, advance, model_of, write};
+use crate::support::{run, shards};
+
+fn shard() -> ShardRef {
+    shards()[0]
+}
+
+fn delete(time: i64) -> Event {
+    Event::Delete { tag: None, start: time, end: time + 1 }
+}
+
+fn import(replica: &Replica, event: &Event) {
+    let backup = [Replica::new(9)];
+    backup[0].deliver(0, event);
+    advance(&backup, 0, version(1).0);
+    let [backup] = &backup;
+    let files =
+        run(&backup.store, backup.store.export_transfer(shard(), None, 1, NOW)).expect("export failed");
+    replica.receive(backup, shard(), &files);
+    let imported = replica.store.import_as_oldest(shard(), files.manifest.files[0].id);
+    run(&replica.store, imported).expect("import failed");
+}
+
+fn flush(replica: &Replica) {
+    run(&replica.store, replica.store.export_files(shard(), NOW)).expect("flush failed");
+}
+
+/// Restarts a replica with one file unreadable.
+fn corrupt(replica: &Replica, name: &str) -> Replica {
+    let disk = replica.disk.crash();
+    let (path, bytes) =
+        disk.files().into_iter().find(|(path, _)| path.ends_with(name)).expect("no such file");
+    disk.flip_bits(&path, bytes.len() - 8, 1);
+    Replica::open_without_reading(disk)
+}
+
+#[derive(Clone, Copy)]
+enum Repair {
+    Merge,
+    Salvage { last_delete: Version },
+}
+
+/// Repairs `local` with the files of `other`, and restarts it.
+fn repair(local: &mut Replica, other: &Replica, kind: Repair) {
+    let store = &local.store;
+    let before = run(store, store.begin_repair(shard())).expect("failed to begin the repair");
+    let files = run(&other.store, other.store.export_transfer(shard(), None, 4, NOW)).expect("export failed");
+    local.receive(other, shard(), &files);
+    let union = match kind {
+        Repair::Merge => run(store, store.unite(shard(), &files.manifest, 64))
+            .expect("merge failed")
+            .expect("rows are lost"),
+        Repair::Salvage { last_delete } => {
+            run(store, store.salvage(shard(), &[files.manifest], last_delete, 64)).expect("salvage failed")
+        }
+    };
+    let replayed = [store.replay_position(shard())];
+    run(store, store.install_transfer(shard(), &union, &before, &replayed, NOW)).expect("install failed");
+    local.crash();
+}
+
+#[test]
+fn union_applies_a_delete_only_to_the_replica_that_lacks_it() {
+    for (kind, deleting) in
+        [(Repair::Merge, 0), (Repair::Merge, 1), (Repair::Salvage { last_delete: version(4) }, 0)]
+    {
+        let replicas = [1, 2].map(Replica::new);
+        for replica in &replicas {
+            replica.deliver(0, &write(2, 1));
+            replica.deliver(2, &delete(1));
+            import(replica, &write(1, 1));
+        }
+        replicas[deleting].deliver(4, &delete(2));
+        let [mut local, other] = replicas;
+        repair(&mut local, &other, kind);
+        // Late batches are still checked against both deletes.
+        local.deliver(1, &write(1, 2));
+        local.deliver(3, &write(2, 2));
+        assert_eq!(local.contents(), model_of(&[write(1, 1)]));
+    }
+}
+
+#[test]
+fn salvage_keeps_the_rows_of_a_donor_that_missed_an_import_and_a_delete() {
+    let [local, donor] = [1, 2].map(Replica::new);
+    for replica in [&local, &donor] {
+        replica.deliver(0, &write(1, 1));
+        replica.deliver(1, &write(2, 1));
+    }
+    import(&local, &write(3, 1));
+    let mut replicas = [corrupt(&local, "1.tsm"), donor];
+    (0..2).for_each(|at| advance(&replicas, at, version(2).0));
+    let [local, donor] = &mut replicas;
+    local.deliver(4, &delete(2));
+    repair(local, donor, Repair::Salvage { last_delete: version(4) });
+    assert_eq!(local.contents(), model_of(&[write(1, 1), write(3, 1)]));
+}
+
+#[test]
+fn salvage_takes_an_overwrite_from_a_donor_that_missed_an_import() {
+    // The watermark of the donor may be the higher one.
+    for advanced in [0..2, 1..2] {
+        let [local, donor] = [1, 2].map(Replica::new);
+        for (number, event) in [write(1, 2), write(1, 1)].iter().enumerate() {
+            [&local, &donor].iter().for_each(|replica| replica.deliver(number, event));
+            flush(&local);
+        }
+        import(&local, &write(3, 1));
+        let mut replicas = [corrupt(&local, "2.tsm"), donor];
+        advanced.for_each(|at| advance(&replicas, at, version(2).0));
+        let [local, donor] = &mut replicas;
+        repair(local, donor, Repair::Salvage { last_delete: (0, 0) });
+        assert_eq!(local.contents(), model_of(&[write(1, 1), write(3, 1)]));
+    }
+}
