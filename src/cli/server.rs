@@ -49,7 +49,7 @@ pub enum Command {
     BackupVerify(VerifyArgs),
     /// Remove old snapshots from a repository, and the files that no other snapshot needs.
     ///
-    /// A snapshot stays if any `-keep` flag selects it. The flags count complete snapshots, separately for
+    /// A snapshot stays if any `-keep` flag selects it. The flags count snapshots separately for
     /// each cluster, database and retention policy that was backed up, and for those with a time range. Days,
     /// weeks and months are in UTC. A snapshot also stays until a newer one that is kept covers its whole
     /// time range.
