@@ -63,14 +63,31 @@ impl Replica {
 
     /// Uploads and verifies the files of a transfer.
     pub fn receive(&self, source: &Self, shard: ShardRef, transfer: &Transfer) {
+        self.receive_as(source, shard, transfer, |id| id);
+    }
+
+    /// Like [`receive`](Self::receive), but maps each file's ID to the ID of its upload.
+    pub fn receive_as(
+        &self,
+        source: &Self,
+        shard: ShardRef,
+        transfer: &Transfer,
+        upload_id: impl Fn(u64) -> u64,
+    ) {
         for file in &transfer.manifest.files {
             let read = source.store.read_export(shard, file.id, 0, file.bytes as usize, NOW);
             let mut bytes = run(&source.store, read).expect("read failed");
             bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES), 0);
             run(&self.store, async {
-                self.store.put_part(shard, file.id, 0, &bytes).await.expect("failed to write the file");
-                let fields =
-                    self.store.check_incoming(shard, file.id).await.expect("intact file was rejected");
+                self.store
+                    .put_part(shard, upload_id(file.id), 0, &bytes)
+                    .await
+                    .expect("failed to write the file");
+                let fields = self
+                    .store
+                    .check_incoming(shard, upload_id(file.id))
+                    .await
+                    .expect("intact file was rejected");
                 let types =
                     self.store.register_fields(shard.group, fields).await.expect("failed to register fields");
                 self.store.cache_field_types(shard.group, &types);

@@ -1,6 +1,7 @@
 //! Merges and salvages replicas that have restored rows.
 
 use tidemark_engine::model::{ShardRef, Version};
+use tidemark_engine::store::upload_id;
 
 use crate::overwrites::{Event, version};
 use crate::repair::{NOW, Replica, advance, model_of, write};
@@ -45,18 +46,22 @@ enum Repair {
     Salvage { last_delete: Version },
 }
 
-/// Repairs `local` with the files of `other`, and restarts it.
-fn repair(local: &mut Replica, other: &Replica, kind: Repair) {
-    let store = &local.store;
+/// Repairs `local` with the files of `others`, and restarts it.
+fn repair(local: &mut Replica, others: &[&Replica], kind: Repair) {
+    let (store, mut manifests) = (&local.store, Vec::new());
     let before = run(store, store.begin_repair(shard())).expect("failed to begin the repair");
-    let files = run(&other.store, other.store.export_transfer(shard(), None, 4, NOW)).expect("export failed");
-    local.receive(other, shard(), &files);
+    for (index, other) in others.iter().enumerate() {
+        let files =
+            run(&other.store, other.store.export_transfer(shard(), None, 4, NOW)).expect("export failed");
+        local.receive_as(other, shard(), &files, |id| upload_id(index, id));
+        manifests.push(files.manifest);
+    }
     let union = match kind {
-        Repair::Merge => run(store, store.unite(shard(), &files.manifest, 64))
-            .expect("merge failed")
-            .expect("rows are lost"),
+        Repair::Merge => {
+            run(store, store.unite(shard(), &manifests[0], 64)).expect("merge failed").expect("rows are lost")
+        }
         Repair::Salvage { last_delete } => {
-            run(store, store.salvage(shard(), &[files.manifest], last_delete, 64)).expect("salvage failed")
+            run(store, store.salvage(shard(), &manifests, last_delete, 64)).expect("salvage failed")
         }
     };
     let replayed = [store.replay_position(shard())];
@@ -77,7 +82,7 @@ fn union_applies_a_delete_only_to_the_replica_that_lacks_it() {
         }
         replicas[deleting].deliver(4, &delete(2));
         let [mut local, other] = replicas;
-        repair(&mut local, &other, kind);
+        repair(&mut local, &[&other], kind);
         // Late batches are still checked against both deletes.
         local.deliver(1, &write(1, 2));
         local.deliver(3, &write(2, 2));
@@ -97,7 +102,7 @@ fn salvage_keeps_the_rows_of_a_donor_that_missed_an_import_and_a_delete() {
     (0..2).for_each(|at| advance(&replicas, at, version(2).0));
     let [local, donor] = &mut replicas;
     local.deliver(4, &delete(2));
-    repair(local, donor, Repair::Salvage { last_delete: version(4) });
+    repair(local, &[donor], Repair::Salvage { last_delete: version(4) });
     assert_eq!(local.contents(), model_of(&[write(1, 1), write(3, 1)]));
 }
 
@@ -114,7 +119,22 @@ fn salvage_takes_an_overwrite_from_a_donor_that_missed_an_import() {
         let mut replicas = [corrupt(&local, "2.tsm"), donor];
         advanced.for_each(|at| advance(&replicas, at, version(2).0));
         let [local, donor] = &mut replicas;
-        repair(local, donor, Repair::Salvage { last_delete: (0, 0) });
+        repair(local, &[donor], Repair::Salvage { last_delete: (0, 0) });
         assert_eq!(local.contents(), model_of(&[write(1, 1), write(3, 1)]));
     }
+}
+
+#[test]
+fn salvage_applies_a_delete_that_one_donor_has_settled_and_another_has_lost() {
+    let (replicas, rolled_back) = ([1, 2].map(Replica::new), Replica::new(3));
+    rolled_back.deliver(0, &write(1, 1));
+    for replica in &replicas {
+        replica.deliver(0, &write(1, 1));
+        replica.deliver(2, &delete(1));
+        replica.deliver(4, &write(2, 1));
+    }
+    advance(&replicas, 1, version(5).0);
+    let [mut local, settled] = replicas;
+    repair(&mut local, &[&settled, &rolled_back], Repair::Salvage { last_delete: version(2) });
+    assert_eq!(local.contents(), model_of(&[write(2, 1)]));
 }

@@ -74,7 +74,8 @@ impl<D: Disk> Store<D> {
         for source in sources.iter_mut().filter(|source| may_lack_deletes(source)) {
             keep_rows_from(&mut source.manifest, settled.0.min(last_delete.0 + 1), Some(0));
         }
-        let deletes = recent_deletes(&local, settled);
+        // One donor's watermark may have passed a delete that another donor lacks.
+        let deletes = recent_deletes(&local, (state.watermark, 0));
         let union = self.write_union(shard, &file_set, &sources, &deletes, id, settled).await?;
 
         let is_corrupt =

@@ -206,11 +206,9 @@ fn tombstones_with(manifest: &Manifest, deletes: &[Predicate]) -> Result<Rc<Vec<
     let mut files: Vec<u64> = manifest.files.iter().map(|file| file.id).collect();
     files.sort_unstable();
     let is_applied = |delete: &Predicate| {
-        manifest
-            .coverage
-            .as_ref()
-            .zip(delete.span())
-            .is_some_and(|(saved, span)| saved.coverage.contains(&span))
+        let mut covered = manifest.coverage.iter().zip(delete.span());
+        delete.before < Some(manifest.watermark)
+            || covered.any(|(saved, span)| saved.coverage.contains(&span))
     };
     let mut tombstones = manifest.compile_tombstones()?;
     for delete in deletes.iter().filter(|delete| !is_applied(delete)) {
