@@ -182,6 +182,11 @@ fn portable_backup_of_one_database_does_not_hide_the_users_of_an_older_one() {
     execute(&node, "DROP USER bob");
     backups.restore(&node, "").succeeds();
     assert_shows(&node, "SHOW GRANTS FOR bob", r#"["d","READ"]"#);
+
+    Fault::Remove.apply(&backups.files("meta")[0]);
+    backups.restore(&node, "").fails_with("no users are restored");
+    backups.restore(&node, "-db d -newdb e").succeeds().prints("no grants are restored");
+    assert_points(&node, "e", &["m v=1 1"]);
 }
 
 #[test]
@@ -202,4 +207,16 @@ fn incomplete_portable_backup_does_not_restore_as_complete() {
     backups.backup(&node, "-portable").succeeds();
     backups.restore(&node, "-db d -newdb f").succeeds();
     assert_points(&node, "f", &["m v=1 1"]);
+}
+
+#[test]
+fn portable_backups_are_complete_again_after_a_corrupt_shard_is_dropped() {
+    let (mut node, backups) = (node_with(&["m v=1 1"]), Repository::new());
+    node.stop();
+    Fault::FlipEarly.apply(&find_files(&node.data_root().join("data"), "tsm")[0]);
+    node.restart();
+    backups.backup(&node, "-portable").fails_with("is incomplete");
+    execute(&node, "DROP SHARD 1");
+    backups.backup(&node, "-portable").succeeds();
+    backups.restore(&node, "").succeeds();
 }

@@ -1,7 +1,7 @@
 //! Writes a backup for `influxd restore -portable`: `TIME.manifest` (JSON), `TIME.meta`, and
 //! `TIME.s<shard>.tar.gz` for each non-empty shard.
 //!
-//! The manifest has two fields that influxd ignores: `missingShards`, and `omitsUsers`.
+//! The manifest has three fields that influxd ignores: `missingShards`, `emptyShards` and `omitsUsers`.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Write};
@@ -93,7 +93,7 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &P
     let (meta, unpacked) = (&snapshot.meta, native_dir.join("influxdb"));
     write_tsm_files(meta, native_dir, ".", &unpacked)?;
     let file_prefix = unused_file_prefix(dir)?;
-    let (mut files, mut missing) = (Vec::new(), Vec::new());
+    let (mut files, mut missing, mut empty) = (Vec::new(), Vec::new(), Vec::new());
     for database in &meta.databases {
         for policy in &database.retention_policies {
             for group in policy.live_groups() {
@@ -109,6 +109,7 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &P
                 let (shard_dir, file_name) =
                     (unpacked.join("data").join(&prefix), format!("{file_prefix}.s{}.tar.gz", group.id));
                 if fs::read_dir(&shard_dir).map_err(failed_to("list", &shard_dir))?.next().is_none() {
+                    empty.push(group.id.0);
                     continue;
                 }
                 let path = dir.join(&file_name);
@@ -136,6 +137,7 @@ fn write(snapshot: &Snapshot, unscoped: &ClusterMeta, native_dir: &Path, dir: &P
         "limited": false,
         "files": files,
         "missingShards": missing,
+        "emptyShards": empty,
         "omitsUsers": snapshot.scope.database.is_some(),
     });
     let path = dir.join(format!("{file_prefix}.manifest"));

@@ -31,9 +31,11 @@ struct Manifest {
     limited: bool,
     #[serde(default)]
     files: Option<Vec<ShardFile>>,
-    /// Only Tidemark writes this field and the next.
+    /// Only Tidemark writes this field and the next two.
     #[serde(default)]
     missing_shards: Vec<MissingShard>,
+    #[serde(default)]
+    empty_shards: Vec<u64>,
     #[serde(default)]
     omits_users: bool,
 }
@@ -204,9 +206,8 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         }
         for file in manifest.files.unwrap_or_default() {
             let archive = dir.join(&file.file_name);
-            let key = (location(&file.database, &file.policy), file.shard);
-            incomplete.remove(&key);
-            let shard = shards.entry(key).or_default();
+            incomplete.remove(&file.shard);
+            let shard = shards.entry((location(&file.database, &file.policy), file.shard)).or_default();
             shard.origin = format!("{} (listed in {})", archive.display(), path.display());
             listed.insert(archive.clone());
             if archive.is_file() {
@@ -216,16 +217,16 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
                 shard.files.missing.push(format!("{} does not exist", shard.origin));
             }
         }
-        for MissingShard { database, policy, shard, reason } in manifest.missing_shards {
-            incomplete.insert((location(&database, &policy), shard), (*path, reason));
-        }
+        manifest.empty_shards.iter().for_each(|id| _ = incomplete.remove(id));
+        incomplete.extend(manifest.missing_shards.into_iter().map(|it| (it.shard, (*path, it))));
         metadata_paths.push(dir.join(&manifest.meta.file_name));
         manifests.push((*time, *path, manifest.omits_users));
     }
-    for (key, (path, reason)) in incomplete {
-        let shard = shards.entry(key).or_default();
+    for (path, MissingShard { database, policy, shard, reason }) in incomplete.into_values() {
+        let shard = shards.entry((location(&database, &policy), shard)).or_default();
         shard.origin = path.display().to_string();
-        shard.files.missing.push(format!("{} is an incomplete backup: {reason}", shard.origin));
+        let advice = "`restore -time` selects an older one";
+        shard.files.missing.push(format!("{} is an incomplete backup ({reason}); {advice}", shard.origin));
     }
     listed.extend(metadata_paths.iter().cloned());
     let unlisted = files.iter().filter(|(_, path)| !listed.contains(*path)).filter_map(|(name, path)| {
@@ -250,8 +251,15 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         .map_err(with_cause)?;
     match manifests[..=at].iter().rposition(|(.., omits_users)| !omits_users) {
         Some(older) if older < at => {
-            let older = read_newest(&metadata_paths[older..=older], None, PortableMeta::read)?;
-            metadata.users = older.map(|(_, metadata)| metadata.users).unwrap_or_default();
+            match read_newest(&metadata_paths[older..=older], None, PortableMeta::read) {
+                Ok(older) => metadata.users = older.map(|(_, metadata)| metadata.users).unwrap_or_default(),
+                Err(error) if database.is_some() => notes.push(format!("no grants are restored: {error}")),
+                Err(error) => {
+                    // No shard has the id 0.
+                    let missing = &mut shards.entry((String::new(), 0)).or_default().files.missing;
+                    missing.push(format!("no users are restored: {error}"));
+                }
+            }
         }
         Some(_) => {}
         None => notes.push("the backup has no users, because it was limited to one database".to_owned()),
