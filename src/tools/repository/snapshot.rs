@@ -138,7 +138,7 @@ impl Snapshot {
         match self.shard(id) {
             Ok(shard) if shard.has_lost_files => Some(format!(
                 "the server has lost files of shard {id} that an earlier snapshot has; restore the last \
-                 complete one in `tidemarkd backup list` with -snapshot, or run DROP SHARD"
+                 complete one from before the loss with -snapshot, or run DROP SHARD"
             )),
             Ok(shard) => {
                 shard.is_stale.then(|| format!("shard {id} came from a replica that had not caught up"))
