@@ -277,7 +277,7 @@ fn restore_neither_recomputes_nor_opens_up_an_existing_database() {
     write_now("sums", "n v=101");
     // From then on, the query's regular runs no longer cover that window.
     wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 4);
-    repository.restore(&node, "-db d").succeeds();
+    repository.restore(&node, "-db d").succeeds().prints("q of d does not compute the windows");
     assert!(sum().contains(",101]"), "{}", sum());
     repository
         .restore(&node, "-db d -newdb sums")

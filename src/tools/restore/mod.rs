@@ -67,6 +67,8 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     if request.selects_points() {
         // A restore of some points must not bring back dropped users.
         schema.users.iter_mut().for_each(|user| user.hash = None);
+        // It restores no continuous query, so none has windows to compute.
+        schema.databases.iter_mut().flat_map(|it| &mut it.continuous_queries).for_each(|it| it.run = None);
     }
     schema.rename(names.database, names.policy).iter().for_each(|note| outln!("note: {note}"));
     let restore = Restore { args, repository: &repository, request, snapshots: &snapshots, schema, names };
