@@ -226,7 +226,9 @@ impl MetaService {
     pub(crate) fn adopt_announcement(&self, announcement: Announcement) {
         let (meta, NodeInfo { id, tcp_address, .. }) = (self.meta_store.current(), &announcement.node);
         let is_known = meta.node(*id).is_some_and(|known| known.tcp_address == *tcp_address);
-        if is_known && !self.announcements.borrow().contains_key(id) {
+        let previous = self.announcements.borrow().get(id).map(|previous| previous.index);
+        // A delayed message of the node's previous process must not bring its old address back.
+        if is_known && previous.is_none() || previous > Some(announcement.index) {
             return;
         }
         self.announcements.borrow_mut().insert(*id, announcement);
