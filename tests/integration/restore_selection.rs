@@ -287,6 +287,29 @@ fn restore_neither_recomputes_nor_opens_up_an_existing_database() {
 }
 
 #[test]
+fn rerun_computes_the_windows_that_a_continuous_query_has_missed() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    execute(
+        &node,
+        "CREATE CONTINUOUS QUERY q ON d BEGIN SELECT sum(v) AS v INTO n FROM m GROUP BY time(1s) END",
+    );
+    let write_at = |second: i64, value: i64| {
+        assert_eq!(node.client().write("db=d&precision=s", &format!("m v={value} {second}")).status, 204);
+    };
+    let sums = || node.client().query("d", "SELECT v FROM n");
+    write_at(chrono::Utc::now().timestamp(), 1);
+    wait_until("the query has run", || sums().contains(",1]"));
+    repository.snapshot(&node, "");
+    // A restore that is killed before it creates the query leaves the same state.
+    execute(&node, "DROP CONTINUOUS QUERY q ON d");
+    let second = chrono::Utc::now().timestamp() + 1;
+    write_at(second, 7);
+    wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 2);
+    repository.restore(&node, "").succeeds();
+    assert!(sums().contains(",7]"), "{}", sums());
+}
+
+#[test]
 fn dropped_shard_is_restored_from_a_snapshot_that_has_it() {
     let (node, repository) = (Node::start(&QUIET.replace("cores = 1", "cores = 2")), Repository::new());
     let lines = Vec::from_iter((10..30).map(|host| format!("m,host={host} v=1 1")));

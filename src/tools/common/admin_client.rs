@@ -104,6 +104,18 @@ impl AdminClient {
         response.first_error().map_or(Ok(()), |error| Err(error.to_owned()))
     }
 
+    /// Returns the newest timestamp in the result of a `SELECT`. Fails if the result may be incomplete.
+    pub(crate) fn newest_time(&self, statement: &str) -> Result<Option<i64>> {
+        let query = QueryRequest { text: statement.to_owned(), epoch: "ns".to_owned(), ..Default::default() };
+        let response = self.connection.query_buffered(&query).map_err(|failure| failure.to_string())?;
+        let warning = response.results.iter().flat_map(|result| &result.messages).next();
+        if let Some(problem) = response.first_error().or(warning.map(|warning| warning.text.as_str())) {
+            return Err(problem.to_owned());
+        }
+        let rows = response.results.iter().flat_map(|result| &result.series).flat_map(|it| &it.values);
+        Ok(rows.filter_map(|row| row.first()?.as_i64()).max())
+    }
+
     /// Returns the timestamp for a backup that starts now, and the nodes that are unreachable.
     pub(crate) fn backup_point(&self) -> Result<BackupPoint> {
         decode_response(&request(&self.connection, "GET", "moment", &[], None)?)

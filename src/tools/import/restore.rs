@@ -54,7 +54,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     with_target(args, |target, temp| {
         let before = target.metadata()?;
         check_retention(&mut source, &before, args)?;
-        source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
+        source.notes.extend(source.schema.spare_existing(target, &before, !args.newdb.is_empty()));
         restore(&source, target, temp)
     })
 }

@@ -194,10 +194,8 @@ impl<'a> Restore<'a> {
         }
         let (started, before, mut schema) = (Instant::now(), target.metadata()?, self.schema.clone());
         let tasks = self.plan(&before)?;
-        schema
-            .spare_existing(&before, self.names.database.is_some())
-            .iter()
-            .for_each(|note| outln!("note: {note}"));
+        let notes = schema.spare_existing(target, &before, self.names.database.is_some());
+        notes.iter().for_each(|note| outln!("note: {note}"));
         let mut metadata = schema.create_containers(target)?;
         let (restored, values) = self.restore_data(&tasks, target, temp_parent)?;
         if !self.request.selects_points() {

@@ -46,8 +46,7 @@ pub(super) fn catch_up(
     let windows = windows_of(interval);
     // `last_run` is the lowest value if the query has never run.
     if (MIN_TIME..now).contains(&last_run) {
-        let every = if create.resample_every > 0 { create.resample_every } else { interval };
-        let look_back = if create.resample_for > 0 { create.resample_for } else { interval.max(every) };
+        let (every, look_back) = schedule(create, interval);
         let next_run = windows_of(every).bounds(last_run).1;
         if next_run <= now {
             ranges.push(TimeRange::new(next_run.saturating_add(interval - look_back - 1), now));
@@ -64,29 +63,35 @@ pub(super) fn catch_up(
         .map_err(|error| error.to_string())?;
     let mut note = None;
     for range in ranges.into_iter().filter(|range| range.end > retained) {
-        let mut end = windows.bounds(range.end.min(now) - 1).1.min(windows.start_of(now));
-        let before = |end: i64, count| {
-            windows.start_of(end.saturating_sub(interval.saturating_mul(count)).max(retained))
-        };
+        let end = windows.bounds(range.end.min(now) - 1).1.min(windows.start_of(now));
         let first = windows.start_of(range.start.max(retained));
-        let oldest = first.max(before(end, WINDOWS_MAX));
-        if oldest > first {
-            note = Some(format!("skipped the missed windows from {} to {}", time(first), time(oldest)));
+        let limit = end.saturating_sub(interval.saturating_mul(WINDOWS_MAX)).max(retained);
+        let mut start = first.max(windows.start_of(limit));
+        if start > first {
+            note = Some(format!("skipped the missed windows from {} to {}", time(first), time(start)));
         }
-        while end > oldest {
-            let start = oldest.max(before(end, WINDOWS_PER_STATEMENT));
-            select.condition = Some(Arc::new(with_time_range(condition.clone(), start, end)));
+        // Oldest first, because a rerun continues after the newest result.
+        while start < end {
+            let next = start.saturating_add(interval.saturating_mul(WINDOWS_PER_STATEMENT)).min(end);
+            let next = windows.start_of(next);
+            select.condition = Some(Arc::new(with_time_range(condition.clone(), start, next)));
             target.execute(&Statement::Select(Box::new(select.clone())).to_string()).map_err(|error| {
                 format!(
                     "failed to compute the windows from {} to {}: {error}; compute them with SELECT INTO",
-                    time(oldest),
+                    time(start),
                     time(end)
                 )
             })?;
-            end = start;
+            start = next;
         }
     }
     Ok(note)
+}
+
+/// Returns the time between two runs, and how far back a run reaches. `interval` is the length of a window.
+pub(super) fn schedule(create: &CreateContinuousQuery, interval: i64) -> (i64, i64) {
+    let every = if create.resample_every > 0 { create.resample_every } else { interval };
+    (every, if create.resample_for > 0 { create.resample_for } else { interval.max(every) })
 }
 
 fn with_time_range(condition: Option<Expr>, start: i64, end: i64) -> Expr {
@@ -98,6 +103,6 @@ fn with_time_range(condition: Option<Expr>, start: i64, end: i64) -> Expr {
     }
 }
 
-fn time(nanoseconds: i64) -> impl std::fmt::Display {
+pub(super) fn time(nanoseconds: i64) -> impl std::fmt::Display {
     chrono::DateTime::from_timestamp_nanos(nanoseconds).format("%Y-%m-%dT%H:%M:%SZ")
 }

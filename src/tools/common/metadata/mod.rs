@@ -9,12 +9,14 @@
 //! ```text
 //! apply.rs     creates the objects and verifies them
 //! catch_up.rs  computes the windows that a new continuous query has missed
+//! existing.rs  keeps a restore from affecting the data that the target has
 //! expiry.rs    explains how to restore points that would expire at once
 //! scope.rs     selects and renames a database or retention policy
 //! ```
 
 mod apply;
 mod catch_up;
+mod existing;
 pub(crate) mod expiry;
 mod scope;
 

@@ -1,7 +1,6 @@
 //! Reduces a [`Schema`] to one database or retention policy, and gives it another name.
 
 use tidemark_influxql::ast::Statement;
-use tidemark_meta::ClusterMeta;
 
 use super::{ContinuousQuery, Database, Schema, location, measurements};
 use crate::Result;
@@ -49,43 +48,6 @@ impl Schema {
             }
             if *database != old {
                 detach_copy(&old, database, &mut notes);
-            }
-        }
-        notes
-    }
-
-    /// Removes what would let a restore affect the data that `target` already has. `is_copy` says whether the
-    /// database was renamed. Returns notes.
-    pub(crate) fn spare_existing(&mut self, target: &ClusterMeta, is_copy: bool) -> Vec<String> {
-        let mut notes = Vec::new();
-        for database in &mut self.databases {
-            let source = database.clone();
-            for query in &mut database.continuous_queries {
-                // The target's results may come from points that are newer than the backup.
-                let into = source.parse(query).ok().and_then(|create| create.select.target);
-                let into = into.as_ref().map(|into| location(&into.measurement));
-                let has_policy =
-                    into.is_some_and(|(name, policy)| target.retention_policy(name, policy).is_some());
-                let existing =
-                    target.database(&source.name).into_iter().flat_map(|it| &it.continuous_queries);
-                if has_policy
-                    && query.run.take().is_some()
-                    && existing.clone().all(|it| it.name != query.name)
-                {
-                    notes.push(format!(
-                        "continuous query {} of {} does not compute the windows since the backup, because \
-                         the retention policy that it writes to already exists; use SELECT INTO for them",
-                        query.name, source.name
-                    ));
-                }
-            }
-            for user in self.users.iter_mut().filter(|_| is_copy && target.database(&source.name).is_some()) {
-                if user.privileges.extract_if(.., |(name, _)| *name == source.name).count() > 0 {
-                    notes.push(format!(
-                        "skipped the privilege of user {} on {}, because that database already exists",
-                        user.name, source.name
-                    ));
-                }
             }
         }
         notes
