@@ -46,7 +46,7 @@ impl Replica {
         run(&self.store, deliver(&self.store, event, version(number), NOW)).expect("delivery failed");
     }
 
-    fn state(&self, shard: ShardRef) -> ReplicaState {
+    pub fn state(&self, shard: ShardRef) -> ReplicaState {
         let state = run(&self.store, self.store.begin_repair(shard)).expect("failed to get the state");
         self.store.end_repair(shard);
         state
@@ -96,7 +96,7 @@ impl Replica {
     }
 
     /// Repairs every shard from `source`. Returns whether any was rebuilt.
-    fn repair(&self, source: &Self, is_rebuild: bool) -> Result<bool> {
+    pub fn repair(&self, source: &Self, is_rebuild: bool) -> Result<bool> {
         let mut was_rebuilt = false;
         for shard in shards() {
             let before = run(&self.store, self.store.begin_repair(shard))?;
@@ -273,7 +273,7 @@ fn catching_up_does_not_apply_an_old_delete_to_restored_rows() {
     for replica in &replicas {
         replica.deliver(2, &Event::Delete { tag: None, start: 0, end: 9 });
         replica.receive(&backup, shard, &restored);
-        let imported = replica.store.import_as_oldest(shard, restored.manifest.files[0].id);
+        let imported = replica.store.import_as_oldest(shard, restored.manifest.files[0].id, 1);
         run(&replica.store, imported).expect("import failed");
     }
     replicas[0].deliver(4, &write(2, 1));
@@ -308,10 +308,10 @@ fn rows_from_a_standalone_server_count_as_an_import() {
     let (standalone, joining) = (Replica { disk, store }, Replica::new(2));
     standalone.deliver(0, &write(1, 1));
     standalone.store.enable_replication(1);
-    assert_eq!(standalone.state(shards()[0]).imports, 1);
+    assert_eq!(standalone.state(shards()[0]).imports.len(), 1);
     assert!(standalone.repair(&joining, true).is_err());
     assert_eq!(joining.repair(&standalone, true), Ok(true));
-    assert_eq!((joining.contents(), joining.state(shards()[0]).imports), (model_of(&[write(1, 1)]), 1));
+    assert_eq!((joining.contents(), joining.state(shards()[0]).imports.len()), (model_of(&[write(1, 1)]), 1));
 }
 
 #[test]

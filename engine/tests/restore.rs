@@ -2,6 +2,7 @@
 
 use futures_lite::future::{block_on, or};
 use proptest::prelude::*;
+use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::disk::sim::StopMode;
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::store::RestoreRequest;
@@ -15,7 +16,7 @@ use crate::support::{Model, run, shards, with_commit_loop};
 const COLD_SECONDS: u64 = 20_000;
 
 /// Returns a store with the result of `events` in files without versions or tombstones, like a backup.
-fn backup_of(events: &[Event]) -> Replica {
+pub fn backup_of(events: &[Event]) -> Replica {
     let backup = [Replica::new(9)];
     events.iter().enumerate().for_each(|(number, event)| backup[0].deliver(number, event));
     advance(&backup, 0, version(events.len() + 1).0);
@@ -106,16 +107,30 @@ fn corrupt_store(events: &[Event]) -> Replica {
     Replica::open_without_reading(disk)
 }
 
+/// Returns a request that allows a repair, from a backup that lists the files `backed_up` of `target`.
+fn repair_request(target: &Replica, backed_up: &[u64]) -> RestoreRequest {
+    let manifest = run(&target.store, target.store.export_files(shards()[0], NOW)).expect("flush failed");
+    let files = Manifest::from_bytes(&manifest).expect("malformed manifest").files;
+    let backed_up = files.iter().filter(|file| backed_up.contains(&file.id)).map(Into::into).collect();
+    RestoreRequest { repair: true, backed_up, ..RestoreRequest::default() }
+}
+
+#[test]
+fn repair_overwrites_a_readable_value_only_if_its_file_was_backed_up() {
+    for (backed_up, value) in [(&[][..], 1), (&[1], 9)] {
+        let (backup, target) = (backup_of(&[write(1, 9)]), corrupt_store(&[write(1, 1), write(1, 2)]));
+        assert_eq!(restore(&target, &backup, shards()[0], repair_request(&target, backed_up)), Ok(true));
+        assert_eq!(target.contents(), model_of(&[write(1, value)]));
+    }
+}
+
 #[test]
 fn corrupt_shard_is_repaired_only_on_request_and_serves_no_overwritten_value() {
     let events = [write(1, 1), write(1, 2), write(2, 3)];
     let (backup, mut target, shard) = (backup_of(&events[..2]), corrupt_store(&events), shards()[0]);
     let refused = restore(&target, &backup, shard, RestoreRequest::default());
     assert!(matches!(refused, Err(Error::Corrupted { .. })), "{refused:?}");
-    assert_eq!(
-        restore(&target, &backup, shard, RestoreRequest { repair: true, ..Default::default() }),
-        Ok(true)
-    );
+    assert_eq!(restore(&target, &backup, shard, repair_request(&target, &[1, 2])), Ok(true));
     target.crash();
     assert_eq!(target.contents(), model_of(&events));
     let files = target.disk.files();
@@ -126,7 +141,7 @@ fn corrupt_shard_is_repaired_only_on_request_and_serves_no_overwritten_value() {
 fn repair_can_be_repeated_after_a_power_loss_at_any_point() {
     let events = [write(1, 1), write(1, 2), write(2, 3)];
     let (backup, shard) = (backup_of(&events[..2]), shards()[0]);
-    let repair = RestoreRequest { repair: true, ..RestoreRequest::default() };
+    let repair = repair_request(&corrupt_store(&events), &[1, 2]);
     for change in 0.. {
         let target = corrupt_store(&events);
         let request = RestoreRequest { uploads: upload(&target, &backup, shard), ..repair.clone() };

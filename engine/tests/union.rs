@@ -5,6 +5,7 @@ use tidemark_engine::store::upload_id;
 
 use crate::overwrites::{Event, version};
 use crate::repair::{NOW, Replica, advance, model_of, write};
+use crate::restore::backup_of;
 use crate::support::{run, shards};
 
 fn shard() -> ShardRef {
@@ -16,14 +17,15 @@ fn delete(time: i64) -> Event {
 }
 
 fn import(replica: &Replica, event: &Event) {
-    let backup = [Replica::new(9)];
-    backup[0].deliver(0, event);
-    advance(&backup, 0, version(1).0);
-    let [backup] = &backup;
+    import_as(1, replica, event);
+}
+
+fn import_as(id: u64, replica: &Replica, event: &Event) {
+    let backup = &backup_of(std::slice::from_ref(event));
     let files =
         run(&backup.store, backup.store.export_transfer(shard(), None, 1, NOW)).expect("export failed");
     replica.receive(backup, shard(), &files);
-    let imported = replica.store.import_as_oldest(shard(), files.manifest.files[0].id);
+    let imported = replica.store.import_as_oldest(shard(), files.manifest.files[0].id, id);
     run(&replica.store, imported).expect("import failed");
 }
 
@@ -137,4 +139,29 @@ fn salvage_applies_a_delete_that_one_donor_has_settled_and_another_has_lost() {
     let [mut local, settled] = replicas;
     repair(&mut local, &[&settled, &rolled_back], Repair::Salvage { last_delete: version(2) });
     assert_eq!(local.contents(), model_of(&[write(2, 1)]));
+}
+
+#[test]
+fn merge_keeps_the_imports_of_both_and_prefers_the_older_one() {
+    for (local_id, value) in [(1, 1), (3, 9)] {
+        let [mut local, other] = [1, 2].map(Replica::new);
+        import_as(local_id, &local, &write(1, 1));
+        import_as(2, &other, &write(1, 9));
+        import_as(4, &other, &write(2, 9));
+        assert!(local.repair(&other, true).is_err(), "a rebuild would lose an import");
+        repair(&mut local, &[&other], Repair::Merge);
+        assert_eq!(local.contents(), model_of(&[write(1, value), write(2, 9)]));
+        assert_eq!(local.state(shard()).imports.len(), 3);
+    }
+}
+
+#[test]
+fn merge_does_not_apply_a_local_delete_to_rows_that_were_restored_after_it() {
+    let [mut local, other] = [1, 2].map(Replica::new);
+    [&local, &other].iter().for_each(|replica| replica.deliver(0, &write(1, 9)));
+    local.deliver(2, &delete(1));
+    import(&local, &write(1, 1));
+    repair(&mut local, &[&other], Repair::Merge);
+    local.deliver(1, &write(1, 2));
+    assert_eq!(local.contents(), model_of(&[write(1, 1)]));
 }

@@ -11,7 +11,7 @@ pub enum FileRequest {
     /// Writes a byte range of an incoming file. `name` is an id that the sender chooses for the file.
     Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
     /// Installs a fully received file as the oldest file of its shard.
-    Install { shard: ShardRef, name: u64 },
+    Install { shard: ShardRef, name: u64, import_id: u64 },
     /// Adds fully received files to a shard, and returns whether that repaired corruption. The files are
     /// discarded if it fails.
     Restore { shard: ShardRef, request: RestoreRequest },

@@ -10,14 +10,14 @@
 //! GET  file?group=&shard=&node=&name=&offset=&length=   returns a byte range of a file
 //! POST fields?group=&shard=&node=                       proposes field types, returns those in effect
 //! POST file?group=&shard=&node=&name=&offset=           uploads part of a TSM file
-//! POST file?group=&shard=&node=&name=                   imports the file without overwriting points
+//! POST file?group=&shard=&node=&name=&import=           imports the file without overwriting points
 //! POST restore?group=&shard=&node=                      adds uploaded files, returns whether it repaired any
 //! ```
 //! `group` and `shard` are the IDs of a shard group and a shard. `node` is the ID of any node that owns the
 //! shard. `name` is a file's number. `clock` is the hybrid logical clock timestamp that `moment` returned;
 //! the listed files contain all writes before it. `suspect` is optional, and names a node that sent a corrupt
-//! file. `format` is the newest metadata format that the client
-//! reads. Earlier releases do not send it, and read format 3.
+//! file. `import` is the ID under which all owners record the import, by default `name`. `format` is the
+//! newest metadata format that the client reads. Earlier releases do not send it, and read format 3.
 
 use std::rc::Rc;
 
@@ -138,7 +138,8 @@ impl Http {
         }
         let name = number_parameter(head, "name")?;
         if head.parameters.find("offset").is_none() {
-            return Ok(ImportRequest::Finish { name });
+            let import_id = head.parameters.find("import").map(|_| number_parameter(head, "import"));
+            return Ok(ImportRequest::Finish { name, import_id: import_id.unwrap_or(Ok(name))? });
         }
         let offset = number_parameter(head, "offset")?;
         Ok(ImportRequest::Chunk { name, offset, bytes: self.read_body(head, body).await?.to_vec() })

@@ -286,6 +286,27 @@ impl DeleteTarget {
 }
 
 impl ClusterMeta {
+    /// Returns the last delete that applied to `shard`, and those from `watermark` on that are remembered.
+    pub fn deletes_of(
+        &self,
+        database: &str,
+        group: &ShardGroupInfo,
+        shard: ShardId,
+        watermark: u64,
+    ) -> (Version, Vec<Version>) {
+        let (mut last, mut recent) = (group.last_delete, Vec::new());
+        let removals = self.removals.iter().rev().take_while(|removal| removal.version.0 >= watermark);
+        for removal in removals.filter(|removal| removal.is_delete_in(database, group)) {
+            if removal.last_shard >= Some(shard) {
+                recent.push(removal.version);
+            } else if removal.version == last {
+                // The shard has replaced one that was dropped after the delete.
+                last = (0, 0);
+            }
+        }
+        (last, recent)
+    }
+
     #[inline]
     pub fn database(&self, name: &str) -> Option<&Arc<DatabaseInfo>> {
         self.databases.iter().find(|database| database.name == name)

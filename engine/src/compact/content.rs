@@ -179,8 +179,7 @@ impl<D: Disk> Content<D> {
     async fn take_until(&mut self, key: &[u8], time: i64, yield_budget: &YieldBudget) -> Chunk {
         let gaps = self.gaps().iter().filter(|gap| gap.has_key(key) && gap.time.start <= time);
         let gaps: Vec<_> = gaps.map(|gap| (gap.position, gap.time)).collect();
-        let files =
-            self.files.iter().filter(|file| gaps.iter().any(|(position, _)| *position <= file.position));
+        let files = self.files.iter().filter(|_| !gaps.is_empty());
         let provenance =
             Provenance { rows: files.map(|file| (file.position, file.rows.clone())).collect(), gaps };
         let parts = self.decoded().filter_map(|rows| {

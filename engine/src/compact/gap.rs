@@ -34,7 +34,7 @@ pub(crate) enum Certainty {
     Certain,
 }
 
-/// The gaps of one series, and the files that some of its rows come from. Both are given with file positions.
+/// The gaps of one series, and the files that its rows come from. Both are given with file positions.
 #[derive(Default)]
 pub(crate) struct Provenance {
     pub(super) gaps: Vec<(usize, TimeRange)>,
@@ -51,14 +51,19 @@ impl Provenance {
     pub(crate) fn certainty(&self, field: &[u8], time: i64) -> Certainty {
         let gaps = self.gaps.iter().filter(|(_, range)| range.contains(time));
         let Some(newest_gap) = gaps.map(|(position, _)| *position).max() else { return Certainty::Certain };
+        match self.newest_file(field, time) >= Some(newest_gap) {
+            true => Certainty::Likely,
+            false => Certainty::Doubtful,
+        }
+    }
+
+    /// Returns the position of the newest file that has a value for a point, if gaps affect these rows.
+    pub(crate) fn newest_file(&self, field: &[u8], time: i64) -> Option<usize> {
         let has_value = |rows: &Rows| {
             let mut columns = rows.fields.iter().zip(&rows.columns);
             let row = rows.times.binary_search(&time);
             row.is_ok_and(|row| columns.any(|(other, column)| other.name == field && column.is_present(row)))
         };
-        match self.rows.iter().any(|(position, rows)| *position >= newest_gap && has_value(rows)) {
-            true => Certainty::Likely,
-            false => Certainty::Doubtful,
-        }
+        self.rows.iter().rev().find(|(_, rows)| has_value(rows)).map(|(position, _)| *position)
     }
 }

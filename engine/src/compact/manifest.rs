@@ -23,7 +23,7 @@
 //!     per file: u8 has versions, [min version, max version], floor version
 //!     watermark version
 //! coverage section
-//!     coverage, required coverage, varint imports, varint base
+//!     coverage, required coverage, varint import count, ascending varint import IDs, varint base
 //! ```
 
 use crate::checksum;
@@ -315,7 +315,8 @@ mod tests {
         let with_watermark = Manifest { watermark: (9, 1), ..manifest() };
         assert_eq!(Manifest::from_bytes(&with_watermark.to_bytes()), Ok(with_watermark));
         let coverage = [Span::standalone((7, 1), b"delete")].into_iter().collect();
-        let saved = SavedCoverage { coverage, imports: 2, base: 5, ..SavedCoverage::default() };
+        let mut saved = SavedCoverage { coverage, base: 5, ..SavedCoverage::default() };
+        saved.imports.add(2);
         let with_coverage = Manifest { coverage: Some(saved), ..manifest() };
         assert_eq!(Manifest::from_bytes(&with_coverage.to_bytes()), Ok(with_coverage));
         let bytes = manifest().to_bytes();

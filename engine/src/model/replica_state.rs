@@ -1,15 +1,14 @@
 //! What a replica holds, in the form that owners compare. See docs/internals/replication.md.
 
 use super::coverage::{Coverage, Span};
+use super::{Imports, Version};
 use crate::binary_struct;
 
 /// A replica's coverage and the bounds that go with it. Bounds are hybrid logical clock (HLC) timestamps.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReplicaState {
     pub coverage: Coverage,
-    /// The number of imported files, whose rows have no versions. Data that was written without coverage
-    /// counts as one.
-    pub imports: u64,
+    pub imports: Imports,
     /// Every owner has had all batches below it, and this replica accepts no others. It may drop the versions
     /// of those rows.
     pub watermark: u64,
@@ -63,6 +62,11 @@ impl ReplicaState {
         self.base < lacked.end && lacked.end <= self.watermark && !lacked.is_untracked()
     }
 
+    /// Returns whether this replica has not applied the delete with this version, and still can.
+    pub fn lacks_delete(&self, delete: Version) -> bool {
+        delete > (0, 0) && delete.0 >= self.watermark && !self.coverage.contains_delete(delete)
+    }
+
     /// Returns whether this replica lacks a batch of `coverage` that another owner's `watermark` has passed.
     pub fn lacks_batch_below(&self, watermark: u64, coverage: &Coverage) -> bool {
         self.missing(coverage).spans().iter().any(|span| span.end <= watermark && !span.is_untracked())
@@ -83,8 +87,7 @@ pub struct SavedCoverage {
     pub coverage: Coverage,
     /// The batches that every owner had when the watermark was raised.
     pub required: Coverage,
-    /// See [`ReplicaState::imports`].
-    pub imports: u64,
+    pub imports: Imports,
     /// See [`ReplicaState::base`].
     pub base: u64,
 }

@@ -111,7 +111,8 @@ impl Replica {
 
     /// Records that the cache has rows that were written while the node had no peers.
     pub(crate) fn add_standalone_rows(&mut self) {
-        (self.saved.imports, self.state.imports) = (self.saved.imports.max(1), self.state.imports.max(1));
+        self.saved.imports.add_untracked();
+        self.state.imports.add_untracked();
         self.log.record(self.shard);
     }
 
@@ -154,7 +155,7 @@ impl Replica {
         if has_sealed_rows {
             saved.coverage.add_all(&self.sealed);
         }
-        saved.imports = saved.imports.max(self.saved.imports);
+        saved.imports.add_all(&self.saved.imports);
         saved.base = saved.base.max(self.state.base);
         saved.coverage.remove_below(saved.base);
         saved.required.add_all(&self.required);
@@ -172,7 +173,7 @@ impl Replica {
         state.coverage = self.saved.coverage.clone();
         state.coverage.add_all(&self.sealed);
         state.coverage.add_all(&self.hot);
-        state.imports = self.saved.imports;
+        state.imports = self.saved.imports.clone();
         state.saved_watermark = manifest.watermark.0;
         state.watermark = state.watermark.max(state.saved_watermark);
         state.base = state.base.max(self.saved.base);
@@ -191,9 +192,13 @@ impl Replica {
     /// Returns the coverage of a manifest that was written without any.
     fn untracked_coverage(&self, manifest: &Manifest) -> SavedCoverage {
         let newest = manifest.files.iter().filter_map(|file| file.versions).map(|(_, max)| max.0).max();
+        let mut imports = self.saved.imports.clone();
+        if !manifest.files.is_empty() {
+            imports.add_untracked();
+        }
         SavedCoverage {
             coverage: newest.map(|newest| Span::untracked(self.log.node, newest)).into_iter().collect(),
-            imports: self.saved.imports.max(u64::from(!manifest.files.is_empty())),
+            imports,
             ..SavedCoverage::default()
         }
     }

@@ -13,12 +13,12 @@ use crate::compact::gap::Certainty;
 use crate::model::versions::is_version_column;
 use crate::model::{Column, Field, Rows};
 
-/// How complete a replica is, compared with the local one.
+/// How complete a replica is, compared with the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Completeness {
     /// It may lack writes and deletes whose versions are gone.
     Stale,
-    /// It has all settled writes and deletes, but has missed a restore or an import.
+    /// It has all settled writes and deletes, but its imports are outranked by those of another replica.
     LacksImport,
     Complete,
 }

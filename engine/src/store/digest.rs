@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::model::column::{Column, ColumnData};
 use crate::model::coverage::Span;
 use crate::model::versions::is_version_column;
-use crate::model::{Rows, ShardRef, TimeRange, series_key};
+use crate::model::{Imports, Rows, ShardRef, TimeRange, series_key};
 use crate::shard::{DIGEST_RANGES, RangeWrites, Shard};
 
 /// A part ends with the first series after this much CPU time, not counting the time to open the files.
@@ -35,7 +35,7 @@ pub struct DigestContext {
     pub watermark: u64,
     /// All writes and deletes in the replica have a lower timestamp.
     pub coverage_end: u64,
-    pub imports: u64,
+    pub imports: Imports,
     /// Whether the replica has rows that coverage cannot vouch for: imported, or from an earlier release.
     pub has_untracked_rows: bool,
     /// Whether the replica is corrupt or being repaired.
@@ -112,9 +112,10 @@ fn digest_context<D: Disk>(shard: &Shard<D>, time: TimeRange) -> DigestContext {
         writes: writes.get_or_insert_with(|| Box::new(RangeWrites::new(time))).counts.to_vec(),
         watermark: state.watermark,
         coverage_end: state.coverage.end(),
-        imports: state.imports,
-        has_untracked_rows: state.imports > 0 || state.coverage.spans().iter().any(Span::is_untracked),
+        has_untracked_rows: !state.imports.is_empty()
+            || state.coverage.spans().iter().any(Span::is_untracked),
         is_unsound: state.is_corrupt || state.is_repairing,
+        imports: state.imports,
     }
 }
 

@@ -54,7 +54,7 @@ pub use repair::Transfer;
 pub use replay::{EntryKind, ForeignEntry};
 pub use replication::ReplicaChanges;
 pub use request::{DeleteRequest, DropReason, ShardWrite, WriteOutcome};
-pub use restore::RestoreRequest;
+pub use restore::{FileIdentity, RestoreRequest};
 pub use state::Store;
 pub use state::removal::FileCleanupProblem;
 pub use state::replay::ReplayedWal;

@@ -22,7 +22,7 @@ use crate::error::{Error, Result};
 use crate::model::binary::{BinaryCodec, Malformed};
 use crate::model::coverage::Coverage;
 use crate::model::replica_state::{ReplicaState, SavedCoverage};
-use crate::model::{ShardRef, TimeRange, Version};
+use crate::model::{Imports, ShardRef, TimeRange, Version};
 use crate::shard::{FileSet, Shard};
 use crate::wal::Wal;
 
@@ -111,7 +111,7 @@ impl<D: Disk> Store<D> {
             }
             match transfer.since {
                 Some(since) => self.add_missing_rows(&shard, source, saved, since).await,
-                None => self.rebuild(&shard, transfer, saved, before.imports, replayed).await,
+                None => self.rebuild(&shard, transfer, saved, &before.imports, replayed).await,
             }
         };
         self.stop_on_write_error(installed.await)
@@ -153,13 +153,13 @@ impl<D: Disk> Store<D> {
     }
 
     /// Replaces the replica with the source's files, keeping the local rows at or above the source's
-    /// watermark. `imports` is the number of local imports before the source was asked.
+    /// watermark. `imports` are the local imports from before the source was asked.
     async fn rebuild(
         &self,
         shard: &Rc<Shard<D>>,
         Transfer { manifest: source, superseded, .. }: &Transfer,
         source_saved: &SavedCoverage,
-        imports: u64,
+        imports: &Imports,
         replayed: &[(u64, u64)],
     ) -> Result<()> {
         let inner = &*self.0;
@@ -183,8 +183,12 @@ impl<D: Disk> Store<D> {
             return Err(refusal("this node has no peers"));
         };
         let state = shard.replica_state();
-        let is_stale = state.is_stale(source.watermark.0, source_saved);
-        if state.imports != imports || state.imports > source_saved.imports && !is_stale {
+        // Replicas that diverge cannot be merged, so one must give way even if each lacks an import.
+        let is_diverged =
+            state.conflicts_with(&source_saved.coverage) || source_state.conflicts_with(&saved.coverage);
+        let may_lose_imports = state.is_stale(source.watermark.0, source_saved)
+            || is_diverged && !state.imports.contains_all(&source_saved.imports);
+        if state.imports != *imports || !source_saved.imports.contains_all(imports) && !may_lose_imports {
             return Err(refusal("it may lack a file that was imported here"));
         }
         if source_state.watermark < state.watermark && source_state.is_stale(state.watermark, &saved) {
@@ -222,7 +226,7 @@ impl<D: Disk> Store<D> {
         saved.coverage = source_saved.coverage.clone();
         saved.coverage.add_all(&local_only);
         saved.required.add_all(&source_saved.required);
-        (saved.imports, saved.base) = (source_saved.imports, saved.base.max(source_saved.base));
+        (saved.imports, saved.base) = (source_saved.imports.clone(), saved.base.max(source_saved.base));
         manifest.coverage = Some(saved);
         self.commit_repair(shard, &file_set, manifest).await?;
         shard.update_replica(|replica| replica.set_corrupt(false));

@@ -69,7 +69,7 @@ impl<D: Disk> Store<D> {
             (cursor, spans) = (number, spans + 1);
             if is_wanted(id) {
                 let state = shards.get(&id).map(|shard| shard.replica_state()).unwrap_or_default();
-                spans += state.coverage.spans().len();
+                spans += state.coverage.spans().len() + state.imports.len();
                 states.push((id, state));
             }
         }
@@ -82,6 +82,13 @@ impl<D: Disk> Store<D> {
         }
         let (is_complete, newest) = (log.next_after(cursor).is_none(), log.newest());
         Some(ReplicaChanges { states, cursor, is_complete, fenced_until, newest })
+    }
+
+    pub async fn replica_state(&self, shard: ShardRef) -> Result<ReplicaState> {
+        self.wait_for_wal_replay().await?;
+        let shard = self.writable_shard(shard)?;
+        shard.file_set(&self.0.disk, &self.0.block_cache).await?;
+        Ok(shard.replica_state())
     }
 
     /// Returns a timestamp above every write and delete in the replicas and in the WALs that were replayed.

@@ -2,7 +2,8 @@
 //! so their position among the shard's files decides conflicts.
 //!
 //! If the shard has corrupt files, its readable rows are first rewritten to two new files. A value is
-//! *doubtful* if an unreadable part of a newer file may have overwritten it, so it loses to the uploads:
+//! *doubtful* if an unreadable part of a newer file may have overwritten it, and the backup is known to be at
+//! least as new. Only such a value loses to the uploads by default:
 //!
 //! ```text
 //! oldest                                                                          newest
@@ -37,14 +38,36 @@ use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 pub struct RestoreRequest {
     /// The IDs of verified uploads, oldest first.
     pub uploads: Vec<u64>,
+    /// See [`Imports`](crate::model::Imports).
+    pub import_id: u64,
     /// Whether their values win over the shard's.
     pub replace: bool,
     /// Whether to give up the unreadable parts of corrupt files. Set it only if the uploads are all that a
     /// backup has for the shard, and the shard has no other replica.
     pub repair: bool,
+    /// The files that this same shard had when it was backed up, if the backup is of it.
+    pub backed_up: Vec<FileIdentity>,
 }
 
-binary_struct!(RestoreRequest { uploads, replace, repair });
+binary_struct!(RestoreRequest { uploads, import_id, replace, repair, backed_up });
+
+/// Recognizes a file of a shard without reading it. Its ID is not enough, because a rollback reuses IDs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileIdentity {
+    id: u64,
+    bytes: u64,
+    rows: u64,
+    time_min: i64,
+    time_max: i64,
+}
+
+binary_struct!(FileIdentity { id, bytes, rows, time_min, time_max });
+
+impl From<&FileEntry> for FileIdentity {
+    fn from(&FileEntry { id, bytes, rows, time_min, time_max, .. }: &FileEntry) -> Self {
+        Self { id, bytes, rows, time_min, time_max }
+    }
+}
 
 /// The readable rows of a corrupt shard, as uploads.
 struct Rescue<D: Disk> {
@@ -57,9 +80,10 @@ struct Rescue<D: Disk> {
 
 impl<D: Disk> Store<D> {
     /// Durably adds a verified upload as the shard's oldest file.
-    pub async fn import_as_oldest(&self, shard: ShardRef, upload_id: u64) -> Result<()> {
+    pub async fn import_as_oldest(&self, shard: ShardRef, upload_id: u64, import_id: u64) -> Result<()> {
         let (shard, uploads) = (self.writable_shard(shard)?, vec![upload_id]);
-        self.add_uploads(&shard, &RestoreRequest { uploads, ..RestoreRequest::default() }, None).await
+        self.add_uploads(&shard, &RestoreRequest { uploads, import_id, ..RestoreRequest::default() }, None)
+            .await
     }
 
     /// Verifies the shard's files and durably adds the uploads. Returns whether it repaired corruption, in
@@ -73,7 +97,8 @@ impl<D: Disk> Store<D> {
             Err(Error::Corrupted { .. }) if request.repair => {
                 let ids = [temporary_id(token), temporary_id(token) ^ 1];
                 let repaired = async {
-                    let rescue = self.stop_on_write_error(self.rescue(&shard, ids).await)?;
+                    let rescue =
+                        self.stop_on_write_error(self.rescue(&shard, &request.backed_up, ids).await)?;
                     self.add_uploads(&shard, request, Some(rescue)).await
                 };
                 let repaired = repaired.await;
@@ -121,9 +146,9 @@ impl<D: Disk> Store<D> {
                 false => (oldest, (0, 0)),
             };
             manifest.files.splice(at..at, uploads.into_iter().map(|entry| FileEntry { floor, ..entry }));
-            // Count the import even if nothing was added, because the other replicas may have added it.
+            // Record the import even if nothing was added, because the other replicas may have added it.
             if let Some(replica) = shard.replica() {
-                replica.save_to(&mut manifest, false).imports += 1;
+                replica.save_to(&mut manifest, false).imports.add(request.import_id);
             }
             self.commit_repair(shard, &file_set, manifest).await
         };
@@ -182,7 +207,7 @@ impl<D: Disk> Store<D> {
 
     /// Writes the shard's doubtful and certain values to the uploads `ids`, and quarantines its corrupt
     /// files.
-    async fn rescue(&self, shard: &Shard<D>, ids: [u64; 2]) -> Result<Rescue<D>> {
+    async fn rescue(&self, shard: &Shard<D>, backed_up: &[FileIdentity], ids: [u64; 2]) -> Result<Rescue<D>> {
         let (disk, (_, source, _)) = (&self.0.disk, self.flush_for_export(shard.reference()).await?);
         let free_bytes = self.free_bytes().await?;
         if free_bytes < source.manifest.files.iter().map(|file| file.bytes).sum() {
@@ -196,7 +221,10 @@ impl<D: Disk> Store<D> {
             Ok(writer) => writer,
             Err(error) => return doubtful.abandon().await.and(Err(error)),
         };
-        if let Err(error) = self.copy_readable(&mut reader, [&mut doubtful, &mut certain], settled).await {
+        // The backup also has the rows of all files before this one, even if they were compacted since.
+        let last_backed_up = source.manifest.files.iter().rposition(|file| backed_up.contains(&file.into()));
+        let writers = [&mut doubtful, &mut certain];
+        if let Err(error) = self.copy_readable(&mut reader, writers, last_backed_up, settled).await {
             return doubtful.abandon().await.and(certain.abandon().await).and(Err(error));
         }
         let newest = version_floor(&source.manifest.files);
@@ -221,6 +249,7 @@ impl<D: Disk> Store<D> {
         &self,
         reader: &mut ContentReader<D>,
         [doubtful, certain]: [&mut TsmWriter<D>; 2],
+        last_backed_up: Option<usize>,
         settled: Version,
     ) -> Result<()> {
         let mut charge = MemoryCharge::new(&self.0.pools.compaction);
@@ -229,7 +258,7 @@ impl<D: Disk> Store<D> {
             certain.begin_series(&key)?;
             while let Some(chunks) = reader.next_rows(&key, &self.0.yield_budget).await? {
                 for mut chunk in chunks {
-                    write_rows(doubtful, &take_doubtful(&mut chunk)).await?;
+                    write_rows(doubtful, &take_doubtful(&mut chunk, last_backed_up)).await?;
                     chunk.rows.strip_versions(&((0, 0)..settled));
                     write_rows(certain, &chunk.rows).await?;
                 }
@@ -269,9 +298,10 @@ fn has_changed(before: &Manifest, now: &Manifest) -> bool {
     !ids(now).starts_with(&ids(before)) || masks(now) != masks(before)
 }
 
-/// Removes the doubtful values from a chunk, and returns them without versions.
-fn take_doubtful(Chunk { rows, provenance }: &mut Chunk) -> Rows {
-    if provenance.is_certain() {
+/// Removes the doubtful values from a chunk, and returns them without versions. `last_backed_up` is the
+/// position of the newest file that is known to be in the backup.
+fn take_doubtful(Chunk { rows, provenance }: &mut Chunk, last_backed_up: Option<usize>) -> Rows {
+    if provenance.is_certain() || last_backed_up.is_none() {
         return Rows::default();
     }
     let mut doubtful = Rows { times: rows.times.clone(), ..Rows::default() };
@@ -281,7 +311,8 @@ fn take_doubtful(Chunk { rows, provenance }: &mut Chunk) -> Rows {
         }
         let (mut taken, mut kept) = (Column::empty(field.field_type), Column::empty(field.field_type));
         for (row, &time) in rows.times.iter().enumerate() {
-            let is_doubtful = provenance.certainty(&field.name, time) == Certainty::Doubtful;
+            let is_doubtful = provenance.certainty(&field.name, time) == Certainty::Doubtful
+                && provenance.newest_file(&field.name, time) <= last_backed_up;
             let value = column.get(row);
             taken.push(value.as_ref().filter(|_| is_doubtful));
             kept.push(value.as_ref().filter(|_| !is_doubtful));

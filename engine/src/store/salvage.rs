@@ -4,7 +4,6 @@
 //! itself be corrupt or stale. The rest is given up. Every file that may hold such rows is first copied to
 //! [`QUARANTINE_DIR`], which the engine never reads or empties.
 
-use super::conflicts::Completeness;
 use super::export::temporary_id;
 use super::repair::{keep_rows_from, refusal};
 use super::union::{Source, differences, recent_deletes, transfer_of, upload_id};
@@ -51,24 +50,17 @@ impl<D: Disk> Store<D> {
         let (_, file_set, local) = self.flush_for_export(shard.reference()).await?;
         let mut sources: Vec<Source> = Vec::new();
         for donor in donors {
-            let imports = donor.coverage.as_ref().map_or(0, |saved| saved.imports);
-            let completeness = match differences(&state, &local, donor) {
-                Ok(_) if imports == state.imports => Completeness::Complete,
-                Ok(_) if imports < state.imports => Completeness::LacksImport,
-                _ if donor.watermark.0 > state.watermark => {
-                    return Err(refusal("it has writes that the local replica has lost"));
-                }
-                _ => Completeness::Stale,
-            };
-            sources.push(Source { manifest: donor.clone(), completeness });
+            let is_stale = differences(&state, &local, donor).is_err();
+            if is_stale && donor.watermark.0 > state.watermark {
+                return Err(refusal("it has writes that the local replica has lost"));
+            }
+            sources.push(Source { manifest: donor.clone(), is_stale });
         }
         // Any replica may have dropped the versions below its own watermark.
         let settled = donors.iter().map(|donor| donor.watermark).fold((state.watermark, 0), Version::max);
         // A stale donor may have missed deletes whose tombstones are gone. Its older rows would undo them.
         let may_lack_deletes = |source: &Source| {
-            source.completeness == Completeness::Stale
-                && last_delete > (0, 0)
-                && source.manifest.watermark.0 <= last_delete.0
+            source.is_stale && last_delete > (0, 0) && source.manifest.watermark.0 <= last_delete.0
         };
         let is_cut: Vec<bool> = sources.iter().map(may_lack_deletes).collect();
         for source in sources.iter_mut().filter(|source| may_lack_deletes(source)) {

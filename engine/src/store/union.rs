@@ -1,5 +1,5 @@
 //! Merges another replica's files with the local ones, when neither replica can replace the other: they
-//! differ without a majority, or both are corrupt.
+//! differ without a majority, each has an import that the other lacks, or both are corrupt.
 //!
 //! The result is a [`Transfer`] with one file that has every readable value of both. It is installed like any
 //! other, which takes care of the writes and deletes that arrive in the meantime.
@@ -24,7 +24,7 @@ use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::model::coverage::Coverage;
 use crate::model::replica_state::ReplicaState;
-use crate::model::{ShardRef, Version};
+use crate::model::{Imports, ShardRef, Version};
 use crate::pool::MemoryCharge;
 use crate::shard::{FileSet, Shard};
 use crate::tsm::{BlockCache, TsmReader, TsmWriter};
@@ -32,7 +32,8 @@ use crate::tsm::{BlockCache, TsmReader, TsmWriter};
 /// Another replica, whose files have been uploaded.
 pub(super) struct Source {
     pub manifest: Manifest,
-    pub completeness: Completeness,
+    /// See [`Completeness::Stale`].
+    pub is_stale: bool,
 }
 
 /// The readable rows of several replicas.
@@ -85,25 +86,30 @@ impl<D: Disk> Store<D> {
     ) -> Result<Option<Transfer>> {
         let state = shard.replica_state();
         let (_, file_set, local) = self.flush_for_export(shard.reference()).await?;
-        let has_same_imports = source.coverage.as_ref().is_none_or(|saved| saved.imports == state.imports);
-        let differences = match has_same_imports {
-            true => differences(&state, &local, source),
-            false => Err(refusal("one of the two replicas lacks an import")),
-        };
-        let (local_only, source_only) = match differences {
+        let (local_only, source_only) = match differences(&state, &local, source) {
             // The source is stale, which its reported state does not always show.
             Err(_) if state.is_corrupt && source.watermark.0 <= state.watermark => return Ok(None),
             differences => differences?,
         };
         let settled = source.watermark.max((state.watermark, 0));
-        let sources = [Source { manifest: source.clone(), completeness: Completeness::Complete }];
-        let deletes = recent_deletes(source, settled);
+        let sources = [Source { manifest: source.clone(), is_stale: false }];
+        let deletes = [recent_deletes(&local, settled), recent_deletes(source, settled)].concat();
         let union = self.write_union(shard, &file_set, &sources, &deletes, id, settled).await?;
         let (local_gaps, source_gaps) = (&union.gaps[0], &union.gaps[1]);
+        let (local_imports, source_imports) = (imports_of(&local), imports_of(source));
         let is_lost = local_gaps.iter().any(|gap| source_gaps.iter().any(|other| gap.overlaps(other)))
-            || may_hide(local_gaps, &local_only, settled);
-        if !is_lost && !may_hide(source_gaps, &source_only, settled) {
-            return Ok(Some(transfer_of(union.file, source, &local, settled)));
+            || may_hide(local_gaps, &local_only, settled)
+            || !local_gaps.is_empty() && !source_imports.contains_all(&local_imports);
+        let is_source_incomplete = may_hide(source_gaps, &source_only, settled)
+            || !source_gaps.is_empty() && !local_imports.contains_all(&source_imports);
+        if !is_lost && !is_source_incomplete {
+            let mut transfer = transfer_of(union.file, source, &local, settled);
+            if let Some(saved) = &mut transfer.manifest.coverage {
+                saved.imports.add_all(&local_imports);
+                // The installation would otherwise apply the local deletes again, to restored rows too.
+                deletes.iter().filter_map(Predicate::span).for_each(|span| saved.coverage.add(span));
+            }
+            return Ok(Some(transfer));
         }
         self.0.disk.remove_file(&shard.incoming_path(id)).await?;
         match is_lost || state.is_corrupt {
@@ -132,10 +138,10 @@ impl<D: Disk> Store<D> {
             return Err(Error::DiskFull { free_bytes });
         }
         let content = open_files(local, tombstones_with(&local.manifest, deletes)?).await?;
-        let (mut reader, mut replicas) = (ContentReader(vec![content]), vec![Completeness::Complete]);
+        let (mut reader, replicas) =
+            (ContentReader(vec![content]), completeness(shard.replica_state().imports, sources));
         for (index, source) in sources.iter().enumerate() {
             reader.0.push(self.open_uploads(shard, index, &source.manifest, deletes).await?);
-            replicas.push(source.completeness);
         }
         inner.disk.create_dir_all(&shard.dir).await?;
         let mut writer = TsmWriter::create(&inner.disk, &shard.path(id), CompressionTier::Hot).await?;
@@ -199,6 +205,22 @@ impl<D: Disk> Store<D> {
         }
         Ok(has_doubtful_loser)
     }
+}
+
+fn imports_of(manifest: &Manifest) -> Imports {
+    manifest.coverage.as_ref().map(|saved| saved.imports.clone()).unwrap_or_default()
+}
+
+/// Returns the completeness of the local replica, and then that of each source.
+fn completeness(local: Imports, sources: &[Source]) -> Vec<Completeness> {
+    let sources = sources.iter().map(|source| (!source.is_stale).then(|| imports_of(&source.manifest)));
+    let replicas: Vec<Option<Imports>> = [Some(local)].into_iter().chain(sources).collect();
+    let of = |replica: &Option<Imports>| match replica {
+        None => Completeness::Stale,
+        Some(own) if replicas.iter().flatten().any(|other| other.outranks(own)) => Completeness::LacksImport,
+        Some(_) => Completeness::Complete,
+    };
+    replicas.iter().map(of).collect()
 }
 
 /// Returns the tombstones of a replica, and one on all its files for each of `deletes` that it lacks.

@@ -52,6 +52,7 @@ pub(crate) enum ImportRequest {
     },
     Finish {
         name: u64,
+        import_id: u64,
     },
     /// Installs several files at once, in place of a `Finish` for each.
     Restore(RestoreRequest),
@@ -70,9 +71,9 @@ impl BinaryCodec for ImportRequest {
                 offset.put(out);
                 bytes.put(out);
             }
-            Self::Finish { name } => {
+            Self::Finish { name, import_id } => {
                 out.push(2);
-                name.put(out);
+                (*name, *import_id).put(out);
             }
             Self::Restore(request) => {
                 out.push(3);
@@ -89,7 +90,7 @@ impl BinaryCodec for ImportRequest {
                 offset: BinaryCodec::take(bytes)?,
                 bytes: BinaryCodec::take(bytes)?,
             },
-            2 => Self::Finish { name: BinaryCodec::take(bytes)? },
+            2 => Self::Finish { name: BinaryCodec::take(bytes)?, import_id: BinaryCodec::take(bytes)? },
             3 => Self::Restore(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("unknown import request")),
         })
@@ -266,7 +267,7 @@ async fn import_locally(cores: &Cores, shard: ShardRef, import_request: ImportRe
             return Ok(encode(&cores.register_fields(shard.group, fields).await?));
         }
         ImportRequest::Chunk { name, offset, bytes } => FileRequest::Put { shard, name, offset, bytes },
-        ImportRequest::Finish { name } => FileRequest::Install { shard, name },
+        ImportRequest::Finish { name, import_id } => FileRequest::Install { shard, name, import_id },
         ImportRequest::Restore(request) => FileRequest::Restore { shard, request },
     };
     let core = local_core(cores, shard.shard, shard.group).ok_or(Error::Closed)?;

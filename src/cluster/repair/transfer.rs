@@ -70,8 +70,15 @@ pub(super) async fn merge(
     let merge = async |before: ReplicaState| {
         let source = Box::new(replica.export(None).await?.manifest);
         replica.fetch_files(&source).await?;
-        let union = replica.run_locally(FileRequest::Unite { shard, source }).await?;
-        match decode_exact::<Option<Transfer>>(&union).map_err(|malformed| malformed.0)? {
+        let union = replica.run_locally(FileRequest::Unite { shard, source }).await.and_then(|response| {
+            decode_exact::<Option<Transfer>>(&response).map_err(|malformed| malformed.0.to_owned())
+        });
+        if !matches!(union, Ok(Some(_))) {
+            // Either one may have a corrupt file that it does not know about. The next attempt repeats this.
+            let _ = replica.run_locally(FileRequest::Verify { shard }).await;
+            let _ = replica.call(ShardFilesOp::Verify).await;
+        }
+        match union? {
             Some(union) => replica.install_union(union, before).await.map(|()| true),
             None => Ok(false),
         }

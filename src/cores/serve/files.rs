@@ -1,6 +1,7 @@
 //! Imports and exports whole shard files on a core.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
@@ -8,10 +9,15 @@ use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{ShardRef, Version, binary};
 use tidemark_engine::store::{RestoreRequest, Transfer};
 use tidemark_engine::{Error, Result};
+use tidemark_meta::DatabaseInfo;
 use tidemark_runtime::Priority;
 
 use super::Server;
 use crate::cores::file_request::{FileRequest, READ_BYTES_MAX};
+
+/// How long an import waits for the replica to apply earlier deletes, and how often it checks.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
+const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl<D: Disk> Server<D> {
     pub(super) async fn serve_file_request(self: &Rc<Self>, request: FileRequest) -> Result<Vec<u8>> {
@@ -19,7 +25,11 @@ impl<D: Disk> Server<D> {
             FileRequest::Put { shard, name, offset, bytes } => {
                 self.store.put_part(shard, name, offset, &bytes).await?;
             }
-            FileRequest::Install { shard, name } => self.install_file(shard, name).await?,
+            FileRequest::Install { shard, name, import_id } => {
+                self.verify_and_register_fields(shard, name).await?;
+                self.wait_for_deletes(shard).await?;
+                self.store.import_as_oldest(shard, name, import_id).await?;
+            }
             FileRequest::Restore { shard, request } => {
                 let restored = self.restore(shard, request.clone()).await;
                 self.store.discard_uploads(shard, &request.uploads).await;
@@ -123,15 +133,36 @@ impl<D: Disk> Server<D> {
         Ok(())
     }
 
-    async fn install_file(&self, shard: ShardRef, name: u64) -> Result<()> {
-        self.verify_and_register_fields(shard, name).await?;
-        self.store.import_as_oldest(shard, name).await
+    /// Waits until the replica has applied the shard's deletes. One that it caught up with after an import
+    /// would remove the imported rows, on this replica only.
+    async fn wait_for_deletes(&self, shard: ShardRef) -> Result<()> {
+        self.cores.catch_up().await;
+        let deadline_ns = self.cores.runtime().monotonic_ns() + DELETE_TIMEOUT.as_nanos() as u64;
+        loop {
+            let (state, meta) = (self.store.replica_state(shard).await?, self.cores.view().current());
+            let lacks_delete = |database: &DatabaseInfo| {
+                let mut groups = database.retention_policies.iter().flat_map(|policy| &policy.shard_groups);
+                groups.find(|group| group.id == shard.group).is_some_and(|group| {
+                    let (last, recent) = meta.deletes_of(&database.name, group, shard.shard, state.watermark);
+                    group.shard(shard.shard).is_some_and(|info| info.owners.len() > 1)
+                        && recent.into_iter().chain([last]).any(|delete| state.lacks_delete(delete))
+                })
+            };
+            if !meta.databases.iter().any(|database| lacks_delete(database)) {
+                return Ok(());
+            }
+            if self.cores.runtime().monotonic_ns() >= deadline_ns {
+                return Err(Error::Invalid("the replica has not yet applied a delete; try again".to_owned()));
+            }
+            self.cores.runtime().sleep(DELETE_POLL_INTERVAL).await;
+        }
     }
 
     async fn restore(&self, shard: ShardRef, mut request: RestoreRequest) -> Result<bool> {
         for upload in &request.uploads {
             self.verify_and_register_fields(shard, *upload).await?;
         }
+        self.wait_for_deletes(shard).await?;
         let meta = self.cores.view().current();
         let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
         // Another replica may have rows that the backup lacks, so it is the better source for a repair.

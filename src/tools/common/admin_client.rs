@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 
 use super::request_failure;
+use super::units::now_ns;
 use crate::{Result, failed_to};
 
 /// Bytes uploaded per request.
@@ -151,6 +153,12 @@ impl AdminClient {
         Ok(accepted)
     }
 
+    /// Returns an ID for all owners of a shard to record an import under: the time in milliseconds, followed
+    /// by 20 random bits.
+    pub(crate) fn new_import_id() -> u64 {
+        (now_ns() as u64 / 1_000_000) << 20 | RandomState::new().hash_one(0) >> 44
+    }
+
     /// Uploads a file to every owner of the shard. `upload_id` identifies the upload across its requests.
     pub(crate) fn send(
         &self,
@@ -159,10 +167,11 @@ impl AdminClient {
         upload_id: u64,
         path: &Path,
     ) -> Result<()> {
+        let parameters = [("name", upload_id), ("import", Self::new_import_id())];
         for owner in &shard.owners {
             let replica = ShardReplica::new(group, shard, owner.node);
             self.upload(replica, upload_id, path)?;
-            replica.request(&self.connection, "POST", "file", &[("name", upload_id)], Some(&[]))?;
+            replica.request(&self.connection, "POST", "file", &parameters, Some(&[]))?;
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use tidemark_engine::compact::offline::{RowReader, compact_to_single_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{NodeId, ShardRef, TimeRange, series_key};
-use tidemark_engine::store::RestoreRequest;
+use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
@@ -30,6 +30,8 @@ const REPAIR_WAIT_SECONDS: [u64; 6] = [1, 2, 4, 8, 15, 30];
 pub(super) struct GroupRestore<'a> {
     pub repository: &'a Repository,
     pub target: &'a AdminClient,
+    /// The ID of the target's cluster.
+    pub cluster_id: u64,
     pub request: &'a Request,
     pub replace: bool,
     pub temp_parent: &'a Path,
@@ -88,12 +90,27 @@ impl GroupRestore<'_> {
             && self.request.scope.time.intersect(&group.range()) == group.range()
             && outcome.source_problems.is_empty();
         for (shard, files) in group.shards.iter().zip(files).filter(|(_, files)| !files.is_empty()) {
-            match self.send(group, shard, &files, is_whole) {
+            let request = RestoreRequest {
+                uploads: Vec::new(),
+                import_id: AdminClient::new_import_id(),
+                replace: self.replace,
+                repair: is_whole,
+                backed_up: self.backed_up_files(parts, shard),
+            };
+            match self.send(group, shard, &files, &request) {
                 Ok(values) => outcome.values += values,
                 Err(problem) => outcome.target_problems.push(format!("shard {}: {problem}", shard.id)),
             }
         }
         Ok(outcome)
+    }
+
+    /// Returns the files that `shard` had in the backup, if all of it comes from one snapshot of it.
+    fn backed_up_files(&self, parts: &[Part<'_>], shard: &ShardInfo) -> Vec<FileIdentity> {
+        let [Part { snapshot, group, .. }] = parts else { return Vec::new() };
+        let is_same = snapshot.meta.cluster_id == self.cluster_id && group.info.shard(shard.id).is_some();
+        let stored = snapshot.shard(shard.id).ok().filter(|_| is_same);
+        stored.iter().flat_map(|stored| &stored.manifest.files).map(FileIdentity::from).collect()
     }
 
     fn check_out(&self, checkout: &Checkout, part: &Part<'_>, shard: ShardRef) -> Result<String> {
@@ -135,14 +152,13 @@ impl GroupRestore<'_> {
             .collect())
     }
 
-    /// Adds files to every replica of a shard. Returns their number of values. `is_whole` says whether they
-    /// are all that the backup has for it.
+    /// Adds files to every replica of a shard. Returns their number of values.
     fn send(
         &self,
         group: &ShardGroupInfo,
         shard: &ShardInfo,
         files: &[PathBuf],
-        is_whole: bool,
+        request: &RestoreRequest,
     ) -> Result<u64> {
         let (values, fields) = block_on(summarize(files)).map_err(to_message)?;
         for (field, in_effect) in fields.iter().zip(self.target.register_fields(group, &fields)?) {
@@ -158,11 +174,11 @@ impl GroupRestore<'_> {
             }
         }
         for owner in &shard.owners {
-            if self.send_with_retries(group, shard, owner.node, files, is_whole)? {
+            if self.send_with_retries(group, shard, owner.node, files, request)? {
                 outln!(
                     "note: shard {} had corrupt files and is readable again. Points that were only in their \
-                     unreadable parts are lost, and values that those parts may have overwritten were taken \
-                     from the backup; see quarantine/ in the data directory of node {}",
+                     unreadable parts are lost, and the values that those points overwrote can reappear \
+                     unless -replace is given; see quarantine/ in the data directory of node {}",
                     shard.id,
                     owner.node
                 );
@@ -178,14 +194,14 @@ impl GroupRestore<'_> {
         shard: &ShardInfo,
         owner: NodeId,
         files: &[PathBuf],
-        is_whole: bool,
+        request: &RestoreRequest,
     ) -> Result<bool> {
         let (replica, mut failures) = (ShardReplica::new(group, shard, owner), 0);
         loop {
             // Random IDs keep concurrent restores apart.
             let uploads: Vec<u64> = files.iter().map(|path| RandomState::new().hash_one(path)).collect();
             files.iter().zip(&uploads).try_for_each(|(path, id)| self.target.upload(replica, *id, path))?;
-            let request = RestoreRequest { uploads, replace: self.replace, repair: is_whole };
+            let request = RestoreRequest { uploads, ..request.clone() };
             let error = match self.target.restore(replica, &request) {
                 Ok(is_repaired) => return Ok(is_repaired),
                 Err(error) => error,
@@ -195,7 +211,7 @@ impl GroupRestore<'_> {
                     outln!("note: waiting for the cluster to repair shard {} on node {owner}", shard.id);
                     std::thread::sleep(Duration::from_secs(*seconds));
                 }
-                (true, _) if !is_whole && shard.owners.len() == 1 => {
+                (true, _) if !request.repair && shard.owners.len() == 1 => {
                     return Err(format!(
                         "{error}; to repair it, restore its whole shard group, without -measurement"
                     ));

@@ -23,7 +23,7 @@ use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_meta::directory_kind::is_backup;
-use tidemark_meta::{ClusterMeta, ShardGroupInfo};
+use tidemark_meta::{BackupPoint, ClusterMeta, ShardGroupInfo};
 
 use self::data::GroupRestore;
 use self::plan::{NewNames, Task};
@@ -240,9 +240,10 @@ impl<'a> Restore<'a> {
         let ranges = tasks.iter().map(|task| task.target.clone());
         let ranges = ranges.filter(|it| meta.retention_policy(&it.database, &it.policy).is_some());
         ensure_shard_groups(target, &ranges.collect::<Vec<_>>())?;
-        let (mut meta, mut unreachable) = wait_for_replicas(target)?;
+        let (mut meta, mut point) = wait_for_replicas(target)?;
         let (repository, request, replace) = (self.repository, &self.request, self.args.replace);
-        let restore = GroupRestore { repository, target, request, replace, temp_parent };
+        let restore =
+            GroupRestore { repository, target, cluster_id: meta.cluster_id, request, replace, temp_parent };
         let (mut written, mut values) = (Vec::new(), 0);
         for (at, task) in tasks.iter().enumerate() {
             let RequiredRange { database, policy, time } = &task.target;
@@ -254,11 +255,14 @@ impl<'a> Restore<'a> {
                 problems.push("the target has no such shard group".to_owned());
             }
             for group in &groups {
-                if let Some(obstacle) = obstacle(group, &meta, &unreachable) {
+                if let Some(obstacle) = obstacle(group, &meta, &point.unreachable) {
                     problems.push(obstacle);
                     continue;
                 }
                 let outcome = restore.run(&task.parts, group)?;
+                if replace && is_lagging(&meta, &point) {
+                    problems.push("earlier writes are still being replicated, and may undo -replace".into());
+                }
                 has_target_failed |= !outcome.target_problems.is_empty();
                 problems.extend(outcome.source_problems.into_iter().chain(outcome.target_problems));
                 values += outcome.values;
@@ -267,7 +271,7 @@ impl<'a> Restore<'a> {
             problems.iter().for_each(|problem| outln!("MISSING: {}: {problem}", task.describe()));
             written.extend(problems.is_empty().then_some((task, groups)));
             if has_target_failed {
-                (meta, unreachable) = wait_for_replicas(target)?;
+                (meta, point) = wait_for_replicas(target)?;
             }
         }
         let meta = target.metadata()?;
@@ -283,17 +287,22 @@ impl<'a> Restore<'a> {
 }
 
 /// Waits until the reachable replicas have all earlier writes and deletes, which would otherwise be applied
-/// to the restored points. Returns the metadata and the unreachable nodes.
-fn wait_for_replicas(target: &AdminClient) -> Result<(ClusterMeta, Vec<NodeId>)> {
-    let (unreachable, started) = (target.backup_point()?.unreachable, Instant::now());
+/// to the restored points.
+fn wait_for_replicas(target: &AdminClient) -> Result<(ClusterMeta, BackupPoint)> {
+    let (point, started) = (target.backup_point()?, Instant::now());
     loop {
         let meta = target.metadata()?;
         let mut remaining = meta.pending_deletes.iter().flat_map(|delete| &delete.remaining);
-        if remaining.all(|node| unreachable.contains(node)) || started.elapsed() > DELETE_TIMEOUT {
-            return Ok((meta, unreachable));
+        if remaining.all(|node| point.unreachable.contains(node)) || started.elapsed() > DELETE_TIMEOUT {
+            return Ok((meta, point));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns whether the wait for the earlier writes has timed out although all nodes are up.
+fn is_lagging(meta: &ClusterMeta, point: &BackupPoint) -> bool {
+    meta.nodes.len() > 1 && point.unreachable.is_empty() && point.timestamp == 0
 }
 
 /// Returns why a shard group cannot be restored on all of its replicas now.

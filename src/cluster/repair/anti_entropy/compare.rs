@@ -41,9 +41,9 @@ impl History {
 
     pub(super) fn compare(&mut self, digests: Digests) -> Outcome {
         let contexts = || digests.iter().flat_map(|(_, digest)| [&digest.before, &digest.after]);
-        let imports = contexts().map(|context| context.imports).max();
+        let imports = contexts().map(|context| &context.imports).next();
         let is_complete = |digest: &Digest| digest.ranges.len() == DIGEST_RANGES;
-        if contexts().any(|context| context.is_unsound || Some(context.imports) != imports)
+        if contexts().any(|context| context.is_unsound || Some(&context.imports) != imports)
             || !digests.iter().all(|(_, digest)| is_complete(digest))
         {
             return Outcome::Postponed;
@@ -84,7 +84,7 @@ fn at((_, digest): &(NodeId, Digest), range: usize) -> RangeDigest {
 
 /// Returns whether the owners are the same, and none has imported a file in between.
 fn has_same_replicas(earlier: &Digests, later: &Digests) -> bool {
-    let replica = |(node, digest): &(NodeId, Digest)| (*node, digest.after.imports);
+    let replica = |(node, digest): &(NodeId, Digest)| (*node, digest.after.imports.clone());
     earlier.iter().map(replica).eq(later.iter().map(replica))
 }
 
@@ -179,7 +179,7 @@ mod tests {
         check(&["a", "b"], |first, _| first.ranges[0].sum = 7, "Postponed");
         check(&["a", "b"], |_, second| second.after.writes = vec![1], "Postponed");
         check(&["a", "b"], |first, _| first.after.coverage_end = 1, "Postponed");
-        check(&["a", "b"], |_, second| second.after.imports = 1, "Postponed");
+        check(&["a", "b"], |_, second| second.after.imports.add(1), "Postponed");
         check(&["a", "b"], |_, second| second.before.is_unsound = true, "Postponed");
         check(&["ca", "cb"], |_, second| second.after.writes = vec![1], "0+1 1+0");
     }

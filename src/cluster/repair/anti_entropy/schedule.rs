@@ -145,7 +145,7 @@ mod tests {
 
     const WALL_NS: i64 = 2 * RECENT_NS as i64;
 
-    fn replica(id: u64, newest: u64, imports: u64) -> ReplicaActivity {
+    fn replica(id: u64, newest: u64, imports: usize) -> ReplicaActivity {
         ReplicaActivity {
             shard: ShardRef { shard: ShardId(id), group: ShardGroupId(id) },
             epoch: 0,
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn changed_and_imported_shards_come_first_and_all_are_checked_again() {
         let mut schedule = Schedule::default();
-        (0..100).for_each(|id| schedule.observe(replica(id, 0, u64::from(id == 90)), 0, WALL_NS));
+        (0..100).for_each(|id| schedule.observe(replica(id, 0, usize::from(id == 90)), 0, WALL_NS));
         schedule.observe(replica(95, 1, 0), 0, WALL_NS);
         assert_eq!(run(&mut schedule, 0..15), [90, 0, 95, 1, 2]);
         assert_eq!(run(&mut schedule, 15..1_000).len(), 95);

@@ -1,9 +1,8 @@
 //! Compares a replica with the deletes that the metadata lists. This shows a rollback even if no other owner
 //! is reachable.
 
+use tidemark_engine::model::Version;
 use tidemark_engine::model::replica_state::ReplicaState;
-use tidemark_engine::model::{ShardId, Version};
-use tidemark_meta::{ClusterMeta, ShardGroupInfo};
 
 use super::replica::Step;
 
@@ -35,12 +34,13 @@ pub(super) enum Peers {
 impl ExpectedDeletes {
     /// Returns the newest delete that the replica has not applied.
     pub(super) fn newest_lacked(&self, state: &ReplicaState) -> Option<Version> {
-        self.recent.iter().copied().chain([self.last]).filter(|delete| lacks(state, *delete)).max()
+        self.recent.iter().copied().chain([self.last]).filter(|delete| state.lacks_delete(*delete)).max()
     }
 
     /// Returns whether the replica may hold rows that an acknowledged delete has removed.
     pub(super) fn may_have_missed(&mut self, state: &ReplicaState, peers: Peers, step: &Step) -> bool {
-        let misses = |version: &Version| lacks(state, *version) && !step.excused_deletes.contains(version);
+        let misses =
+            |version: &Version| state.lacks_delete(*version) && !step.excused_deletes.contains(version);
         // The local state may be a moment older than the metadata, so once is not enough for a suspicion.
         let missed = Some(self.last).filter(misses);
         let missed_before = std::mem::replace(&mut self.missed, missed);
@@ -54,30 +54,4 @@ impl ExpectedDeletes {
             || self.recent.iter().any(misses)
             || !self.is_compared && !step.has_had_lease
     }
-}
-
-fn lacks(state: &ReplicaState, delete: Version) -> bool {
-    delete > (0, 0) && delete.0 >= state.watermark && !state.coverage.contains_delete(delete)
-}
-
-/// Returns the last delete that applied to `shard`, and those from `watermark` on that the metadata
-/// remembers.
-pub(super) fn deletes_of(
-    meta: &ClusterMeta,
-    database: &str,
-    group: &ShardGroupInfo,
-    shard: ShardId,
-    watermark: u64,
-) -> (Version, Vec<Version>) {
-    let (mut last, mut recent) = (group.last_delete, Vec::new());
-    let removals = meta.removals.iter().rev().take_while(|removal| removal.version.0 >= watermark);
-    for removal in removals.filter(|removal| removal.is_delete_in(database, group)) {
-        if removal.last_shard >= Some(shard) {
-            recent.push(removal.version);
-        } else if removal.version == last {
-            // The shard has replaced one that was dropped after the delete.
-            last = (0, 0);
-        }
-    }
-    (last, recent)
 }

@@ -68,7 +68,7 @@ pub(crate) struct ReplicaActivity {
     pub epoch: u64,
     /// All of its writes and deletes have a lower timestamp.
     pub newest: u64,
-    pub imports: u64,
+    pub imports: usize,
     /// When an owner was last seen to start, possibly with other files than it had before.
     pub started_ns: u64,
 }
@@ -281,7 +281,7 @@ impl Tracker {
         for (database, group, info) in shards.filter(|(.., info)| info.has_replica_on(self.local_node)) {
             let state = self.members.get(&self.local_node).and_then(|member| member.replicas.get(&info.id));
             let watermark = state.map_or(0, |state| state.watermark);
-            let (last, recent) = deletes::deletes_of(meta, database, group, info.id, watermark);
+            let (last, recent) = meta.deletes_of(database, group, info.id, watermark);
             let known = previous.remove(&info.id);
             let is_unchanged = |known: &TrackedReplica| {
                 known.info == *info && known.deletes.last == last && known.deletes.recent == recent
@@ -374,7 +374,7 @@ impl Tracker {
         if replica.info.checker() == Some(self.local_node) {
             let state = self.members.get(&self.local_node).and_then(|member| member.replicas.get(&shard));
             let (state, shard, epoch) = (state.unwrap_or(&self.empty), replica.shard, replica.info.epoch);
-            let (newest, imports) = (state.coverage.end().max(state.watermark), state.imports);
+            let (newest, imports) = (state.coverage.end().max(state.watermark), state.imports.len());
             let owners = replica.info.owners.iter().filter_map(|owner| self.members.get(&owner.node));
             let started_ns = owners.map(|member| member.incarnation_ns).max().unwrap_or(0);
             evaluation.plan.activity.push(ReplicaActivity { shard, epoch, newest, imports, started_ns });

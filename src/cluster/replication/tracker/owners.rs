@@ -21,7 +21,7 @@ impl Owner<'_> {
     /// Returns whether this replica has everything that `other` had, apart from conflicts.
     pub(super) fn has_all_of(&self, other: &ReplicaState) -> bool {
         let state = self.state;
-        state.imports >= other.imports
+        state.imports.contains_all(&other.imports)
             && state.watermark >= other.base
             && state.missing(&other.coverage).is_empty()
     }
@@ -44,18 +44,14 @@ impl Owner<'_> {
 
     /// Returns whether the union of the two is safe, because neither lacks what the other has settled.
     pub(super) fn can_merge_with(&self, other: &Self) -> bool {
-        self.state.imports == other.state.imports
-            && !self.was_rolled_back(other)
-            && !other.was_rolled_back(self)
-            && !self.diverges_from(other)
+        !self.was_rolled_back(other) && !other.was_rolled_back(self) && !self.diverges_from(other)
     }
 
     /// Of two replicas that cannot be merged, returns whether the other is to be rebuilt from this one.
     pub(super) fn outranks(&self, other: &Self) -> bool {
         match self.diverges_from(other) {
             true => other.must_yield_to(self),
-            false if self.was_rolled_back(other) => false,
-            false => other.was_rolled_back(self) || self.state.imports > other.state.imports,
+            false => other.was_rolled_back(self) && !self.was_rolled_back(other),
         }
     }
 

@@ -159,11 +159,14 @@ impl TrackedReplica {
             (Repair::ReportLoss, Some(corruption)) => corruption.is_loss_reported = true,
             _ => {}
         }
-        // The source may have lost part of the backlog in the meantime. The rest has arrived.
+        // The source may have lost part of the backlog in the meantime. The rest has arrived, except for
+        // imports, which catching up does not fetch.
         if let Repair::CatchUp(source) | Repair::Rebuild(source, _) = repair
             && let Some(backlog) = self.backlogs.get_mut(&source)
         {
-            backlog.state = Rc::default();
+            let imports = matches!(repair, Repair::CatchUp(_)).then(|| backlog.state.imports.clone());
+            backlog.state =
+                Rc::new(ReplicaState { imports: imports.unwrap_or_default(), ..Default::default() });
         }
     }
 
@@ -235,6 +238,10 @@ impl TrackedReplica {
         let backlog = match backlog {
             None => latest(peer.member.previous),
             Some(backlog) if local.has_all_of(&backlog.state) => latest(Some(backlog.snapshot)),
+            // The peer has lost an import in a rebuild.
+            Some(backlog) if !peer.state.imports.contains_all(&backlog.state.imports) => {
+                latest(backlog.caught_up_with)
+            }
             Some(backlog) => backlog,
         };
         self.backlogs.insert(peer.node, backlog);
@@ -284,10 +291,19 @@ impl TrackedReplica {
                 rebuild(RebuildCause::Diverged)
             } else if local.was_rolled_back(peer) || !missing.is_empty() && has_waited(wait_ns) {
                 Some(Repair::CatchUp(peer.node))
-            } else if local.state.imports < peer.state.imports
+            } else if !local.state.imports.contains_all(&peer.state.imports)
+                && !peer.state.is_corrupt
                 && (has_waited(IMPORT_WAIT_NS) || is_empty && backlog?.caught_up_with.is_none())
             {
-                rebuild(RebuildCause::MissingImport)
+                // A rebuild would lose what only the local replica has, and a joining peer may lack.
+                match peer.state.imports.contains_all(&local.state.imports) && !peer.is_joining {
+                    true => rebuild(RebuildCause::MissingImport),
+                    false => {
+                        let is_possible = local.can_merge_with(peer)
+                            && corruption.is_none_or(|found| found.should_merge_with(local, peer));
+                        is_possible.then_some(Repair::Merge(peer.node))
+                    }
+                }
             } else {
                 let should_merge =
                     corruption?.should_merge_with(local, peer) && !owners.iter().any(can_replace);

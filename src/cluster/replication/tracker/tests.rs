@@ -141,7 +141,7 @@ fn watermark_waits_for_every_owner() {
         |node| node.promise = 0,
         |node| node.state = up_to(5),
         |node| node.state.is_repairing = true,
-        |node| node.state.imports = 1,
+        |node| node.state.imports.add(1),
     ];
     for (case, change) in changes.into_iter().enumerate() {
         let mut cluster = Cluster::new(3);
@@ -286,9 +286,18 @@ fn replica_is_stale_for_a_reader_that_reaches_an_owner_that_it_does_not() {
 #[test]
 fn missing_import_is_copied_after_the_restore_has_had_time() {
     let mut cluster = Cluster::new(2);
-    cluster.nodes[1].state.imports = 1;
+    cluster.nodes[1].state.imports.add(1);
     assert_eq!(cluster.steps(29), (1, vec![]));
     assert_eq!(cluster.steps(2).1, [Repair::Rebuild(NodeId(2), RebuildCause::MissingImport)]);
+}
+
+#[test]
+fn replicas_that_lack_an_import_each_are_stale_until_they_merge() {
+    let mut cluster = Cluster::new(2);
+    cluster.nodes[0].state.imports.add(2);
+    cluster.nodes[1].state.imports.add(1);
+    assert_eq!(cluster.steps(29), (1, vec![]));
+    assert_eq!(cluster.steps(2).1, [Repair::Merge(NodeId(2))]);
 }
 
 /// Starts a delete with this timestamp, and returns its ID.
