@@ -24,6 +24,7 @@ mod peers;
 mod read_your_writes;
 mod repair;
 mod replica_safety;
+mod restores;
 mod rollbacks;
 mod salvage;
 mod stale_reads;
