@@ -117,7 +117,7 @@ fn repair_request(target: &Replica, backed_up: &[u64]) -> RestoreRequest {
 
 #[test]
 fn repair_overwrites_a_readable_value_only_if_its_file_was_backed_up() {
-    for (backed_up, value) in [(&[][..], 1), (&[1], 9)] {
+    for (backed_up, value) in [(&[][..], 1), (&[2], 1), (&[1], 9)] {
         let (backup, target) = (backup_of(&[write(1, 9)]), corrupt_store(&[write(1, 1), write(1, 2)]));
         assert_eq!(restore(&target, &backup, shards()[0], repair_request(&target, backed_up)), Ok(true));
         assert_eq!(target.contents(), model_of(&[write(1, value)]));

@@ -141,18 +141,20 @@ fn restore_repairs_a_server_file_and_keeps_newer_points() {
 
 #[test]
 fn repair_takes_the_value_of_the_backup_only_if_the_backup_is_newer() {
-    // The server has three files, and loses the last.
-    for (backup_after, expected) in [(0, "m v=2 1"), (2, "m v=3 1")] {
+    // The server has three files, and loses the last. Before a second repair, it loses the restored one.
+    for (backup_after, repairs, expected) in [(0, 1, "m v=2 1"), (2, 2, "m v=3 1")] {
         let (mut node, repository, flushes) = (node_with(&[]), Repository::new(), Repository::new());
         for (at, line) in ["m v=1 1", "m v=2 1", "m v=3 1"].into_iter().enumerate() {
             write(&node, "d", &[line]);
             if at == backup_after { &repository } else { &flushes }.snapshot(&node, "");
         }
-        node.stop();
-        let newest = find_files(node.data_root(), "tsm").into_iter().max().expect("no file");
-        std::fs::remove_file(newest).expect("failed to remove the file");
-        node.restart();
-        repository.restore(&node, "").succeeds().prints("is readable again");
-        assert_points(&node, "d", &[expected]);
+        for _ in 0..repairs {
+            node.stop();
+            let newest = find_files(node.data_root(), "tsm").into_iter().max().expect("no file");
+            std::fs::remove_file(newest).expect("failed to remove the file");
+            node.restart();
+            repository.restore(&node, "").succeeds().prints("is readable again");
+            assert_points(&node, "d", &[expected]);
+        }
     }
 }

@@ -1,14 +1,9 @@
 //! Adds uploaded files from a backup or an import to a shard, in one manifest. Their rows have no versions,
 //! so their position among the shard's files decides conflicts.
 //!
-//! If the shard has corrupt files, its readable rows are first rewritten to two new files. A value is
-//! *doubtful* if an unreadable part of a newer file may have overwritten it, and the backup is known to be at
-//! least as new. Only such a value loses to the uploads by default:
-//!
-//! ```text
-//! oldest                                                                          newest
-//! [doubtful values]   uploads, by default   [the shard's files]   uploads that replace
-//! ```
+//! If the shard has corrupt files, its readable rows are first rewritten to one new file. That leaves out the
+//! *superseded* values: those that an unreadable part of a newer file may have overwritten, and whose own
+//! file is in the backup. The uploads have the same or a newer value for each of them.
 
 use std::rc::Rc;
 
@@ -27,7 +22,7 @@ use crate::compact::snapshot::write_rows;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
 use crate::model::versions::is_version_column;
-use crate::model::{Column, Rows, ShardRef, Version};
+use crate::model::{Column, ShardRef, Version};
 use crate::pool::MemoryCharge;
 use crate::shard::{FileSet, Shard};
 use crate::tsm::footer::FOOTER_BYTES;
@@ -45,13 +40,13 @@ pub struct RestoreRequest {
     /// Whether to give up the unreadable parts of corrupt files. Set it only if the uploads are all that a
     /// backup has for the shard, and the shard has no other replica.
     pub repair: bool,
-    /// The files that this same shard had when it was backed up, if the backup is of it.
+    /// The files that this same shard had when it was backed up, or none for a backup of another shard.
     pub backed_up: Vec<FileIdentity>,
 }
 
 binary_struct!(RestoreRequest { uploads, import_id, replace, repair, backed_up });
 
-/// Recognizes a file of a shard without reading it. Its ID is not enough, because a rollback reuses IDs.
+/// Identifies a file of a shard without reading it. Its ID is not enough, because a rollback reuses IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileIdentity {
     id: u64,
@@ -69,11 +64,10 @@ impl From<&FileEntry> for FileIdentity {
     }
 }
 
-/// The readable rows of a corrupt shard, as uploads.
+/// The readable rows of a corrupt shard, as an upload.
 struct Rescue<D: Disk> {
     source: FileSet<D>,
-    doubtful: Option<FileEntry>,
-    certain: Option<FileEntry>,
+    file: Option<FileEntry>,
     /// The versions below it were dropped.
     settled: Version,
 }
@@ -95,14 +89,14 @@ impl<D: Disk> Store<D> {
         match verified {
             Ok(()) => self.add_uploads(&shard, request, None).await.map(|()| false),
             Err(Error::Corrupted { .. }) if request.repair => {
-                let ids = [temporary_id(token), temporary_id(token) ^ 1];
+                let id = temporary_id(token);
                 let repaired = async {
                     let rescue =
-                        self.stop_on_write_error(self.rescue(&shard, &request.backed_up, ids).await)?;
+                        self.stop_on_write_error(self.rescue(&shard, &request.backed_up, id).await)?;
                     self.add_uploads(&shard, request, Some(rescue)).await
                 };
                 let repaired = repaired.await;
-                self.discard_uploads(shard.reference(), &ids).await;
+                self.discard_uploads(shard.reference(), &[id]).await;
                 repaired.map(|()| true)
             }
             Err(error) => Err(error),
@@ -137,13 +131,12 @@ impl<D: Disk> Store<D> {
                     false => self.0.disk.remove_file(&shard.incoming_path(id)).await?,
                 }
             }
-            let oldest = match &rescue {
-                Some(rescue) => self.install_rescue(shard, &mut manifest, rescue).await?,
-                None => 0,
-            };
+            if let Some(rescue) = &rescue {
+                self.install_rescue(shard, &mut manifest, rescue).await?;
+            }
             let (at, floor) = match request.replace {
                 true => (manifest.files.len(), version_floor(&manifest.files)),
-                false => (oldest, (0, 0)),
+                false => (0, (0, 0)),
             };
             manifest.files.splice(at..at, uploads.into_iter().map(|entry| FileEntry { floor, ..entry }));
             // Record the import even if nothing was added, because the other replicas may have added it.
@@ -205,9 +198,8 @@ impl<D: Disk> Store<D> {
         footer
     }
 
-    /// Writes the shard's doubtful and certain values to the uploads `ids`, and quarantines its corrupt
-    /// files.
-    async fn rescue(&self, shard: &Shard<D>, backed_up: &[FileIdentity], ids: [u64; 2]) -> Result<Rescue<D>> {
+    /// Writes the shard's readable values to the upload `id`, and quarantines its corrupt files.
+    async fn rescue(&self, shard: &Shard<D>, backed_up: &[FileIdentity], id: u64) -> Result<Rescue<D>> {
         let (disk, (_, source, _)) = (&self.0.disk, self.flush_for_export(shard.reference()).await?);
         let free_bytes = self.free_bytes().await?;
         if free_bytes < source.manifest.files.iter().map(|file| file.bytes).sum() {
@@ -216,67 +208,62 @@ impl<D: Disk> Store<D> {
         // Newer files may appear before the result is installed. Their versions are at least `settled`.
         let settled = self.settled_version(shard, true).min(source.manifest.watermark);
         let mut reader = ContentReader(vec![open_files(&source, source.tombstones.clone()).await?]);
-        let mut doubtful = TsmWriter::create(disk, &shard.path(ids[0]), CompressionTier::Hot).await?;
-        let mut certain = match TsmWriter::create(disk, &shard.path(ids[1]), CompressionTier::Hot).await {
-            Ok(writer) => writer,
-            Err(error) => return doubtful.abandon().await.and(Err(error)),
+        let is_backed_up =
+            Vec::from_iter(source.manifest.files.iter().map(|file| backed_up.contains(&file.into())));
+        let mut writer = TsmWriter::create(disk, &shard.path(id), CompressionTier::Hot).await?;
+        let has_superseded = match self.copy_readable(&mut reader, &mut writer, &is_backed_up, settled).await
+        {
+            Ok(has_superseded) => has_superseded,
+            Err(error) => return writer.abandon().await.and(Err(error)),
         };
-        // The backup also has the rows of all files before this one, even if they were compacted since.
-        let last_backed_up = source.manifest.files.iter().rposition(|file| backed_up.contains(&file.into()));
-        let writers = [&mut doubtful, &mut certain];
-        if let Err(error) = self.copy_readable(&mut reader, writers, last_backed_up, settled).await {
-            return doubtful.abandon().await.and(certain.abandon().await).and(Err(error));
-        }
-        let newest = version_floor(&source.manifest.files);
-        let metas = [doubtful.finish((0, 0), (0, 0)).await, certain.finish((0, 0), newest).await];
-        let mut entries = [None, None];
-        for ((id, meta), entry) in ids.into_iter().zip(metas).zip(&mut entries) {
-            let Some(meta) = meta? else { continue };
+        let meta = writer.finish((0, 0), version_floor(&source.manifest.files)).await?;
+        if meta.is_some() {
             disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
-            *entry = Some(manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..settled)));
         }
         let gaps = reader.0[0].gaps();
         let kept = source.manifest.files.iter().filter_map(|file| {
             let is_corrupt = gaps.iter().any(|gap| gap.file.id == file.id);
             let extension = if is_corrupt { "corrupt" } else { "local" };
-            (is_corrupt || entries[0].is_some()).then(|| (shard.path(file.id), file, extension))
+            (is_corrupt || has_superseded).then(|| (shard.path(file.id), file, extension))
         });
         self.quarantine(shard, &kept.collect::<Vec<_>>()).await?;
-        Ok(Rescue { source, doubtful: entries[0], certain: entries[1], settled })
+        let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..settled)));
+        Ok(Rescue { source, file, settled })
     }
 
+    /// Returns whether it left out a superseded value. `is_backed_up` has an entry for each file.
     async fn copy_readable(
         &self,
         reader: &mut ContentReader<D>,
-        [doubtful, certain]: [&mut TsmWriter<D>; 2],
-        last_backed_up: Option<usize>,
+        writer: &mut TsmWriter<D>,
+        is_backed_up: &[bool],
         settled: Version,
-    ) -> Result<()> {
+    ) -> Result<bool> {
+        let mut has_superseded = false;
         let mut charge = MemoryCharge::new(&self.0.pools.compaction);
         while let Some(key) = reader.next_key() {
-            doubtful.begin_series(&key)?;
-            certain.begin_series(&key)?;
+            writer.begin_series(&key)?;
             while let Some(chunks) = reader.next_rows(&key, &self.0.yield_budget).await? {
                 for mut chunk in chunks {
-                    write_rows(doubtful, &take_doubtful(&mut chunk, last_backed_up)).await?;
+                    has_superseded |= remove_superseded(&mut chunk, is_backed_up);
                     chunk.rows.strip_versions(&((0, 0)..settled));
-                    write_rows(certain, &chunk.rows).await?;
+                    write_rows(writer, &chunk.rows).await?;
                 }
             }
-            charge.set((doubtful.memory_bytes() + certain.memory_bytes()) as u64);
+            charge.set(writer.memory_bytes() as u64);
         }
-        Ok(())
+        Ok(has_superseded)
     }
 
-    /// Replaces the rescued files in `manifest`. Returns the position after the doubtful values.
+    /// Replaces the rescued files in `manifest`.
     async fn install_rescue(
         &self,
         shard: &Shard<D>,
         manifest: &mut Manifest,
         rescue: &Rescue<D>,
-    ) -> Result<usize> {
+    ) -> Result<()> {
         let mut entries = Vec::new();
-        for entry in rescue.doubtful.into_iter().chain(rescue.certain) {
+        if let Some(entry) = rescue.file {
             entries.push(self.install_entry(shard, manifest, entry).await?);
         }
         let replaced: Vec<FileEntry> = manifest.files.splice(..rescue.source.files.len(), entries).collect();
@@ -284,7 +271,7 @@ impl<D: Disk> Store<D> {
             files.retain(|id| !replaced.iter().any(|file| file.id == *id));
         }
         self.record_settled(shard, manifest, rescue.settled, false);
-        Ok(usize::from(rescue.doubtful.is_some()))
+        Ok(())
     }
 }
 
@@ -298,28 +285,25 @@ fn has_changed(before: &Manifest, now: &Manifest) -> bool {
     !ids(now).starts_with(&ids(before)) || masks(now) != masks(before)
 }
 
-/// Removes the doubtful values from a chunk, and returns them without versions. `last_backed_up` is the
-/// position of the newest file that is known to be in the backup.
-fn take_doubtful(Chunk { rows, provenance }: &mut Chunk, last_backed_up: Option<usize>) -> Rows {
-    if provenance.is_certain() || last_backed_up.is_none() {
-        return Rows::default();
+/// Removes the superseded values from a chunk. Returns whether it had any.
+fn remove_superseded(Chunk { rows, provenance }: &mut Chunk, is_backed_up: &[bool]) -> bool {
+    if provenance.is_certain() {
+        return false;
     }
-    let mut doubtful = Rows { times: rows.times.clone(), ..Rows::default() };
+    let mut has_superseded = false;
     for (field, column) in rows.fields.iter().zip(&mut rows.columns) {
         if is_version_column(&field.name) {
             continue;
         }
-        let (mut taken, mut kept) = (Column::empty(field.field_type), Column::empty(field.field_type));
+        let mut kept = Column::empty(field.field_type);
         for (row, &time) in rows.times.iter().enumerate() {
-            let is_doubtful = provenance.certainty(&field.name, time) == Certainty::Doubtful
-                && provenance.newest_file(&field.name, time) <= last_backed_up;
-            let value = column.get(row);
-            taken.push(value.as_ref().filter(|_| is_doubtful));
-            kept.push(value.as_ref().filter(|_| !is_doubtful));
+            let is_superseded = provenance.certainty(&field.name, time) == Certainty::Doubtful
+                && provenance.newest_file(&field.name, time).and_then(|at| is_backed_up.get(at))
+                    == Some(&true);
+            has_superseded |= is_superseded;
+            kept.push(column.get(row).as_ref().filter(|_| !is_superseded));
         }
         *column = kept;
-        doubtful.fields.push(field.clone());
-        doubtful.columns.push(taken);
     }
     // A row that has only versions left must go too.
     let values =
@@ -328,6 +312,5 @@ fn take_doubtful(Chunk { rows, provenance }: &mut Chunk, last_backed_up: Option<
     let kept: Vec<u32> = (0..rows.len() as u32).filter(has_value).collect();
     rows.times = kept.iter().map(|row| rows.times[*row as usize]).collect();
     rows.columns.iter_mut().for_each(|column| *column = column.gather(&kept));
-    doubtful.drop_absent();
-    doubtful
+    has_superseded
 }

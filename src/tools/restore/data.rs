@@ -107,8 +107,10 @@ impl GroupRestore<'_> {
 
     /// Returns the files that `shard` had in the backup, if all of it comes from one snapshot of it.
     fn backed_up_files(&self, parts: &[Part<'_>], shard: &ShardInfo) -> Vec<FileIdentity> {
-        let [Part { snapshot, group, .. }] = parts else { return Vec::new() };
-        let is_same = snapshot.meta.cluster_id == self.cluster_id && group.info.shard(shard.id).is_some();
+        let [Part { snapshot, group, time }] = parts else { return Vec::new() };
+        let is_same = snapshot.meta.cluster_id == self.cluster_id
+            && group.info.shard(shard.id).is_some()
+            && *time == group.info.range();
         let stored = snapshot.shard(shard.id).ok().filter(|_| is_same);
         stored.iter().flat_map(|stored| &stored.manifest.files).map(FileIdentity::from).collect()
     }
