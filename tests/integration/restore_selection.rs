@@ -1,7 +1,7 @@
 //! Tests which snapshots, points and metadata a restore selects.
 
 use crate::support::points::{QUIET, assert_points, execute, node_with, write};
-use crate::support::repository::{Repository, read_tree};
+use crate::support::repository::{Fault, Repository, read_tree};
 use crate::support::{Node, wait_until};
 
 const POINTS: &[&str] = &["m v=1 1", "m v=2 2", "m v=3 3", "m v=100 100", "n v=4 2"];
@@ -293,6 +293,11 @@ fn rerun_computes_the_windows_that_a_continuous_query_has_missed() {
         &node,
         "CREATE CONTINUOUS QUERY q ON d BEGIN SELECT sum(v) AS v INTO n FROM m GROUP BY time(1s) END",
     );
+    // This one writes to the same measurement throughout.
+    execute(
+        &node,
+        "CREATE CONTINUOUS QUERY r ON d BEGIN SELECT max(v) AS w INTO n FROM m GROUP BY time(1s) END",
+    );
     let write_at = |second: i64, value: i64| {
         assert_eq!(node.client().write("db=d&precision=s", &format!("m v={value} {second}")).status, 204);
     };
@@ -305,6 +310,10 @@ fn rerun_computes_the_windows_that_a_continuous_query_has_missed() {
     let second = chrono::Utc::now().timestamp() + 1;
     write_at(second, 7);
     wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 2);
+    let path = repository.files("tsm").remove(0);
+    Fault::FlipEarly.apply(&path);
+    repository.restore(&node, "").fails_with("q of d: points that it reads are missing");
+    Fault::FlipEarly.apply(&path);
     repository.restore(&node, "").succeeds();
     assert!(sums().contains(",7]"), "{}", sums());
 }

@@ -13,6 +13,7 @@ use tidemark_influxql::ast::{Call, Expr, Field, Fill, Measurement, SelectStateme
 use tidemark_influxql::time_zone::Zone;
 
 use super::columns::expr_text;
+use super::columns::{column_names, output_fields};
 use super::condition::{self, Bounds, TimeContext, fold_constants, go_type};
 use super::time_literal::{is_time_literal, time_literal};
 use super::types::{is_math_function, math_argument_count};
@@ -40,6 +41,17 @@ pub struct CompiledSelect {
     pub ascending: bool,
     pub is_raw: bool,
     pub sources: Vec<CompiledSource>,
+}
+
+impl CompiledSelect {
+    /// Returns the names of the columns besides the time, or `None` if they depend on the data.
+    pub fn column_names(&self) -> Option<Vec<String>> {
+        let mut has_wildcard = false;
+        for field in &self.statement.fields {
+            field.expr.walk(&mut |expr| has_wildcard |= matches!(expr, Expr::Wildcard(_) | Expr::Regex(_)));
+        }
+        (!has_wildcard).then(|| column_names(&output_fields(&self.statement), None))
+    }
 }
 
 #[derive(Debug, Clone)]

@@ -7,7 +7,7 @@ use super::admin_client::AdminClient;
 use crate::Result;
 
 /// A time range of a retention policy that shard groups must cover.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub(crate) struct RequiredRange {
     pub database: String,
     pub policy: String,

@@ -14,7 +14,7 @@ use super::progress::{self, Totals};
 use super::source::{Source, SourceGroup};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
+use crate::common::shard_groups::ensure_shard_groups;
 use crate::common::work_dir::{TaskRecord, WorkDir};
 
 pub(super) struct Importer<'a> {
@@ -91,11 +91,7 @@ impl Importer<'_> {
         let has_policy =
             |group: &&SourceGroup| meta.retention_policy(&group.database, &group.policy).is_some();
         let groups: Vec<&SourceGroup> = self.source.importable_groups().filter(has_policy).collect();
-        let ranges = groups.iter().map(|group| RequiredRange {
-            database: group.database.clone(),
-            policy: group.policy.clone(),
-            time: group.time_range(),
-        });
+        let ranges = groups.iter().map(|group| group.required_range());
         let meta = ensure_shard_groups(self.target, &Vec::from_iter(ranges))?;
         let mut tasks = Vec::new();
         for group in groups {

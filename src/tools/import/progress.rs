@@ -9,6 +9,7 @@ use super::convert::ImportTask;
 use super::estimate::{Estimate, estimate_size, estimate_space};
 use super::importer::worker_count;
 use super::source::{Source, SourceGroup};
+use crate::common::shard_groups::RequiredRange;
 use crate::common::units::{format_duration, format_size};
 use crate::common::work_dir::{MeasurementTotals, TaskRecord};
 
@@ -30,6 +31,8 @@ pub(super) struct Totals {
     skipped_values: u64,
     /// Whether anything other than a whole shard is missing.
     has_other_losses: bool,
+    /// The group of each missing shard that the metadata lists.
+    pub missing_groups: Vec<RequiredRange>,
 }
 
 impl Totals {
@@ -53,6 +56,7 @@ impl Totals {
                     totals.imported_archives += shard.archives.len();
                 } else {
                     totals.missing_shards += 1;
+                    totals.missing_groups.push(group.required_range());
                 }
             }
         }

@@ -71,7 +71,10 @@ fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool
     let mut metadata = source.schema.create_containers(target)?;
     metadata.print();
     let totals = Importer { source, target, work, skipped_path }.import_values()?;
-    let services = source.schema.create_services(target)?;
+    let mut schema = source.schema.clone();
+    let postponed = schema.postpone_queries(&target.metadata()?, &totals.missing_groups);
+    let mut services = schema.create_services(target)?;
+    services.failures.extend(postponed);
     services.print();
     metadata.merge(services);
     totals.print();

@@ -9,6 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tidemark_engine::model::{TimeRange, series_key};
 
 use crate::common::metadata::Schema;
+use crate::common::shard_groups::RequiredRange;
 use crate::{Result, failed_to};
 
 /// Size limit for metadata and manifests, which are read whole. A shard takes less than 200 bytes in either,
@@ -74,6 +75,14 @@ impl SourceGroup {
 
     pub(crate) fn time_range(&self) -> TimeRange {
         TimeRange::new(self.start, self.end)
+    }
+
+    pub(crate) fn required_range(&self) -> RequiredRange {
+        RequiredRange {
+            database: self.database.clone(),
+            policy: self.policy.clone(),
+            time: self.time_range(),
+        }
     }
 
     pub(crate) fn files(&self) -> impl Iterator<Item = &PathBuf> {

@@ -197,8 +197,10 @@ impl<'a> Restore<'a> {
         let notes = schema.spare_existing(target, &before, self.names.database.is_some());
         notes.iter().for_each(|note| outln!("note: {note}"));
         let mut metadata = schema.create_containers(target)?;
-        let (restored, values) = self.restore_data(&tasks, target, temp_parent)?;
+        let (missing, values) = self.restore_data(&tasks, target, temp_parent)?;
+        let restored = tasks.len() - missing.len();
         if !self.request.selects_points() {
+            metadata.failures.extend(schema.postpone_queries(&before, &missing));
             metadata.merge(schema.create_services(target)?);
         }
         let is_complete = metadata.print() && restored == tasks.len();
@@ -228,13 +230,13 @@ impl<'a> Restore<'a> {
         }
     }
 
-    /// Returns the number of tasks that succeeded in full, and the number of values.
+    /// Returns the target of each task that did not succeed in full, and the number of values.
     fn restore_data(
         &self,
         tasks: &[Task<'_>],
         target: &AdminClient,
         temp_parent: &Path,
-    ) -> Result<(usize, u64)> {
+    ) -> Result<(Vec<RequiredRange>, u64)> {
         // A policy that could not be created has been reported, and its tasks fail below.
         let meta = target.metadata()?;
         let ranges = tasks.iter().map(|task| task.target.clone());
@@ -244,7 +246,7 @@ impl<'a> Restore<'a> {
         let (repository, request, replace) = (self.repository, &self.request, self.args.replace);
         let restore =
             GroupRestore { repository, target, cluster_id: meta.cluster_id, request, replace, temp_parent };
-        let (mut written, mut values) = (Vec::new(), 0);
+        let (mut written, mut missing, mut values) = (Vec::new(), Vec::new(), 0);
         for (at, task) in tasks.iter().enumerate() {
             let RequiredRange { database, policy, time } = &task.target;
             let groups =
@@ -269,20 +271,22 @@ impl<'a> Restore<'a> {
             }
             outln!("[{}/{}] {}: {} values", at + 1, tasks.len(), task.describe(), values - values_before);
             problems.iter().for_each(|problem| outln!("MISSING: {}: {problem}", task.describe()));
-            written.extend(problems.is_empty().then_some((task, groups)));
+            match problems.is_empty() {
+                true => written.push((task, groups)),
+                false => missing.push(task.target.clone()),
+            }
             if has_target_failed {
                 (meta, point) = wait_for_replicas(target)?;
             }
         }
         let meta = target.metadata()?;
-        written.retain(|(task, groups)| {
-            let is_live = groups.iter().all(|group| meta.live_group(group.id).is_some());
-            if !is_live {
+        for (task, groups) in written {
+            if groups.iter().any(|group| meta.live_group(group.id).is_none()) {
                 outln!("MISSING: {}: the shard group was dropped during the restore", task.describe());
+                missing.push(task.target.clone());
             }
-            is_live
-        });
-        Ok((written.len(), values))
+        }
+        Ok((missing, values))
     }
 }
 

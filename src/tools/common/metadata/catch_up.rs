@@ -11,9 +11,10 @@ use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
-use super::{location, measurements};
+use super::{ContinuousQuery, Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::shard_groups::RequiredRange;
 use crate::common::units::now_ns;
 
 /// Limit on the windows per range, the same as the server's: one week of one-minute windows.
@@ -105,4 +106,44 @@ fn with_time_range(condition: Option<Expr>, start: i64, end: i64) -> Expr {
 
 pub(super) fn time(nanoseconds: i64) -> impl std::fmt::Display {
     chrono::DateTime::from_timestamp_nanos(nanoseconds).format("%Y-%m-%dT%H:%M:%SZ")
+}
+
+impl Schema {
+    /// Removes the queries whose missed windows would read the `missing` points, because a query that exists
+    /// never computes those windows again. Returns a failure for each that `target` lacks.
+    pub(crate) fn postpone_queries(
+        &mut self,
+        target: &ClusterMeta,
+        missing: &[RequiredRange],
+    ) -> Vec<String> {
+        let mut failures = Vec::new();
+        for database in &mut self.databases {
+            let source = database.clone();
+            let existing = || target.database(&source.name).into_iter().flat_map(|it| &it.continuous_queries);
+            let must_wait = |query: &mut ContinuousQuery| {
+                let create = source.parse(query).ok().zip(query.run.as_ref());
+                existing().all(|it| it.name != query.name)
+                    && create.is_some_and(|(create, run)| reads_any(create, run, missing))
+            };
+            failures.extend(database.continuous_queries.extract_if(.., must_wait).map(|query| {
+                format!(
+                    "continuous query {} of {}: points that it reads are missing; restore them, or run: {}",
+                    query.name, source.name, query.query
+                )
+            }));
+        }
+        failures
+    }
+}
+
+/// Returns whether the windows that are due after `run` may read points in `ranges`.
+fn reads_any(mut create: CreateContinuousQuery, run: &ContinuousQueryRun, ranges: &[RequiredRange]) -> bool {
+    let Some(interval) = compile(&create.select, now_ns()).ok().and_then(|compiled| compiled.interval) else {
+        return false;
+    };
+    let since = run.last_run.saturating_sub(schedule(&create, interval.every).1);
+    create.select.target = None;
+    let sources = measurements(&mut create.select);
+    let mut ranges = ranges.iter().filter(|range| run.last_run >= MIN_TIME && range.time.end > since);
+    ranges.any(|range| sources.iter().any(|it| location(it) == (&range.database[..], &range.policy[..])))
 }

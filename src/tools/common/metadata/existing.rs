@@ -1,19 +1,19 @@
-//! Keeps a restore from affecting the data that the target already has.
+//! Limits what restored grants and continuous queries do to the data that the target already has.
 
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, MeasurementName};
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{ClusterMeta, ContinuousQueryRun};
-use tidemark_query::plan::compile::compile;
+use tidemark_query::plan::compile::{CompiledSelect, compile};
 
 use super::catch_up::{schedule, time};
-use super::{Schema, location};
+use super::{Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::units::now_ns;
 
 impl Schema {
-    /// Removes the grants on existing data, and the windows that would overwrite existing results. `meta` is
-    /// the target's metadata, and `is_copy` says whether the database was renamed. Returns notes.
+    /// Removes the grants on existing data, and the missed windows that already have results. `meta` is the
+    /// target's metadata, and `is_copy` says whether the database was renamed. Returns notes.
     pub(crate) fn spare_existing(
         &mut self,
         target: &AdminClient,
@@ -40,8 +40,8 @@ impl Schema {
                 };
                 notes.extend(skipped.map(|skipped| {
                     format!(
-                        "continuous query {} of {} does not compute the windows {skipped}; use SELECT INTO \
-                         for those that are missing",
+                        "continuous query {} of {} does not compute the windows {skipped}, except those \
+                         that its regular runs still reach; use SELECT INTO for any that are missing",
                         query.name, source.name
                     )
                 }));
@@ -67,9 +67,11 @@ fn skip_existing_results(
     create: &CreateContinuousQuery,
     run: &mut ContinuousQueryRun,
 ) -> Result<Option<i64>> {
-    let interval = compile(&create.select, now_ns()).ok().and_then(|compiled| compiled.interval);
-    let Some((into, interval)) = create.select.target.as_ref().zip(interval) else { return Ok(None) };
-    let Some(newest) = newest_result(target, meta, &into.measurement)? else { return Ok(None) };
+    let Ok(compiled) = compile(&create.select, now_ns()) else { return Ok(None) };
+    let Some((interval, probe)) = compiled.interval.zip(newest_results_query(meta, create, &compiled)) else {
+        return Ok(None);
+    };
+    let Some(newest) = target.newest_time(&probe)? else { return Ok(None) };
     let before = run.clone();
     run.last_run = run.last_run.max(newest.saturating_add(schedule(create, interval.every).1));
     let next_window = newest.saturating_add(interval.every);
@@ -78,17 +80,28 @@ fn skip_existing_results(
     Ok((*run != before).then_some(newest))
 }
 
-fn newest_result(target: &AdminClient, meta: &ClusterMeta, into: &Measurement) -> Result<Option<i64>> {
-    let (database, policy) = location(into);
-    if meta.retention_policy(database, policy).is_none() {
-        return Ok(None);
-    }
-    let name = match &into.name {
-        MeasurementName::Name(name) => quote_ident(name),
-        _ => "/.*/".to_owned(),
+/// Returns a query for the newest results of a continuous query, or `None` if its target policy does not
+/// exist. It avoids the results of other queries with the same target.
+fn newest_results_query(
+    meta: &ClusterMeta,
+    create: &CreateContinuousQuery,
+    compiled: &CompiledSelect,
+) -> Option<String> {
+    let mut select = (*create.select).clone();
+    let into = select.target.take()?.measurement;
+    let (database, policy) = location(&into);
+    meta.retention_policy(database, policy)?;
+    let names = match &into.name {
+        MeasurementName::BackReference => {
+            measurements(&mut select).iter().map(|it| it.name.clone()).collect()
+        }
+        name => vec![name.clone()],
     };
-    let (database, policy) = (quote_ident(database), quote_ident(policy));
-    target.newest_time(&format!(
-        "SELECT * FROM {database}.{policy}.{name} WHERE time <= now() ORDER BY time DESC LIMIT 1"
+    let sources = names.into_iter().map(|name| Measurement { name, ..into.clone() }.to_string());
+    let columns = compiled.column_names().map(|names| Vec::from_iter(names.iter().map(|it| quote_ident(it))));
+    Some(format!(
+        "SELECT {} FROM {} WHERE time <= now() ORDER BY time DESC LIMIT 1",
+        columns.map_or("*".to_owned(), |columns| columns.join(", ")),
+        Vec::from_iter(sources).join(", ")
     ))
 }

@@ -9,7 +9,7 @@
 //! ```text
 //! apply.rs     creates the objects and verifies them
 //! catch_up.rs  computes the windows that a new continuous query has missed
-//! existing.rs  keeps a restore from affecting the data that the target has
+//! existing.rs  limits the effects on the data that the target already has
 //! expiry.rs    explains how to restore points that would expire at once
 //! scope.rs     selects and renames a database or retention policy
 //! ```
