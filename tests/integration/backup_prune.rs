@@ -80,6 +80,19 @@ fn next_prune_finishes_an_interrupted_one() {
 }
 
 #[test]
+fn interrupted_prune_is_not_finished_if_a_kept_snapshot_lacks_a_file() {
+    let (_node, repository, [first, _]) = two_snapshots();
+    let (path, files) = (repository.files("snapshot").remove(0), repository.files("tsm"));
+    Fault::Remove.apply(&path.with_extension("copy"));
+    fs::rename(&path, path.with_extension("pruned")).expect("failed to rename the snapshot");
+    Fault::Remove.apply(&files[0]);
+    for flags in ["-keep-last 1".to_owned(), format!("-snapshot {first} -delete-unlisted")] {
+        repository.run(&format!("backup prune {flags}")).fails_with("nothing was removed");
+        assert_eq!(repository.files("tsm"), files[1..]);
+    }
+}
+
+#[test]
 fn repository_without_snapshots_is_emptied_only_on_request() {
     let (_node, repository, _) = two_snapshots();
     fs::remove_dir_all(repository.path.join("snapshots")).expect("failed to remove the snapshots");

@@ -10,7 +10,7 @@ use crate::repository::snapshot::Snapshot;
 
 const BEFORE_LOSS: &str = "the last one before the server lost files of a shard";
 const AFTER_LOSS: &str =
-    "it shows that the server lost files; once they are restored, remove it with -snapshot";
+    "it shows that the server lost files; remove it with -snapshot if you have restored them";
 
 /// How many snapshots, days, weeks and months to keep.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

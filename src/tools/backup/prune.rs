@@ -31,7 +31,9 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
 
     let (needed, unreadable) = needed_files(&repository, &kept);
     let mut objects = repository.storage.list(FILES_DIR)?;
-    if args.snapshot.is_none() && (!removed.is_empty() || args.delete_unlisted) {
+    // `-snapshot` alone must work in any state, because it is how a damaged snapshot is removed.
+    let has_work = !removed.is_empty() || !repository.pruned_entries()?.is_empty();
+    if args.delete_unlisted || args.snapshot.is_none() && has_work {
         if kept.iter().any(Entry::is_legacy) {
             objects.extend(repository.storage.list(legacy::DATA_DIR)?);
         }
@@ -103,7 +105,9 @@ fn requested_rules(args: &PruneArgs) -> Result<Option<KeepRules>> {
 /// Returns whether an unfinished prune has removed the snapshot.
 fn is_already_removed(repository: &Repository, entries: &[Entry], id: &str) -> Result<bool> {
     let has_it = |entries: &[Entry]| entries.iter().any(|entry| entry.has_id(id));
-    Ok(!has_it(entries) && has_it(&repository.pruned_entries()?))
+    let is_pruned = has_it(&repository.pruned_entries()?)
+        || Entry::legacy().has_id(id) && repository.storage.stat(legacy::PRUNED_KEY)?.is_some();
+    Ok(!has_it(entries) && is_pruned)
 }
 
 fn describe_files(objects: &[Object]) -> String {

@@ -34,7 +34,7 @@ pub(super) const ID: &str = "00000000";
 pub(crate) const DATA_DIR: &str = "data";
 
 /// Holds the metadata while the files are deleted, so that an interrupted prune still knows them.
-const PRUNED_KEY: &str = "catalogue.pruned";
+pub(crate) const PRUNED_KEY: &str = "catalogue.pruned";
 
 /// Returns a shard's directory, relative to the root of a legacy backup or a data directory.
 pub(crate) fn shard_dir(shard: ShardRef) -> String {

@@ -62,6 +62,10 @@ impl Entry {
         (is_id && entry.keys().iter().any(|own| own == key)).then_some(entry)
     }
 
+    pub(crate) fn legacy() -> Self {
+        Self { sequence: 0, id: legacy::ID.to_owned() }
+    }
+
     pub(crate) fn is_legacy(&self) -> bool {
         self.sequence == 0
     }
@@ -291,7 +295,7 @@ fn list_entries(storage: &dyn Storage) -> Result<Vec<Entry>> {
     let mut entries: BTreeSet<Entry> =
         objects.iter().filter_map(|object| Entry::from_key(&object.key)).collect();
     if storage.stat(legacy::METADATA_KEY)?.is_some() {
-        entries.insert(Entry { sequence: 0, id: legacy::ID.to_owned() });
+        entries.insert(Entry::legacy());
     }
     Ok(entries.into_iter().collect())
 }
