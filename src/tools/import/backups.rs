@@ -6,7 +6,7 @@
 //! legacy     meta.NN · <database>.<policy>.<shard>.NN, each a tar
 //! ```
 //! Neither format records its filters. A manifest at least lists the archives. A legacy backup is assumed to
-//! cover every retention policy of which it has an archive. One without any archive lacks all its shards.
+//! cover every retention policy of which it has an archive. If it has none, all shards count as lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -195,6 +195,7 @@ fn read_manifest(path: &Path) -> Result<Manifest> {
 fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
     let (mut shards, mut notes, mut listed) = (FoundShards::new(), Vec::new(), BTreeSet::new());
     let (mut manifests, mut metadata_paths, mut incomplete) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut empty = BTreeSet::new();
     for (name, path) in files {
         let Name::Manifest { time } = name else { continue };
         let manifest = read_manifest(path)?;
@@ -218,6 +219,7 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
             }
         }
         manifest.empty_shards.iter().for_each(|id| _ = incomplete.remove(id));
+        empty.extend(manifest.empty_shards);
         incomplete.extend(manifest.missing_shards.into_iter().map(|it| (it.shard, (*path, it))));
         metadata_paths.push(dir.join(&manifest.meta.file_name));
         manifests.push((*time, *path, manifest.omits_users));
@@ -225,8 +227,8 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     for (path, MissingShard { database, policy, shard, reason }) in incomplete.into_values() {
         let shard = shards.entry((location(&database, &policy), shard)).or_default();
         shard.origin = path.display().to_string();
-        let advice = "`restore -time` selects an older one";
-        shard.files.missing.push(format!("{} is an incomplete backup ({reason}); {advice}", shard.origin));
+        let advice = if manifests.len() > 1 { "; `restore -time` selects an older one" } else { "" };
+        shard.files.missing.push(format!("{} is an incomplete backup ({reason}){advice}", shard.origin));
     }
     listed.extend(metadata_paths.iter().cloned());
     let unlisted = files.iter().filter(|(_, path)| !listed.contains(*path)).filter_map(|(name, path)| {
@@ -252,7 +254,10 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     match manifests[..=at].iter().rposition(|(.., omits_users)| !omits_users) {
         Some(older) if older < at => {
             match read_newest(&metadata_paths[older..=older], None, PortableMeta::read) {
-                Ok(older) => metadata.users = older.map(|(_, metadata)| metadata.users).unwrap_or_default(),
+                Ok(found) => {
+                    metadata.users = found.map(|(_, metadata)| metadata.users).unwrap_or_default();
+                    notes.push(format!("users and grants are from {}", manifests[older].1.display()));
+                }
                 Err(error) if database.is_some() => notes.push(format!("no grants are restored: {error}")),
                 Err(error) => {
                     // No shard has the id 0.
@@ -286,6 +291,7 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     }
     let written_at = parse_time(time).or_else(|| modified_at(manifest));
     let explain_absence = Box::new(move |shard: ListedShard<'_>| match starts_after(shard, written_at) {
+        _ if empty.contains(&shard.id) => Absence::Empty,
         true => Absence::NeverWritten,
         false => Absence::NotBackedUp,
     });

@@ -43,6 +43,8 @@ pub(super) struct ListedShard<'a> {
 pub(super) enum Absence {
     /// Its time range starts after the last time at which the source can have created it.
     NeverWritten,
+    /// The backup lists it as empty.
+    Empty,
     /// The backup does not claim to have it.
     NotBackedUp,
     /// It should be at this path.
@@ -87,7 +89,7 @@ fn groups(metadata: &InfluxMeta) -> impl Iterator<Item = (&str, &str, &Group)> {
 
 impl Inventory {
     pub(super) fn into_source(mut self) -> Source {
-        let (mut groups, is_partial) = self.take_listed_shards();
+        let mut groups = self.take_listed_shards();
         groups.sort_by_key(|group| std::cmp::Reverse(group.start));
         let (deleted, live): (Vec<_>, Vec<_>) =
             listed_shards(&self.metadata).partition(|shard| shard.group.deleted_at != 0);
@@ -113,13 +115,12 @@ impl Inventory {
             }
         }
         let schema = to_schema(&self.metadata, self.written_at);
-        Source { schema, groups, unlisted, skipped_shards, is_partial, notes: self.notes }
+        Source { schema, groups, unlisted, skipped_shards, ignores_missing: false, notes: self.notes }
     }
 
-    /// Returns the groups that are not deleted, and moves their files out of `self.shards`. Also returns
-    /// whether the backup leaves out any of their shards.
-    fn take_listed_shards(&mut self) -> (Vec<SourceGroup>, bool) {
-        let (mut result, mut is_partial) = (Vec::new(), false);
+    /// Returns the groups that are not deleted, and moves their files out of `self.shards`.
+    fn take_listed_shards(&mut self) -> Vec<SourceGroup> {
+        let mut result = Vec::new();
         let mut without_files = BTreeMap::<_, Vec<u64>>::new();
         for (database, policy, group) in groups(&self.metadata).filter(|(.., group)| group.deleted_at == 0) {
             let mut shards = Vec::new();
@@ -133,9 +134,10 @@ impl Inventory {
                 let mut note = |reason| without_files.entry((location.clone(), reason)).or_default().push(id);
                 match (self.explain_absence)(ListedShard { database, policy, group, id }) {
                     Absence::NeverWritten => note("that InfluxDB created in advance have no files"),
+                    Absence::Empty => {}
                     Absence::NotBackedUp => {
                         note("are not in the backup");
-                        is_partial = true;
+                        files.is_left_out = true;
                     }
                     Absence::Lost(path) => files.missing.push(format!(
                         "{} does not exist, but {} lists the shard; it is lost, or was never written to",
@@ -160,6 +162,6 @@ impl Inventory {
             let more = if ids.len() > IDS_SHOWN { ", ..." } else { "" };
             format!("{location}: {} shards {reason} ({shown}{more})", ids.len())
         }));
-        (result, is_partial)
+        result
     }
 }

@@ -138,7 +138,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     }
     match (totals, is_complete) {
         (None, _) => {}
-        (Some(_), true) if source.is_partial => outln!(
+        (Some(_), true) if source.is_partial() => outln!(
             "import complete, except for the shards and files that the notes name; existing values were kept"
         ),
         (Some(_), true) => outln!("import complete: everything was imported, and existing values were kept"),

@@ -81,7 +81,7 @@ fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool
     outln!("{}", metadata.totals());
     let is_complete = totals.is_complete() && metadata.failures.is_empty();
     match is_complete {
-        true if source.is_partial => outln!(
+        true if source.is_partial() => outln!(
             "restore complete, except for the shards and files that the notes name; existing values were kept"
         ),
         true => outln!("restore complete: existing values were kept"),

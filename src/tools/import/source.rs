@@ -25,8 +25,8 @@ pub(crate) struct Source {
     pub unlisted: Vec<UnlistedShard>,
     /// The number of shards with files that are left out on purpose. A note gives the reason.
     pub skipped_shards: usize,
-    /// Whether a note reports data that InfluxDB may have had, but that cannot be imported from this source.
-    pub is_partial: bool,
+    /// Whether messages about missing files were turned into notes.
+    pub ignores_missing: bool,
     /// Notes for the operator.
     pub notes: Vec<String>,
 }
@@ -57,6 +57,8 @@ pub(crate) struct ShardFiles {
     /// Messages about files that should exist but do not. The shard's group is not imported while there are
     /// any, because those files may overwrite or delete values of the others.
     pub missing: Vec<String>,
+    /// Whether the source is a backup that does not claim to have the shard.
+    pub is_left_out: bool,
 }
 
 /// Files that belong to no shard of the metadata.
@@ -135,9 +137,14 @@ impl ShardFiles {
 }
 
 impl Source {
+    /// Returns whether a note reports data that InfluxDB may have had, but that this source cannot supply.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.ignores_missing || self.groups.iter().flat_map(|group| &group.shards).any(|it| it.is_left_out)
+    }
+
     /// Turns the messages about absent and unlisted files into notes.
     pub(crate) fn ignore_missing(&mut self) {
-        self.is_partial |= !self.missing().is_empty();
+        self.ignores_missing |= !self.missing().is_empty();
         let shards = self.groups.iter_mut().flat_map(|group| &mut group.shards);
         self.notes.extend(shards.flat_map(|shard| shard.missing.drain(..)));
         self.skipped_shards += self.unlisted.len();
