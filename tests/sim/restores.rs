@@ -15,7 +15,7 @@ use tidemark_engine::tsm::TsmWriter;
 use tidemark_query::result::Cell;
 
 use crate::anti_entropy::{owners, sleep};
-use crate::cluster::{NODES, World, with_large_stack};
+use crate::cluster::{NODES, World, capture_as_configured, with_large_stack};
 use crate::oracle::Random;
 use crate::oracle::random::env_number;
 use crate::outages::node;
@@ -162,6 +162,7 @@ impl Scenario {
                     sleep(&self.world, random.below(40)).await;
                 }
             }
+            tracing::info!(step = self.steps.last(), "finished a step");
             sleep(&self.world, random.below(3)).await;
             self.check().await;
         }
@@ -207,6 +208,7 @@ fn restores_survive_random_faults() {
         for seed in first..first + env_number("TIDEMARK_RESTORE_SEEDS", 200) {
             println!("seed {seed}");
             let world = World::new(seed);
+            let _log = capture_as_configured(&world.simulation);
             world.simulation.clone().block_on(async move {
                 let mut random = Random::new(seed);
                 let mut scenario = Scenario::start(world, 2 + seed % 2).await;

@@ -1,13 +1,15 @@
 //! The restores and imports that a replica has received. Their rows have no versions, so coverage cannot
 //! vouch for them.
 
+use std::collections::BTreeMap;
+
 use super::binary::{BinaryCodec, Malformed};
 
-/// The IDs of a replica's imports. The sender gives all owners the same ID, and a later import a higher one.
+/// The imports of a replica. The sender gives all owners the same ID, and tells them when they all have it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Imports {
-    /// Ascending.
-    ids: Vec<u64>,
+    /// Each ID, with whether the import is known to be *complete*: to have reached every owner.
+    entries: BTreeMap<u64, bool>,
 }
 
 /// Stands for the data that was written without coverage.
@@ -15,94 +17,93 @@ const UNTRACKED_ID: u64 = 0;
 
 impl Imports {
     pub fn len(&self) -> usize {
-        self.ids.len()
+        self.entries.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.ids.is_empty()
+        self.entries.is_empty()
     }
 
+    /// Returns whether this has every import of `other`, complete or not.
     pub fn contains_all(&self, other: &Self) -> bool {
-        other.ids.iter().all(|id| self.contains(*id))
+        other.entries.keys().all(|id| self.entries.contains_key(id))
+    }
+
+    pub fn has_same_ids(&self, other: &Self) -> bool {
+        self.entries.keys().eq(other.entries.keys())
+    }
+
+    /// Returns whether this lacks a complete import of `other`. A serving replica has then lost it.
+    pub fn lacks_complete(&self, other: &Self) -> bool {
+        other.entries.iter().any(|(id, is_complete)| *is_complete && !self.entries.contains_key(id))
+    }
+
+    /// Returns whether a replica with these imports may replace one with `other`. That can lose an import
+    /// only if it is not complete, and the other replica was rolled back.
+    pub fn can_replace(&self, other: &Self) -> bool {
+        self.contains_all(other) || other.lacks_complete(self) && !self.lacks_complete(other)
     }
 
     /// Records an import. A repeated one gets the next free ID, because it may have added other rows.
     pub fn add(&mut self, mut id: u64) {
-        while id == UNTRACKED_ID || self.contains(id) {
+        while id == UNTRACKED_ID || self.entries.contains_key(&id) {
             id = id.wrapping_add(1);
         }
-        self.insert(id);
+        self.entries.insert(id, false);
+    }
+
+    /// Marks an import as complete. Returns false if there is none with this ID.
+    pub fn complete(&mut self, id: u64) -> bool {
+        self.entries.get_mut(&id).map(|is_complete| *is_complete = true).is_some()
     }
 
     pub(crate) fn add_untracked(&mut self) {
-        self.insert(UNTRACKED_ID);
+        self.entries.insert(UNTRACKED_ID, false);
     }
 
     pub(crate) fn add_all(&mut self, other: &Self) {
-        other.ids.iter().for_each(|id| self.insert(*id));
+        other.entries.iter().for_each(|(id, is_complete)| *self.entries.entry(*id).or_default() |= is_complete);
     }
 
-    /// Returns whether `other` lacks the oldest import that only one of the two has. This is a total order.
-    ///
-    /// A replica loses the older import in a rollback, so the newer one is the one that is still unfinished.
-    pub(crate) fn outranks(&self, other: &Self) -> bool {
-        match self.ids.iter().zip(&other.ids).find(|(own, other)| own != other) {
-            Some((own, other)) => own < other,
-            None => self.len() > other.len(),
-        }
-    }
-
-    fn contains(&self, id: u64) -> bool {
-        self.ids.binary_search(&id).is_ok()
-    }
-
-    fn insert(&mut self, id: u64) {
-        if let Err(at) = self.ids.binary_search(&id) {
-            self.ids.insert(at, id);
-        }
+    /// Adopts the IDs of `other`, without forgetting which of them are complete.
+    pub(crate) fn replace_with(&mut self, other: &Self) {
+        self.entries.retain(|id, _| other.entries.contains_key(id));
+        self.add_all(other);
     }
 }
 
 impl BinaryCodec for Imports {
     fn put(&self, out: &mut Vec<u8>) {
-        self.ids.put(out);
+        Vec::from_iter(self.entries.clone()).put(out);
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        let ids: Vec<u64> = BinaryCodec::take(bytes)?;
-        ids.is_sorted_by(|a, b| a < b).then_some(Self { ids }).ok_or(Malformed("import IDs are out of order"))
+        Ok(Self { entries: Vec::<(u64, bool)>::take(bytes)?.into_iter().collect() })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::binary::{decode_exact, encode};
 
-    fn imports(ids: &[u64]) -> Imports {
+    fn imports(complete: &[u64], unfinished: &[u64]) -> Imports {
         let mut imports = Imports::default();
-        ids.iter().for_each(|id| imports.add(*id));
+        complete.iter().chain(unfinished).for_each(|id| imports.add(*id));
+        assert!(complete.iter().all(|id| imports.complete(*id)));
         imports
     }
 
     #[test]
     fn repeated_import_gets_a_new_id() {
-        assert_eq!(imports(&[5, 5, u64::MAX, u64::MAX, 0]).ids, [1, 2, 5, 6, u64::MAX]);
+        assert_eq!(imports(&[], &[5, 5, u64::MAX, u64::MAX, 0]), imports(&[], &[1, 2, 5, 6, u64::MAX]));
     }
 
     #[test]
-    fn oldest_import_that_one_side_lacks_decides_the_rank() {
-        let ranked = [&[1, 2][..], &[1, 3, 4], &[1], &[2], &[]].map(imports);
-        for (at, own) in ranked.iter().enumerate() {
-            assert!(
-                ranked.iter().enumerate().all(|(other_at, other)| own.outranks(other) == (at < other_at))
-            );
-        }
-    }
-
-    #[test]
-    fn unordered_ids_are_malformed() {
-        assert_eq!(decode_exact(&encode(&imports(&[9, 3]))), Ok(imports(&[3, 9])));
-        assert!(decode_exact::<Imports>(&encode(&vec![3_u64, 3])).is_err());
+    fn only_a_replica_that_lacks_a_complete_import_gives_up_an_unfinished_one() {
+        assert!(imports(&[], &[1, 2]).can_replace(&imports(&[1], &[])));
+        assert!(imports(&[1], &[]).can_replace(&imports(&[], &[2])));
+        assert!(!imports(&[1], &[]).can_replace(&imports(&[], &[1, 2])));
+        assert!(!imports(&[], &[1]).can_replace(&imports(&[], &[2])));
+        assert!(!imports(&[1], &[]).can_replace(&imports(&[2], &[])));
     }
 }

@@ -27,6 +27,15 @@ pub fn capture(simulation: &Simulation, level: Option<Level>) -> DefaultGuard {
     tracing::subscriber::set_default(Log { level })
 }
 
+/// Like [`capture`], with the level in `TIDEMARK_CLUSTER_LOG`.
+pub fn capture_as_configured(simulation: &Simulation) -> DefaultGuard {
+    capture(simulation, configured_level())
+}
+
+pub fn configured_level() -> Option<Level> {
+    std::env::var("TIDEMARK_CLUSTER_LOG").ok().map(|level| level.parse().expect("invalid log level"))
+}
+
 /// Returns the first line in which anti-entropy reported that replicas differ.
 pub fn anti_entropy_difference() -> Option<String> {
     DIFFERENCE.take()

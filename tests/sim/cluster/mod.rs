@@ -25,6 +25,7 @@ use crate::node::digest;
 use crate::oracle::random::env_number;
 use faults::Fault;
 use run::{Options, Run};
+pub use log::capture_as_configured;
 pub use world::World;
 
 /// The size of the cluster in fixed scenarios.
@@ -91,7 +92,7 @@ fn run_seeds() {
     let options = Options {
         faults: variable("TIDEMARK_CLUSTER_FAULTS").map(|names| Fault::parse_list(&names)),
         prints_timeline: env_number("TIDEMARK_CLUSTER_TIMELINE", is_replay.into()) != 0,
-        log_level: variable("TIDEMARK_CLUSTER_LOG").map(|level| level.parse().expect("invalid log level")),
+        log_level: log::configured_level(),
     };
     let mut events = BTreeMap::<&str, u64>::new();
     let mut failed_seeds = BTreeMap::<&str, Vec<u64>>::new();
