@@ -142,17 +142,21 @@ fn salvage_applies_a_delete_that_one_donor_has_settled_and_another_has_lost() {
 }
 
 #[test]
-fn merge_keeps_the_imports_of_both_and_prefers_the_older_one() {
-    for (local_id, value) in [(1, 1), (3, 9)] {
-        let [mut local, other] = [1, 2].map(Replica::new);
-        import_as(local_id, &local, &write(1, 1));
-        import_as(2, &other, &write(1, 9));
-        import_as(4, &other, &write(2, 9));
-        assert!(local.repair(&other, true).is_err(), "a rebuild would lose an import");
-        repair(&mut local, &[&other], Repair::Merge);
-        assert_eq!(local.contents(), model_of(&[write(1, value), write(2, 9)]));
-        assert_eq!(local.state(shard()).imports.len(), 3);
-    }
+fn unfinished_import_is_lost_only_to_a_complete_one() {
+    let [mut local, other] = [1, 2].map(Replica::new);
+    import_as(1, &local, &write(1, 1));
+    import_as(2, &other, &write(2, 1));
+    assert!(local.repair(&other, true).is_err());
+    repair(&mut local, &[&other], Repair::Merge);
+    assert_eq!(local.contents(), model_of(&[write(1, 1), write(2, 1)]));
+    assert_eq!(local.state(shard()).imports.len(), 2);
+
+    import_as(3, &other, &write(3, 1));
+    assert_eq!(run(&local.store, local.store.complete_import(shard(), 3)), Ok(false));
+    assert_eq!(run(&other.store, other.store.complete_import(shard(), 3)), Ok(true));
+    assert!(other.repair(&local, true).is_err());
+    assert_eq!(local.repair(&other, true), Ok(true));
+    assert_eq!(local.contents(), model_of(&[write(2, 1), write(3, 1)]));
 }
 
 #[test]

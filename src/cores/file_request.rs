@@ -10,11 +10,15 @@ use tidemark_engine::store::{RestoreRequest, Transfer};
 pub enum FileRequest {
     /// Writes a byte range of an incoming file. `name` is an id that the sender chooses for the file.
     Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
-    /// Installs a fully received file as the oldest file of its shard.
+    /// Installs a fully received file as the oldest file of its shard. Returns the version of the last
+    /// delete in the shard's group before that.
     Install { shard: ShardRef, name: u64, import_id: u64 },
-    /// Adds fully received files to a shard, and returns whether that repaired corruption. The files are
-    /// discarded if it fails.
+    /// Adds fully received files to a shard, or discards them if that fails. Returns the same version as
+    /// [`Install`](Self::Install), and whether it repaired corruption.
     Restore { shard: ShardRef, request: RestoreRequest },
+    /// Records that every owner has an import. Returns the version of the last delete in the shard's group,
+    /// or `None` if the replica lacks the import.
+    CompleteImport { shard: ShardRef, import_id: u64 },
     /// Holds the replica's watermark until [`EndRepair`](Self::EndRepair), and returns its state.
     BeginRepair { shard: ShardRef },
     /// Installs another node's response to [`Export`](Self::Export), whose files were sent under their ids on

@@ -44,7 +44,7 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 26] = [
+const ROUTES: [(&str, &[Method], Route); 27] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -57,6 +57,7 @@ const ROUTES: [(&str, &[Method], Route); 26] = [
     ("/api/v2/query/ast", &[Method::POST], Route::FluxUnsupported),
     ("/data/process_continuous_queries", &[Method::POST], Route::ProcessContinuousQueries),
     ("/move/catalogue", &[Method::GET, Method::POST], Route::Transfer),
+    ("/move/complete", &[Method::POST], Route::Transfer),
     ("/move/fields", &[Method::POST], Route::Transfer),
     ("/move/file", &[Method::GET, Method::POST], Route::Transfer),
     ("/move/files", &[Method::GET], Route::Transfer),

@@ -11,7 +11,8 @@
 //! POST fields?group=&shard=&node=                       proposes field types, returns those in effect
 //! POST file?group=&shard=&node=&name=&offset=           uploads part of a TSM file
 //! POST file?group=&shard=&node=&name=&import=           imports the file without overwriting points
-//! POST restore?group=&shard=&node=                      adds uploaded files, returns whether it repaired any
+//! POST restore?group=&shard=&node=                      adds uploaded files, and may repair the shard
+//! POST complete?group=&shard=&node=&import=             records that all owners have an import
 //! ```
 //! `group` and `shard` are the IDs of a shard group and a shard. `node` is the ID of any node that owns the
 //! shard. `name` is a file's number. `clock` is the hybrid logical clock timestamp that `moment` returned;
@@ -135,6 +136,9 @@ impl Http {
             return Ok(ImportRequest::Restore(
                 binary::decode_exact(&self.read_body(head, body).await?).map_err(malformed)?,
             ));
+        }
+        if path == "complete" {
+            return Ok(ImportRequest::Complete(number_parameter(head, "import")?));
         }
         let name = number_parameter(head, "name")?;
         if head.parameters.find("offset").is_none() {

@@ -1,8 +1,11 @@
 //! Tests a restore into shards that have deletes, newer points or corrupt files.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use crate::backup::{stdout_of_success, tidemarkd};
 use crate::cluster::three_nodes;
 use crate::support::points::{assert_points, execute, node_with, write};
+use crate::support::proxy;
 use crate::support::repository::{Fault, Repository, find_files, path_str};
 
 const POINTS: &[&str] =
@@ -99,6 +102,26 @@ fn restore_gives_every_replica_the_same_points() {
             stored.sort_unstable();
             assert_eq!(stored, expected, "{database} on node {}", at + 1);
         }
+    }
+}
+
+#[test]
+fn delete_between_two_owners_leaves_the_replicas_equal() {
+    let (mut nodes, repository) = (three_nodes(), Repository::new());
+    execute(&nodes[0], "CREATE DATABASE d WITH REPLICATION 3");
+    write(&nodes[0], "d", &["m v=1 1"]);
+    repository.snapshot(&nodes[0], "");
+    let (client, installs) = (nodes[0].client(), AtomicUsize::new(0));
+    let address = proxy::start(client.address.to_string(), move |request| {
+        if request.starts_with(b"POST /move/restore") && installs.fetch_add(1, Ordering::Relaxed) == 1 {
+            assert!(!client.query("d", "DELETE FROM m").contains("error"));
+        }
+    });
+    repository.run(&format!("restore -host {address}")).succeeds();
+    nodes.iter_mut().for_each(|node| node.kill());
+    for node in &nodes {
+        let export = stdout_of_success(&tidemarkd(node, &["inspect", "export", "-db", "d"]));
+        assert!(export.contains("m v=1 "), "{export}");
     }
 }
 

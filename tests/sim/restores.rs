@@ -9,7 +9,8 @@ use tidemark::cores::{CoreReply, CoreRequest, FileRequest};
 use tidemark::write::Consistency;
 use tidemark_engine::codec::CompressionTier;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::{Column, FieldType, SeriesKey, ShardRef, Value};
+use tidemark_engine::model::binary::decode_exact;
+use tidemark_engine::model::{Column, FieldType, SeriesKey, ShardRef, Value, Version};
 use tidemark_engine::store::RestoreRequest;
 use tidemark_engine::tsm::TsmWriter;
 use tidemark_query::result::Cell;
@@ -21,7 +22,7 @@ use crate::oracle::random::env_number;
 use crate::outages::node;
 use crate::repair::simulate_cluster;
 
-/// The number of timestamps. All points are in one series, and their value is their timestamp.
+/// The number of timestamps. All points are in one series, and each write or restore has its own value.
 const TIMES: i64 = 40;
 
 /// Covers a missing import being fetched, and two checks of anti-entropy.
@@ -31,9 +32,8 @@ struct Scenario {
     world: Rc<World>,
     shard: ShardRef,
     owners: Vec<usize>,
-    /// For each timestamp, whether it must have a point. Not listed if an interrupted restore leaves it open.
-    expected: BTreeMap<i64, bool>,
-    imports: u64,
+    /// The values that each timestamp may have. An interrupted restore allows several.
+    allowed: BTreeMap<i64, BTreeSet<Option<i64>>>,
     steps: Vec<String>,
 }
 
@@ -44,60 +44,78 @@ impl Scenario {
         }
         let first = node(&world, 0);
         first.query(0, &format!("CREATE DATABASE db WITH REPLICATION {replicas}")).await.expect("failed");
-        first.write_with_consistency(Consistency::All, 0, "m v=0i 0").await.expect("write failed");
+        first.write_with_consistency(Consistency::All, 0, "m v=-1i 0").await.expect("write failed");
         sleep(&world, 5).await;
         let meta = first.cores().view().current();
         let group = meta.retention_policy("db", "").and_then(|policy| policy.group_at(0)).expect("no group");
         let shard =
             ShardRef { group: group.id, shard: group.shard_for(SeriesKey::build(b"m", &[]).hash()).id };
-        let (owners, expected) = (owners(&world), (0..TIMES).map(|time| (time, time == 0)).collect());
-        Self { world, shard, owners, expected, imports: 0, steps: Vec::new() }
+        let allowed = (0..TIMES).map(|time| (time, [(time == 0).then_some(-1)].into())).collect();
+        Self { owners: owners(&world), world, shard, allowed, steps: Vec::new() }
+    }
+
+    /// Records a step, and returns its number.
+    fn begin(&mut self, step: String) -> i64 {
+        self.steps.push(format!("{}: {step}", self.steps.len()));
+        self.steps.len() as i64 - 1
+    }
+
+    async fn send(&self, owner: usize, request: FileRequest) -> Option<Vec<u8>> {
+        match node(&self.world, owner).cores().call(0, CoreRequest::File(request)).await {
+            Ok(CoreReply::File(response)) => response.ok(),
+            _ => None,
+        }
     }
 
     /// Restores points to the owners `reached`, which may be fewer than all.
     async fn restore(&mut self, times: Range<i64>, reached: &[usize], replace: bool) {
-        self.steps.push(format!("restore {times:?} to {reached:?}, replace: {replace}"));
-        self.imports += 1;
-        let (shard, name, bytes) = (self.shard, self.imports, file_with(times.clone()).await);
+        let value = self.begin(format!("restore {times:?} to {reached:?}, replace: {replace}"));
+        let (shard, import_id, bytes) =
+            (self.shard, (value as u64 + 1) << 20, file_with(times.clone(), value).await);
         let mut is_complete = reached.len() == self.owners.len();
         for owner in reached {
-            let import_id = self.imports << 20;
-            let request = RestoreRequest { uploads: vec![name], import_id, replace, ..Default::default() };
-            let install = match replace || name % 2 == 0 {
+            let (name, uploads) = (import_id, vec![import_id]);
+            let request = RestoreRequest { uploads, import_id, replace, ..RestoreRequest::default() };
+            let install = match replace || value % 2 == 0 {
                 true => FileRequest::Restore { shard, request },
                 false => FileRequest::Install { shard, name, import_id },
             };
-            for request in [FileRequest::Put { shard, name, offset: 0, bytes: bytes.clone() }, install] {
-                let reply = node(&self.world, *owner).cores().call(0, CoreRequest::File(request)).await;
-                is_complete &= matches!(reply, Ok(CoreReply::File(Ok(_))));
+            self.send(*owner, FileRequest::Put { shard, name, offset: 0, bytes: bytes.clone() }).await;
+            is_complete &= self.send(*owner, install).await.is_some();
+        }
+        for owner in reached {
+            if is_complete {
+                let response = self.send(*owner, FileRequest::CompleteImport { shard, import_id }).await;
+                is_complete =
+                    response.is_some_and(|it| matches!(decode_exact::<Option<Version>>(&it), Ok(Some(_))));
             }
         }
-        assert!(is_complete || reached.len() < self.owners.len(), "a restore failed: {:#?}", self.steps);
-        match is_complete {
-            true => self.expected.extend(times.map(|time| (time, true))),
-            false => self.expected.retain(|time, is_present| *is_present || !times.contains(time)),
+        for (_, allowed) in self.allowed.range_mut(times) {
+            if replace || allowed.contains(&None) {
+                allowed.retain(|other| !is_complete || !replace && other.is_some());
+                allowed.insert(Some(value));
+            }
         }
     }
 
     async fn delete(&mut self, times: Range<i64>, through: usize) {
         let text = format!("DELETE FROM m WHERE time >= {} AND time < {}", times.start, times.end);
         node(&self.world, through).query(0, &text).await.expect("delete failed");
-        self.steps.push(text);
-        self.expected.extend(times.map(|time| (time, false)));
+        self.begin(text);
+        self.allowed.extend(times.map(|time| (time, [None].into())));
     }
 
     async fn write(&mut self, time: i64, through: usize) {
-        let (line, node) = (format!("m v={time}i {time}"), node(&self.world, through));
-        match node.write_with_consistency(Consistency::All, 0, &line).await {
-            Ok(()) => _ = self.expected.insert(time, true),
-            Err(_) => _ = self.expected.remove(&time),
-        }
-        self.steps.push(line);
+        let (value, node) = (self.begin(format!("write {time}")), node(&self.world, through));
+        let result = node.write_with_consistency(Consistency::All, 0, &format!("m v={value}i {time}")).await;
+        let allowed = self.allowed.entry(time).or_default();
+        allowed.retain(|_| result.is_err());
+        allowed.insert(Some(value));
     }
 
     /// Restarts a node, with the data and WAL directories of `snapshot` if there is one.
     async fn restart(&mut self, index: usize, snapshot: Option<&SimDisk>) {
-        self.steps.push(format!("restart {index}, rolled back: {}", snapshot.is_some()));
+        self.begin(format!("restart {index}, rolled back: {}", snapshot.is_some()));
         self.world.kill(index, true);
         if let Some(snapshot) = snapshot {
             let disk = self.world.disk(index).with_paths_from(snapshot, |path| !path.starts_with("journal"));
@@ -110,17 +128,21 @@ impl Scenario {
     /// and equal.
     async fn check(&self) -> bool {
         let mut responses = Vec::new();
-        for index in 0..NODES {
+        for index in (0..NODES).filter(|index| self.world.running(*index).is_some()) {
             let result = node(&self.world, index).query(0, "SELECT v FROM m").await;
             let Some(result) = result.ok().filter(|result| result.messages.is_empty()) else { continue };
-            let rows = result.series.iter().flat_map(|it| (0..it.rows()).map(|row| it.values[0].get(row)));
-            let time_of = |cell| if let Cell::Time(time) = cell { time } else { panic!("a row has no time") };
-            let times: BTreeSet<i64> = rows.map(time_of).collect();
-            let wrong = self.expected.iter().find(|(time, is_present)| times.contains(time) != **is_present);
-            assert_eq!(wrong, None, "node {index} returned {times:?} after {:#?}", self.steps);
-            responses.push(times);
+            let rows = result.series.iter().flat_map(|it| (0..it.rows()).map(move |row| (&it.values, row)));
+            let points = rows.map(|(columns, row)| match (columns[0].get(row), columns[1].get(row)) {
+                (Cell::Time(time), Cell::Integer(value)) => (time, value),
+                cells => panic!("unexpected row {cells:?}"),
+            });
+            let points: BTreeMap<i64, i64> = points.collect();
+            let wrong =
+                self.allowed.iter().find(|(time, allowed)| !allowed.contains(&points.get(time).copied()));
+            assert_eq!(wrong, None, "node {index} returned {points:?} after {:#?}", self.steps);
+            responses.push(points);
         }
-        responses.len() == NODES && responses.iter().all(|times| *times == responses[0])
+        responses.len() == NODES && responses.iter().all(|points| *points == responses[0])
     }
 
     async fn check_convergence(&self) {
@@ -139,6 +161,9 @@ impl Scenario {
         let pick = |random: &mut Random, from: &[usize]| from[random.below(from.len() as u64) as usize];
         let (owners, mut snapshots) = (self.owners.clone(), Vec::new());
         let victim = pick(random, &owners);
+        // A node that is down stops the watermark, so that all writes keep their versions.
+        let stopped = (0..NODES).find(|index| !owners.contains(index)).filter(|_| random.below(2) == 0);
+        stopped.iter().for_each(|index| self.world.kill(*index, false));
         for _ in 0..12 {
             snapshots.push(self.world.disk(victim).durable_copy());
             let start = random.below(TIMES as u64) as i64;
@@ -158,7 +183,7 @@ impl Scenario {
                     }
                 }
                 _ => {
-                    self.steps.push("wait".to_owned());
+                    self.begin("wait".to_owned());
                     sleep(&self.world, random.below(40)).await;
                 }
             }
@@ -166,13 +191,16 @@ impl Scenario {
             sleep(&self.world, random.below(3)).await;
             self.check().await;
         }
+        if let Some(index) = stopped {
+            self.restart(index, None).await;
+        }
         self.check_convergence().await;
     }
 }
 
-async fn file_with(times: Range<i64>) -> Vec<u8> {
+async fn file_with(times: Range<i64>, value: i64) -> Vec<u8> {
     let (disk, mut column) = (SimDisk::new(0), Column::empty(FieldType::Integer));
-    times.clone().for_each(|time| column.push(Some(&Value::Integer(time))));
+    times.clone().for_each(|_| column.push(Some(&Value::Integer(value))));
     let written = async {
         let mut writer = TsmWriter::create(&disk, "file.tsm", CompressionTier::Hot).await?;
         writer.begin_series(b"m")?;
@@ -185,17 +213,17 @@ async fn file_with(times: Range<i64>) -> Vec<u8> {
 }
 
 #[test]
-fn replica_that_swaps_one_import_for_another_gets_both() {
+fn interrupted_restore_does_not_hide_the_loss_of_a_complete_one() {
     simulate_cluster(async |world| {
         let mut scenario = Scenario::start(world, 2).await;
         let owners = scenario.owners.clone();
         let snapshot = scenario.world.disk(owners[0]).durable_copy();
-        scenario.restore(1..10, &owners, false).await;
+        scenario.restore(0..10, &owners, true).await;
         scenario.restart(owners[0], Some(&snapshot)).await;
-        scenario.restore(10..20, &owners[..1], false).await;
-        scenario.check().await;
-        scenario.restore(20..30, &owners[..1], false).await;
-        scenario.expected.extend((10..30).map(|time| (time, true)));
+        for times in [10..20, 20..30] {
+            scenario.restore(times, &owners[..1], false).await;
+            scenario.check().await;
+        }
         sleep(&scenario.world, 40).await;
         assert!(scenario.check().await);
     });

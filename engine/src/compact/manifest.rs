@@ -23,7 +23,8 @@
 //!     per file: u8 has versions, [min version, max version], floor version
 //!     watermark version
 //! coverage section
-//!     coverage, required coverage, varint import count, ascending varint import IDs, varint base
+//!     coverage, required coverage, varint import count; per import: varint ID, u8 is complete
+//!     varint base
 //! ```
 
 use crate::checksum;

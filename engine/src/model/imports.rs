@@ -62,7 +62,10 @@ impl Imports {
     }
 
     pub(crate) fn add_all(&mut self, other: &Self) {
-        other.entries.iter().for_each(|(id, is_complete)| *self.entries.entry(*id).or_default() |= is_complete);
+        other
+            .entries
+            .iter()
+            .for_each(|(id, is_complete)| *self.entries.entry(*id).or_default() |= is_complete);
     }
 
     /// Adopts the IDs of `other`, without forgetting which of them are complete.

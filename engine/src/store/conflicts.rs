@@ -3,8 +3,8 @@
 //!
 //! 1. The higher version wins, if it is at or above the watermarks. Older versions may have been dropped.
 //! 2. The value of a stale replica loses.
-//! 3. The value with the higher [`Certainty`] wins. That of a replica that lacks an import is at most likely,
-//!    and loses a tie, because the import may have replaced it.
+//! 3. The value with the higher [`Certainty`] wins. That of a replica that lacks an import is capped at
+//!    [`Certainty::Likely`], and loses a tie, because the import may have replaced it.
 //! 4. The value with the higher type and bits wins.
 
 use super::digest::value_bits;
@@ -18,7 +18,7 @@ use crate::model::{Column, Field, Rows};
 pub(super) enum Completeness {
     /// It may lack writes and deletes whose versions are gone.
     Stale,
-    /// It has all settled writes and deletes, but its imports are outranked by those of another replica.
+    /// It has all settled writes and deletes, but lacks an import of a replica that could replace it.
     LacksImport,
     Complete,
 }

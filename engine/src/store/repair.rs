@@ -188,7 +188,9 @@ impl<D: Disk> Store<D> {
             state.conflicts_with(&source_saved.coverage) || source_state.conflicts_with(&saved.coverage);
         let may_lose_imports = state.is_stale(source.watermark.0, source_saved)
             || is_diverged && !state.imports.contains_all(&source_saved.imports);
-        if state.imports != *imports || !source_saved.imports.contains_all(imports) && !may_lose_imports {
+        if !state.imports.has_same_ids(imports)
+            || !source_saved.imports.can_replace(&state.imports) && !may_lose_imports
+        {
             return Err(refusal("it may lack a file that was imported here"));
         }
         if source_state.watermark < state.watermark && source_state.is_stale(state.watermark, &saved) {
@@ -226,7 +228,8 @@ impl<D: Disk> Store<D> {
         saved.coverage = source_saved.coverage.clone();
         saved.coverage.add_all(&local_only);
         saved.required.add_all(&source_saved.required);
-        (saved.imports, saved.base) = (source_saved.imports.clone(), saved.base.max(source_saved.base));
+        saved.imports.replace_with(&source_saved.imports);
+        saved.base = saved.base.max(source_saved.base);
         manifest.coverage = Some(saved);
         self.commit_repair(shard, &file_set, manifest).await?;
         shard.update_replica(|replica| replica.set_corrupt(false));

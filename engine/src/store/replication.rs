@@ -84,6 +84,7 @@ impl<D: Disk> Store<D> {
         Some(ReplicaChanges { states, cursor, is_complete, fenced_until, newest })
     }
 
+    /// Returns the state of a replica, after loading its manifest and replaying the WAL.
     pub async fn replica_state(&self, shard: ShardRef) -> Result<ReplicaState> {
         self.wait_for_wal_replay().await?;
         let shard = self.writable_shard(shard)?;

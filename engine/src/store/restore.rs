@@ -103,6 +103,20 @@ impl<D: Disk> Store<D> {
         }
     }
 
+    /// Durably records that an import has reached every owner. Returns false if this replica lacks it.
+    pub async fn complete_import(&self, shard: ShardRef, import_id: u64) -> Result<bool> {
+        self.wait_for_wal_replay().await?;
+        let (inner, shard) = (&*self.0, self.writable_shard(shard)?);
+        let _guard = inner.shard_files_lock.lock().await;
+        let file_set = shard.file_set(&inner.disk, &inner.block_cache).await?;
+        let mut manifest = (*file_set.manifest).clone();
+        let saved = shard.replica().map(|replica| replica.save_to(&mut manifest, false));
+        if !saved.is_some_and(|saved| saved.imports.complete(import_id)) {
+            return Ok(false);
+        }
+        self.stop_on_write_error(self.replace_files(&shard, &file_set, manifest).await).map(|()| true)
+    }
+
     async fn add_uploads(
         &self,
         shard: &Rc<Shard<D>>,

@@ -215,9 +215,12 @@ fn imports_of(manifest: &Manifest) -> Imports {
 fn completeness(local: Imports, sources: &[Source]) -> Vec<Completeness> {
     let sources = sources.iter().map(|source| (!source.is_stale).then(|| imports_of(&source.manifest)));
     let replicas: Vec<Option<Imports>> = [Some(local)].into_iter().chain(sources).collect();
+    let supersedes = |other: &Imports, own: &Imports| other.can_replace(own) && !own.can_replace(other);
     let of = |replica: &Option<Imports>| match replica {
         None => Completeness::Stale,
-        Some(own) if replicas.iter().flatten().any(|other| other.outranks(own)) => Completeness::LacksImport,
+        Some(own) if replicas.iter().flatten().any(|other| supersedes(other, own)) => {
+            Completeness::LacksImport
+        }
         Some(_) => Completeness::Complete,
     };
     replicas.iter().map(of).collect()

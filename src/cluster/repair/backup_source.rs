@@ -8,8 +8,8 @@
 //! 3. [`read`] fetches those files from that replica.
 //!
 //! [`RpcMethod::ImportFiles`]: the request is the shard ID, the shard group ID and an [`ImportRequest`],
-//! tagged with a `u8` (0 `Fields`, 1 `Chunk`, 2 `Finish`, 3 `Restore`). The response is encoded like that of
-//! [`RpcMethod::ShardFiles`].
+//! tagged with a `u8` (0 `Fields`, 1 `Chunk`, 2 `Finish`, 3 `Restore`, 4 `Complete`). The response is encoded
+//! like that of [`RpcMethod::ShardFiles`].
 
 use std::time::Duration;
 
@@ -56,6 +56,8 @@ pub(crate) enum ImportRequest {
     },
     /// Installs several files at once, in place of a `Finish` for each.
     Restore(RestoreRequest),
+    /// Records that every owner has installed the import with this ID.
+    Complete(u64),
 }
 
 impl BinaryCodec for ImportRequest {
@@ -79,6 +81,10 @@ impl BinaryCodec for ImportRequest {
                 out.push(3);
                 request.put(out);
             }
+            Self::Complete(import_id) => {
+                out.push(4);
+                import_id.put(out);
+            }
         }
     }
 
@@ -92,6 +98,7 @@ impl BinaryCodec for ImportRequest {
             },
             2 => Self::Finish { name: BinaryCodec::take(bytes)?, import_id: BinaryCodec::take(bytes)? },
             3 => Self::Restore(BinaryCodec::take(bytes)?),
+            4 => Self::Complete(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("unknown import request")),
         })
     }
@@ -269,6 +276,7 @@ async fn import_locally(cores: &Cores, shard: ShardRef, import_request: ImportRe
         ImportRequest::Chunk { name, offset, bytes } => FileRequest::Put { shard, name, offset, bytes },
         ImportRequest::Finish { name, import_id } => FileRequest::Install { shard, name, import_id },
         ImportRequest::Restore(request) => FileRequest::Restore { shard, request },
+        ImportRequest::Complete(import_id) => FileRequest::CompleteImport { shard, import_id },
     };
     let core = local_core(cores, shard.shard, shard.group).ok_or(Error::Closed)?;
     cores.run_file_request(core, request).await

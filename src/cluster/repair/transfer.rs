@@ -74,7 +74,8 @@ pub(super) async fn merge(
             decode_exact::<Option<Transfer>>(&response).map_err(|malformed| malformed.0.to_owned())
         });
         if !matches!(union, Ok(Some(_))) {
-            // Either one may have a corrupt file that it does not know about. The next attempt repeats this.
+            // Either one may have a corrupt file that it does not know about. Errors are ignored,
+            // because the next merge asks again.
             let _ = replica.run_locally(FileRequest::Verify { shard }).await;
             let _ = replica.call(ShardFilesOp::Verify).await;
         }

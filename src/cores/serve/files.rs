@@ -15,7 +15,8 @@ use tidemark_runtime::Priority;
 use super::Server;
 use crate::cores::file_request::{FileRequest, READ_BYTES_MAX};
 
-/// How long an import waits for the replica to apply earlier deletes, and how often it checks.
+/// How long an import waits for the replica to apply earlier deletes, and how often it checks. The wait must
+/// be well below the timeout of the request.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -27,8 +28,14 @@ impl<D: Disk> Server<D> {
             }
             FileRequest::Install { shard, name, import_id } => {
                 self.verify_and_register_fields(shard, name).await?;
-                self.wait_for_deletes(shard).await?;
+                let last_delete = self.wait_for_deletes(shard).await?;
                 self.store.import_as_oldest(shard, name, import_id).await?;
+                return Ok(binary::encode(&last_delete));
+            }
+            FileRequest::CompleteImport { shard, import_id } => {
+                let has_import = self.store.complete_import(shard, import_id).await?;
+                self.cores.catch_up().await;
+                return Ok(binary::encode(&has_import.then_some(self.last_delete(shard)?)));
             }
             FileRequest::Restore { shard, request } => {
                 let restored = self.restore(shard, request.clone()).await;
@@ -71,8 +78,7 @@ impl<D: Disk> Server<D> {
                 return Ok(binary::encode(&self.store.unite(shard, &source, token).await?));
             }
             FileRequest::Salvage { shard, donors } => {
-                let meta = self.cores.view().current();
-                let last_delete = meta.live_group(shard.group).ok_or(Error::Closed)?.last_delete;
+                let last_delete = self.last_delete(shard)?;
                 let token = self.cores.runtime().random();
                 let salvaged = self.store.salvage(shard, &donors, last_delete, token);
                 return Ok(binary::encode(&salvaged.await?));
@@ -133,9 +139,13 @@ impl<D: Disk> Server<D> {
         Ok(())
     }
 
-    /// Waits until the replica has applied the shard's deletes. One that it caught up with after an import
-    /// would remove the imported rows, on this replica only.
-    async fn wait_for_deletes(&self, shard: ShardRef) -> Result<()> {
+    fn last_delete(&self, shard: ShardRef) -> Result<Version> {
+        Ok(self.cores.view().current().live_group(shard.group).ok_or(Error::Closed)?.last_delete)
+    }
+
+    /// Waits until the replica has applied the shard's deletes, and returns the last. One that it caught up
+    /// with after an import would remove the imported rows, on this replica only.
+    async fn wait_for_deletes(&self, shard: ShardRef) -> Result<Version> {
         self.cores.catch_up().await;
         let deadline_ns = self.cores.runtime().monotonic_ns() + DELETE_TIMEOUT.as_nanos() as u64;
         loop {
@@ -149,20 +159,22 @@ impl<D: Disk> Server<D> {
                 })
             };
             if !meta.databases.iter().any(|database| lacks_delete(database)) {
-                return Ok(());
+                return self.last_delete(shard);
             }
             if self.cores.runtime().monotonic_ns() >= deadline_ns {
-                return Err(Error::Invalid("the replica has not yet applied a delete; try again".to_owned()));
+                return Err(Error::Invalid(
+                    "the replica lacks an earlier delete; start or remove any node that is down".to_owned(),
+                ));
             }
             self.cores.runtime().sleep(DELETE_POLL_INTERVAL).await;
         }
     }
 
-    async fn restore(&self, shard: ShardRef, mut request: RestoreRequest) -> Result<bool> {
+    async fn restore(&self, shard: ShardRef, mut request: RestoreRequest) -> Result<(Version, bool)> {
         for upload in &request.uploads {
             self.verify_and_register_fields(shard, *upload).await?;
         }
-        self.wait_for_deletes(shard).await?;
+        let last_delete = self.wait_for_deletes(shard).await?;
         let meta = self.cores.view().current();
         let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
         // Another replica may have rows that the backup lacks, so it is the better source for a repair.
@@ -175,7 +187,7 @@ impl<D: Disk> Server<D> {
                  are kept in quarantine/, are lost"
             );
         }
-        Ok(is_repaired)
+        Ok((last_delete, is_repaired))
     }
 
     /// Verifies an incoming file and registers its fields. A type conflict does not reject the file, because

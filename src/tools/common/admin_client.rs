@@ -11,15 +11,14 @@ use std::time::{Duration, Instant};
 
 use tidemark_cli::errln;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec};
+use tidemark_engine::model::{NodeId, Version};
 use tidemark_engine::store::RestoreRequest;
 use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
 
 use super::request_failure;
-use super::units::now_ns;
 use crate::{Result, failed_to};
 
 /// Bytes uploaded per request.
@@ -28,6 +27,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Attempts per request. With exponential backoff, the pauses add up to about 50 seconds.
 const MAX_ATTEMPTS: u32 = 10;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Attempts to get a file to all owners of a shard without a delete in between.
+const IMPORT_ATTEMPTS: u32 = 3;
 
 /// Time allowed for a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -153,10 +155,38 @@ impl AdminClient {
         Ok(accepted)
     }
 
-    /// Returns an ID for all owners of a shard to record an import under: the time in milliseconds, followed
-    /// by 20 random bits.
-    pub(crate) fn new_import_id() -> u64 {
-        (now_ns() as u64 / 1_000_000) << 20 | RandomState::new().hash_one(0) >> 44
+    /// Calls `install` with each owner of a shard and an import ID, and then marks the import as complete.
+    /// `install` returns the last delete that the owner had applied, or `None` if it runs release 7031218.
+    ///
+    /// Starts over if a delete came in between, because the owners may have applied the two in different
+    /// orders, or if an owner has lost the import.
+    pub(crate) fn import_on_all_owners(
+        &self,
+        group: &ShardGroupInfo,
+        shard: &ShardInfo,
+        mut install: impl FnMut(NodeId, u64) -> Result<Option<Version>>,
+    ) -> Result<()> {
+        for _ in 0..IMPORT_ATTEMPTS {
+            let (import_id, mut before) = (RandomState::new().hash_one(shard.id), None);
+            for owner in &shard.owners {
+                before = before.or(install(owner.node, import_id)?);
+            }
+            if before.is_none() || shard.owners.len() == 1 {
+                return Ok(());
+            }
+            let mut is_consistent = true;
+            for owner in &shard.owners {
+                let (replica, parameters) =
+                    (ShardReplica::new(group, shard, owner.node), [("import", import_id)]);
+                let response =
+                    replica.request(&self.connection, "POST", "complete", &parameters, Some(&[]))?;
+                is_consistent &= decode_response::<Option<Version>>(&response)? == before;
+            }
+            if is_consistent {
+                return Ok(());
+            }
+        }
+        Err("its replicas may differ, because deletes kept arriving; stop them and try again".to_owned())
     }
 
     /// Uploads a file to every owner of the shard. `upload_id` identifies the upload across its requests.
@@ -167,13 +197,13 @@ impl AdminClient {
         upload_id: u64,
         path: &Path,
     ) -> Result<()> {
-        let parameters = [("name", upload_id), ("import", Self::new_import_id())];
-        for owner in &shard.owners {
-            let replica = ShardReplica::new(group, shard, owner.node);
+        self.import_on_all_owners(group, shard, |owner, import_id| {
+            let replica = ShardReplica::new(group, shard, owner);
             self.upload(replica, upload_id, path)?;
-            replica.request(&self.connection, "POST", "file", &parameters, Some(&[]))?;
-        }
-        Ok(())
+            let parameters = [("name", upload_id), ("import", import_id)];
+            let response = replica.request(&self.connection, "POST", "file", &parameters, Some(&[]))?;
+            (!response.is_empty()).then(|| decode_response(&response)).transpose()
+        })
     }
 
     /// Uploads a file to a replica, which does not use it yet.
@@ -190,8 +220,9 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Makes a replica add uploaded files. Returns whether that repaired corruption.
-    pub(crate) fn restore(&self, replica: ShardReplica, request: &RestoreRequest) -> Result<bool> {
+    /// Makes a replica add uploaded files. Returns the last delete before that, and whether it repaired
+    /// corruption.
+    pub(crate) fn restore(&self, replica: ShardReplica, request: &RestoreRequest) -> Result<(Version, bool)> {
         decode_response(&replica.request(
             &self.connection,
             "POST",

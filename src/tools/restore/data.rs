@@ -11,7 +11,7 @@ use tidemark_cli::outln;
 use tidemark_engine::compact::offline::{RowReader, compact_to_single_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardRef, TimeRange, series_key};
+use tidemark_engine::model::{NodeId, ShardRef, TimeRange, Version, series_key};
 use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
@@ -91,11 +91,10 @@ impl GroupRestore<'_> {
             && outcome.source_problems.is_empty();
         for (shard, files) in group.shards.iter().zip(files).filter(|(_, files)| !files.is_empty()) {
             let request = RestoreRequest {
-                uploads: Vec::new(),
-                import_id: AdminClient::new_import_id(),
                 replace: self.replace,
                 repair: is_whole,
                 backed_up: self.backed_up_files(parts, shard),
+                ..RestoreRequest::default()
             };
             match self.send(group, shard, &files, &request) {
                 Ok(values) => outcome.values += values,
@@ -175,21 +174,23 @@ impl GroupRestore<'_> {
                 );
             }
         }
-        for owner in &shard.owners {
-            if self.send_with_retries(group, shard, owner.node, files, request)? {
+        self.target.import_on_all_owners(group, shard, |owner, import_id| {
+            let request = RestoreRequest { import_id, ..request.clone() };
+            let (last_delete, is_repaired) = self.send_with_retries(group, shard, owner, files, &request)?;
+            if is_repaired {
                 outln!(
                     "note: shard {} had corrupt files and is readable again. Points that were only in their \
                      unreadable parts are lost, and the values that those points overwrote can reappear \
-                     unless -replace is given; see quarantine/ in the data directory of node {}",
-                    shard.id,
-                    owner.node
+                     unless -replace is given; see quarantine/ in the data directory of node {owner}",
+                    shard.id
                 );
             }
-        }
+            Ok(Some(last_delete))
+        })?;
         Ok(values)
     }
 
-    /// Returns whether the replica was corrupt and has been repaired from the files.
+    /// Returns the response to [`AdminClient::restore`].
     fn send_with_retries(
         &self,
         group: &ShardGroupInfo,
@@ -197,7 +198,7 @@ impl GroupRestore<'_> {
         owner: NodeId,
         files: &[PathBuf],
         request: &RestoreRequest,
-    ) -> Result<bool> {
+    ) -> Result<(Version, bool)> {
         let (replica, mut failures) = (ShardReplica::new(group, shard, owner), 0);
         loop {
             // Random IDs keep concurrent restores apart.
@@ -205,7 +206,7 @@ impl GroupRestore<'_> {
             files.iter().zip(&uploads).try_for_each(|(path, id)| self.target.upload(replica, *id, path))?;
             let request = RestoreRequest { uploads, ..request.clone() };
             let error = match self.target.restore(replica, &request) {
-                Ok(is_repaired) => return Ok(is_repaired),
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             match (AdminClient::is_corruption(&error), REPAIR_WAIT_SECONDS.get(failures)) {

@@ -243,6 +243,10 @@ impl<'a> Restore<'a> {
         let ranges = ranges.filter(|it| meta.retention_policy(&it.database, &it.policy).is_some());
         ensure_shard_groups(target, &ranges.collect::<Vec<_>>())?;
         let (mut meta, mut point) = wait_for_replicas(target)?;
+        if self.args.replace && is_lagging(&meta, &point) {
+            // Replicas take longer than one wait to settle an interrupted restore.
+            (meta, point) = wait_for_replicas(target)?;
+        }
         let (repository, request, replace) = (self.repository, &self.request, self.args.replace);
         let restore =
             GroupRestore { repository, target, cluster_id: meta.cluster_id, request, replace, temp_parent };

@@ -6,6 +6,7 @@ pub mod network;
 pub mod node;
 pub mod points;
 pub mod ports;
+pub mod proxy;
 pub mod receiver;
 pub mod repository;
 pub mod volume;

@@ -24,8 +24,8 @@ use std::rc::Rc;
 use crate::node::digest;
 use crate::oracle::random::env_number;
 use faults::Fault;
-use run::{Options, Run};
 pub use log::capture_as_configured;
+use run::{Options, Run};
 pub use world::World;
 
 /// The size of the cluster in fixed scenarios.

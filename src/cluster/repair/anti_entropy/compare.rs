@@ -43,8 +43,9 @@ impl History {
         let contexts = || digests.iter().flat_map(|(_, digest)| [&digest.before, &digest.after]);
         let imports = contexts().map(|context| &context.imports).next();
         let is_complete = |digest: &Digest| digest.ranges.len() == DIGEST_RANGES;
-        if contexts().any(|context| context.is_unsound || Some(&context.imports) != imports)
-            || !digests.iter().all(|(_, digest)| is_complete(digest))
+        if contexts().any(|context| {
+            context.is_unsound || imports.is_some_and(|first| !first.has_same_ids(&context.imports))
+        }) || !digests.iter().all(|(_, digest)| is_complete(digest))
         {
             return Outcome::Postponed;
         }

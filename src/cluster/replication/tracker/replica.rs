@@ -293,17 +293,18 @@ impl TrackedReplica {
                 Some(Repair::CatchUp(peer.node))
             } else if !local.state.imports.contains_all(&peer.state.imports)
                 && !peer.state.is_corrupt
-                && (has_waited(IMPORT_WAIT_NS) || is_empty && backlog?.caught_up_with.is_none())
+                && (has_waited(IMPORT_WAIT_NS)
+                    || local.state.imports.lacks_complete(&peer.state.imports)
+                    || is_empty && backlog?.caught_up_with.is_none())
             {
-                // A rebuild would lose what only the local replica has, and a joining peer may lack.
-                match peer.state.imports.contains_all(&local.state.imports) && !peer.is_joining {
-                    true => rebuild(RebuildCause::MissingImport),
-                    false => {
-                        let is_possible = local.can_merge_with(peer)
-                            && corruption.is_none_or(|found| found.should_merge_with(local, peer));
-                        is_possible.then_some(Repair::Merge(peer.node))
-                    }
+                // A joining peer may lack rows, so it is never the source of a rebuild.
+                if peer.state.imports.can_replace(&local.state.imports) && !peer.is_joining {
+                    return rebuild(RebuildCause::MissingImport);
                 }
+                let should_merge = local.can_merge_with(peer)
+                    && !local.state.imports.can_replace(&peer.state.imports)
+                    && corruption.is_none_or(|found| found.should_merge_with(local, peer));
+                should_merge.then_some(Repair::Merge(peer.node))
             } else {
                 let should_merge =
                     corruption?.should_merge_with(local, peer) && !owners.iter().any(can_replace);

@@ -24,7 +24,7 @@ pub(super) fn is_possible(local: &Owner<'_>, owners: &[Owner<'_>]) -> bool {
     owners.iter().all(|owner| {
         owner.is_in_step
             && !owner.is_joining
-            && owner.state.imports == local.state.imports
+            && owner.state.imports.has_same_ids(&local.state.imports)
             && owners.iter().all(|other| owner.state.watermark >= other.state.base)
             && (owner.node == local.node || !local.diverges_from(owner))
     })

@@ -300,6 +300,19 @@ fn replicas_that_lack_an_import_each_are_stale_until_they_merge() {
     assert_eq!(cluster.steps(2).1, [Repair::Merge(NodeId(2))]);
 }
 
+#[test]
+fn replica_that_lacks_a_complete_import_is_rebuilt_at_once() {
+    for (complete, repairs) in
+        [(1, vec![Repair::Rebuild(NodeId(2), RebuildCause::MissingImport)]), (0, vec![])]
+    {
+        let mut cluster = Cluster::new(2);
+        (0..2).for_each(|at| cluster.nodes[at].state.imports.add(at as u64 + 1));
+        cluster.nodes[complete].state.imports.complete(complete as u64 + 1);
+        assert_eq!(cluster.steps(2).1, repairs);
+        assert_eq!(cluster.steps(40).1, []);
+    }
+}
+
 /// Starts a delete with this timestamp, and returns its ID.
 fn start_delete(cluster: &mut Cluster, timestamp: u64) -> u64 {
     let target = DeleteTarget {
