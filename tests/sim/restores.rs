@@ -219,6 +219,7 @@ fn interrupted_restore_does_not_hide_the_loss_of_a_complete_one() {
         let owners = scenario.owners.clone();
         let snapshot = scenario.world.disk(owners[0]).durable_copy();
         scenario.restore(0..10, &owners, true).await;
+        assert_eq!(scenario.allowed[&0], [Some(0)].into(), "the restore has not completed");
         scenario.restart(owners[0], Some(&snapshot)).await;
         for times in [10..20, 20..30] {
             scenario.restore(times, &owners[..1], false).await;
