@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::backup::{stdout_of_success, tidemarkd};
 use crate::cluster::three_nodes;
 use crate::support::points::{assert_points, execute, node_with, write};
-use crate::support::proxy;
 use crate::support::repository::{Fault, Repository, find_files, path_str};
+use crate::support::{proxy, wait_until};
 
 const POINTS: &[&str] =
     &["m,host=a v=1 1", "m,host=a v=2 2", "m,host=b v=3 2", "m,host=b v=4 100", "n v=5 1"];
@@ -123,6 +123,35 @@ fn delete_between_two_owners_leaves_the_replicas_equal() {
         let export = stdout_of_success(&tidemarkd(node, &["inspect", "export", "-db", "d"]));
         assert!(export.contains("m v=1 "), "{export}");
     }
+}
+
+#[test]
+fn restore_reaches_an_owner_that_is_added_while_it_runs() {
+    let (mut nodes, repository) = (three_nodes(), Repository::new());
+    execute(&nodes[0], "CREATE DATABASE d WITH REPLICATION 1");
+    write(&nodes[0], "d", &["m v=1 1"]);
+    repository.snapshot(&nodes[0], "");
+    execute(&nodes[0], "DELETE FROM m");
+    let (client, installs) = (nodes[0].client(), AtomicUsize::new(0));
+    let address = proxy::start(client.address.to_string(), move |request| {
+        if request.starts_with(b"POST /move/restore") && installs.fetch_add(1, Ordering::Relaxed) == 0 {
+            client.query("d", "ALTER RETENTION POLICY autogen ON d REPLICATION 3");
+            wait_until("the shards have three owners", || {
+                let shards = client.query("d", "SHOW SHARDS");
+                shards.matches("\"autogen\"").count() == shards.split('"').filter(is_three_owners).count()
+            });
+        }
+    });
+    repository.run(&format!("restore -host {address}")).succeeds();
+    nodes.iter_mut().for_each(|node| node.kill());
+    for node in &nodes {
+        let export = stdout_of_success(&tidemarkd(node, &["inspect", "export", "-db", "d"]));
+        assert!(export.contains("m v=1 "), "{export}");
+    }
+}
+
+fn is_three_owners(text: &&str) -> bool {
+    text.split(',').map(|id| id.parse::<u64>().is_ok()).eq([true; 3])
 }
 
 #[test]

@@ -4,7 +4,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::hash::{BuildHasher, RandomState};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -27,9 +26,6 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Attempts per request. With exponential backoff, the pauses add up to about 50 seconds.
 const MAX_ATTEMPTS: u32 = 10;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-
-/// Attempts to get a file to all owners of a shard without a delete in between.
-const IMPORT_ATTEMPTS: u32 = 3;
 
 /// Time allowed for a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -155,55 +151,23 @@ impl AdminClient {
         Ok(accepted)
     }
 
-    /// Calls `install` with each owner of a shard and an import ID, and then marks the import as complete.
-    /// `install` returns the last delete that the owner had applied, or `None` if it runs release 7031218.
-    ///
-    /// Starts over if a delete came in between, because the owners may have applied the two in different
-    /// orders, or if an owner has lost the import.
-    pub(crate) fn import_on_all_owners(
+    /// Makes a replica add an uploaded file as its oldest. Returns the last delete before that, or `None` if
+    /// the server runs release 7031218.
+    pub(crate) fn install(
         &self,
-        group: &ShardGroupInfo,
-        shard: &ShardInfo,
-        mut install: impl FnMut(NodeId, u64) -> Result<Option<Version>>,
-    ) -> Result<()> {
-        for _ in 0..IMPORT_ATTEMPTS {
-            let (import_id, mut before) = (RandomState::new().hash_one(shard.id), None);
-            for owner in &shard.owners {
-                before = before.or(install(owner.node, import_id)?);
-            }
-            if before.is_none() || shard.owners.len() == 1 {
-                return Ok(());
-            }
-            let mut is_consistent = true;
-            for owner in &shard.owners {
-                let (replica, parameters) =
-                    (ShardReplica::new(group, shard, owner.node), [("import", import_id)]);
-                let response =
-                    replica.request(&self.connection, "POST", "complete", &parameters, Some(&[]))?;
-                is_consistent &= decode_response::<Option<Version>>(&response)? == before;
-            }
-            if is_consistent {
-                return Ok(());
-            }
-        }
-        Err("its replicas may differ, because deletes kept arriving; stop them and try again".to_owned())
+        replica: ShardReplica,
+        upload_id: u64,
+        import_id: u64,
+    ) -> Result<Option<Version>> {
+        let parameters = [("name", upload_id), ("import", import_id)];
+        let response = replica.request(&self.connection, "POST", "file", &parameters, Some(&[]))?;
+        (!response.is_empty()).then(|| decode_response(&response)).transpose()
     }
 
-    /// Uploads a file to every owner of the shard. `upload_id` identifies the upload across its requests.
-    pub(crate) fn send(
-        &self,
-        group: &ShardGroupInfo,
-        shard: &ShardInfo,
-        upload_id: u64,
-        path: &Path,
-    ) -> Result<()> {
-        self.import_on_all_owners(group, shard, |owner, import_id| {
-            let replica = ShardReplica::new(group, shard, owner);
-            self.upload(replica, upload_id, path)?;
-            let parameters = [("name", upload_id), ("import", import_id)];
-            let response = replica.request(&self.connection, "POST", "file", &parameters, Some(&[]))?;
-            (!response.is_empty()).then(|| decode_response(&response)).transpose()
-        })
+    /// Marks an import as complete. Returns the last delete, or `None` if the replica lacks the import.
+    pub(crate) fn complete_import(&self, replica: ShardReplica, import_id: u64) -> Result<Option<Version>> {
+        let parameters = [("import", import_id)];
+        decode_response(&replica.request(&self.connection, "POST", "complete", &parameters, Some(&[]))?)
     }
 
     /// Uploads a file to a replica, which does not use it yet.

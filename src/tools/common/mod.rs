@@ -1,6 +1,7 @@
 //! Code that several commands share.
 
 pub(crate) mod admin_client;
+pub(crate) mod delivery;
 pub(crate) mod file_owner;
 pub(crate) mod influxdb_dir;
 pub(crate) mod login;

@@ -8,7 +8,7 @@
 //! A task that meets corruption uploads nothing. The unreadable part may overwrite or delete readable values,
 //! and a later run could not correct them, because imported points never replace existing ones.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures_lite::future::block_on;
@@ -17,7 +17,7 @@ use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::model::{Column, TimeRange, series_key};
 use tidemark_engine::tsm::{BlockCache, ColumnSelection, FieldId, TsmReader};
 use tidemark_line_protocol::KeyReader;
-use tidemark_meta::{ClusterMeta, ShardGroupInfo};
+use tidemark_meta::{ClusterMeta, ShardGroupInfo, ShardInfo};
 
 use super::archives::{UnpackedShards, unpack};
 use super::fields::{Checksum, Fields};
@@ -25,7 +25,8 @@ use super::merged_input::{Diagnostics, Inputs, Series, Values};
 use super::series_reader::{self, Reader};
 use super::skipped::SkippedWriter;
 use super::source::SourceGroup;
-use crate::common::admin_client::AdminClient;
+use crate::common::admin_client::{AdminClient, ShardReplica};
+use crate::common::delivery::deliver;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
 use crate::common::work_dir::{MeasurementTotals, TaskRecord, WorkDir};
 use crate::tsm1::tsm_file::ReadAheadBuffer;
@@ -97,9 +98,20 @@ pub(crate) fn convert(
     for file in &files {
         let path = work.path().join(&file.name);
         bytes += std::fs::metadata(&path).map_err(failed_to("stat", &path))?.len();
-        let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
-        target.send(&task.target, &task.target.shards[file.shard], id, &path)?;
     }
+    let mut install = |position, shard: &ShardInfo, owner, import_id| {
+        let (replica, mut before) = (ShardReplica::new(&task.target, shard, owner), None);
+        let files = Vec::from_iter(files.iter().filter(|file| file.shard == position));
+        for (remaining, file) in (0..files.len() as u64).rev().zip(files) {
+            let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
+            target.upload(replica, id, &work.path().join(&file.name))?;
+            // The last file has the ID that is marked as complete.
+            before = before.or(target.install(replica, id, u64::wrapping_sub(import_id, remaining))?);
+        }
+        Ok(before)
+    };
+    let positions = Vec::from_iter(BTreeSet::from_iter(files.iter().map(|file| file.shard)));
+    deliver(target, &task.target, &positions, &mut install).into_iter().collect::<Result<()>>()?;
     let (measurements, data_loss_messages) =
         (measurement_totals(&fields), loss_messages(&diagnostics, &unpacked));
     let mut notes = truncate_messages(diagnostics.notes.into_iter());

@@ -19,6 +19,7 @@ use tidemark_meta::{ShardGroupInfo, ShardInfo};
 use super::select::{Part, Request};
 use crate::Result;
 use crate::common::admin_client::{AdminClient, ShardReplica};
+use crate::common::delivery::deliver;
 use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
 use crate::repository::Repository;
@@ -46,6 +47,12 @@ pub(super) struct GroupOutcome {
     pub source_problems: Vec<String>,
     /// The shards of the target that could not be written.
     pub target_problems: Vec<String>,
+}
+
+impl GroupOutcome {
+    fn add_target_problem(&mut self, shard: &ShardInfo, problem: &str) {
+        self.target_problems.push(format!("shard {}: {problem}", shard.id));
+    }
 }
 
 fn to_message(error: tidemark_engine::Error) -> String {
@@ -89,16 +96,27 @@ impl GroupRestore<'_> {
         let is_whole = self.request.measurement.is_none()
             && self.request.scope.time.intersect(&group.range()) == group.range()
             && outcome.source_problems.is_empty();
-        for (shard, files) in group.shards.iter().zip(files).filter(|(_, files)| !files.is_empty()) {
-            let request = RestoreRequest {
-                replace: self.replace,
-                repair: is_whole,
-                backed_up: self.backed_up_files(parts, shard),
-                ..RestoreRequest::default()
-            };
-            match self.send(group, shard, &files, &request) {
-                Ok(values) => outcome.values += values,
-                Err(problem) => outcome.target_problems.push(format!("shard {}: {problem}", shard.id)),
+        let (mut positions, mut values) = (Vec::new(), Vec::new());
+        for (position, files) in files.iter().enumerate().filter(|(_, files)| !files.is_empty()) {
+            match self.register_fields(group, files) {
+                Ok(count) => {
+                    positions.push(position);
+                    values.push(count);
+                }
+                Err(problem) => outcome.add_target_problem(&group.shards[position], &problem),
+            }
+        }
+        let mut install = |position: usize, shard: &ShardInfo, owner, import_id| {
+            let (replace, backed_up) = (self.replace, self.backed_up_files(parts, shard));
+            let request =
+                RestoreRequest { uploads: Vec::new(), import_id, replace, repair: is_whole, backed_up };
+            self.send(group, shard, owner, &files[position], &request).map(Some)
+        };
+        let results = deliver(self.target, group, &positions, &mut install);
+        for ((position, values), result) in positions.into_iter().zip(values).zip(results) {
+            match result {
+                Ok(()) => outcome.values += values,
+                Err(problem) => outcome.add_target_problem(&group.shards[position], &problem),
             }
         }
         Ok(outcome)
@@ -153,14 +171,8 @@ impl GroupRestore<'_> {
             .collect())
     }
 
-    /// Adds files to every replica of a shard. Returns their number of values.
-    fn send(
-        &self,
-        group: &ShardGroupInfo,
-        shard: &ShardInfo,
-        files: &[PathBuf],
-        request: &RestoreRequest,
-    ) -> Result<u64> {
+    /// Registers the fields of a shard's files. Returns their number of values.
+    fn register_fields(&self, group: &ShardGroupInfo, files: &[PathBuf]) -> Result<u64> {
         let (values, fields) = block_on(summarize(files)).map_err(to_message)?;
         for (field, in_effect) in fields.iter().zip(self.target.register_fields(group, &fields)?) {
             if *field != in_effect {
@@ -174,31 +186,18 @@ impl GroupRestore<'_> {
                 );
             }
         }
-        self.target.import_on_all_owners(group, shard, |owner, import_id| {
-            let request = RestoreRequest { import_id, ..request.clone() };
-            let (last_delete, is_repaired) = self.send_with_retries(group, shard, owner, files, &request)?;
-            if is_repaired {
-                outln!(
-                    "note: shard {} had corrupt files and is readable again. Points that were only in their \
-                     unreadable parts are lost, and the values that those points overwrote can reappear \
-                     unless -replace is given; see quarantine/ in the data directory of node {owner}",
-                    shard.id
-                );
-            }
-            Ok(Some(last_delete))
-        })?;
         Ok(values)
     }
 
-    /// Returns the response to [`AdminClient::restore`].
-    fn send_with_retries(
+    /// Adds files to one replica. Returns the last delete before that.
+    fn send(
         &self,
         group: &ShardGroupInfo,
         shard: &ShardInfo,
         owner: NodeId,
         files: &[PathBuf],
         request: &RestoreRequest,
-    ) -> Result<(Version, bool)> {
+    ) -> Result<Version> {
         let (replica, mut failures) = (ShardReplica::new(group, shard, owner), 0);
         loop {
             // Random IDs keep concurrent restores apart.
@@ -206,7 +205,12 @@ impl GroupRestore<'_> {
             files.iter().zip(&uploads).try_for_each(|(path, id)| self.target.upload(replica, *id, path))?;
             let request = RestoreRequest { uploads, ..request.clone() };
             let error = match self.target.restore(replica, &request) {
-                Ok(response) => return Ok(response),
+                Ok((last_delete, is_repaired)) => {
+                    if is_repaired {
+                        print_repair(shard, owner);
+                    }
+                    return Ok(last_delete);
+                }
                 Err(error) => error,
             };
             match (AdminClient::is_corruption(&error), REPAIR_WAIT_SECONDS.get(failures)) {
@@ -226,6 +230,15 @@ impl GroupRestore<'_> {
             failures += 1;
         }
     }
+}
+
+fn print_repair(shard: &ShardInfo, owner: NodeId) {
+    outln!(
+        "note: shard {} had corrupt files and is readable again. Points that were only in their unreadable \
+         parts are lost, and the values that those points overwrote can reappear unless -replace is given; \
+         see quarantine/ in the data directory of node {owner}",
+        shard.id
+    );
 }
 
 /// Returns a file with all rows of the shard in `dir`, if it has any.
