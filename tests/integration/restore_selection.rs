@@ -319,6 +319,24 @@ fn rerun_computes_the_windows_that_a_continuous_query_has_missed() {
 }
 
 #[test]
+fn missed_windows_of_chained_queries_are_computed_in_order() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    for (name, from, into) in [("b", "n", "o"), ("a", "m", "n")] {
+        let select = format!("SELECT sum(v) AS v INTO {into} FROM {from} GROUP BY time(1s)");
+        execute(&node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
+    }
+    let second = chrono::Utc::now().timestamp();
+    let lines = format!("m v=1 {second}\nm v=7 {}", second + 8);
+    assert_eq!(node.client().write("db=d&precision=s", &lines).status, 204);
+    wait_until("both queries have run", || node.client().query("d", "SELECT v FROM o").contains(",1]"));
+    repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE d");
+    wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 10);
+    repository.restore(&node, "").succeeds();
+    assert!(node.client().query("d", "SELECT v FROM o").contains(",7]"));
+}
+
+#[test]
 fn dropped_shard_is_restored_from_a_snapshot_that_has_it() {
     let (node, repository) = (Node::start(&QUIET.replace("cores = 1", "cores = 2")), Repository::new());
     let lines = Vec::from_iter((10..30).map(|host| format!("m,host={host} v=1 1")));

@@ -296,7 +296,14 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
         false => Absence::NotBackedUp,
     });
     let (metadata_path, has_older_backups) = (metadata_paths.swap_remove(at), at > 0);
+    let written_at = written_at.map(before_last_run);
     Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
+}
+
+/// Moves the time of a backup back by a minute, because it lacks the results of a continuous query that was
+/// due or running at that moment.
+fn before_last_run(time: i64) -> i64 {
+    time.saturating_sub(60_000_000_000)
 }
 
 fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
@@ -353,6 +360,7 @@ fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) 
             (false, false) => Absence::NotBackedUp,
         }
     });
+    let written_at = written_at.map(before_last_run);
     Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
 }
 

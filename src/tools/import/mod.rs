@@ -113,7 +113,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         (metadata, totals) = (outcome, Some(values));
     }
     if !is_online && !args.meta_only || args.finish {
-        let mut outcome = source.schema.create_services(&target)?;
+        let mut outcome = create_services(&source, &target, totals.as_ref())?;
         outcome.merge(retention.resume()?);
         let meta = target.metadata()?;
         outcome.notes.extend(retention::expiry_notes(&source, &meta));
@@ -159,6 +159,15 @@ fn open_source(path: &Path) -> Result<Source> {
         false => directory::list(path)?,
     };
     Ok(inventory.into_source())
+}
+
+/// Creates the continuous queries and subscriptions, except for queries that need a missing shard.
+fn create_services(source: &Source, target: &AdminClient, totals: Option<&Totals>) -> Result<Outcome> {
+    let (mut schema, missing) = (source.schema.clone(), totals.map_or(&[][..], |it| &it.missing_groups));
+    let postponed = schema.postpone_queries(&target.metadata()?, missing);
+    let mut outcome = schema.create_services(target)?;
+    outcome.failures.extend(postponed);
+    Ok(outcome)
 }
 
 /// Imports the databases, retention policies and users, and then the values. With `pause_retention`, new

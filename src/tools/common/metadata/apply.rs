@@ -1,5 +1,7 @@
 //! Creates the objects of a [`Schema`] that the target lacks.
 
+use std::collections::BTreeMap;
+
 use tidemark_influxql::ast::{CreateContinuousQuery, Statement};
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
@@ -33,9 +35,23 @@ impl Schema {
     /// because the queries start to read it.
     pub(crate) fn create_services(&self, target: &AdminClient) -> Result<Outcome> {
         let mut applier = Applier::new(self, target)?;
+        // A running server schedules a new query from the current time, and then overwrites any recorded
+        // progress. The missed windows are therefore computed first, and a query that exists has them all.
+        let mut runs = BTreeMap::new();
+        for (database, query, mut create) in self.queries_in_dependency_order() {
+            if applier.runs_queries()
+                && find_query(&applier.before, database, query).is_none()
+                && applier.absent_dependency(database, &mut create).is_none()
+            {
+                let mut run = query.run.clone();
+                applier.catch_up(&describe_query(database, query), &create, &mut run);
+                runs.insert((&database.name, &query.name), run);
+            }
+        }
         for database in &self.databases {
             for query in &database.continuous_queries {
-                applier.create_continuous_query(database, query)?;
+                let run = runs.remove(&(&database.name, &query.name)).unwrap_or_else(|| query.run.clone());
+                applier.create_continuous_query(database, query, run)?;
             }
         }
         // Subscriptions come last, because the source has already forwarded some of the results above.
@@ -48,6 +64,10 @@ impl Schema {
         }
         applier.verify()
     }
+}
+
+fn describe_query(database: &Database, query: &ContinuousQuery) -> String {
+    format!("continuous query {} of {}", query.name, database.name)
 }
 
 /// An object that the target must have at the end.
@@ -231,8 +251,18 @@ impl<'a> Applier<'a> {
             .map(drop)
     }
 
-    fn create_continuous_query(&mut self, database: &'a Database, query: &'a ContinuousQuery) -> Result<()> {
-        let description = format!("continuous query {} of {}", query.name, database.name);
+    /// A temporary server runs no continuous queries.
+    fn runs_queries(&self) -> bool {
+        self.target.connection.target().unix.is_none()
+    }
+
+    fn create_continuous_query(
+        &mut self,
+        database: &'a Database,
+        query: &'a ContinuousQuery,
+        mut run: Option<ContinuousQueryRun>,
+    ) -> Result<()> {
+        let description = describe_query(database, query);
         let mut create = match database.parse(query) {
             Ok(create) => create,
             Err(error) => {
@@ -242,7 +272,6 @@ impl<'a> Applier<'a> {
         };
         let statement = Statement::CreateContinuousQuery(create.clone()).to_string();
         let existing = find_query(&self.before, database, query).map(|existing| existing.query.clone());
-        let mut run = query.run.clone();
         let is_present = move |meta: &ClusterMeta| find_query(meta, database, query).is_some();
         match &existing {
             Some(text) if *text != statement && *text != query.query => {
@@ -269,17 +298,11 @@ impl<'a> Applier<'a> {
                 }
             },
         }
-        // A running server schedules a new query from the current time, and then overwrites any recorded
-        // progress. The missed windows are therefore computed first, and a query that exists has them all. A
-        // second pass covers the windows that end during the first. A temporary server runs no queries.
-        let is_running = self.target.connection.target().unix.is_none();
-        if is_running && existing.is_none() {
-            self.catch_up(&description, &create, &mut run);
-        }
         if !self.ensure(&description, is_present, |target| target.execute(&statement))? {
             return Ok(());
         }
-        if is_running && existing.is_none() {
+        // This covers the windows that have ended since the missed ones were computed.
+        if self.runs_queries() && existing.is_none() {
             self.catch_up(&description, &create, &mut run);
         }
         run.map_or(Ok(()), |run| self.record_progress(&description, database, query, run))

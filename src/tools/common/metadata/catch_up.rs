@@ -5,13 +5,15 @@
 use std::sync::Arc;
 
 use tidemark_engine::model::TimeRange;
-use tidemark_influxql::ast::{BinaryOp, CreateContinuousQuery, Expr, Statement};
+use tidemark_influxql::ast::{
+    BinaryOp, CreateContinuousQuery, Expr, Measurement, MeasurementName, Statement,
+};
 use tidemark_meta::{ClusterMeta, ContinuousQueryRun};
 use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
-use super::{ContinuousQuery, Schema, location, measurements};
+use super::{ContinuousQuery, Database, Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::RequiredRange;
@@ -109,31 +111,80 @@ pub(super) fn time(nanoseconds: i64) -> impl std::fmt::Display {
 }
 
 impl Schema {
-    /// Removes the queries whose missed windows would read the `missing` points, because a query that exists
-    /// never computes those windows again. Returns a failure for each that `target` lacks.
+    /// Removes the queries that `target` lacks and whose missed windows would read the `missing` points, or
+    /// the results of such a query. Once created, they would never compute those windows again. Returns a
+    /// failure for each.
     pub(crate) fn postpone_queries(
         &mut self,
         target: &ClusterMeta,
         missing: &[RequiredRange],
     ) -> Vec<String> {
-        let mut failures = Vec::new();
-        for database in &mut self.databases {
-            let source = database.clone();
-            let existing = || target.database(&source.name).into_iter().flat_map(|it| &it.continuous_queries);
-            let must_wait = |query: &mut ContinuousQuery| {
-                let create = source.parse(query).ok().zip(query.run.as_ref());
-                existing().all(|it| it.name != query.name)
-                    && create.is_some_and(|(create, run)| reads_any(create, run, missing))
-            };
-            failures.extend(database.continuous_queries.extract_if(.., must_wait).map(|query| {
-                format!(
-                    "continuous query {} of {}: points that it reads are missing; restore them, or run: {}",
-                    query.name, source.name, query.query
-                )
-            }));
+        let (mut missing, mut postponed) = (missing.to_vec(), Vec::new());
+        for (database, query, create) in self.queries_in_dependency_order() {
+            let mut existing =
+                target.database(&database.name).into_iter().flat_map(|it| &it.continuous_queries);
+            let into = create.select.target.as_ref().map(|into| location(&into.measurement));
+            if let Some(((into, policy), run)) = into.zip(query.run.as_ref())
+                && existing.all(|it| it.name != query.name)
+                && reads_any(create.clone(), run, &missing)
+            {
+                missing.push(RequiredRange {
+                    database: into.into(),
+                    policy: policy.into(),
+                    time: TimeRange::ALL,
+                });
+                postponed.push((database.name.clone(), query.clone()));
+            }
         }
-        failures
+        let remove = |(database, query): (String, ContinuousQuery)| {
+            let named = self.databases.iter_mut().filter(|it| it.name == database);
+            named.for_each(|it| it.continuous_queries.retain(|it| it.name != query.name));
+            format!(
+                "continuous query {} of {database}: points that it reads are missing; restore them, or \
+                 run: {}",
+                query.name, query.query
+            )
+        };
+        postponed.into_iter().map(remove).collect()
     }
+
+    /// Returns the valid queries, each after those that write what it reads. A cycle keeps its order.
+    pub(super) fn queries_in_dependency_order(
+        &self,
+    ) -> Vec<(&Database, &ContinuousQuery, CreateContinuousQuery)> {
+        let queries = self.databases.iter().flat_map(|database| {
+            database
+                .continuous_queries
+                .iter()
+                .filter_map(move |it| Some((database, it, database.parse(it).ok()?)))
+        });
+        let mut queries: Vec<_> = queries.map(Some).collect();
+        // The target of each query, followed by its sources.
+        let used = queries.iter_mut().flatten().map(|(.., create)| {
+            Vec::from_iter(measurements(&mut create.select).into_iter().map(|it| it.clone()))
+        });
+        let (used, mut ordered): (Vec<_>, _) = (used.collect(), Vec::new());
+        let feeds = |writer: usize, reader: usize| {
+            used[writer]
+                .first()
+                .is_some_and(|into| used[reader].iter().skip(1).any(|it| may_overlap(into, it)))
+        };
+        let (mut is_seen, mut stack) = (vec![false; used.len()], Vec::from_iter((0..used.len()).rev()));
+        while let Some(&reader) = stack.last() {
+            is_seen[reader] = true;
+            match (0..used.len()).find(|writer| !is_seen[*writer] && feeds(*writer, reader)) {
+                Some(writer) => stack.push(writer),
+                None => ordered.extend(stack.pop().and_then(|at| queries[at].take())),
+            }
+        }
+        ordered
+    }
+}
+
+fn may_overlap(first: &Measurement, second: &Measurement) -> bool {
+    let is_pattern = |it: &Measurement| !matches!(it.name, MeasurementName::Name(_));
+    location(first) == location(second)
+        && (is_pattern(first) || is_pattern(second) || first.name == second.name)
 }
 
 /// Returns whether the windows that are due after `run` may read points in `ranges`.

@@ -40,8 +40,8 @@ impl Schema {
                 };
                 notes.extend(skipped.map(|skipped| {
                     format!(
-                        "continuous query {} of {} does not compute the windows {skipped}, except those \
-                         that its regular runs still reach; use SELECT INTO for any that are missing",
+                        "continuous query {} of {} does not compute the windows {skipped}; its regular runs \
+                         still recompute the recent ones; use SELECT INTO for any that are missing",
                         query.name, source.name
                     )
                 }));
@@ -81,7 +81,7 @@ fn skip_existing_results(
 }
 
 /// Returns a query for the newest results of a continuous query, or `None` if its target policy does not
-/// exist. It avoids the results of other queries with the same target.
+/// exist. It reads only the query's own columns, but other queries may write those too.
 fn newest_results_query(
     meta: &ClusterMeta,
     create: &CreateContinuousQuery,
