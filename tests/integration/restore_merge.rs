@@ -210,3 +210,13 @@ fn repair_takes_the_value_of_the_backup_only_if_the_backup_is_newer() {
         }
     }
 }
+
+#[test]
+fn portable_restore_into_a_corrupt_shard_fails() {
+    let (mut node, backup) = (node_with(&["m v=1 1"]), Repository::new());
+    backup.backup(&node, "-portable").succeeds();
+    node.stop();
+    Fault::FlipEarly.apply(&find_files(node.data_root(), "tsm")[0]);
+    node.restart();
+    backup.restore(&node, "-portable").fails_with("shard 1 on the server");
+}

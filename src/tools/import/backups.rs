@@ -195,7 +195,7 @@ fn read_manifest(path: &Path) -> Result<Manifest> {
 fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {
     let (mut shards, mut notes, mut listed) = (FoundShards::new(), Vec::new(), BTreeSet::new());
     let (mut manifests, mut metadata_paths, mut incomplete) = (Vec::new(), Vec::new(), BTreeMap::new());
-    let mut empty = BTreeSet::new();
+    let mut empty_shards = Vec::new();
     for (name, path) in files {
         let Name::Manifest { time } = name else { continue };
         let manifest = read_manifest(path)?;
@@ -219,7 +219,7 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
             }
         }
         manifest.empty_shards.iter().for_each(|id| _ = incomplete.remove(id));
-        empty.extend(manifest.empty_shards);
+        empty_shards.push(manifest.empty_shards);
         incomplete.extend(manifest.missing_shards.into_iter().map(|it| (it.shard, (*path, it))));
         metadata_paths.push(dir.join(&manifest.meta.file_name));
         manifests.push((*time, *path, manifest.omits_users));
@@ -289,6 +289,7 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
             shard.files.missing.push(message);
         }
     }
+    let empty = BTreeSet::from_iter(empty_shards.swap_remove(at));
     let written_at = parse_time(time).or_else(|| modified_at(manifest));
     let explain_absence = Box::new(move |shard: ListedShard<'_>| match starts_after(shard, written_at) {
         _ if empty.contains(&shard.id) => Absence::Empty,
