@@ -32,7 +32,8 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     let (needed, unreadable) = needed_files(&repository, &kept);
     let mut objects = repository.storage.list(FILES_DIR)?;
     // `-snapshot` alone must work in any state, because it is how a damaged snapshot is removed.
-    let has_work = !removed.is_empty() || !repository.pruned_entries()?.is_empty();
+    let is_legacy_pruned = repository.storage.stat(legacy::PRUNED_KEY)?.is_some();
+    let has_work = !removed.is_empty() || is_legacy_pruned || !repository.pruned_entries()?.is_empty();
     if args.delete_unlisted || args.snapshot.is_none() && has_work {
         if kept.iter().any(Entry::is_legacy) {
             objects.extend(repository.storage.list(legacy::DATA_DIR)?);
@@ -52,6 +53,11 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     // A legacy backup whose metadata is corrupt is removed without its files.
     let legacy_files = match removed.iter().any(Entry::is_legacy) {
         true => legacy::shard_files(&*repository.storage, legacy::METADATA_KEY).unwrap_or_default(),
+        false if is_legacy_pruned && !kept.iter().any(Entry::is_legacy) => {
+            legacy::shard_files(&*repository.storage, legacy::PRUNED_KEY).map_err(|error| {
+                format!("{error}; delete that file, and then the files in data/ that you no longer need")
+            })?
+        }
         false => Vec::new(),
     };
     if !args.dry_run {

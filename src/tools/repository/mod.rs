@@ -130,9 +130,7 @@ impl Repository {
         let storage = storage::open(location)?;
         check_location(&*storage)?;
         let lock = storage.lock(Access::Add)?;
-        if storage.stat(BACKUP_MARKER)?.is_none() {
-            storage.put(BACKUP_MARKER, b"This is a Tidemark backup repository.\n")?;
-        }
+        mark_as_repository(&*storage)?;
         legacy::restrict(&*storage);
         Ok(Self { storage, lock })
     }
@@ -217,6 +215,8 @@ impl Repository {
     pub(crate) fn remove(&self, entry: &Entry) -> Result<()> {
         self.lock.check()?;
         if entry.is_legacy() {
+            // Without its metadata, nothing else may identify the directory for a rerun.
+            mark_as_repository(&*self.storage)?;
             return legacy::remove(&*self.storage);
         }
         let keys = entry.keys();
@@ -254,6 +254,13 @@ impl Repository {
     pub(crate) fn delete_file(&self, key: &str) -> Result<()> {
         self.lock.check()?;
         self.storage.delete(key)
+    }
+}
+
+fn mark_as_repository(storage: &dyn Storage) -> Result<()> {
+    match storage.stat(BACKUP_MARKER)? {
+        Some(_) => Ok(()),
+        None => storage.put(BACKUP_MARKER, b"This is a Tidemark backup repository.\n"),
     }
 }
 
