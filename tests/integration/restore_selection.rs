@@ -1,6 +1,10 @@
 //! Tests which snapshots, points and metadata a restore selects.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
 use crate::support::points::{QUIET, assert_points, execute, node_with, write};
+use crate::support::proxy;
 use crate::support::repository::{Fault, Repository, read_tree};
 use crate::support::{Node, wait_until};
 
@@ -326,14 +330,27 @@ fn missed_windows_of_chained_queries_are_computed_in_order() {
         execute(&node, &format!("CREATE CONTINUOUS QUERY {name} ON d BEGIN {select} END"));
     }
     let second = chrono::Utc::now().timestamp();
-    let lines = format!("m v=1 {second}\nm v=7 {}", second + 8);
+    let lines: String = (0..60).map(|at| format!("m v=1 {}\n", second + at)).collect();
     assert_eq!(node.client().write("db=d&precision=s", &lines).status, 204);
     wait_until("both queries have run", || node.client().query("d", "SELECT v FROM o").contains(",1]"));
     repository.snapshot(&node, "");
     execute(&node, "DROP DATABASE d");
-    wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 10);
-    repository.restore(&node, "").succeeds();
-    assert!(node.client().query("d", "SELECT v FROM o").contains(",7]"));
+    // Windows end while the first query catches up.
+    let is_first = AtomicBool::new(true);
+    let address = proxy::start(node.client().address.to_string(), move |request| {
+        if request.windows(4).any(|word| word == b"INTO") && is_first.swap(false, Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_secs(3));
+        }
+    });
+    let end = chrono::Utc::now().timestamp() + 5;
+    wait_until("a window is missed", || chrono::Utc::now().timestamp() > end - 3);
+    repository.run(&format!("restore -host {address}")).succeeds();
+    let count = format!("SELECT count(v) FROM o WHERE time >= {}s AND time < {end}s", end - 4);
+    assert!(
+        node.client().query("d", &count).contains(",4]"),
+        "{}",
+        node.client().query("d", "SELECT v FROM o")
+    );
 }
 
 #[test]

@@ -14,6 +14,7 @@ use super::{ContinuousQuery, Database, Outcome, Policy, Schema, User, location, 
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::subscriptions::remove_loops;
+use crate::common::units::now_ns;
 
 /// Above this cost, verifying a hash takes more than a second, and wrong passwords could overload the server.
 const BCRYPT_COST_MAX: u32 = 14;
@@ -36,22 +37,29 @@ impl Schema {
     pub(crate) fn create_services(&self, target: &AdminClient) -> Result<Outcome> {
         let mut applier = Applier::new(self, target)?;
         // A running server schedules a new query from the current time, and then overwrites any recorded
-        // progress. The missed windows are therefore computed first, and a query that exists has them all.
-        let mut runs = BTreeMap::new();
-        for (database, query, mut create) in self.queries_in_dependency_order() {
-            if applier.runs_queries()
-                && find_query(&applier.before, database, query).is_none()
-                && applier.absent_dependency(database, &mut create).is_none()
-            {
-                let mut run = query.run.clone();
-                applier.catch_up(&describe_query(database, query), &create, &mut run);
-                runs.insert((&database.name, &query.name), run);
-            }
+        // progress. The missed windows are therefore computed before the queries are created, and again for
+        // those that end meanwhile.
+        let mut runs = Runs::new();
+        for database in &self.databases {
+            let queries = database.continuous_queries.iter();
+            runs.extend(
+                queries.filter_map(|query| Some(((&database.name, &query.name), query.run.clone()?))),
+            );
         }
+        applier.catch_up(&mut runs);
         for database in &self.databases {
             for query in &database.continuous_queries {
-                let run = runs.remove(&(&database.name, &query.name)).unwrap_or_else(|| query.run.clone());
-                applier.create_continuous_query(database, query, run)?;
+                if !applier.create_continuous_query(database, query)? {
+                    runs.remove(&(&database.name, &query.name));
+                }
+            }
+        }
+        applier.catch_up(&mut runs);
+        for database in &self.databases {
+            for query in &database.continuous_queries {
+                if let Some(run) = runs.remove(&(&database.name, &query.name)) {
+                    applier.record_progress(&describe_query(database, query), database, query, run)?;
+                }
             }
         }
         // Subscriptions come last, because the source has already forwarded some of the results above.
@@ -65,6 +73,9 @@ impl Schema {
         applier.verify()
     }
 }
+
+/// The progress of continuous queries, by the names of the database and the query.
+type Runs<'a> = BTreeMap<(&'a String, &'a String), ContinuousQueryRun>;
 
 fn describe_query(database: &Database, query: &ContinuousQuery) -> String {
     format!("continuous query {} of {}", query.name, database.name)
@@ -251,23 +262,18 @@ impl<'a> Applier<'a> {
             .map(drop)
     }
 
-    /// A temporary server runs no continuous queries.
-    fn runs_queries(&self) -> bool {
-        self.target.connection.target().unix.is_none()
-    }
-
+    /// Returns whether the target has this query afterward, and can run it.
     fn create_continuous_query(
         &mut self,
         database: &'a Database,
         query: &'a ContinuousQuery,
-        mut run: Option<ContinuousQueryRun>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let description = describe_query(database, query);
         let mut create = match database.parse(query) {
             Ok(create) => create,
             Err(error) => {
                 self.outcome.failures.push(format!("{description}: {error}"));
-                return Ok(());
+                return Ok(false);
             }
         };
         let statement = Statement::CreateContinuousQuery(create.clone()).to_string();
@@ -276,7 +282,7 @@ impl<'a> Applier<'a> {
         match &existing {
             Some(text) if *text != statement && *text != query.query => {
                 self.note_difference(&description, "a different definition");
-                run = None;
+                return self.ensure(&description, is_present, |_| Ok(())).map(|_| false);
             }
             Some(_) => {}
             None => match self.absent_dependency(database, &mut create) {
@@ -288,24 +294,17 @@ impl<'a> Applier<'a> {
                     let command = Command::CreateContinuousQuery { database, name, query: statement };
                     return self
                         .ensure(&description, is_present, |target| target.propose(&command))
-                        .map(drop);
+                        .map(|_| false);
                 }
                 Some(absent) => {
                     self.outcome
                         .notes
                         .push(format!("skipped {description}, because {absent} is not included"));
-                    return Ok(());
+                    return Ok(false);
                 }
             },
         }
-        if !self.ensure(&description, is_present, |target| target.execute(&statement))? {
-            return Ok(());
-        }
-        // This covers the windows that have ended since the missed ones were computed.
-        if self.runs_queries() && existing.is_none() {
-            self.catch_up(&description, &create, &mut run);
-        }
-        run.map_or(Ok(()), |run| self.record_progress(&description, database, query, run))
+        self.ensure(&description, is_present, |target| target.execute(&statement))
     }
 
     /// Returns the name of a retention policy that a continuous query uses and that is left out.
@@ -320,16 +319,25 @@ impl<'a> Applier<'a> {
         })
     }
 
-    fn catch_up(
-        &mut self,
-        description: &str,
-        create: &CreateContinuousQuery,
-        run: &mut Option<ContinuousQueryRun>,
-    ) {
-        let Some(run) = run else { return };
-        match catch_up(self.target, &self.before, create, run) {
-            Ok(note) => self.outcome.notes.extend(note.map(|note| format!("{description}: {note}"))),
-            Err(error) => self.outcome.failures.push(format!("{description}: {error}")),
+    /// Computes the missed windows of the queries that the target lacked. All stop at the same time, or one
+    /// could pass a window that the query before it has not written yet.
+    fn catch_up(&mut self, runs: &mut Runs<'a>) {
+        // A temporary server runs no queries, so the real one continues from the recorded progress.
+        if self.target.connection.target().unix.is_some() {
+            return;
+        }
+        let now = now_ns();
+        for (database, query, mut create) in self.schema.queries_in_dependency_order() {
+            if let Some(run) = runs.get_mut(&(&database.name, &query.name))
+                && find_query(&self.before, database, query).is_none()
+                && self.absent_dependency(database, &mut create).is_none()
+            {
+                let description = describe_query(database, query);
+                match catch_up(self.target, &self.before, &create, run, now) {
+                    Ok(note) => self.outcome.notes.extend(note.map(|note| format!("{description}: {note}"))),
+                    Err(error) => self.outcome.failures.push(format!("{description}: {error}")),
+                }
+            }
         }
     }
 

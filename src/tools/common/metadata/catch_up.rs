@@ -25,15 +25,15 @@ const WINDOWS_MAX: i64 = 10_080;
 /// Windows per statement, which keeps a statement within the server's usual query limits.
 const WINDOWS_PER_STATEMENT: i64 = 240;
 
-/// Computes the windows that are due after `run`, and advances `run` to the current time even if that fails.
+/// Computes the windows that are due after `run`, and advances `run` to `now` even if that fails.
 /// Returns a note if it skipped windows because there were too many.
 pub(super) fn catch_up(
     target: &AdminClient,
     meta: &ClusterMeta,
     create: &CreateContinuousQuery,
     run: &mut ContinuousQueryRun,
+    now: i64,
 ) -> Result<Option<String>> {
-    let now = now_ns();
     let last_run = std::mem::replace(&mut run.last_run, now);
     let mut ranges = std::mem::take(&mut run.recompute);
     ranges.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
