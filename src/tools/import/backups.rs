@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use super::QUERY_DELAY_NS;
 use super::inventory::{Absence, FoundShards, Inventory, ListedShard, listed_shards, location};
 use super::source::{entries, modified_at, read_metadata_file};
 use crate::tsm1::meta::{InfluxMeta, PortableMeta, read_legacy_meta};
@@ -301,10 +302,10 @@ fn list_portable(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>
     Ok(Inventory { metadata, metadata_path, shards, explain_absence, has_older_backups, written_at, notes })
 }
 
-/// Moves the time of a backup back by a minute, because it lacks the results of a continuous query that was
-/// due or running at that moment.
+/// Moves the time of a backup back, because it lacks the results of a continuous query that was due or
+/// running at that moment.
 fn before_last_run(time: i64) -> i64 {
-    time.saturating_sub(60_000_000_000)
+    time.saturating_sub(QUERY_DELAY_NS)
 }
 
 fn list_legacy(dir: &Path, files: &[(Name<'_>, &Path)], database: Option<&str>) -> Result<Inventory> {

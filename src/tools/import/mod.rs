@@ -50,13 +50,17 @@ use super::common::admin_client::AdminClient;
 use super::common::login::connect;
 use super::common::metadata::Outcome;
 use super::common::offline_server::{OfflineServer, load_config};
+use super::common::shard_groups::RequiredRange;
 use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
 use retention::Retention;
-use source::Source;
+use source::{Source, SourceGroup};
+
+/// How long after the end of a window InfluxDB is assumed to have written a continuous query's result.
+const QUERY_DELAY_NS: i64 = 60_000_000_000;
 
 /// Suffix of the file that lists skipped values. The file is created next to the work directory.
 const SKIPPED_FILE: &str = "left-out.txt";
@@ -113,7 +117,12 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         (metadata, totals) = (outcome, Some(values));
     }
     if !is_online && !args.meta_only || args.finish {
-        let mut outcome = create_services(&source, &target, totals.as_ref())?;
+        let incomplete = source.groups.iter().filter(|group| incomplete_groups.contains(&group.name()));
+        let missing = match &totals {
+            Some(totals) => totals.missing_groups.clone(),
+            None => incomplete.map(SourceGroup::required_range).collect(),
+        };
+        let mut outcome = create_services(&source, &target, &missing)?;
         outcome.merge(retention.resume()?);
         let meta = target.metadata()?;
         outcome.notes.extend(retention::expiry_notes(&source, &meta));
@@ -161,12 +170,14 @@ fn open_source(path: &Path) -> Result<Source> {
     Ok(inventory.into_source())
 }
 
-/// Creates the continuous queries and subscriptions, except for queries that need a missing shard.
-fn create_services(source: &Source, target: &AdminClient, totals: Option<&Totals>) -> Result<Outcome> {
-    let (mut schema, missing) = (source.schema.clone(), totals.map_or(&[][..], |it| &it.missing_groups));
-    let postponed = schema.postpone_queries(&target.metadata()?, missing);
+/// Creates the continuous queries and subscriptions, except for queries that need `missing` points.
+fn create_services(source: &Source, target: &AdminClient, missing: &[RequiredRange]) -> Result<Outcome> {
+    let (mut schema, meta) = (source.schema.clone(), target.metadata()?);
+    let postponed = schema.postpone_queries(&meta, missing);
+    let notes = schema.spare_results(target, &meta, Some(QUERY_DELAY_NS));
     let mut outcome = schema.create_services(target)?;
     outcome.failures.extend(postponed);
+    outcome.notes.extend(notes);
     Ok(outcome)
 }
 

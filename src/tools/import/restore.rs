@@ -75,7 +75,7 @@ fn restore(source: &Source, target: &AdminClient, before: &ClusterMeta, temp: &T
     let totals = Importer { source, target, work, skipped_path }.import_values()?;
     let unreadable = unreadable_shards(source, target, before)?;
     unreadable.iter().for_each(|problem| outln!("MISSING: {problem}"));
-    let services = create_services(source, target, Some(&totals))?;
+    let services = create_services(source, target, &totals.missing_groups)?;
     services.print();
     metadata.merge(services);
     totals.print();

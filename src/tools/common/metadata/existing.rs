@@ -20,6 +20,28 @@ impl Schema {
         meta: &ClusterMeta,
         is_copy: bool,
     ) -> Vec<String> {
+        let mut notes = self.spare_results(target, meta, None);
+        for source in self.databases.iter().filter(|it| is_copy && meta.database(&it.name).is_some()) {
+            for user in &mut self.users {
+                if user.privileges.extract_if(.., |(name, _)| *name == source.name).count() > 0 {
+                    notes.push(format!(
+                        "skipped the privilege of user {} on {}, because that database already exists",
+                        user.name, source.name
+                    ));
+                }
+            }
+        }
+        notes
+    }
+
+    /// Removes the missed windows that already have results. Returns notes, except about results that are at
+    /// most `expected_ns` newer than the query's progress.
+    pub(crate) fn spare_results(
+        &mut self,
+        target: &AdminClient,
+        meta: &ClusterMeta,
+        expected_ns: Option<i64>,
+    ) -> Vec<String> {
         let mut notes = Vec::new();
         for database in &mut self.databases {
             let (source, existing) = (database.clone(), meta.database(&database.name));
@@ -29,10 +51,13 @@ impl Schema {
                 });
                 let run = query.run.take().filter(|_| !has_progress);
                 let (Some(mut run), Ok(create)) = (run, source.parse(query)) else { continue };
+                let expected_until = expected_ns.map(|ns| run.last_run.saturating_add(ns));
                 let skipped = match skip_existing_results(target, meta, &create, &mut run) {
                     Ok(newest) => {
                         query.run = Some(run).filter(|run| newest.is_none() || run.last_run <= now_ns());
-                        newest.map(|newest| format!("up to {}, because its target has results", time(newest)))
+                        newest
+                            .filter(|_| newest > expected_until)
+                            .map(|newest| format!("up to {}, because its target has results", time(newest)))
                     }
                     Err(error) => {
                         Some(format!("since the backup, because its target is unreadable ({error})"))
@@ -45,14 +70,6 @@ impl Schema {
                         query.name, source.name
                     )
                 }));
-            }
-            for user in self.users.iter_mut().filter(|_| is_copy && existing.is_some()) {
-                if user.privileges.extract_if(.., |(name, _)| *name == source.name).count() > 0 {
-                    notes.push(format!(
-                        "skipped the privilege of user {} on {}, because that database already exists",
-                        user.name, source.name
-                    ));
-                }
             }
         }
         notes
