@@ -12,6 +12,7 @@ use tidemark_meta::{ClusterMeta, Command, RetentionPolicyInfo};
 use super::convert::{ImportTask, TaskOutcome, convert, find_timestamp_without_shard_group};
 use super::progress::{self, Totals};
 use super::source::{Source, SourceGroup};
+use super::target_check::unreadable_shards;
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::ensure_shard_groups;
@@ -43,7 +44,7 @@ impl Importer<'_> {
     /// Imports all values and prints what is missing. A group whose retention policy could not be created is
     /// left out, and counts as missing.
     pub(super) fn import_values(&self) -> Result<Totals> {
-        let initial_fingerprint = self.source.fingerprint();
+        let (initial_fingerprint, before) = (self.source.fingerprint(), self.target.metadata()?);
         let (tasks, meta) = self.in_range_tasks()?;
         let (mut failures, mut missing) = (Failures::default(), self.source.missing());
         let mut completed = self.run_tasks(tasks, &meta, &mut failures)?;
@@ -75,6 +76,7 @@ impl Importer<'_> {
             missing
                 .push("the source changed during the import; stop influxd and run the import again".into());
         }
+        missing.extend(unreadable_shards(self.source, self.target, &before)?);
 
         let skipped_values = progress::print_summary(&completed);
         missing.iter().for_each(|message| outln!("MISSING: {message}"));

@@ -17,6 +17,7 @@
 //! merged_input.rs   merges a group's TSM files and WAL into a sorted stream of series
 //! series_reader.rs  converts a series to rows, which common/shard_writer.rs writes to Tidemark TSM files
 //! convert.rs        runs these steps, verifies the files, and uploads them
+//! target_check.rs   has the server verify the shards that it already had
 //! ```
 //! Each result is recorded in the work directory, so an interrupted import can resume. `restore.rs` uses
 //! the same steps for `tidemarkd restore` of a backup in InfluxDB's format.
@@ -37,6 +38,7 @@ mod retention;
 mod series_reader;
 mod skipped;
 mod source;
+mod target_check;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

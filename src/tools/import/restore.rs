@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
-use tidemark_engine::store::RestoreRequest;
-use tidemark_meta::{ClusterMeta, ShardInfo};
+use tidemark_meta::ClusterMeta;
 
 use super::importer::Importer;
 use super::inventory::location;
@@ -15,8 +14,7 @@ use super::retention::{expired_groups, is_expired};
 use super::source::{Source, SourceGroup};
 use super::{backups, create_services, progress};
 use crate::Result;
-use crate::common::admin_client::{AdminClient, ShardReplica};
-use crate::common::delivery::deliver;
+use crate::common::admin_client::AdminClient;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
 use crate::common::restore_target::{peek_metadata, with_target};
 use crate::common::temp_dir::TempDir;
@@ -57,7 +55,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
         let before = target.metadata()?;
         check_retention(&mut source, &before, args)?;
         source.notes.extend(source.schema.spare_existing(target, &before, !args.newdb.is_empty()));
-        restore(&source, target, &before, temp)
+        restore(&source, target, temp)
     })
 }
 
@@ -65,7 +63,7 @@ fn non_empty(name: &str) -> Option<&str> {
     Some(name).filter(|name| !name.is_empty())
 }
 
-fn restore(source: &Source, target: &AdminClient, before: &ClusterMeta, temp: &TempDir) -> Result<bool> {
+fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool> {
     let work = &WorkDir::open(&temp.path().join("work"))?;
     let skipped_path = temp.path().with_file_name(SKIPPED_FILE);
     progress::print_plan(source, Some(target.free_space()?));
@@ -73,14 +71,12 @@ fn restore(source: &Source, target: &AdminClient, before: &ClusterMeta, temp: &T
     let mut metadata = source.schema.create_containers(target)?;
     metadata.print();
     let totals = Importer { source, target, work, skipped_path }.import_values()?;
-    let unreadable = unreadable_shards(source, target, before)?;
-    unreadable.iter().for_each(|problem| outln!("MISSING: {problem}"));
     let services = create_services(source, target, &totals.missing_groups)?;
     services.print();
     metadata.merge(services);
     totals.print();
     outln!("{}", metadata.totals());
-    let is_complete = totals.is_complete() && unreadable.is_empty() && metadata.failures.is_empty();
+    let is_complete = totals.is_complete() && metadata.failures.is_empty();
     match is_complete {
         true if source.is_partial() => outln!(
             "restore complete, except for the shards and files that the notes name; existing values were kept"
@@ -92,41 +88,6 @@ fn restore(source: &Source, target: &AdminClient, before: &ClusterMeta, temp: &T
         ),
     }
     Ok(is_complete)
-}
-
-/// Has the server verify the shards that it had `before` and that were restored into, because a query that
-/// reaches a corrupt file fails. Returns a message for each that cannot be verified.
-fn unreadable_shards(source: &Source, target: &AdminClient, before: &ClusterMeta) -> Result<Vec<String>> {
-    let (meta, mut problems) = (target.metadata()?, Vec::new());
-    let existing = source.groups.iter().filter(|group| !group.is_empty()).flat_map(|group| {
-        let policy = before.retention_policy(&group.database, &group.policy);
-        policy.into_iter().flat_map(|policy| policy.groups_in(group.time_range())).map(|group| group.id)
-    });
-    let existing: BTreeSet<_> = existing.collect();
-    if existing.is_empty() || target.is_previous_release()? {
-        return Ok(problems);
-    }
-    for group in existing.into_iter().filter_map(|id| meta.live_group(id)) {
-        // A restore of no files only verifies the shard.
-        let mut verify = |_, shard: &ShardInfo, owner, import_id| {
-            let request = RestoreRequest { import_id, ..RestoreRequest::default() };
-            Ok(Some(target.restore(ShardReplica::new(group, shard, owner), &request)?.0))
-        };
-        let results = deliver(target, group, &Vec::from_iter(0..group.shards.len()), &mut verify);
-        for (shard, error) in
-            group.shards.iter().zip(results).filter_map(|(it, result)| Some((it, result.err()?)))
-        {
-            let advice = match AdminClient::is_corruption(&error) {
-                true if shard.owners.len() == 1 => {
-                    "; restore it from a repository, or run DROP SHARD and this command"
-                }
-                true => "; run the same command again when the cluster has repaired it",
-                false => "",
-            };
-            problems.push(format!("shard {} on the server: {error}{advice}", shard.id));
-        }
-    }
-    Ok(problems)
 }
 
 /// Waits until every replica has applied the earlier deletes, which would otherwise remove restored points.
