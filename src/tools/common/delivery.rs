@@ -9,7 +9,7 @@ use tidemark_meta::{ShardGroupInfo, ShardInfo};
 use super::admin_client::{AdminClient, ShardReplica};
 use crate::Result;
 
-/// The attempts to deliver a shard before its owners change, and to each set of owners.
+/// Limit on the sets of owners that are tried, and on the attempts for each set.
 const ATTEMPTS: u32 = 3;
 
 /// Adds the files for the shard at a position in its group to one replica, under an import ID. Returns the
@@ -17,14 +17,16 @@ const ATTEMPTS: u32 = 3;
 pub(crate) type Install<'a> = dyn FnMut(usize, &ShardInfo, NodeId, u64) -> Result<Option<Version>> + 'a;
 
 /// Delivers to the shards at `positions` in `group`, and returns the result for each. A shard whose owners
-/// have changed since `group` was read is delivered again, because a former owner deletes its replica.
+/// have changed meanwhile is delivered again, because a former owner deletes its replica.
 pub(crate) fn deliver(
     target: &AdminClient,
     group: &ShardGroupInfo,
     positions: &[usize],
     install: &mut Install<'_>,
 ) -> Vec<Result<()>> {
-    let (mut group, mut results) = (group.clone(), vec![None; positions.len()]);
+    // If this fails, so does the check below.
+    let current = target.metadata().ok().and_then(|meta| meta.live_group(group.id).cloned());
+    let (mut group, mut results) = (current.as_deref().unwrap_or(group).clone(), vec![None; positions.len()]);
     for _ in 0..ATTEMPTS {
         for (position, result) in positions.iter().zip(&mut results) {
             result.get_or_insert_with(|| deliver_to_owners(target, &group, *position, install));
