@@ -77,12 +77,12 @@ fn prune_removes_a_released_backup_but_no_foreign_file() {
 #[test]
 fn interrupted_prune_of_a_released_backup_keeps_the_last_usable_files() {
     let (node, repository) = (node_with(&["m v=7 1"]), Repository::released());
-    repository.snapshot(&node, "");
+    let id = repository.snapshot(&node, "");
     let (metadata, files) = (repository.path.join("catalogue"), repository.path.join("files"));
     fs::rename(&metadata, metadata.with_extension("pruned")).expect("failed to rename the metadata");
     fs::rename(&files, repository.sibling("files")).expect("failed to move the files");
     repository.run("backup prune -keep-last 1").fails_with("nothing was removed");
-    fs::rename(repository.sibling("files"), &files).expect("failed to move the files");
+    repository.run(&format!("backup prune -snapshot {id}")).succeeds().prints(" 0 files");
     repository.run(&format!("backup prune -snapshot {RELEASED_ID}")).succeeds().prints(" 5 files");
 }
 

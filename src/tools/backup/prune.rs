@@ -31,10 +31,16 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
 
     let (needed, unreadable) = needed_files(&repository, &kept);
     let mut objects = repository.storage.list(FILES_DIR)?;
-    // `-snapshot` alone must work in any state, because it is how a damaged snapshot is removed.
-    let is_legacy_pruned = repository.storage.stat(legacy::PRUNED_KEY)?.is_some();
-    let has_work = !removed.is_empty() || is_legacy_pruned || !repository.pruned_entries()?.is_empty();
-    if args.delete_unlisted || args.snapshot.is_none() && has_work {
+    // `-snapshot` alone skips the check, because it is how a damaged snapshot is removed. It must then leave
+    // the files of any other interrupted prune, which may be the last usable ones.
+    let only_id = args.snapshot.as_ref().filter(|_| !args.delete_unlisted);
+    let is_selected = |entry: &Entry| only_id.is_none_or(|id| entry.has_id(id));
+    let pruned = Vec::from_iter(repository.pruned_entries()?.into_iter().filter(is_selected));
+    let is_legacy_pruned = is_selected(&Entry::legacy())
+        && (only_id.is_some() || unreadable.is_empty())
+        && repository.storage.stat(legacy::PRUNED_KEY)?.is_some();
+    let has_work = !removed.is_empty() || is_legacy_pruned || !pruned.is_empty();
+    if only_id.is_none() && (args.delete_unlisted || has_work) {
         if kept.iter().any(Entry::is_legacy) {
             objects.extend(repository.storage.list(legacy::DATA_DIR)?);
         }
@@ -45,7 +51,7 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
         unreadable.is_empty()
             && (is_part_key(&it.key) || is_file_key(&it.key) && !needed.contains_key(&it.key))
     });
-    let released = released_files(&repository, &removed)?;
+    let released = released_files(&repository, &removed, &pruned);
     let (mut deleted, unlisted): (Vec<_>, Vec<_>) = objects
         .into_iter()
         .partition(|it| args.delete_unlisted || is_part_key(&it.key) || released.contains(&it.key));
@@ -62,10 +68,16 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     };
     if !args.dry_run {
         removed.iter().try_for_each(|entry| repository.remove(entry))?;
-        legacy::delete_files(&*repository.storage)?;
+        if is_legacy_pruned || removed.iter().any(Entry::is_legacy) {
+            legacy::delete_files(&*repository.storage)?;
+        }
         deleted.iter().try_for_each(|object| repository.delete_file(&object.key))?;
         if unreadable.is_empty() {
-            repository.pruned_entries()?.iter().try_for_each(|entry| repository.forget(entry))?;
+            let finished = repository.pruned_entries()?;
+            finished
+                .iter()
+                .filter(|entry| is_selected(entry))
+                .try_for_each(|entry| repository.forget(entry))?;
         }
         repository.storage.abort_uploads(&is_file_key)?;
     }
@@ -134,8 +146,8 @@ fn check_present(repository: &Repository, needed: &BTreeMap<String, u64>, object
 
 /// Returns the keys of the files in the snapshots that this or an unfinished prune removes. The files of a
 /// corrupt snapshot are unknown.
-fn released_files(repository: &Repository, removed: &[Entry]) -> Result<HashSet<String>> {
-    let (pruned, mut keys) = (repository.pruned_entries()?, HashSet::new());
+fn released_files(repository: &Repository, removed: &[Entry], pruned: &[Entry]) -> HashSet<String> {
+    let mut keys = HashSet::new();
     let earlier = pruned.iter().map(|entry| repository.load_pruned(entry));
     for loaded in removed.iter().map(|entry| repository.load(entry)).chain(earlier) {
         match loaded {
@@ -143,7 +155,7 @@ fn released_files(repository: &Repository, removed: &[Entry]) -> Result<HashSet<
             Err(problem) => outln!("note: {problem}; the files of that snapshot count as unlisted"),
         }
     }
-    Ok(keys)
+    keys
 }
 
 /// Prints whether each snapshot is kept. Returns those that no rule keeps.
