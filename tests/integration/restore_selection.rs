@@ -354,6 +354,26 @@ fn missed_windows_of_chained_queries_are_computed_in_order() {
 }
 
 #[test]
+fn portable_restore_completes_the_window_that_was_open_at_the_backup() {
+    let (node, backup) = (node_with(&[]), Repository::new());
+    let select = "SELECT sum(v) AS v INTO n FROM m GROUP BY time(8s)";
+    execute(&node, &format!("CREATE CONTINUOUS QUERY q ON d RESAMPLE EVERY 1s BEGIN {select} END"));
+    let start = (chrono::Utc::now().timestamp() / 8 + 1) * 8;
+    let write_at = |second: i64| {
+        assert_eq!(node.client().write("db=d&precision=s", &format!("m v=1 {second}")).status, 204);
+    };
+    let sums = || node.client().query("d", "SELECT v FROM n");
+    write_at(start);
+    wait_until("the window has a partial result", || sums().contains(",1]"));
+    backup.backup(&node, "-portable").succeeds();
+    execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+    write_at(start + 1);
+    wait_until("the window is out of range", || chrono::Utc::now().timestamp() > start + 9);
+    backup.restore(&node, "-portable").succeeds();
+    assert!(sums().contains(",2]"), "{}", sums());
+}
+
+#[test]
 fn dropped_shard_is_restored_from_a_snapshot_that_has_it() {
     let (node, repository) = (Node::start(&QUIET.replace("cores = 1", "cores = 2")), Repository::new());
     let lines = Vec::from_iter((10..30).map(|host| format!("m,host={host} v=1 1")));

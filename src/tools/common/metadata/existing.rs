@@ -1,5 +1,6 @@
 //! Limits what restored grants and continuous queries do to the data that the target already has.
 
+use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, MeasurementName};
 use tidemark_influxql::quote_ident;
 use tidemark_meta::{ClusterMeta, ContinuousQueryRun};
@@ -34,13 +35,13 @@ impl Schema {
         notes
     }
 
-    /// Removes the missed windows that already have results. Returns notes, except about results that are at
-    /// most `expected_ns` newer than the query's progress.
+    /// Removes the missed windows that already have results. Returns notes. If the source's own results are
+    /// on the target, `source_ahead_ns` is the time from a query's progress to the end of the source.
     pub(crate) fn spare_results(
         &mut self,
         target: &AdminClient,
         meta: &ClusterMeta,
-        expected_ns: Option<i64>,
+        source_ahead_ns: Option<i64>,
     ) -> Vec<String> {
         let mut notes = Vec::new();
         for database in &mut self.databases {
@@ -51,13 +52,11 @@ impl Schema {
                 });
                 let run = query.run.take().filter(|_| !has_progress);
                 let (Some(mut run), Ok(create)) = (run, source.parse(query)) else { continue };
-                let expected_until = expected_ns.map(|ns| run.last_run.saturating_add(ns));
-                let skipped = match skip_existing_results(target, meta, &create, &mut run) {
+                let source_end = source_ahead_ns.map(|ns| run.last_run.saturating_add(ns));
+                let skipped = match skip_existing_results(target, meta, &create, &mut run, source_end) {
                     Ok(newest) => {
-                        query.run = Some(run).filter(|run| newest.is_none() || run.last_run <= now_ns());
-                        newest
-                            .filter(|_| newest > expected_until)
-                            .map(|newest| format!("up to {}, because its target has results", time(newest)))
+                        query.run = Some(run);
+                        newest.map(|newest| format!("up to {}, because its target has results", time(newest)))
                     }
                     Err(error) => {
                         Some(format!("since the backup, because its target is unreadable ({error})"))
@@ -77,24 +76,37 @@ impl Schema {
 }
 
 /// Advances `run` past the newest result on the target, which may come from points that the backup lacks.
-/// Returns the time of that result if this skips any window.
+/// Returns the time of that result if this skips any window. Results up to `source_end` are the source's own,
+/// so the query continues where it stopped there.
 fn skip_existing_results(
     target: &AdminClient,
     meta: &ClusterMeta,
     create: &CreateContinuousQuery,
     run: &mut ContinuousQueryRun,
+    source_end: Option<i64>,
 ) -> Result<Option<i64>> {
     let Ok(compiled) = compile(&create.select, now_ns()) else { return Ok(None) };
     let Some((interval, probe)) = compiled.interval.zip(newest_results_query(meta, create, &compiled)) else {
         return Ok(None);
     };
     let Some(newest) = target.newest_time(&probe)? else { return Ok(None) };
-    let before = run.clone();
-    run.last_run = run.last_run.max(newest.saturating_add(schedule(create, interval.every).1));
-    let next_window = newest.saturating_add(interval.every);
+    let (before, next_window, now) = (run.clone(), newest.saturating_add(interval.every), now_ns());
+    if let Some(end) = source_end.filter(|end| newest <= *end) {
+        run.last_run = run.last_run.max(next_window.min(end));
+        return Ok(None);
+    }
+    // The next run must not reach back to the newest result.
+    let (every, look_back) = schedule(create, interval.every);
+    run.last_run = run.last_run.max(newest.saturating_add(look_back).min(now));
     run.recompute.retain(|range| range.start >= next_window);
     run.replica_ranges.retain(|(range, _)| range.start >= next_window);
-    Ok((*run != before).then_some(newest))
+    if *run == before {
+        return Ok(None);
+    }
+    // It may then start later than the window after that result.
+    let end = run.last_run.saturating_add(every).min(now);
+    run.recompute.extend((next_window < end).then(|| TimeRange::new(next_window, end)));
+    Ok(Some(newest))
 }
 
 /// Returns a query for the newest results of a continuous query, or `None` if its target policy does not
