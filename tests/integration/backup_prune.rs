@@ -137,6 +137,7 @@ fn prune_deletes_no_file_while_a_snapshot_is_unreadable() {
     repository.run("backup prune -delete-unlisted").fails_with("no file is deleted");
     assert_eq!(repository.files("tsm"), files);
     repository.run(&format!("backup prune -snapshot {second}")).succeeds();
+    repository.run(&format!("backup prune -snapshot {first}")).succeeds();
     assert!(repository.files("tsm").is_empty());
 }
 

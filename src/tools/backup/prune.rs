@@ -35,7 +35,8 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     // the files of any other interrupted prune, which may be the last usable ones.
     let only_id = args.snapshot.as_ref().filter(|_| !args.delete_unlisted);
     let is_selected = |entry: &Entry| only_id.is_none_or(|id| entry.has_id(id));
-    let pruned = Vec::from_iter(repository.pruned_entries()?.into_iter().filter(is_selected));
+    let (pruned, unfinished): (Vec<_>, Vec<_>) =
+        repository.pruned_entries()?.into_iter().partition(is_selected);
     let is_legacy_pruned = is_selected(&Entry::legacy())
         && (only_id.is_some() || unreadable.is_empty())
         && repository.storage.stat(legacy::PRUNED_KEY)?.is_some();
@@ -46,6 +47,11 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
         }
         check_present(&repository, &needed, &objects)?;
     }
+    for entry in &unfinished {
+        outln!("note: the removal of snapshot {0} is unfinished; finish it with -snapshot {0}", entry.id);
+    }
+    let spared = released_files(&repository, &[], &unfinished);
+    objects.retain(|it| !spared.contains(&it.key));
     // Any file may belong to a snapshot that cannot be read.
     objects.retain(|it| {
         unreadable.is_empty()
