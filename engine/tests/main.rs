@@ -11,6 +11,7 @@ mod overwrites;
 mod removal;
 mod repair;
 mod restore;
+mod restore_order;
 mod startup;
 mod store_corruption;
 mod support;

@@ -273,7 +273,7 @@ fn catching_up_does_not_apply_an_old_delete_to_restored_rows() {
     for replica in &replicas {
         replica.deliver(2, &Event::Delete { tag: None, start: 0, end: 9 });
         replica.receive(&backup, shard, &restored);
-        let imported = replica.store.import_as_oldest(shard, restored.manifest.files[0].id, 1);
+        let imported = replica.store.import_as_oldest(shard, restored.manifest.files[0].id, 1, None);
         run(&replica.store, imported).expect("import failed");
     }
     replicas[0].deliver(4, &write(2, 1));

@@ -13,7 +13,7 @@ use crate::repair::{NOW, Replica, advance, model_of, write};
 use crate::support::{Model, run, shards, with_commit_loop};
 
 /// Long enough for a full compaction.
-const COLD_SECONDS: u64 = 20_000;
+pub const COLD_SECONDS: u64 = 20_000;
 
 /// Returns a store with the result of `events` in files without versions or tombstones, like a backup.
 pub fn backup_of(events: &[Event]) -> Replica {
@@ -26,7 +26,7 @@ pub fn backup_of(events: &[Event]) -> Replica {
 }
 
 /// Uploads the backup's files of a shard. Returns their IDs.
-fn upload(target: &Replica, backup: &Replica, shard: ShardRef) -> Vec<u64> {
+pub fn upload(target: &Replica, backup: &Replica, shard: ShardRef) -> Vec<u64> {
     let transfer =
         run(&backup.store, backup.store.export_transfer(shard, None, 1, NOW)).expect("export failed");
     assert!(transfer.manifest.files.iter().all(|file| file.versions.is_none()));
@@ -36,7 +36,8 @@ fn upload(target: &Replica, backup: &Replica, shard: ShardRef) -> Vec<u64> {
 
 fn restore(target: &Replica, backup: &Replica, shard: ShardRef, request: RestoreRequest) -> Result<bool> {
     let request = RestoreRequest { uploads: upload(target, backup, shard), ..request };
-    run(&target.store, target.store.restore(shard, &request, 64))
+    let new_version = (target.store.stored_until().max(target.state(shard).watermark), 1);
+    run(&target.store, target.store.restore(shard, &request, new_version, 64)).map(|it| it.is_repaired)
 }
 
 fn overlay(mut below: Model, above: Model) -> Model {
@@ -146,7 +147,8 @@ fn repair_can_be_repeated_after_a_power_loss_at_any_point() {
         let target = corrupt_store(&events);
         let request = RestoreRequest { uploads: upload(&target, &backup, shard), ..repair.clone() };
         target.disk.stop_at_change(target.disk.changes() + change, StopMode::Hangs);
-        let restoring = with_commit_loop(&target.store, target.store.restore(shard, &request, 64));
+        let restoring =
+            with_commit_loop(&target.store, target.store.restore(shard, &request, version(9), 64));
         let is_done = block_on(or(async { restoring.await.is_ok() }, async {
             target.disk.stopped().await;
             false

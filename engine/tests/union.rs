@@ -25,7 +25,7 @@ fn import_as(id: u64, replica: &Replica, event: &Event) {
     let files =
         run(&backup.store, backup.store.export_transfer(shard(), None, 1, NOW)).expect("export failed");
     replica.receive(backup, shard(), &files);
-    let imported = replica.store.import_as_oldest(shard(), files.manifest.files[0].id, id);
+    let imported = replica.store.import_as_oldest(shard(), files.manifest.files[0].id, id, None);
     run(&replica.store, imported).expect("import failed");
 }
 

@@ -4,20 +4,18 @@ use tidemark_engine::binary_struct;
 use tidemark_engine::compact::manifest::Manifest;
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardRef};
-use tidemark_engine::store::{RestoreRequest, Transfer};
+use tidemark_engine::store::{ImportPosition, RestoreRequest, Transfer};
 
 /// An operation on shard files. The response is a byte string whose encoding depends on the operation.
 pub enum FileRequest {
     /// Writes a byte range of an incoming file. `name` is an id that the sender chooses for the file.
     Put { shard: ShardRef, name: u64, offset: u64, bytes: Vec<u8> },
-    /// Installs a fully received file as the oldest file of its shard. Returns the version of the last
-    /// delete in the shard's group before that.
-    Install { shard: ShardRef, name: u64, import_id: u64 },
-    /// Adds fully received files to a shard, or discards them if that fails. Returns the same version as
-    /// [`Install`](Self::Install), and whether it repaired corruption.
-    Restore { shard: ShardRef, request: RestoreRequest },
-    /// Records that every owner has an import. Returns the version of the last delete in the shard's group,
-    /// or `None` if the replica lacks the import.
+    /// Installs a fully received file as the oldest file of its shard. Returns the position for the next
+    /// owner, or `None` if the file cannot be added at `position`. Release 7031218 sends no `import_id`.
+    Install { shard: ShardRef, name: u64, import_id: Option<u64>, position: Option<Box<ImportPosition>> },
+    /// Verifies a shard, and adds fully received files to it if there are any. Returns a `RestoreOutcome`.
+    Restore { shard: ShardRef, request: Box<RestoreRequest> },
+    /// Records that every owner has an import. Returns false if the replica lacks it.
     CompleteImport { shard: ShardRef, import_id: u64 },
     /// Holds the replica's watermark until [`EndRepair`](Self::EndRepair), and returns its state.
     BeginRepair { shard: ShardRef },

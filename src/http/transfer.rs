@@ -17,8 +17,9 @@
 //! `group` and `shard` are the IDs of a shard group and a shard. `node` is the ID of any node that owns the
 //! shard. `name` is a file's number. `clock` is the hybrid logical clock timestamp that `moment` returned;
 //! the listed files contain all writes before it. `suspect` is optional, and names a node that sent a corrupt
-//! file. `import` is the ID under which all owners record the import, by default `name`. `format` is the
-//! newest metadata format that the client reads. Earlier releases do not send it, and read format 3.
+//! file. `import` is the ID under which all owners record the import, and that request's body is the position
+//! that the previous owner returned, if any. `format` is the newest metadata format that the client reads.
+//! Earlier releases send neither `import` nor `format`, and read format 3.
 
 use std::rc::Rc;
 
@@ -143,7 +144,10 @@ impl Http {
         let name = number_parameter(head, "name")?;
         if head.parameters.find("offset").is_none() {
             let import_id = head.parameters.find("import").map(|_| number_parameter(head, "import"));
-            return Ok(ImportRequest::Finish { name, import_id: import_id.unwrap_or(Ok(name))? });
+            let body = self.read_body(head, body).await?;
+            let position = (!body.is_empty()).then(|| binary::decode_exact(&body).map_err(malformed));
+            let (import_id, position) = (import_id.transpose()?, position.transpose()?);
+            return Ok(ImportRequest::Finish { name, import_id, position });
         }
         let offset = number_parameter(head, "offset")?;
         Ok(ImportRequest::Chunk { name, offset, bytes: self.read_body(head, body).await?.to_vec() })

@@ -6,7 +6,7 @@ use crate::backup::{stdout_of_success, tidemarkd};
 use crate::cluster::three_nodes;
 use crate::support::points::{assert_points, execute, node_with, write};
 use crate::support::repository::{Fault, Repository, find_files, path_str};
-use crate::support::{proxy, wait_until};
+use crate::support::{Client, proxy, wait_until};
 
 const POINTS: &[&str] =
     &["m,host=a v=1 1", "m,host=a v=2 2", "m,host=b v=3 2", "m,host=b v=4 100", "n v=5 1"];
@@ -105,24 +105,38 @@ fn restore_gives_every_replica_the_same_points() {
     }
 }
 
-#[test]
-fn delete_between_two_owners_leaves_the_replicas_equal() {
+/// Restores `m v=1`, and runs `change` after the first of three owners has it. Checks each owner's files.
+fn check_change_between_owners(flags: &str, change: fn(&Client), expected: &[&str]) {
     let (mut nodes, repository) = (three_nodes(), Repository::new());
     execute(&nodes[0], "CREATE DATABASE d WITH REPLICATION 3");
-    write(&nodes[0], "d", &["m v=1 1"]);
+    write(&nodes[0], "d", &["m v=1 0"]);
     repository.snapshot(&nodes[0], "");
     let (client, installs) = (nodes[0].client(), AtomicUsize::new(0));
     let address = proxy::start(client.address.to_string(), move |request| {
-        if request.starts_with(b"POST /move/restore") && installs.fetch_add(1, Ordering::Relaxed) == 1 {
-            assert!(!client.query("d", "DELETE FROM m").contains("error"));
+        if request.starts_with(b"POST /move/restore") && installs.fetch_add(1, Ordering::Relaxed) % 3 == 1 {
+            change(&client);
         }
     });
-    repository.run(&format!("restore -host {address}")).succeeds();
+    repository.run(&format!("restore -host {address} {flags}")).succeeds();
     nodes.iter_mut().for_each(|node| node.kill());
     for node in &nodes {
         let export = stdout_of_success(&tidemarkd(node, &["inspect", "export", "-db", "d"]));
-        assert!(export.contains("m v=1 "), "{export}");
+        assert_eq!(Vec::from_iter(export.lines().filter(|line| line.starts_with("m "))), expected);
     }
+}
+
+#[test]
+fn delete_between_two_owners_applies_on_all_of_them() {
+    for flags in ["", "-replace"] {
+        let delete = |client: &Client| assert!(!client.query("d", "DELETE FROM m").contains("error"));
+        check_change_between_owners(flags, delete, &[]);
+    }
+}
+
+#[test]
+fn write_between_two_owners_wins_on_all_of_them() {
+    let overwrite = |client: &Client| assert_eq!(client.write("db=d&consistency=all", "m v=2 0").status, 204);
+    check_change_between_owners("-replace", overwrite, &["m v=2 0"]);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Seeded simulations of restores and imports that are interrupted, mixed with deletes and with rollbacks of
-//! a replica. `TIDEMARK_RESTORE_SEED` and `TIDEMARK_RESTORE_SEEDS` set the first seed and their number.
+//! Seeded simulations of restores and imports that are paused or interrupted, mixed with writes, deletes and
+//! rollbacks. `TIDEMARK_RESTORE_SEED` and `TIDEMARK_RESTORE_SEEDS` set the first seed and their number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,9 +9,9 @@ use tidemark::cores::{CoreReply, CoreRequest, FileRequest};
 use tidemark::write::Consistency;
 use tidemark_engine::codec::CompressionTier;
 use tidemark_engine::disk::sim::SimDisk;
-use tidemark_engine::model::binary::decode_exact;
-use tidemark_engine::model::{Column, FieldType, SeriesKey, ShardRef, Value, Version};
-use tidemark_engine::store::RestoreRequest;
+use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_engine::model::{Column, FieldType, SeriesKey, ShardRef, Value};
+use tidemark_engine::store::{ImportPosition, RestoreRequest};
 use tidemark_engine::tsm::TsmWriter;
 use tidemark_query::result::Cell;
 
@@ -25,7 +25,7 @@ use crate::repair::simulate_cluster;
 /// The number of timestamps. All points are in one series, and each write or restore has its own value.
 const TIMES: i64 = 40;
 
-/// Covers a missing import being fetched, and two checks of anti-entropy.
+/// Covers several rounds of rebuilds and merges.
 const CONVERGENCE_SECONDS: u64 = 600;
 
 struct Scenario {
@@ -34,7 +34,36 @@ struct Scenario {
     owners: Vec<usize>,
     /// The values that each timestamp may have. An interrupted restore allows several.
     allowed: BTreeMap<i64, BTreeSet<Option<i64>>>,
+    /// For each timestamp, the last step that began to change it.
+    last_changes: BTreeMap<i64, i64>,
     steps: Vec<String>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Sender {
+    Restore {
+        replace: bool,
+    },
+    Import,
+    /// A tool of release 7031218.
+    PreviousRelease,
+}
+
+/// A restore on its way from owner to owner.
+struct Restore {
+    times: Range<i64>,
+    value: i64,
+    sender: Sender,
+    /// The owners that it has yet to reach, last first.
+    remaining: Vec<usize>,
+    reaches_all: bool,
+    position: Option<ImportPosition>,
+}
+
+impl Restore {
+    fn import_id(&self) -> u64 {
+        (self.value as u64 + 1) << 20
+    }
 }
 
 impl Scenario {
@@ -51,7 +80,14 @@ impl Scenario {
         let shard =
             ShardRef { group: group.id, shard: group.shard_for(SeriesKey::build(b"m", &[]).hash()).id };
         let allowed = (0..TIMES).map(|time| (time, [(time == 0).then_some(-1)].into())).collect();
-        Self { owners: owners(&world), world, shard, allowed, steps: Vec::new() }
+        Self {
+            owners: owners(&world),
+            world,
+            shard,
+            allowed,
+            last_changes: BTreeMap::new(),
+            steps: Vec::new(),
+        }
     }
 
     /// Records a step, and returns its number.
@@ -69,45 +105,79 @@ impl Scenario {
 
     /// Restores points to the owners `reached`, which may be fewer than all.
     async fn restore(&mut self, times: Range<i64>, reached: &[usize], replace: bool) {
+        let mut restore = self.begin_restore(times, reached, replace);
+        while self.continue_restore(&mut restore).await {}
+    }
+
+    fn begin_restore(&mut self, times: Range<i64>, reached: &[usize], replace: bool) -> Restore {
         let value = self.begin(format!("restore {times:?} to {reached:?}, replace: {replace}"));
-        let (shard, import_id, bytes) =
-            (self.shard, (value as u64 + 1) << 20, file_with(times.clone(), value).await);
-        let mut is_complete = reached.len() == self.owners.len();
-        for owner in reached {
-            let (name, uploads) = (import_id, vec![import_id]);
-            let request = RestoreRequest { uploads, import_id, replace, ..RestoreRequest::default() };
-            let install = match replace || value % 2 == 0 {
-                true => FileRequest::Restore { shard, request },
-                false => FileRequest::Install { shard, name, import_id },
-            };
-            self.send(*owner, FileRequest::Put { shard, name, offset: 0, bytes: bytes.clone() }).await;
-            is_complete &= self.send(*owner, install).await.is_some();
+        let sender = match (replace, value % 3) {
+            (false, 1) => Sender::Import,
+            (false, 2) => Sender::PreviousRelease,
+            _ => Sender::Restore { replace },
+        };
+        let remaining = reached.iter().rev().copied().collect();
+        let reaches_all = reached.len() == self.owners.len();
+        Restore { times, value, sender, remaining, reaches_all, position: None }
+    }
+
+    /// Sends a restore to its next owner. Returns whether another one remains.
+    async fn continue_restore(&mut self, restore: &mut Restore) -> bool {
+        let Some(owner) = restore.remaining.pop() else { return false };
+        let mut is_complete = self.install(restore, owner).await;
+        let has_more = is_complete && !restore.remaining.is_empty();
+        is_complete &= restore.reaches_all && !has_more;
+        for owner in self.owners.iter().filter(|_| restore.sender != Sender::PreviousRelease) {
+            let request = FileRequest::CompleteImport { shard: self.shard, import_id: restore.import_id() };
+            is_complete = is_complete && self.send(*owner, request).await == Some(encode(&true));
         }
-        for owner in reached {
-            if is_complete {
-                let response = self.send(*owner, FileRequest::CompleteImport { shard, import_id }).await;
-                is_complete =
-                    response.is_some_and(|it| matches!(decode_exact::<Option<Version>>(&it), Ok(Some(_))));
+        let replace = restore.sender == Sender::Restore { replace: true };
+        for (time, allowed) in self.allowed.range_mut(restore.times.clone()) {
+            // A change that overlaps the restore may come before or after it.
+            let last_change = self.last_changes.entry(*time).or_default();
+            *last_change = restore.value.max(*last_change);
+            let is_overlapped = *last_change > restore.value;
+            if replace || is_overlapped || allowed.contains(&None) {
+                allowed.retain(|other| !is_complete || is_overlapped || !replace && other.is_some());
+                allowed.insert(Some(restore.value));
             }
         }
-        for (_, allowed) in self.allowed.range_mut(times) {
-            if replace || allowed.contains(&None) {
-                allowed.retain(|other| !is_complete || !replace && other.is_some());
-                allowed.insert(Some(value));
+        has_more
+    }
+
+    /// Returns whether the owner has added the file.
+    async fn install(&self, restore: &mut Restore, owner: usize) -> bool {
+        let (shard, name, position) = (self.shard, restore.import_id(), restore.position.take());
+        let bytes = file_with(restore.times.clone(), restore.value).await;
+        self.send(owner, FileRequest::Put { shard, name, offset: 0, bytes }).await;
+        let request = match restore.sender {
+            Sender::Restore { replace } => {
+                let (uploads, import_id) = (vec![name], name);
+                let request = RestoreRequest { uploads, import_id, position, replace, ..Default::default() };
+                FileRequest::Restore { shard, request: Box::new(request) }
             }
-        }
+            sender => {
+                let import_id = (sender == Sender::Import).then_some(name);
+                FileRequest::Install { shard, name, import_id, position: position.map(Box::new) }
+            }
+        };
+        let Some(response) = self.send(owner, request).await else { return false };
+        restore.position = decode_prefix(&response).ok().flatten();
+        restore.position.is_some() || restore.sender == Sender::PreviousRelease
     }
 
     async fn delete(&mut self, times: Range<i64>, through: usize) {
         let text = format!("DELETE FROM m WHERE time >= {} AND time < {}", times.start, times.end);
         node(&self.world, through).query(0, &text).await.expect("delete failed");
-        self.begin(text);
+        let step = self.begin(text);
+        self.last_changes.extend(times.clone().map(|time| (time, step)));
         self.allowed.extend(times.map(|time| (time, [None].into())));
     }
 
     async fn write(&mut self, time: i64, through: usize) {
         let (value, node) = (self.begin(format!("write {time}")), node(&self.world, through));
         let result = node.write_with_consistency(Consistency::All, 0, &format!("m v={value}i {time}")).await;
+        self.last_changes.insert(time, value);
         let allowed = self.allowed.entry(time).or_default();
         allowed.retain(|_| result.is_err());
         allowed.insert(Some(value));
@@ -149,8 +219,12 @@ impl Scenario {
         for _ in 0..CONVERGENCE_SECONDS / 5 {
             sleep(&self.world, 5).await;
             let is_current = |index| node(&self.world, index).cores().cluster_progress().behind.is_empty();
-            if self.check().await && (0..NODES).all(is_current) {
-                return;
+            // Replicas that count as current must be equal, without the help of anti-entropy.
+            let (were_current, are_equal) = ((0..NODES).all(is_current), self.check().await);
+            match were_current && (0..NODES).all(is_current) {
+                true if are_equal => return,
+                true => break,
+                false => {}
             }
         }
         panic!("the replicas still differ after {:#?}", self.steps);
@@ -164,12 +238,19 @@ impl Scenario {
         // A node that is down stops the watermark, so that all writes keep their versions.
         let stopped = (0..NODES).find(|index| !owners.contains(index)).filter(|_| random.below(2) == 0);
         stopped.iter().for_each(|index| self.world.kill(*index, false));
+        let mut paused = None;
         for _ in 0..12 {
             snapshots.push(self.world.disk(victim).durable_copy());
             let start = random.below(TIMES as u64) as i64;
             let times = start..TIMES.min(start + 1 + random.below(15) as i64);
             let (owner, replace) = (pick(random, &owners), random.below(3) == 0);
-            match random.below(12) {
+            match random.below(16) {
+                12.. => {
+                    let mut restore =
+                        paused.take().unwrap_or_else(|| self.begin_restore(times, &owners, replace));
+                    self.begin(format!("send restore {} to its next owner", restore.value));
+                    paused = self.continue_restore(&mut restore).await.then_some(restore);
+                }
                 0..2 => self.restore(times, &owners, replace).await,
                 2..5 => self.restore(times, &[owner], replace).await,
                 5..7 => self.delete(times, owner).await,
@@ -182,7 +263,7 @@ impl Scenario {
                         self.restore(times, &[victim], replace).await;
                     }
                 }
-                _ => {
+                11 => {
                     self.begin("wait".to_owned());
                     sleep(&self.world, random.below(40)).await;
                 }

@@ -46,6 +46,11 @@ impl Span {
         Self { stream, start: timestamp, end: timestamp.saturating_add(1) }
     }
 
+    /// Returns the span of a restore whose rows replace existing values, and have this version.
+    pub fn restore(version: Version) -> Self {
+        Self::standalone(version, b"restore")
+    }
+
     /// Returns the span of the rows up to `timestamp` that `node` stored without a stream. They come from an
     /// earlier release or from a time when the node had no peers. Other replicas lack this span until they
     /// have fetched those rows.

@@ -24,6 +24,14 @@ impl Imports {
         self.entries.is_empty()
     }
 
+    pub(crate) fn ids(&self) -> impl Iterator<Item = u64> {
+        self.entries.keys().copied()
+    }
+
+    pub(crate) fn contains(&self, id: u64) -> bool {
+        self.entries.contains_key(&id)
+    }
+
     /// Returns whether this has every import of `other`, complete or not.
     pub fn contains_all(&self, other: &Self) -> bool {
         other.entries.keys().all(|id| self.entries.contains_key(id))

@@ -244,6 +244,14 @@ impl Rows {
         self.put_versions(row_versions, value_versions);
     }
 
+    /// Gives all values the same version.
+    pub(crate) fn set_version(&mut self, version: Version) {
+        self.strip_versions(&((0, 0)..(u64::MAX, u64::MAX)));
+        let (mut row_versions, bytes) = (Column::empty(FieldType::String), to_bytes(version));
+        self.times.iter().for_each(|_| row_versions.push_string(Some(&bytes)));
+        self.put_versions(row_versions, Vec::new());
+    }
+
     /// Makes unversioned values count as just newer than `floor` in later merges.
     pub(crate) fn set_version_floor(&mut self, floor: Version) {
         if floor == (0, 0) {

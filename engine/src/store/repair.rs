@@ -13,7 +13,7 @@ use std::rc::Rc;
 use hashbrown::HashMap;
 
 use super::state::commit::CommitOperation;
-use super::versions::version_floor;
+use super::versions::push_versioned_file;
 use super::{DeleteRequest, Store};
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::tombstone::Predicate;
@@ -139,15 +139,7 @@ impl<D: Disk> Store<D> {
         }
         for file in &source.files {
             let id = self.install_incoming(shard, &mut manifest, file.id).await?;
-            let floor = version_floor(&manifest.files);
-            manifest.files.push(FileEntry { id, floor, ..*file });
-            let version_min = file.versions.map(|(min, _)| min);
-            for (predicate, files) in &mut manifest.tombstones {
-                if predicate.before.is_some() && predicate.before > version_min {
-                    files.push(id);
-                    files.sort_unstable();
-                }
-            }
+            push_versioned_file(&mut manifest, FileEntry { id, ..*file });
         }
         self.commit_repair(shard, &file_set, manifest).await
     }

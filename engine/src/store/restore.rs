@@ -1,32 +1,27 @@
-//! Adds uploaded files from a backup or an import to a shard, in one manifest. Their rows have no versions,
-//! so their position among the shard's files decides conflicts.
+//! Adds uploaded files from a backup or an import to a shard, in one manifest.
 //!
-//! If the shard has corrupt files, its readable rows are first rewritten to one new file. That leaves out the
-//! *superseded* values: those that an unreadable part of a newer file may have overwritten, and whose own
-//! file is in the backup. The uploads have the same or a newer value for each of them.
+//! Their rows have no versions. They become the oldest files, so that existing values win. To replace those
+//! instead, a single node adds them as the newest files, and a replica adds them as a write
+//! ([`restore_write`](super::restore_write)). [`ImportPosition`] makes all replicas reach the same result.
 
 use std::rc::Rc;
 
 use super::Store;
 use super::background::manifest_entry;
 use super::export::temporary_id;
-use super::union::open_files;
-use super::versions::version_floor;
+use super::import_position::ImportPosition;
+use super::rescue::{FileIdentity, Rescue};
+use super::versions::{push_versioned_file, version_floor};
 use crate::binary_struct;
-use crate::codec::CompressionTier;
-use crate::compact::content::{Chunk, ContentReader};
-use crate::compact::gap::Certainty;
 use crate::compact::manifest::{FileEntry, Manifest};
 use crate::compact::plan::LEVEL_FULL;
-use crate::compact::snapshot::write_rows;
 use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{Error, Result};
-use crate::model::versions::is_version_column;
-use crate::model::{Column, ShardRef, Version};
-use crate::pool::MemoryCharge;
+use crate::model::coverage::Span;
+use crate::model::{ShardRef, Version};
 use crate::shard::{FileSet, Shard};
 use crate::tsm::footer::FOOTER_BYTES;
-use crate::tsm::{BlockCache, TsmReader, TsmWriter};
+use crate::tsm::{BlockCache, TsmReader};
 
 /// The files to add to a shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,6 +30,8 @@ pub struct RestoreRequest {
     pub uploads: Vec<u64>,
     /// See [`Imports`](crate::model::Imports).
     pub import_id: u64,
+    /// What the previous owner returned, or `None` for the first.
+    pub position: Option<ImportPosition>,
     /// Whether their values win over the shard's.
     pub replace: bool,
     /// Whether to give up the unreadable parts of corrupt files. Set it only if the uploads are all that a
@@ -44,63 +41,97 @@ pub struct RestoreRequest {
     pub backed_up: Vec<FileIdentity>,
 }
 
-binary_struct!(RestoreRequest { uploads, import_id, replace, repair, backed_up });
+binary_struct!(RestoreRequest { uploads, import_id, position, replace, repair, backed_up });
 
-/// Identifies a file of a shard without reading it. Its ID is not enough, because a rollback reuses IDs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileIdentity {
-    id: u64,
-    bytes: u64,
-    rows: u64,
-    time_min: i64,
-    time_max: i64,
+/// The result of [`Store::restore`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoreOutcome {
+    /// The position to send to the next owner. `None` if nothing was added, because this replica cannot add
+    /// the files at the requested position.
+    pub position: Option<ImportPosition>,
+    /// Whether corrupt files were replaced. They are then in the quarantine directory.
+    pub is_repaired: bool,
 }
 
-binary_struct!(FileIdentity { id, bytes, rows, time_min, time_max });
+binary_struct!(RestoreOutcome { position, is_repaired });
 
-impl From<&FileEntry> for FileIdentity {
-    fn from(&FileEntry { id, bytes, rows, time_min, time_max, .. }: &FileEntry) -> Self {
-        Self { id, bytes, rows, time_min, time_max }
-    }
+/// What to add to a shard. The files are uploads, oldest first.
+enum Addition {
+    Oldest(Vec<FileEntry>),
+    /// Only for a shard on a node without peers.
+    Newest(Vec<FileEntry>),
+    /// All rows have this version. There is no file if the replica already had the write.
+    Write(Version, Option<FileEntry>),
 }
 
-/// The readable rows of a corrupt shard, as an upload.
-struct Rescue<D: Disk> {
-    source: FileSet<D>,
-    file: Option<FileEntry>,
-    /// The versions below it were dropped.
-    settled: Version,
+/// How an import is recorded and ordered.
+enum Order<'a> {
+    /// By its ID, and by the position that the previous owner returned.
+    Given(u64, Option<&'a ImportPosition>),
+    /// See [`ImportPosition::derive_id`].
+    Derived { footer: Vec<u8>, deletes: &'a [Version] },
 }
 
 impl<D: Disk> Store<D> {
-    /// Durably adds a verified upload as the shard's oldest file.
-    pub async fn import_as_oldest(&self, shard: ShardRef, upload_id: u64, import_id: u64) -> Result<()> {
-        let (shard, uploads) = (self.writable_shard(shard)?, vec![upload_id]);
-        self.add_uploads(&shard, &RestoreRequest { uploads, import_id, ..RestoreRequest::default() }, None)
-            .await
+    /// Durably adds a verified upload as the shard's oldest file. See [`RestoreRequest`] for the arguments,
+    /// and [`RestoreOutcome::position`] for the result.
+    pub async fn import_as_oldest(
+        &self,
+        shard: ShardRef,
+        upload_id: u64,
+        import_id: u64,
+        position: Option<&ImportPosition>,
+    ) -> Result<Option<ImportPosition>> {
+        let shard = self.writable_shard(shard)?;
+        let addition = Addition::Oldest(vec![self.upload_entry(&shard, upload_id).await?]);
+        self.add_uploads(&shard, addition, Order::Given(import_id, position), None).await
     }
 
-    /// Verifies the shard's files and durably adds the uploads. Returns whether it repaired corruption, in
-    /// which case the old files are in the quarantine directory. `token` must be unique for each call.
+    /// Like [`import_as_oldest`](Self::import_as_oldest), for a sender that passes neither an ID nor a
+    /// position. `deletes` are those that the metadata lists for the shard. The replica must have them.
+    pub async fn import_without_id(
+        &self,
+        shard: ShardRef,
+        upload_id: u64,
+        deletes: &[Version],
+    ) -> Result<()> {
+        let shard = self.writable_shard(shard)?;
+        let addition = Addition::Oldest(vec![self.upload_entry(&shard, upload_id).await?]);
+        let footer = self.footer(&shard.incoming_path(upload_id)).await?;
+        self.add_uploads(&shard, addition, Order::Derived { footer, deletes }, None).await.map(drop)
+    }
+
+    /// Verifies the shard's files and durably adds the uploads. `token` must be unique for each call.
+    ///
+    /// The first owner gives `new_version` to the rows if they replace existing values. It must be newer than
+    /// the replica's writes and deletes, and the node's promise must not pass it before this returns.
     ///
     /// Fails with [`Error::Corrupted`] if a file is corrupt and the request does not allow a repair.
-    pub async fn restore(&self, shard: ShardRef, request: &RestoreRequest, token: u64) -> Result<bool> {
+    pub async fn restore(
+        &self,
+        shard: ShardRef,
+        request: &RestoreRequest,
+        new_version: Version,
+        token: u64,
+    ) -> Result<RestoreOutcome> {
         let (verified, shard) = (self.verify_shard(shard).await, self.writable_shard(shard)?);
-        match verified {
-            Ok(()) => self.add_uploads(&shard, request, None).await.map(|()| false),
-            Err(Error::Corrupted { .. }) if request.repair => {
-                let id = temporary_id(token);
-                let repaired = async {
-                    let rescue =
-                        self.stop_on_write_error(self.rescue(&shard, &request.backed_up, id).await)?;
-                    self.add_uploads(&shard, request, Some(rescue)).await
-                };
-                let repaired = repaired.await;
-                self.discard_uploads(shard.reference(), &[id]).await;
-                repaired.map(|()| true)
-            }
-            Err(error) => Err(error),
-        }
+        let (rescue_id, write_id) = (temporary_id(token), temporary_id(!token));
+        let restored = async {
+            let rescue = match verified {
+                Ok(()) => None,
+                Err(Error::Corrupted { .. }) if request.repair => {
+                    Some(self.rescue(&shard, &request.backed_up, rescue_id).await?)
+                }
+                Err(error) => return Err(error),
+            };
+            let addition = self.prepare_addition(&shard, request, new_version, write_id).await?;
+            let order = Order::Given(request.import_id, request.position.as_ref());
+            let position = self.add_uploads(&shard, addition, order, rescue.as_ref()).await?;
+            Ok(RestoreOutcome { is_repaired: rescue.is_some() && position.is_some(), position })
+        };
+        let restored = self.stop_on_write_error(restored.await);
+        self.discard_uploads(shard.reference(), &[rescue_id, write_id]).await;
+        restored
     }
 
     /// Durably records that an import has reached every owner. Returns false if this replica lacks it.
@@ -117,51 +148,130 @@ impl<D: Disk> Store<D> {
         self.stop_on_write_error(self.replace_files(&shard, &file_set, manifest).await).map(|()| true)
     }
 
+    /// `write_id` is the upload to create for [`Addition::Write`].
+    async fn prepare_addition(
+        &self,
+        shard: &Shard<D>,
+        request: &RestoreRequest,
+        new_version: Version,
+        write_id: u64,
+    ) -> Result<Addition> {
+        let mut uploads = Vec::new();
+        for &id in &request.uploads {
+            uploads.push(self.upload_entry(shard, id).await?);
+        }
+        if !request.replace || uploads.is_empty() {
+            return Ok(Addition::Oldest(uploads));
+        }
+        if !self.has_peers() {
+            return Ok(Addition::Newest(uploads));
+        }
+        let version = request.position.as_ref().and_then(|it| it.version).unwrap_or(new_version);
+        let file = match shard.replica_state().coverage.contains(&Span::restore(version)) {
+            true => None,
+            false => Some(self.rewrite_with_version(shard, &uploads, version, write_id).await?),
+        };
+        Ok(Addition::Write(version, file))
+    }
+
+    /// Returns [`RestoreOutcome::position`].
     async fn add_uploads(
         &self,
         shard: &Rc<Shard<D>>,
-        request: &RestoreRequest,
-        rescue: Option<Rescue<D>>,
-    ) -> Result<()> {
+        addition: Addition,
+        order: Order<'_>,
+        rescue: Option<&Rescue<D>>,
+    ) -> Result<Option<ImportPosition>> {
         self.wait_for_wal_replay().await?;
         let _guard = self.0.shard_files_lock.lock().await;
         // After the flush, the WAL has no earlier delete that a replay would apply to the uploads, and the
         // cache has no earlier row that would win over them.
         let file_set = self.flush_shard(shard).await?;
-        if let Some(rescue) = &rescue {
-            if has_changed(&rescue.source.manifest, &file_set.manifest) {
+        if let Some(rescue) = rescue {
+            if rescue.is_outdated(&file_set.manifest) {
                 return Err(Error::Invalid("the shard changed during its repair; try again".to_owned()));
             }
             self.cancel_compaction(shard.id).await?;
         }
-        let mut manifest = (*file_set.manifest).clone();
-        let installed = async {
-            let mut uploads = Vec::new();
-            for &id in &request.uploads {
-                let entry = self.upload_entry(shard, id).await?;
-                let is_needed = request.replace || rescue.is_some();
-                match is_needed || !self.has_intact_copy(shard, &file_set, &entry).await? {
-                    true => uploads.push(self.install_entry(shard, &mut manifest, entry).await?),
-                    false => self.0.disk.remove_file(&shard.incoming_path(id)).await?,
-                }
+        let (mut manifest, state) = ((*file_set.manifest).clone(), shard.replica_state());
+        let current = ImportPosition::current(&manifest, &state);
+        let (id, mut position) = match order {
+            // This is a retry, or the replica has copied the import from another owner.
+            Order::Given(id, Some(position)) if state.imports.contains(id) && rescue.is_none() => {
+                return Ok(Some(position.clone()));
             }
-            if let Some(rescue) = &rescue {
+            Order::Given(id, position) => (id, position.cloned().unwrap_or(current)),
+            Order::Derived { footer, deletes } => (current.derive_id(&footer, deletes), current),
+        };
+        let is_possible = match addition {
+            Addition::Write(version, file) => {
+                position.version = Some(version);
+                state.coverage.contains(&Span::restore(version))
+                    || file.is_some() && shard.replica().is_some_and(|replica| replica.fence() <= version.0)
+            }
+            _ => position.adapt_to(&state),
+        };
+        if !is_possible {
+            return Ok(None);
+        }
+        let installed = async {
+            if let Some(rescue) = rescue {
                 self.install_rescue(shard, &mut manifest, rescue).await?;
             }
-            let (at, floor) = match request.replace {
-                true => (manifest.files.len(), version_floor(&manifest.files)),
-                false => (0, (0, 0)),
-            };
-            manifest.files.splice(at..at, uploads.into_iter().map(|entry| FileEntry { floor, ..entry }));
+            let intact = rescue.is_none().then_some(&file_set);
+            self.install_addition(shard, &mut manifest, addition, &position, intact).await?;
             // Record the import even if nothing was added, because the other replicas may have added it.
             if let Some(replica) = shard.replica() {
-                replica.save_to(&mut manifest, false).imports.add(request.import_id);
+                position.record(id, &mut replica.save_to(&mut manifest, false).imports);
             }
             self.commit_repair(shard, &file_set, manifest).await
         };
         self.stop_on_write_error(installed.await)?;
         if rescue.is_some() {
             shard.update_replica(|replica| replica.set_corrupt(false));
+        }
+        Ok(Some(position))
+    }
+
+    /// Adds files to `manifest`. An oldest file is skipped if `intact` has a copy of it.
+    async fn install_addition(
+        &self,
+        shard: &Shard<D>,
+        manifest: &mut Manifest,
+        addition: Addition,
+        position: &ImportPosition,
+        intact: Option<&FileSet<D>>,
+    ) -> Result<()> {
+        match addition {
+            Addition::Oldest(uploads) => {
+                let mut files = Vec::new();
+                for upload in uploads {
+                    match intact {
+                        Some(intact) if self.has_intact_copy(shard, intact, &upload).await? => {
+                            self.0.disk.remove_file(&shard.incoming_path(upload.id)).await?;
+                        }
+                        _ => files.push(self.install_entry(shard, manifest, upload).await?),
+                    }
+                }
+                position.apply_later_deletes(manifest, &files);
+                manifest.files.splice(0..0, files);
+            }
+            Addition::Newest(uploads) => {
+                for upload in uploads {
+                    let file = self.install_entry(shard, manifest, upload).await?;
+                    manifest.files.push(FileEntry { floor: version_floor(&manifest.files), ..file });
+                }
+            }
+            Addition::Write(version, upload) => {
+                let span = Span::restore(version);
+                if let Some(upload) = upload.filter(|_| !shard.replica_state().coverage.contains(&span)) {
+                    let file = self.install_entry(shard, manifest, upload).await?;
+                    push_versioned_file(manifest, file);
+                    if let Some(replica) = shard.replica() {
+                        replica.save_to(manifest, false).coverage.add(span);
+                    }
+                }
+            }
         }
         Ok(())
     }
@@ -173,7 +283,7 @@ impl<D: Disk> Store<D> {
         Ok(manifest_entry(id, LEVEL_FULL, reader.meta(), &((0, 0)..(0, 0))))
     }
 
-    async fn install_entry(
+    pub(super) async fn install_entry(
         &self,
         shard: &Shard<D>,
         manifest: &mut Manifest,
@@ -211,120 +321,4 @@ impl<D: Disk> Store<D> {
         file.close().await?;
         footer
     }
-
-    /// Writes the shard's readable values to the upload `id`, and quarantines its corrupt files.
-    async fn rescue(&self, shard: &Shard<D>, backed_up: &[FileIdentity], id: u64) -> Result<Rescue<D>> {
-        let (disk, (_, source, _)) = (&self.0.disk, self.flush_for_export(shard.reference()).await?);
-        let free_bytes = self.free_bytes().await?;
-        if free_bytes < source.manifest.files.iter().map(|file| file.bytes).sum() {
-            return Err(Error::DiskFull { free_bytes });
-        }
-        // Newer files may appear before the result is installed. Their versions are at least `settled`.
-        let settled = self.settled_version(shard, true).min(source.manifest.watermark);
-        let mut reader = ContentReader(vec![open_files(&source, source.tombstones.clone()).await?]);
-        let is_backed_up =
-            Vec::from_iter(source.manifest.files.iter().map(|file| backed_up.contains(&file.into())));
-        let mut writer = TsmWriter::create(disk, &shard.path(id), CompressionTier::Hot).await?;
-        let has_superseded = match self.copy_readable(&mut reader, &mut writer, &is_backed_up, settled).await
-        {
-            Ok(has_superseded) => has_superseded,
-            Err(error) => return writer.abandon().await.and(Err(error)),
-        };
-        let meta = writer.finish((0, 0), version_floor(&source.manifest.files)).await?;
-        if meta.is_some() {
-            disk.rename(&shard.path(id), &shard.incoming_path(id)).await?;
-        }
-        let gaps = reader.0[0].gaps();
-        let kept = source.manifest.files.iter().filter_map(|file| {
-            let is_corrupt = gaps.iter().any(|gap| gap.file.id == file.id);
-            let extension = if is_corrupt { "corrupt" } else { "local" };
-            (is_corrupt || has_superseded).then(|| (shard.path(file.id), file, extension))
-        });
-        self.quarantine(shard, &kept.collect::<Vec<_>>()).await?;
-        let file = meta.map(|meta| manifest_entry(id, LEVEL_FULL, &meta, &((0, 0)..settled)));
-        Ok(Rescue { source, file, settled })
-    }
-
-    /// Returns whether it left out a superseded value. `is_backed_up` has an entry for each file.
-    async fn copy_readable(
-        &self,
-        reader: &mut ContentReader<D>,
-        writer: &mut TsmWriter<D>,
-        is_backed_up: &[bool],
-        settled: Version,
-    ) -> Result<bool> {
-        let mut has_superseded = false;
-        let mut charge = MemoryCharge::new(&self.0.pools.compaction);
-        while let Some(key) = reader.next_key() {
-            writer.begin_series(&key)?;
-            while let Some(chunks) = reader.next_rows(&key, &self.0.yield_budget).await? {
-                for mut chunk in chunks {
-                    has_superseded |= remove_superseded(&mut chunk, is_backed_up);
-                    chunk.rows.strip_versions(&((0, 0)..settled));
-                    write_rows(writer, &chunk.rows).await?;
-                }
-            }
-            charge.set(writer.memory_bytes() as u64);
-        }
-        Ok(has_superseded)
-    }
-
-    /// Replaces the rescued files in `manifest`.
-    async fn install_rescue(
-        &self,
-        shard: &Shard<D>,
-        manifest: &mut Manifest,
-        rescue: &Rescue<D>,
-    ) -> Result<()> {
-        let mut entries = Vec::new();
-        if let Some(entry) = rescue.file {
-            entries.push(self.install_entry(shard, manifest, entry).await?);
-        }
-        let replaced: Vec<FileEntry> = manifest.files.splice(..rescue.source.files.len(), entries).collect();
-        for (_, files) in &mut manifest.tombstones {
-            files.retain(|id| !replaced.iter().any(|file| file.id == *id));
-        }
-        self.record_settled(shard, manifest, rescue.settled, false);
-        Ok(())
-    }
-}
-
-/// Returns whether anything but newer files and their tombstones was added to or removed from a manifest.
-fn has_changed(before: &Manifest, now: &Manifest) -> bool {
-    let masks = |manifest: &Manifest| {
-        let masked = manifest.tombstones.iter().flat_map(|(_, files)| files);
-        masked.filter(|id| before.files.iter().any(|file| file.id == **id)).count()
-    };
-    let ids = |manifest: &Manifest| manifest.files.iter().map(|file| file.id).collect::<Vec<_>>();
-    !ids(now).starts_with(&ids(before)) || masks(now) != masks(before)
-}
-
-/// Removes the superseded values from a chunk. Returns whether it had any.
-fn remove_superseded(Chunk { rows, provenance }: &mut Chunk, is_backed_up: &[bool]) -> bool {
-    if provenance.is_certain() {
-        return false;
-    }
-    let mut has_superseded = false;
-    for (field, column) in rows.fields.iter().zip(&mut rows.columns) {
-        if is_version_column(&field.name) {
-            continue;
-        }
-        let mut kept = Column::empty(field.field_type);
-        for (row, &time) in rows.times.iter().enumerate() {
-            let is_superseded = provenance.certainty(&field.name, time) == Certainty::Doubtful
-                && provenance.newest_file(&field.name, time).and_then(|at| is_backed_up.get(at))
-                    == Some(&true);
-            has_superseded |= is_superseded;
-            kept.push(column.get(row).as_ref().filter(|_| !is_superseded));
-        }
-        *column = kept;
-    }
-    // A row that has only versions left must go too.
-    let values =
-        || rows.fields.iter().zip(&rows.columns).filter(|(field, _)| !is_version_column(&field.name));
-    let has_value = |row: &u32| values().any(|(_, column)| column.is_present(*row as usize));
-    let kept: Vec<u32> = (0..rows.len() as u32).filter(has_value).collect();
-    rows.times = kept.iter().map(|row| rows.times[*row as usize]).collect();
-    rows.columns.iter_mut().for_each(|column| *column = column.gather(&kept));
-    has_superseded
 }

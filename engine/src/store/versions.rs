@@ -136,6 +136,18 @@ pub(super) fn version_floor(older: &[FileEntry]) -> Version {
     versions.flatten().max().unwrap_or_default()
 }
 
+/// Adds a file in which all rows have versions as the newest one, and applies the newer deletes to it.
+pub(super) fn push_versioned_file(manifest: &mut Manifest, file: FileEntry) {
+    manifest.files.push(FileEntry { floor: version_floor(&manifest.files), ..file });
+    let version_min = file.versions.map(|(min, _)| min);
+    for (predicate, files) in &mut manifest.tombstones {
+        if predicate.before > version_min {
+            files.push(file.id);
+            files.sort_unstable();
+        }
+    }
+}
+
 impl<D: Disk> Shard<D> {
     /// Adds a batch's span to the coverage, unless the cache rejected some of its rows.
     pub(super) fn record_coverage(&self, span: Option<Span>, inserted: InsertCounts) {

@@ -17,7 +17,7 @@ use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::binary::{BinaryCodec, Malformed, decode_prefix, encode, take_byte};
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, ShardRef};
-use tidemark_engine::store::RestoreRequest;
+use tidemark_engine::store::{ImportPosition, RestoreRequest};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::BackupPoint;
 
@@ -52,7 +52,8 @@ pub(crate) enum ImportRequest {
     },
     Finish {
         name: u64,
-        import_id: u64,
+        import_id: Option<u64>,
+        position: Option<ImportPosition>,
     },
     /// Installs several files at once, in place of a `Finish` for each.
     Restore(RestoreRequest),
@@ -73,9 +74,10 @@ impl BinaryCodec for ImportRequest {
                 offset.put(out);
                 bytes.put(out);
             }
-            Self::Finish { name, import_id } => {
+            Self::Finish { name, import_id, position } => {
                 out.push(2);
                 (*name, *import_id).put(out);
+                position.put(out);
             }
             Self::Restore(request) => {
                 out.push(3);
@@ -96,7 +98,11 @@ impl BinaryCodec for ImportRequest {
                 offset: BinaryCodec::take(bytes)?,
                 bytes: BinaryCodec::take(bytes)?,
             },
-            2 => Self::Finish { name: BinaryCodec::take(bytes)?, import_id: BinaryCodec::take(bytes)? },
+            2 => Self::Finish {
+                name: BinaryCodec::take(bytes)?,
+                import_id: BinaryCodec::take(bytes)?,
+                position: BinaryCodec::take(bytes)?,
+            },
             3 => Self::Restore(BinaryCodec::take(bytes)?),
             4 => Self::Complete(BinaryCodec::take(bytes)?),
             _ => return Err(Malformed("unknown import request")),
@@ -274,8 +280,10 @@ async fn import_locally(cores: &Cores, shard: ShardRef, import_request: ImportRe
             return Ok(encode(&cores.register_fields(shard.group, fields).await?));
         }
         ImportRequest::Chunk { name, offset, bytes } => FileRequest::Put { shard, name, offset, bytes },
-        ImportRequest::Finish { name, import_id } => FileRequest::Install { shard, name, import_id },
-        ImportRequest::Restore(request) => FileRequest::Restore { shard, request },
+        ImportRequest::Finish { name, import_id, position } => {
+            FileRequest::Install { shard, name, import_id, position: position.map(Box::new) }
+        }
+        ImportRequest::Restore(request) => FileRequest::Restore { shard, request: Box::new(request) },
         ImportRequest::Complete(import_id) => FileRequest::CompleteImport { shard, import_id },
     };
     let core = local_core(cores, shard.shard, shard.group).ok_or(Error::Closed)?;

@@ -1,24 +1,18 @@
 //! Imports and exports whole shard files on a core.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
+use tidemark_engine::model::coverage::Span;
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{ShardRef, Version, binary};
-use tidemark_engine::store::{RestoreRequest, Transfer};
+use tidemark_engine::store::Transfer;
 use tidemark_engine::{Error, Result};
-use tidemark_meta::DatabaseInfo;
 use tidemark_runtime::Priority;
 
 use super::Server;
 use crate::cores::file_request::{FileRequest, READ_BYTES_MAX};
-
-/// How long an import waits for the replica to apply earlier deletes, and how often it checks. The wait must
-/// be well below the timeout of the request.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
-const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl<D: Disk> Server<D> {
     pub(super) async fn serve_file_request(self: &Rc<Self>, request: FileRequest) -> Result<Vec<u8>> {
@@ -26,19 +20,17 @@ impl<D: Disk> Server<D> {
             FileRequest::Put { shard, name, offset, bytes } => {
                 self.store.put_part(shard, name, offset, &bytes).await?;
             }
-            FileRequest::Install { shard, name, import_id } => {
-                self.verify_and_register_fields(shard, name).await?;
-                let last_delete = self.wait_for_deletes(shard).await?;
-                self.store.import_as_oldest(shard, name, import_id).await?;
-                return Ok(binary::encode(&last_delete));
+            FileRequest::Install { shard, name, import_id: None, .. } => {
+                self.import_without_id(shard, name).await?;
+            }
+            FileRequest::Install { shard, name, import_id: Some(import_id), position } => {
+                return Ok(binary::encode(&self.import(shard, name, import_id, position.as_deref()).await?));
             }
             FileRequest::CompleteImport { shard, import_id } => {
-                let has_import = self.store.complete_import(shard, import_id).await?;
-                self.cores.catch_up().await;
-                return Ok(binary::encode(&has_import.then_some(self.last_delete(shard)?)));
+                return Ok(binary::encode(&self.store.complete_import(shard, import_id).await?));
             }
             FileRequest::Restore { shard, request } => {
-                let restored = self.restore(shard, request.clone()).await;
+                let restored = self.restore(shard, (*request).clone()).await;
                 self.store.discard_uploads(shard, &request.uploads).await;
                 return Ok(binary::encode(&restored?));
             }
@@ -112,17 +104,18 @@ impl<D: Disk> Server<D> {
         transfer: &Transfer,
         before: &ReplicaState,
     ) -> Result<()> {
-        let missing = transfer.manifest.coverage.as_ref().map(|saved| before.missing(&saved.coverage));
-        let (missing, mut observers) = (missing.unwrap_or_default(), Vec::new());
+        let coverage = transfer.manifest.coverage.clone().unwrap_or_default().coverage;
+        let (missing, mut observers) = (before.missing(&coverage), Vec::new());
+        let is_new = |version| missing.may_contain(version) && !coverage.contains(&Span::restore(version));
         for file in &transfer.manifest.files {
             self.verify_and_register_fields(shard, file.id).await?;
             // Only the rows that this replica lacked can be new to continuous queries, and only if they still
-            // have versions. The others have been on every replica.
+            // have versions. The others have been on every replica. Restored rows never count as new.
             if file.versions.is_some()
                 && let Some(mut observer) = self.services.observe_write(shard.group, file.time_min)
             {
                 let visit = |measurement: &[u8], rows: &[(i64, Version)]| {
-                    let new = rows.iter().filter(|(_, version)| missing.may_contain(*version));
+                    let new = rows.iter().filter(|(_, version)| is_new(*version));
                     observer.add_rows(measurement, &new.copied().collect::<Vec<_>>());
                 };
                 self.store.visit_uploaded_rows(shard, file.id, transfer.manifest.watermark, visit).await?;
@@ -139,60 +132,13 @@ impl<D: Disk> Server<D> {
         Ok(())
     }
 
-    fn last_delete(&self, shard: ShardRef) -> Result<Version> {
+    pub(super) fn last_delete(&self, shard: ShardRef) -> Result<Version> {
         Ok(self.cores.view().current().live_group(shard.group).ok_or(Error::Closed)?.last_delete)
-    }
-
-    /// Waits until the replica has applied the shard's deletes, and returns the last. One that it caught up
-    /// with after an import would remove the imported rows, on this replica only.
-    async fn wait_for_deletes(&self, shard: ShardRef) -> Result<Version> {
-        self.cores.catch_up().await;
-        let deadline_ns = self.cores.runtime().monotonic_ns() + DELETE_TIMEOUT.as_nanos() as u64;
-        loop {
-            let (state, meta) = (self.store.replica_state(shard).await?, self.cores.view().current());
-            let lacks_delete = |database: &DatabaseInfo| {
-                let mut groups = database.retention_policies.iter().flat_map(|policy| &policy.shard_groups);
-                groups.find(|group| group.id == shard.group).is_some_and(|group| {
-                    let (last, recent) = meta.deletes_of(&database.name, group, shard.shard, state.watermark);
-                    group.shard(shard.shard).is_some_and(|info| info.owners.len() > 1)
-                        && recent.into_iter().chain([last]).any(|delete| state.lacks_delete(delete))
-                })
-            };
-            if !meta.databases.iter().any(|database| lacks_delete(database)) {
-                return self.last_delete(shard);
-            }
-            if self.cores.runtime().monotonic_ns() >= deadline_ns {
-                return Err(Error::Invalid(
-                    "the replica lacks an earlier delete; start or remove any node that is down".to_owned(),
-                ));
-            }
-            self.cores.runtime().sleep(DELETE_POLL_INTERVAL).await;
-        }
-    }
-
-    async fn restore(&self, shard: ShardRef, mut request: RestoreRequest) -> Result<(Version, bool)> {
-        for upload in &request.uploads {
-            self.verify_and_register_fields(shard, *upload).await?;
-        }
-        let last_delete = self.wait_for_deletes(shard).await?;
-        let meta = self.cores.view().current();
-        let info = meta.live_group(shard.group).and_then(|group| group.shard(shard.shard));
-        // Another replica may have rows that the backup lacks, so it is the better source for a repair.
-        request.repair &= info.ok_or(Error::Closed)?.owners.len() == 1;
-        let is_repaired = self.store.restore(shard, &request, self.cores.runtime().random()).await?;
-        if is_repaired {
-            tracing::warn!(
-                shard = shard.shard.0,
-                "a restore replaced corrupt files; points that were only in their unreadable parts, which \
-                 are kept in quarantine/, are lost"
-            );
-        }
-        Ok((last_delete, is_repaired))
     }
 
     /// Verifies an incoming file and registers its fields. A type conflict does not reject the file, because
     /// its values were already acknowledged. The shard then stores both types.
-    async fn verify_and_register_fields(&self, shard: ShardRef, name: u64) -> Result<()> {
+    pub(super) async fn verify_and_register_fields(&self, shard: ShardRef, name: u64) -> Result<()> {
         let (fields, mut conflict) = (self.store.check_incoming(shard, name).await?, None);
         for requested in fields.chunks(FIELD_REQUEST_FIELDS_MAX) {
             let registered = self.register_fields(shard.group, requested).await?;

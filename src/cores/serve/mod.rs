@@ -10,6 +10,7 @@ mod background;
 mod corruption;
 mod digest;
 pub(crate) mod files;
+mod imports;
 pub(crate) mod observer;
 mod replication;
 mod server;

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use tidemark_cli::errln;
 use tidemark_engine::index::fields::FieldDefinition;
+use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec};
-use tidemark_engine::model::{NodeId, Version};
-use tidemark_engine::store::RestoreRequest;
+use tidemark_engine::store::{ImportPosition, RestoreOutcome, RestoreRequest};
 use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
@@ -151,21 +151,23 @@ impl AdminClient {
         Ok(accepted)
     }
 
-    /// Makes a replica add an uploaded file as its oldest. Returns the last delete before that, or `None` if
-    /// the server runs release 7031218.
+    /// Makes a replica add an uploaded file as its oldest.
     pub(crate) fn install(
         &self,
         replica: ShardReplica,
         upload_id: u64,
-        import_id: u64,
-    ) -> Result<Option<Version>> {
-        let parameters = [("name", upload_id), ("import", import_id)];
-        let response = replica.request(&self.connection, "POST", "file", &parameters, Some(&[]))?;
-        (!response.is_empty()).then(|| decode_response(&response)).transpose()
+        import: &Import,
+    ) -> Result<Installed> {
+        let parameters = [("name", upload_id), ("import", import.id)];
+        let body = import.position.as_ref().map(binary::encode).unwrap_or_default();
+        match &replica.request(&self.connection, "POST", "file", &parameters, Some(&body))?[..] {
+            [] => Ok(Installed::Unrecorded),
+            response => decode_response::<Option<ImportPosition>>(response).map(Installed::from),
+        }
     }
 
-    /// Marks an import as complete. Returns the last delete, or `None` if the replica lacks the import.
-    pub(crate) fn complete_import(&self, replica: ShardReplica, import_id: u64) -> Result<Option<Version>> {
+    /// Marks an import as complete. Returns false if the replica lacks it.
+    pub(crate) fn complete_import(&self, replica: ShardReplica, import_id: u64) -> Result<bool> {
         let parameters = [("import", import_id)];
         decode_response(&replica.request(&self.connection, "POST", "complete", &parameters, Some(&[]))?)
     }
@@ -184,9 +186,8 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Makes a replica add uploaded files. Returns the last delete before that, and whether it repaired
-    /// corruption.
-    pub(crate) fn restore(&self, replica: ShardReplica, request: &RestoreRequest) -> Result<(Version, bool)> {
+    /// Makes a replica verify its files, and add the uploaded ones.
+    pub(crate) fn restore(&self, replica: ShardReplica, request: &RestoreRequest) -> Result<RestoreOutcome> {
         decode_response(&replica.request(
             &self.connection,
             "POST",
@@ -227,6 +228,28 @@ impl AdminClient {
     ) -> Result<Vec<u8>> {
         let range = [("name", file), ("offset", offset), ("length", length)];
         replica.request(&self.connection, "GET", "file", &range, None)
+    }
+}
+
+/// What all owners of a shard must agree on when they add the same files.
+pub(crate) struct Import {
+    pub id: u64,
+    /// What the previous owner returned, or `None` for the first.
+    pub position: Option<ImportPosition>,
+}
+
+/// A replica's response to a request to add files.
+pub(crate) enum Installed {
+    At(ImportPosition),
+    /// It cannot add them at the requested position, and is unchanged.
+    Refused,
+    /// It has added them, but runs release 7031218, which records no imports.
+    Unrecorded,
+}
+
+impl From<Option<ImportPosition>> for Installed {
+    fn from(position: Option<ImportPosition>) -> Self {
+        position.map_or(Self::Refused, Self::At)
     }
 }
 
@@ -284,9 +307,10 @@ fn request_with(
     parameters: &[(&str, u64)],
     body: Option<&[u8]>,
 ) -> Result<Vec<u8>> {
-    let connection = &connection.with_timeout(match (path, body) {
-        ("restore", _) | ("file", Some([])) => INSTALL_TIMEOUT,
-        ("files", _) => FLUSH_TIMEOUT,
+    let connection = &connection.with_timeout(match path {
+        "restore" => INSTALL_TIMEOUT,
+        "file" if parameters.iter().any(|(name, _)| *name == "import") => INSTALL_TIMEOUT,
+        "files" => FLUSH_TIMEOUT,
         _ => REQUEST_TIMEOUT,
     });
     let path = format!("move/{path}");

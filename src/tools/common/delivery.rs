@@ -3,18 +3,17 @@
 
 use std::hash::{BuildHasher, RandomState};
 
-use tidemark_engine::model::{NodeId, Version};
+use tidemark_engine::model::NodeId;
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
-use super::admin_client::{AdminClient, ShardReplica};
+use super::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::Result;
 
 /// Limit on the sets of owners that are tried, and on the attempts for each set.
 const ATTEMPTS: u32 = 3;
 
-/// Adds the files for the shard at a position in its group to one replica, under an import ID. Returns the
-/// last delete that the replica had applied, or `None` if it runs release 7031218.
-pub(crate) type Install<'a> = dyn FnMut(usize, &ShardInfo, NodeId, u64) -> Result<Option<Version>> + 'a;
+/// Adds the files for the shard at a position in its group to one replica.
+pub(crate) type Install<'a> = dyn FnMut(usize, &ShardInfo, NodeId, &Import) -> Result<Installed> + 'a;
 
 /// Delivers to the shards at `positions` in `group`, and returns the result for each. A shard whose owners
 /// have changed meanwhile is delivered again, because a former owner deletes its replica.
@@ -52,7 +51,7 @@ pub(crate) fn deliver(
 }
 
 /// Installs on each owner in turn, and then marks the import as complete. Starts over if an owner has lost
-/// the import, or if a delete came in between, which the owners may have applied in different orders.
+/// the import, or cannot order it as the previous one did.
 fn deliver_to_owners(
     target: &AdminClient,
     group: &ShardGroupInfo,
@@ -60,24 +59,27 @@ fn deliver_to_owners(
     install: &mut Install<'_>,
 ) -> Result<()> {
     let shard = group.shards.get(position).ok_or("the shard was dropped")?;
-    for _ in 0..ATTEMPTS {
-        let (import_id, mut before) = (RandomState::new().hash_one(shard.id), None);
+    'attempts: for _ in 0..ATTEMPTS {
+        let mut import = Import { id: RandomState::new().hash_one(shard.id), position: None };
         for owner in &shard.owners {
-            before = before.or(install(position, shard, owner.node, import_id)?);
+            match install(position, shard, owner.node, &import)? {
+                Installed::At(next) => import.position = Some(next),
+                Installed::Refused => continue 'attempts,
+                Installed::Unrecorded => {}
+            }
         }
-        if before.is_none() || shard.owners.len() == 1 {
+        if import.position.is_none() || shard.owners.len() == 1 {
             return Ok(());
         }
-        let mut is_consistent = true;
+        let mut is_complete = true;
         for owner in &shard.owners {
-            let replica = ShardReplica::new(group, shard, owner.node);
-            is_consistent &= target.complete_import(replica, import_id)? == before;
+            is_complete &= target.complete_import(ShardReplica::new(group, shard, owner.node), import.id)?;
         }
-        if is_consistent {
+        if is_complete {
             return Ok(());
         }
     }
-    Err("its replicas may differ, because deletes kept arriving or a replica kept losing the points; pause \
-         any deletes, and run the same command again"
+    Err("a replica kept refusing or losing the points; run the same command again when SHOW REPLICATION \
+         lists all replicas as current"
         .to_owned())
 }

@@ -25,7 +25,7 @@ use super::merged_input::{Diagnostics, Inputs, Series, Values};
 use super::series_reader::{self, Reader};
 use super::skipped::SkippedWriter;
 use super::source::SourceGroup;
-use crate::common::admin_client::{AdminClient, ShardReplica};
+use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::shard_writer::{INLINE_FIELDS, ShardFile, ShardWriters};
 use crate::common::work_dir::{MeasurementTotals, TaskRecord, WorkDir};
@@ -99,16 +99,22 @@ pub(crate) fn convert(
         let path = work.path().join(&file.name);
         bytes += std::fs::metadata(&path).map_err(failed_to("stat", &path))?.len();
     }
-    let mut install = |position, shard: &ShardInfo, owner, import_id| {
-        let (replica, mut before) = (ShardReplica::new(&task.target, shard, owner), None);
+    let mut install = |position, shard: &ShardInfo, owner, import: &Import| {
+        let (replica, mut next) = (ShardReplica::new(&task.target, shard, owner), import.position.clone());
         let files = Vec::from_iter(files.iter().filter(|file| file.shard == position));
         for (remaining, file) in (0..files.len() as u64).rev().zip(files) {
             let id = series_key::hash(format!("{} {}", meta.cluster_id, file.name).as_bytes());
             target.upload(replica, id, &work.path().join(&file.name))?;
-            // The last file has the ID that is marked as complete.
-            before = before.or(target.install(replica, id, u64::wrapping_sub(import_id, remaining))?);
+            // The last file has the ID that is marked as complete. The IDs are far apart, because a repeated
+            // request takes the next free one.
+            let import = Import { id: import.id ^ remaining << 32, position: next.take() };
+            match target.install(replica, id, &import)? {
+                Installed::At(position) => next = Some(position),
+                Installed::Refused => return Ok(Installed::Refused),
+                Installed::Unrecorded => {}
+            }
         }
-        Ok(before)
+        Ok(next.map_or(Installed::Unrecorded, Installed::At))
     };
     let positions = Vec::from_iter(BTreeSet::from_iter(files.iter().map(|file| file.shard)));
     deliver(target, &task.target, &positions, &mut install).into_iter().collect::<Result<()>>()?;

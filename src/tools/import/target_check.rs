@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 
 use tidemark_engine::store::RestoreRequest;
-use tidemark_meta::{ClusterMeta, ShardInfo};
+use tidemark_meta::ClusterMeta;
 
 use super::source::Source;
 use crate::Result;
 use crate::common::admin_client::{AdminClient, ShardReplica};
-use crate::common::delivery::deliver;
 
 /// Has the server verify the shards that it had `before` and that were imported into, because a query that
 /// reaches a corrupt file fails. Returns a message for each that cannot be verified.
@@ -27,15 +26,11 @@ pub(super) fn unreadable_shards(
         return Ok(problems);
     }
     for group in existing.into_iter().filter_map(|id| meta.live_group(id)) {
-        // A restore of no files verifies the shard, and changes no points.
-        let mut verify = |_, shard: &ShardInfo, owner, import_id| {
-            let request = RestoreRequest { import_id, ..RestoreRequest::default() };
-            Ok(Some(target.restore(ShardReplica::new(group, shard, owner), &request)?.0))
-        };
-        let results = deliver(target, group, &Vec::from_iter(0..group.shards.len()), &mut verify);
-        for (shard, error) in
-            group.shards.iter().zip(results).filter_map(|(it, result)| Some((it, result.err()?)))
-        {
+        for shard in &group.shards {
+            // A restore of no files verifies the shard, and changes nothing.
+            let verify =
+                |node| target.restore(ShardReplica::new(group, shard, node), &RestoreRequest::default());
+            let Some(error) = shard.serving_replicas().find_map(|node| verify(node).err()) else { continue };
             let advice = match AdminClient::is_corruption(&error) {
                 true if shard.owners.len() == 1 => {
                     "; restore it from a repository, or save its readable points with `inspect export`, \

@@ -11,14 +11,14 @@ use tidemark_cli::outln;
 use tidemark_engine::compact::offline::{RowReader, compact_to_single_file};
 use tidemark_engine::disk::blocking::BlockingDisk;
 use tidemark_engine::index::fields::FieldDefinition;
-use tidemark_engine::model::{NodeId, ShardRef, TimeRange, Version, series_key};
+use tidemark_engine::model::{NodeId, ShardRef, TimeRange, series_key};
 use tidemark_engine::store::{FileIdentity, RestoreRequest};
 use tidemark_engine::tsm::{BlockCache, TsmReader};
 use tidemark_meta::{ShardGroupInfo, ShardInfo};
 
 use super::select::{Part, Request};
 use crate::Result;
-use crate::common::admin_client::{AdminClient, ShardReplica};
+use crate::common::admin_client::{AdminClient, Import, Installed, ShardReplica};
 use crate::common::delivery::deliver;
 use crate::common::shard_writer::ShardWriters;
 use crate::common::temp_dir::TempDir;
@@ -106,11 +106,16 @@ impl GroupRestore<'_> {
                 Err(problem) => outcome.add_target_problem(&group.shards[position], &problem),
             }
         }
-        let mut install = |position: usize, shard: &ShardInfo, owner, import_id| {
-            let (replace, backed_up) = (self.replace, self.backed_up_files(parts, shard));
-            let request =
-                RestoreRequest { uploads: Vec::new(), import_id, replace, repair: is_whole, backed_up };
-            self.send(group, shard, owner, &files[position], &request).map(Some)
+        let mut install = |position: usize, shard: &ShardInfo, owner, import: &Import| {
+            let request = RestoreRequest {
+                uploads: Vec::new(),
+                import_id: import.id,
+                position: import.position.clone(),
+                replace: self.replace,
+                repair: is_whole,
+                backed_up: self.backed_up_files(parts, shard),
+            };
+            self.send(group, shard, owner, &files[position], &request)
         };
         let results = deliver(self.target, group, &positions, &mut install);
         for ((position, values), result) in positions.into_iter().zip(values).zip(results) {
@@ -189,7 +194,7 @@ impl GroupRestore<'_> {
         Ok(values)
     }
 
-    /// Adds files to one replica. Returns the last delete before that.
+    /// Adds files to one replica.
     fn send(
         &self,
         group: &ShardGroupInfo,
@@ -197,7 +202,7 @@ impl GroupRestore<'_> {
         owner: NodeId,
         files: &[PathBuf],
         request: &RestoreRequest,
-    ) -> Result<Version> {
+    ) -> Result<Installed> {
         let (replica, mut failures) = (ShardReplica::new(group, shard, owner), 0);
         loop {
             // Random IDs keep concurrent restores apart.
@@ -205,11 +210,11 @@ impl GroupRestore<'_> {
             files.iter().zip(&uploads).try_for_each(|(path, id)| self.target.upload(replica, *id, path))?;
             let request = RestoreRequest { uploads, ..request.clone() };
             let error = match self.target.restore(replica, &request) {
-                Ok((last_delete, is_repaired)) => {
-                    if is_repaired {
+                Ok(outcome) => {
+                    if outcome.is_repaired {
                         print_repair(shard, owner);
                     }
-                    return Ok(last_delete);
+                    return Ok(outcome.position.into());
                 }
                 Err(error) => error,
             };

@@ -243,10 +243,6 @@ impl<'a> Restore<'a> {
         let ranges = ranges.filter(|it| meta.retention_policy(&it.database, &it.policy).is_some());
         ensure_shard_groups(target, &ranges.collect::<Vec<_>>())?;
         let (mut meta, mut point) = wait_for_replicas(target)?;
-        if self.args.replace && is_lagging(&meta, &point) {
-            // Replicas take longer than one wait to settle an interrupted restore.
-            (meta, point) = wait_for_replicas(target)?;
-        }
         let (repository, request, replace) = (self.repository, &self.request, self.args.replace);
         let restore =
             GroupRestore { repository, target, cluster_id: meta.cluster_id, request, replace, temp_parent };
@@ -266,9 +262,6 @@ impl<'a> Restore<'a> {
                     continue;
                 }
                 let outcome = restore.run(&task.parts, group)?;
-                if replace && is_lagging(&meta, &point) {
-                    problems.push("earlier writes are still being replicated, and may undo -replace".into());
-                }
                 has_target_failed |= !outcome.target_problems.is_empty();
                 problems.extend(outcome.source_problems.into_iter().chain(outcome.target_problems));
                 values += outcome.values;
@@ -306,11 +299,6 @@ fn wait_for_replicas(target: &AdminClient) -> Result<(ClusterMeta, BackupPoint)>
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-}
-
-/// Returns whether the wait for the earlier writes has timed out although all nodes are up.
-fn is_lagging(meta: &ClusterMeta, point: &BackupPoint) -> bool {
-    meta.nodes.len() > 1 && point.unreachable.is_empty() && point.timestamp == 0
 }
 
 /// Returns why a shard group cannot be restored on all of its replicas now.

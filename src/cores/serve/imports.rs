@@ -1,0 +1,137 @@
+//! Adds the files of a restore or an import to a shard on this core. See docs/internals/replication.md.
+
+use std::time::Duration;
+
+use tidemark_engine::disk::Disk;
+use tidemark_engine::model::{NodeId, ShardRef, Version};
+use tidemark_engine::store::{ImportPosition, RestoreOutcome, RestoreRequest};
+use tidemark_engine::{Error, Result};
+use tidemark_meta::{OwnerState, ShardInfo};
+
+use super::Server;
+
+/// How long an import waits for the replica to apply earlier deletes, and how often it checks. The wait must
+/// be well below the timeout of the request.
+const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
+const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How far the version from another owner may be ahead of this node's clock: twice the tolerated skew.
+const VERSION_LEAD_MAX_NS: u64 = 600_000_000_000;
+
+impl<D: Disk> Server<D> {
+    pub(super) async fn import(
+        &self,
+        shard: ShardRef,
+        upload: u64,
+        import_id: u64,
+        position: Option<&ImportPosition>,
+    ) -> Result<Option<ImportPosition>> {
+        self.verify_and_register_fields(shard, upload).await?;
+        self.wait_for_deletes(shard).await?;
+        let position = self.store.import_as_oldest(shard, upload, import_id, position).await?;
+        self.store.discard_uploads(shard, &[upload]).await;
+        Ok(position)
+    }
+
+    /// Serves the tools of release 7031218, which do not notice that a shard has moved. An owner that starts
+    /// to leave after this has succeeded keeps its replica until the other owners have the import.
+    pub(super) async fn import_without_id(&self, shard: ShardRef, upload: u64) -> Result<()> {
+        self.verify_and_register_fields(shard, upload).await?;
+        let deletes = self.wait_for_deletes(shard).await?;
+        self.check_not_leaving(shard)?;
+        self.store.import_without_id(shard, upload, &deletes).await?;
+        self.cores.catch_up().await;
+        self.check_not_leaving(shard)
+    }
+
+    pub(super) async fn restore(
+        &self,
+        shard: ShardRef,
+        mut request: RestoreRequest,
+    ) -> Result<RestoreOutcome> {
+        if request.uploads.is_empty() {
+            self.store.verify_shard(shard).await?;
+            return Ok(RestoreOutcome { position: None, is_repaired: false });
+        }
+        for upload in &request.uploads {
+            self.verify_and_register_fields(shard, *upload).await?;
+        }
+        self.wait_for_deletes(shard).await?;
+        // Another replica may have rows that the backup lacks, so it is the better source for a repair.
+        request.repair &= self.shard_info(shard)?.owners.len() == 1;
+        let version = self.restore_version(shard, &request).await?;
+        let is_new_write = request.replace && request.position.is_none();
+        let _promise = is_new_write.then(|| self.cores.in_flight().hold_promise(version));
+        let outcome = self.store.restore(shard, &request, version, self.cores.runtime().random()).await?;
+        if outcome.is_repaired {
+            tracing::warn!(
+                shard = shard.shard.0,
+                "a restore replaced corrupt files; points that were only in their unreadable parts, which \
+                 are kept in quarantine/, are lost"
+            );
+        }
+        Ok(outcome)
+    }
+
+    /// Issues a version above the replica's writes and deletes, and above the one from the previous owner.
+    async fn restore_version(&self, shard: ShardRef, request: &RestoreRequest) -> Result<Version> {
+        let (given, _) = request.position.as_ref().and_then(|it| it.version).unwrap_or_default();
+        if given.saturating_sub(self.cores.next_version().0) > VERSION_LEAD_MAX_NS {
+            return Err(Error::Invalid("the version of the restored rows is in the future".to_owned()));
+        }
+        let state = self.store.replica_state(shard).await?;
+        self.cores.observe_timestamp(given.max(state.coverage.end()).max(self.last_delete(shard)?.0));
+        Ok(self.cores.next_version())
+    }
+
+    fn shard_info(&self, shard: ShardRef) -> Result<ShardInfo> {
+        let meta = self.cores.view().current();
+        meta.live_group(shard.group).and_then(|group| group.shard(shard.shard)).cloned().ok_or(Error::Closed)
+    }
+
+    fn check_not_leaving(&self, shard: ShardRef) -> Result<()> {
+        let (owners, local) = (self.shard_info(shard)?.owners, NodeId(self.cores.node()));
+        match owners.iter().any(|owner| owner.node == local && owner.state != OwnerState::Leaving) {
+            true => Ok(()),
+            false => Err(Error::Invalid(format!(
+                "shard {} is moving to another node; run the command again when it has moved, or use the \
+                 tidemarkd of the cluster's release",
+                shard.shard
+            ))),
+        }
+    }
+
+    /// Waits until the replica has applied the deletes that the metadata lists now, and returns them. One
+    /// that arrived after an import would remove the imported rows.
+    async fn wait_for_deletes(&self, shard: ShardRef) -> Result<Vec<Version>> {
+        self.cores.catch_up().await;
+        let (runtime, newest) = (self.cores.runtime(), self.last_delete(shard)?);
+        let deadline_ns = runtime.monotonic_ns() + DELETE_TIMEOUT.as_nanos() as u64;
+        loop {
+            let state = self.store.replica_state(shard).await?;
+            // List them again each time, because a delete may be discarded.
+            let mut deletes = self.listed_deletes(shard);
+            deletes.retain(|delete| *delete <= newest);
+            if self.shard_info(shard)?.owners.len() == 1 || !deletes.iter().any(|it| state.lacks_delete(*it))
+            {
+                return Ok(deletes);
+            }
+            if runtime.monotonic_ns() >= deadline_ns {
+                return Err(Error::Invalid(
+                    "the replica lacks an earlier delete; start or remove any node that is down".to_owned(),
+                ));
+            }
+            runtime.sleep(DELETE_POLL_INTERVAL).await;
+        }
+    }
+
+    fn listed_deletes(&self, shard: ShardRef) -> Vec<Version> {
+        let meta = self.cores.view().current();
+        let listed = meta.databases.iter().find_map(|database| {
+            let mut groups = database.retention_policies.iter().flat_map(|policy| &policy.shard_groups);
+            let group = groups.find(|group| group.id == shard.group)?;
+            Some(meta.deletes_of(&database.name, group, shard.shard, 0))
+        });
+        listed.into_iter().flat_map(|(last, recent)| recent.into_iter().chain([last])).collect()
+    }
+}
