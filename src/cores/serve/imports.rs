@@ -9,11 +9,12 @@ use tidemark_engine::{Error, Result};
 use tidemark_meta::{OwnerState, ShardInfo};
 
 use super::Server;
+use crate::cores::ClusterProgress;
 
-/// How long an import waits for the replica to apply earlier deletes, and how often it checks. The wait must
-/// be well below the timeout of the request.
-const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
-const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an import waits for the replica to catch up, and how often it checks. The wait must allow for the
+/// repair of an unfinished import, which starts after 30 seconds, and be below the timeout of the request.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How far the version from another owner may be ahead of this node's clock: twice the tolerated skew.
 const VERSION_LEAD_MAX_NS: u64 = 600_000_000_000;
@@ -27,7 +28,7 @@ impl<D: Disk> Server<D> {
         position: Option<&ImportPosition>,
     ) -> Result<Option<ImportPosition>> {
         self.verify_and_register_fields(shard, upload).await?;
-        self.wait_for_deletes(shard).await?;
+        self.wait_until_ready(shard).await?;
         let position = self.store.import_as_oldest(shard, upload, import_id, position).await?;
         self.store.discard_uploads(shard, &[upload]).await;
         Ok(position)
@@ -37,7 +38,7 @@ impl<D: Disk> Server<D> {
     /// to leave after this has succeeded keeps its replica until the other owners have the import.
     pub(super) async fn import_without_id(&self, shard: ShardRef, upload: u64) -> Result<()> {
         self.verify_and_register_fields(shard, upload).await?;
-        let deletes = self.wait_for_deletes(shard).await?;
+        let deletes = self.wait_until_ready(shard).await?;
         self.check_not_leaving(shard)?;
         self.store.import_without_id(shard, upload, &deletes).await?;
         self.cores.catch_up().await;
@@ -56,7 +57,7 @@ impl<D: Disk> Server<D> {
         for upload in &request.uploads {
             self.verify_and_register_fields(shard, *upload).await?;
         }
-        self.wait_for_deletes(shard).await?;
+        self.wait_until_ready(shard).await?;
         // Another replica may have rows that the backup lacks, so it is the better source for a repair.
         request.repair &= self.shard_info(shard)?.owners.len() == 1;
         let version = self.restore_version(shard, &request).await?;
@@ -102,26 +103,32 @@ impl<D: Disk> Server<D> {
     }
 
     /// Waits until the replica has applied the deletes that the metadata lists now, and returns them. One
-    /// that arrived after an import would remove the imported rows.
-    async fn wait_for_deletes(&self, shard: ShardRef) -> Result<Vec<Version>> {
+    /// that arrived after an import would remove the imported rows. Also waits for the repair of a
+    /// replica that was rolled back, where imported values could take the place of those that it has lost.
+    async fn wait_until_ready(&self, shard: ShardRef) -> Result<Vec<Version>> {
         self.cores.catch_up().await;
         let (runtime, newest) = (self.cores.runtime(), self.last_delete(shard)?);
-        let deadline_ns = runtime.monotonic_ns() + DELETE_TIMEOUT.as_nanos() as u64;
+        let deadline_ns = runtime.monotonic_ns() + CATCH_UP_TIMEOUT.as_nanos() as u64;
         loop {
             let state = self.store.replica_state(shard).await?;
             // List them again each time, because a delete may be discarded.
             let mut deletes = self.listed_deletes(shard);
             deletes.retain(|delete| *delete <= newest);
-            if self.shard_info(shard)?.owners.len() == 1 || !deletes.iter().any(|it| state.lacks_delete(*it))
-            {
+            let (info, local) = (self.shard_info(shard)?, NodeId(self.cores.node()));
+            let staleness = self.cores.cluster_progress().replica_staleness(local, &info);
+            let is_ready = staleness < ClusterProgress::MAX_STALENESS
+                && !deletes.iter().any(|it| state.lacks_delete(*it));
+            if is_ready || info.owners.len() == 1 {
                 return Ok(deletes);
             }
             if runtime.monotonic_ns() >= deadline_ns {
                 return Err(Error::Invalid(
-                    "the replica lacks an earlier delete; start or remove any node that is down".to_owned(),
+                    "the replica has not caught up with the others; start or remove any node that is down, \
+                     and try again when SHOW REPLICATION lists all replicas as current"
+                        .to_owned(),
                 ));
             }
-            runtime.sleep(DELETE_POLL_INTERVAL).await;
+            runtime.sleep(POLL_INTERVAL).await;
         }
     }
 
