@@ -86,10 +86,30 @@ fn interrupted_prune_is_not_finished_if_a_kept_snapshot_lacks_a_file() {
     Fault::Remove.apply(&path.with_extension("copy"));
     fs::rename(&path, path.with_extension("pruned")).expect("failed to rename the snapshot");
     Fault::Remove.apply(&files[0]);
-    for flags in ["-keep-last 1".to_owned(), format!("-snapshot {first} -delete-unlisted")] {
+    for flags in [
+        "-keep-last 1".to_owned(),
+        format!("-snapshot {first}"),
+        format!("-snapshot {first} -delete-unlisted"),
+    ] {
         repository.run(&format!("backup prune {flags}")).fails_with("nothing was removed");
         assert_eq!(repository.files("tsm"), files[1..]);
     }
+}
+
+#[test]
+fn corrupt_record_of_an_interrupted_prune_protects_every_file() {
+    let (node, repository, [_, second]) = two_snapshots();
+    let (path, files) = (repository.files("snapshot").remove(0), repository.files("tsm"));
+    execute(&node, "DROP DATABASE d");
+    repository.snapshot(&node, "");
+    Fault::Remove.apply(&path.with_extension("copy"));
+    Fault::FlipEarly.apply(&path);
+    fs::rename(&path, path.with_extension("pruned")).expect("failed to rename the snapshot");
+    repository.run(&format!("backup prune -snapshot {second}")).fails_with("no file is deleted");
+    assert_eq!(repository.files("tsm"), files);
+    // Only the corrupt record lists the second file.
+    repository.run("backup prune -keep-last 1").succeeds().prints("note: kept 1 files");
+    assert_eq!(repository.files("tsm"), files[1..]);
 }
 
 #[test]

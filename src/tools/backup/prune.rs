@@ -29,28 +29,36 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     };
     kept.retain(|entry| !removed.contains(entry));
 
-    let (needed, unreadable) = needed_files(&repository, &kept);
+    let (needed, mut unreadable) = needed_files(&repository, &kept);
     let mut objects = repository.storage.list(FILES_DIR)?;
-    // `-snapshot` alone skips the check, because it is how a damaged snapshot is removed. It must then leave
-    // the files of any other interrupted prune, which may be the last usable ones.
+    // `-snapshot` alone leaves the files of any other interrupted prune, which may be the last usable ones.
     let only_id = args.snapshot.as_ref().filter(|_| !args.delete_unlisted);
     let is_selected = |entry: &Entry| only_id.is_none_or(|id| entry.has_id(id));
     let (pruned, unfinished): (Vec<_>, Vec<_>) =
         repository.pruned_entries()?.into_iter().partition(is_selected);
     let is_legacy_pruned = is_selected(&Entry::legacy())
-        && (only_id.is_some() || unreadable.is_empty())
+        && unreadable.is_empty()
         && repository.storage.stat(legacy::PRUNED_KEY)?.is_some();
     let has_work = !removed.is_empty() || is_legacy_pruned || !pruned.is_empty();
-    if only_id.is_none() && (args.delete_unlisted || has_work) {
+    // Only the removal of a listed snapshot by its ID skips the check, because that is how a damaged one is
+    // removed. Finishing an earlier prune never does.
+    if (only_id.is_none() || removed.is_empty()) && (args.delete_unlisted || has_work) {
         if kept.iter().any(Entry::is_legacy) {
             objects.extend(repository.storage.list(legacy::DATA_DIR)?);
         }
         check_present(&repository, &needed, &objects)?;
     }
+    let mut spared = HashSet::new();
     for entry in &unfinished {
-        outln!("note: the removal of snapshot {0} is unfinished; finish it with -snapshot {0}", entry.id);
+        outln!(
+            "note: the removal of snapshot {} is unfinished; the next prune with -keep flags finishes it",
+            entry.id
+        );
+        match repository.load_pruned(entry) {
+            Ok(snapshot) => spared.extend(snapshot.files().map(|file| file.key.clone())),
+            Err(problem) => unreadable.push(format!("{}: snapshot {}: {problem}", problem.label(), entry.id)),
+        }
     }
-    let spared = released_files(&repository, &[], &unfinished);
     objects.retain(|it| !spared.contains(&it.key));
     // Any file may belong to a snapshot that cannot be read.
     objects.retain(|it| {
