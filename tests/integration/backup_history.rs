@@ -264,7 +264,8 @@ fn file_that_cannot_be_read_is_not_called_corrupt() {
     // Unlike a mode, a loop of links also stops root.
     let file = repository.files("tsm").remove(0);
     fs::remove_file(&file).expect("failed to remove the file");
+    repository.run("backup verify").fails_with(&format!("MISSING: {}", path_str(&file)));
     std::os::unix::fs::symlink(&file, &file).expect("failed to create the link");
-    let output = repository.backup(&node, "").fails_with("when it can be read").text;
+    let output = repository.backup(&node, "").fails_with("when it can be read").prints("UNREADABLE: ").text;
     assert!(!output.contains("CORRUPT") && !output.contains("prune"), "{output}");
 }

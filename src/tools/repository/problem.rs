@@ -5,42 +5,54 @@ use std::fmt;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Problem {
     message: String,
-    /// Whether the object is known to be missing or corrupt. Otherwise it could not be read, and may be
-    /// intact, so no message may advise removing it.
-    pub is_damage: bool,
+    kind: Kind,
+}
+
+/// Of the problems of two copies, the greater kind describes both.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Missing,
+    Corrupt,
+    /// The object may be intact, so no message may advise removing it.
+    #[default]
+    Unreadable,
 }
 
 impl Problem {
     pub(super) fn missing(location: &str) -> Self {
-        Self { message: format!("{location} is missing"), is_damage: true }
+        Self { message: format!("{location} is missing"), kind: Kind::Missing }
     }
 
     pub(super) fn corrupt(location: &str, reason: &str) -> Self {
-        Self { message: format!("{location} is corrupt: {reason}"), is_damage: true }
+        Self { message: format!("{location} is corrupt: {reason}"), kind: Kind::Corrupt }
     }
 
     /// Combines the problems of a snapshot's two copies.
     pub(super) fn and(self, other: Self) -> Self {
-        Self { message: format!("{self}, and {other}"), is_damage: self.is_damage && other.is_damage }
+        Self { message: format!("{self}, and {other}"), kind: self.kind.max(other.kind) }
     }
 
     /// Returns the prefix of a line that reports the problem.
     pub(crate) fn label(&self) -> &'static str {
-        if self.is_damage { "CORRUPT" } else { "MISSING" }
+        match self.kind {
+            Kind::Missing => "MISSING",
+            Kind::Corrupt => "CORRUPT",
+            Kind::Unreadable => "UNREADABLE",
+        }
     }
 
     /// Returns the message, followed by `advice` for a damaged object.
     pub(crate) fn with_advice(&self, advice: &str) -> String {
         format!(
             "{self}; {}",
-            if self.is_damage { advice } else { "run the command again when it can be read" }
+            if self.kind == Kind::Unreadable { "run the command again when it can be read" } else { advice }
         )
     }
 }
 
 impl From<String> for Problem {
     fn from(message: String) -> Self {
-        Self { message, is_damage: false }
+        Self { message, kind: Kind::Unreadable }
     }
 }
 
