@@ -5,6 +5,7 @@ mod backup;
 mod backup_history;
 mod backup_prune;
 mod cancellation;
+mod catch_up;
 mod clients;
 mod cluster;
 mod command_line;

@@ -23,6 +23,7 @@
 //! the same steps for `tidemarkd restore` of a backup in InfluxDB's format.
 
 mod archives;
+mod awaited;
 mod backups;
 mod convert;
 mod directory;
@@ -50,7 +51,7 @@ use tidemark_meta::ClusterMeta;
 use super::Result;
 use super::common::admin_client::AdminClient;
 use super::common::login::connect;
-use super::common::metadata::Outcome;
+use super::common::metadata::{Backlog, Outcome, Schema};
 use super::common::offline_server::{OfflineServer, load_config};
 use super::common::shard_groups::RequiredRange;
 use super::common::work_dir::WorkDir;
@@ -107,10 +108,15 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let is_online = server.is_none();
     let retention = Retention { source: &source, target: &target, work: &work };
     retention.record_new_policies()?;
-    let incomplete_groups = work.incomplete_groups(target.metadata()?.cluster_id)?;
+    let before = target.metadata()?;
+    let incomplete_groups = work.incomplete_groups(before.cluster_id)?;
+    if args.finish && !args.ignore_missing {
+        awaited::check_imported(&source, &before, &work, &incomplete_groups)?;
+    }
     let mut is_complete = !args.finish || report_incomplete_groups(&incomplete_groups, &source);
     let (mut metadata, mut totals) = (Outcome::default(), None);
     if args.meta_only {
+        awaited::record(&source, &before, &work)?;
         metadata = retention.create_containers(is_online)?;
         is_complete &= metadata.print();
     } else if !args.finish {
@@ -124,7 +130,11 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
             Some(totals) => totals.missing_groups.clone(),
             None => incomplete.map(SourceGroup::required_range).collect(),
         };
-        let mut outcome = create_services(&source, &target, &missing)?;
+        let mut schema = source.schema.clone();
+        let mut backlog = Backlog::open(work.path(), &schema, before.cluster_id)?;
+        let mut outcome = schema.plan_catch_up(&target, &mut backlog, Some(QUERY_DELAY_NS))?;
+        outcome.merge(create_services(schema, &target, &mut backlog, &missing)?);
+        awaited::forget(source.schema.databases.iter().map(|it| &it.name), before.cluster_id, &work)?;
         outcome.merge(retention.resume()?);
         let meta = target.metadata()?;
         outcome.notes.extend(retention::expiry_notes(&source, &meta));
@@ -173,11 +183,15 @@ fn open_source(path: &Path) -> Result<Source> {
 }
 
 /// Creates the continuous queries and subscriptions, except for queries that need `missing` points.
-fn create_services(source: &Source, target: &AdminClient, missing: &[RequiredRange]) -> Result<Outcome> {
-    let (mut schema, meta) = (source.schema.clone(), target.metadata()?);
-    let postponed = schema.postpone_queries(&meta, missing);
-    let notes = schema.spare_results(target, &meta, Some(QUERY_DELAY_NS));
-    let mut outcome = schema.create_services(target)?;
+fn create_services(
+    mut schema: Schema,
+    target: &AdminClient,
+    backlog: &mut Backlog,
+    missing: &[RequiredRange],
+) -> Result<Outcome> {
+    let postponed = schema.postpone_queries(&target.metadata()?, missing);
+    let notes = schema.skip_source_results(target, backlog, QUERY_DELAY_NS)?;
+    let mut outcome = schema.create_services(target, backlog)?;
     outcome.failures.extend(postponed);
     outcome.notes.extend(notes);
     Ok(outcome)
@@ -193,6 +207,11 @@ fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outc
     let (own_groups, incomplete_groups) =
         (source.non_empty_group_names(), work.incomplete_groups(cluster_id)?);
     work.set_incomplete_groups(cluster_id, &incomplete_groups | &own_groups)?;
+    awaited::forget(
+        source.groups.iter().filter(|it| !it.is_empty()).map(|it| &it.database),
+        cluster_id,
+        work,
+    )?;
     let outcome = retention.create_containers(pause_retention)?;
     let has_containers = outcome.print();
     let name = format!("{}-{SKIPPED_FILE}", work.path().file_name().unwrap_or_default().display());
@@ -207,11 +226,7 @@ fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outc
 
 /// Returns a note if the target has no shard group for some of the source's data.
 fn note_absent_groups(source: &Source, target: &ClusterMeta) -> Option<String> {
-    let absent = source.groups.iter().filter(|group| !group.is_empty()).filter(|group| {
-        let policy = target.retention_policy(&group.database, &group.policy);
-        policy.is_none_or(|policy| policy.groups_in(group.time_range()).next().is_none())
-    });
-    let count = absent.count();
+    let count = source.groups.iter().filter(|group| awaited::is_absent(group, target)).count();
     (count > 0).then(|| {
         format!(
             "{count} shard groups of the source are not on the server; to import them, run without -finish"

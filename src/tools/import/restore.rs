@@ -15,6 +15,7 @@ use super::source::{Source, SourceGroup};
 use super::{backups, create_services, progress};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::metadata::Backlog;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
 use crate::common::restore_target::{peek_metadata, with_target};
 use crate::common::temp_dir::TempDir;
@@ -54,7 +55,7 @@ pub(crate) fn restore_influxdb_backup(args: &RestoreArgs) -> Result<bool> {
     with_target(args, |target, temp| {
         let before = target.metadata()?;
         check_retention(&mut source, &before, args)?;
-        source.notes.extend(source.schema.spare_existing(target, &before, !args.newdb.is_empty()));
+        source.notes.extend(source.schema.spare_existing(&before, !args.newdb.is_empty()));
         restore(&source, target, temp)
     })
 }
@@ -68,10 +69,13 @@ fn restore(source: &Source, target: &AdminClient, temp: &TempDir) -> Result<bool
     let skipped_path = temp.path().with_file_name(SKIPPED_FILE);
     progress::print_plan(source, Some(target.free_space()?));
     wait_for_deletes(source, target)?;
-    let mut metadata = source.schema.create_containers(target)?;
+    let mut schema = source.schema.clone();
+    let mut backlog = Backlog::open(temp.parent(), &schema, target.metadata()?.cluster_id)?;
+    let mut metadata = schema.plan_catch_up(target, &mut backlog, None)?;
+    metadata.merge(schema.create_containers(target)?);
     metadata.print();
     let totals = Importer { source, target, work, skipped_path }.import_values()?;
-    let services = create_services(source, target, &totals.missing_groups)?;
+    let services = create_services(schema, target, &mut backlog, &totals.missing_groups)?;
     services.print();
     metadata.merge(services);
     totals.print();

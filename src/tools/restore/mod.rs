@@ -30,10 +30,11 @@ use self::plan::{NewNames, Task};
 use self::select::{Request, Selector};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
-use crate::common::metadata::Schema;
 use crate::common::metadata::expiry::{MONITOR_DATABASE, expiry_error};
+use crate::common::metadata::{Backlog, Schema};
 use crate::common::restore_target::{peek_metadata, temp_dir, with_target};
 use crate::common::shard_groups::{RequiredRange, ensure_shard_groups};
+use crate::common::temp_dir::TempDir;
 use crate::common::units::{format_duration, format_size, now_ns, parse_time};
 use crate::import::{is_influxdb_backup, restore_influxdb_backup};
 use crate::repository::scope::Scope;
@@ -74,7 +75,7 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
     let restore = Restore { args, repository: &repository, request, snapshots: &snapshots, schema, names };
     match args.dry_run {
         true => restore.print_plan(&peek_metadata(args)?),
-        false => with_target(args, |target, temp| restore.run(target, temp.path())),
+        false => with_target(args, |target, temp| restore.run(target, temp)),
     }
 }
 
@@ -188,20 +189,22 @@ impl<'a> Restore<'a> {
         Ok(is_complete)
     }
 
-    fn run(&self, target: &AdminClient, temp_parent: &Path) -> Result<bool> {
+    fn run(&self, target: &AdminClient, temp: &TempDir) -> Result<bool> {
         if target.is_previous_release()? {
             return Err("the server runs an earlier release; upgrade it before you restore".to_owned());
         }
         let (started, before, mut schema) = (Instant::now(), target.metadata()?, self.schema.clone());
         let tasks = self.plan(&before)?;
-        let notes = schema.spare_existing(target, &before, self.names.database.is_some());
+        let notes = schema.spare_existing(&before, self.names.database.is_some());
         notes.iter().for_each(|note| outln!("note: {note}"));
-        let mut metadata = schema.create_containers(target)?;
-        let (missing, values) = self.restore_data(&tasks, target, temp_parent)?;
+        let mut backlog = Backlog::open(temp.parent(), &schema, before.cluster_id)?;
+        let mut metadata = schema.plan_catch_up(target, &mut backlog, None)?;
+        metadata.merge(schema.create_containers(target)?);
+        let (missing, values) = self.restore_data(&tasks, target, temp.path())?;
         let restored = tasks.len() - missing.len();
         if !self.request.selects_points() {
             metadata.failures.extend(schema.postpone_queries(&before, &missing));
-            metadata.merge(schema.create_services(target)?);
+            metadata.merge(schema.create_services(target, &mut backlog)?);
         }
         let is_complete = metadata.print() && restored == tasks.len();
         if restored < tasks.len() {

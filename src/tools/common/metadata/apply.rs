@@ -1,7 +1,5 @@
 //! Creates the objects of a [`Schema`] that the target lacks.
 
-use std::collections::BTreeMap;
-
 use tidemark_influxql::ast::{CreateContinuousQuery, Statement};
 use tidemark_influxql::duration::format_duration_go;
 use tidemark_meta::{
@@ -9,6 +7,7 @@ use tidemark_meta::{
     RetentionPolicySpec, SubscriptionInfo,
 };
 
+use super::backlog::{Backlog, Entry};
 use super::catch_up::catch_up;
 use super::{ContinuousQuery, Database, Outcome, Policy, Schema, User, location, measurements};
 use crate::Result;
@@ -18,6 +17,9 @@ use crate::common::units::now_ns;
 
 /// Above this cost, verifying a hash takes more than a second, and wrong passwords could overload the server.
 const BCRYPT_COST_MAX: u32 = 14;
+
+/// The time allowed for a `CREATE CONTINUOUS QUERY` to take effect if the tool is killed after sending it.
+const CREATE_DELAY_NS: i64 = 1_000_000_000;
 
 impl Schema {
     /// Creates databases, retention policies, defaults, users and grants.
@@ -34,33 +36,37 @@ impl Schema {
 
     /// Creates continuous queries with their progress, and subscriptions. Call it after the data is in place,
     /// because the queries start to read it.
-    pub(crate) fn create_services(&self, target: &AdminClient) -> Result<Outcome> {
+    pub(crate) fn create_services(&self, target: &AdminClient, backlog: &mut Backlog) -> Result<Outcome> {
         let mut applier = Applier::new(self, target)?;
         // A running server schedules a new query from the current time, and then overwrites any recorded
         // progress. The missed windows are therefore computed before the queries are created, and again for
-        // those that end meanwhile.
-        let mut runs = Runs::new();
-        for database in &self.databases {
-            let queries = database.continuous_queries.iter();
-            runs.extend(
-                queries.filter_map(|query| Some(((&database.name, &query.name), query.run.clone()?))),
-            );
+        // those that end meanwhile. The second pass also retries the failures of the first.
+        applier.catch_up(backlog)?;
+        for (database, query) in self.queries() {
+            if find_query(&applier.before, database, query).is_none()
+                && let Some(entry) = backlog.entry(database, query)
+            {
+                entry.claimed_until = now_ns() + CREATE_DELAY_NS;
+                backlog.save()?;
+            }
+            applier.create_continuous_query(database, query)?;
         }
-        applier.catch_up(&mut runs);
-        for database in &self.databases {
-            for query in &database.continuous_queries {
-                if !applier.create_continuous_query(database, query)? {
-                    runs.remove(&(&database.name, &query.name));
-                }
+        let failures = applier.catch_up(backlog)?;
+        applier.outcome.failures.extend(failures);
+        let after = target.metadata()?;
+        for (database, query) in self.queries() {
+            if find_query(&after, database, query).is_some()
+                && applier.can_run(database, query)
+                && let Some(entry) = backlog.entry(database, query)
+            {
+                applier.record_progress(database, query, entry)?;
             }
         }
-        applier.catch_up(&mut runs);
-        for database in &self.databases {
-            for query in &database.continuous_queries {
-                if let Some(run) = runs.remove(&(&database.name, &query.name)) {
-                    applier.record_progress(&describe_query(database, query), database, query, run)?;
-                }
-            }
+        // A query that was postponed needs the other entries too, to recognize their results.
+        let is_done = |entry: &Entry| self.queries().any(|(database, query)| entry.is_for(database, query));
+        if applier.outcome.failures.is_empty() && backlog.entries.iter().all(is_done) {
+            backlog.entries.clear();
+            backlog.save()?;
         }
         // Subscriptions come last, because the source has already forwarded some of the results above.
         for database in &self.databases {
@@ -72,12 +78,13 @@ impl Schema {
         }
         applier.verify()
     }
+
+    pub(crate) fn queries(&self) -> impl Iterator<Item = (&Database, &ContinuousQuery)> {
+        self.databases.iter().flat_map(|it| it.continuous_queries.iter().map(move |query| (it, query)))
+    }
 }
 
-/// The progress of continuous queries, by the names of the database and the query.
-type Runs<'a> = BTreeMap<(&'a String, &'a String), ContinuousQueryRun>;
-
-fn describe_query(database: &Database, query: &ContinuousQuery) -> String {
+pub(super) fn describe_query(database: &Database, query: &ContinuousQuery) -> String {
     format!("continuous query {} of {}", query.name, database.name)
 }
 
@@ -262,18 +269,13 @@ impl<'a> Applier<'a> {
             .map(drop)
     }
 
-    /// Returns whether the target has this query afterward, and can run it.
-    fn create_continuous_query(
-        &mut self,
-        database: &'a Database,
-        query: &'a ContinuousQuery,
-    ) -> Result<bool> {
+    fn create_continuous_query(&mut self, database: &'a Database, query: &'a ContinuousQuery) -> Result<()> {
         let description = describe_query(database, query);
         let mut create = match database.parse(query) {
             Ok(create) => create,
             Err(error) => {
                 self.outcome.failures.push(format!("{description}: {error}"));
-                return Ok(false);
+                return Ok(());
             }
         };
         let statement = Statement::CreateContinuousQuery(create.clone()).to_string();
@@ -282,7 +284,7 @@ impl<'a> Applier<'a> {
         match &existing {
             Some(text) if *text != statement && *text != query.query => {
                 self.note_difference(&description, "a different definition");
-                return self.ensure(&description, is_present, |_| Ok(())).map(|_| false);
+                return self.ensure(&description, is_present, |_| Ok(())).map(drop);
             }
             Some(_) => {}
             None => match self.absent_dependency(database, &mut create) {
@@ -294,17 +296,17 @@ impl<'a> Applier<'a> {
                     let command = Command::CreateContinuousQuery { database, name, query: statement };
                     return self
                         .ensure(&description, is_present, |target| target.propose(&command))
-                        .map(|_| false);
+                        .map(drop);
                 }
                 Some(absent) => {
                     self.outcome
                         .notes
                         .push(format!("skipped {description}, because {absent} is not included"));
-                    return Ok(false);
+                    return Ok(());
                 }
             },
         }
-        self.ensure(&description, is_present, |target| target.execute(&statement))
+        self.ensure(&description, is_present, |target| target.execute(&statement)).map(drop)
     }
 
     /// Returns the name of a retention policy that a continuous query uses and that is left out.
@@ -319,45 +321,72 @@ impl<'a> Applier<'a> {
         })
     }
 
-    /// Computes the missed windows of the queries that the target lacked. All stop at the same time, or one
-    /// could pass a window that the query before it has not written yet.
-    fn catch_up(&mut self, runs: &mut Runs<'a>) {
-        // A temporary server runs no queries, so the real one continues from the recorded progress.
-        if self.target.connection.target().unix.is_some() {
-            return;
-        }
-        let now = now_ns();
-        for (database, query, mut create) in self.schema.queries_in_dependency_order() {
-            if let Some(run) = runs.get_mut(&(&database.name, &query.name))
-                && find_query(&self.before, database, query).is_none()
-                && self.absent_dependency(database, &mut create).is_none()
+    /// Returns whether a query has its retention policies, and the target has no other query of that name.
+    fn can_run(&self, database: &Database, query: &ContinuousQuery) -> bool {
+        let Ok(mut create) = database.parse(query) else { return false };
+        let texts = [&query.query, &Statement::CreateContinuousQuery(create.clone()).to_string()];
+        find_query(&self.before, database, query).is_none_or(|existing| texts.contains(&&existing.query))
+            && self.absent_dependency(database, &mut create).is_none()
+    }
+
+    /// Computes the windows in the backlog, and returns the failures. All new queries stop at the same time,
+    /// and none advances if one fails, or it could pass a window whose input has not been written yet.
+    fn catch_up(&mut self, backlog: &mut Backlog) -> Result<Vec<String>> {
+        let (now, mut queries) = (now_ns(), self.schema.queries_in_dependency_order());
+        queries.retain(|(database, query, _)| self.can_run(database, query));
+        for (database, query, _) in &queries {
+            // The server has taken over a query that an earlier run created.
+            if find_query(&self.before, database, query).is_none()
+                && let Some(entry) = backlog.entry(database, query)
             {
-                let description = describe_query(database, query);
-                match catch_up(self.target, &self.before, &create, run, now) {
-                    Ok(note) => self.outcome.notes.extend(note.map(|note| format!("{description}: {note}"))),
-                    Err(error) => self.outcome.failures.push(format!("{description}: {error}")),
-                }
+                (entry.claimed_until, entry.has_started) = (now, true);
             }
         }
+        backlog.save()?;
+        // A temporary server runs no queries, so the real one continues from the progress to be recorded.
+        if self.target.connection.target().unix.is_some() {
+            queries.retain(|(database, query, _)| has_progress(&self.before, database, query));
+        }
+        let (mut advanced, mut failures) = (backlog.entries.clone(), Vec::new());
+        for (database, query, create) in &queries {
+            let Some(entry) = advanced.iter_mut().find(|it| it.is_for(database, query)) else { continue };
+            let description = describe_query(database, query);
+            match catch_up(self.target, &self.before, create, entry) {
+                Ok(note) => self.outcome.notes.extend(note.map(|note| format!("{description}: {note}"))),
+                Err(error) => failures.push(format!(
+                    "{description}: {error}; run the same command again, or compute them with SELECT INTO \
+                     and delete {}",
+                    backlog.path.display()
+                )),
+            }
+            (entry.last_run, entry.recompute) = (entry.claimed_until.min(now), Vec::new());
+        }
+        if failures.is_empty() {
+            backlog.entries = advanced;
+        }
+        backlog.save().map(|()| failures)
     }
 
     /// Records a query's progress unless it has any. An earlier time would make it overwrite old results.
     fn record_progress(
         &mut self,
-        description: &str,
         database: &'a Database,
         query: &'a ContinuousQuery,
-        mut run: ContinuousQueryRun,
+        entry: &Entry,
     ) -> Result<()> {
         let Some(id) = self.before.database(&database.name).map(|database| database.id) else {
             return Ok(());
         };
-        (run.database, run.name) = (id, query.name.clone());
-        // Versions mean nothing in another cluster.
-        run.recompute.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
-        let is_present = move |meta: &ClusterMeta| {
-            meta.continuous_query_runs.iter().any(|run| run.database == id && run.name == query.name)
+        let run = ContinuousQueryRun {
+            database: id,
+            name: query.name.clone(),
+            last_run: entry.last_run,
+            recompute: entry.recompute.clone(),
+            replica_ranges: Vec::new(),
+            error: String::new(),
         };
+        let description = describe_query(database, query);
+        let is_present = move |meta: &ClusterMeta| has_progress(meta, database, query);
         let command = Command::RecordContinuousQueryRuns { runs: vec![run] };
         self.ensure(&format!("the progress of {description}"), is_present, |target| target.propose(&command))
             .map(drop)
@@ -400,12 +429,17 @@ impl<'a> Applier<'a> {
     }
 }
 
-fn find_query<'m>(
+pub(super) fn find_query<'m>(
     meta: &'m ClusterMeta,
     database: &Database,
     query: &ContinuousQuery,
 ) -> Option<&'m ContinuousQueryInfo> {
     meta.database(&database.name)?.continuous_queries.iter().find(|existing| existing.name == query.name)
+}
+
+fn has_progress(meta: &ClusterMeta, database: &Database, query: &ContinuousQuery) -> bool {
+    let id = meta.database(&database.name).map(|database| database.id);
+    meta.continuous_query_runs.iter().any(|run| Some(run.database) == id && run.name == query.name)
 }
 
 /// Checks that the server can verify passwords against a hash, at an acceptable cost.

@@ -13,6 +13,7 @@ use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
+use super::backlog::Entry;
 use super::{ContinuousQuery, Database, Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -25,19 +26,16 @@ const WINDOWS_MAX: i64 = 10_080;
 /// Windows per statement, which keeps a statement within the server's usual query limits.
 const WINDOWS_PER_STATEMENT: i64 = 240;
 
-/// Computes the windows that are due after `run`, and advances `run` to `now` even if that fails.
+/// Computes the windows that are due for `entry` and have ended by the time that it has claimed.
 /// Returns a note if it skipped windows because there were too many.
 pub(super) fn catch_up(
     target: &AdminClient,
     meta: &ClusterMeta,
     create: &CreateContinuousQuery,
-    run: &mut ContinuousQueryRun,
-    now: i64,
+    entry: &Entry,
 ) -> Result<Option<String>> {
-    let last_run = std::mem::replace(&mut run.last_run, now);
-    let mut ranges = std::mem::take(&mut run.recompute);
-    ranges.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
-
+    let (last_run, now, mut ranges) =
+        (entry.last_run, entry.claimed_until.min(now_ns()), entry.recompute.clone());
     let mut select = (*create.select).clone();
     // The server reports a query that it cannot run.
     let Ok(compiled) = compile(&select, now) else { return Ok(None) };
@@ -59,7 +57,7 @@ pub(super) fn catch_up(
     // A window with partly expired sources would get a wrong result, and an expired result cannot be stored.
     let cutoffs = measurements(&mut select).into_iter().filter_map(|measurement| {
         let (database, policy) = location(measurement);
-        Some(meta.retention_policy(database, policy)?.retention_cutoff(now))
+        Some(meta.retention_policy(database, policy)?.retention_cutoff(now_ns()))
     });
     let retained = windows.bounds(cutoffs.fold(MIN_TIME + 1, i64::max) - 1).1;
     let (condition, _) = condition::split(select.condition.as_deref(), TimeContext { now, zone })
@@ -73,17 +71,12 @@ pub(super) fn catch_up(
         if start > first {
             note = Some(format!("skipped the missed windows from {} to {}", time(first), time(start)));
         }
-        // Oldest first, because a rerun continues after the newest result.
         while start < end {
             let next = start.saturating_add(interval.saturating_mul(WINDOWS_PER_STATEMENT)).min(end);
             let next = windows.start_of(next);
             select.condition = Some(Arc::new(with_time_range(condition.clone(), start, next)));
             target.execute(&Statement::Select(Box::new(select.clone())).to_string()).map_err(|error| {
-                format!(
-                    "failed to compute the windows from {} to {}: {error}; compute them with SELECT INTO",
-                    time(start),
-                    time(end)
-                )
+                format!("failed to compute the windows from {} to {}: {error}", time(start), time(end))
             })?;
             start = next;
         }
@@ -111,7 +104,7 @@ pub(super) fn time(nanoseconds: i64) -> impl std::fmt::Display {
 }
 
 impl Schema {
-    /// Removes the queries that `target` lacks and whose missed windows would read the `missing` points, or
+    /// Removes the queries that `target` lacks and whose missed windows would need the `missing` points, or
     /// the results of such a query. Once created, they would never compute those windows again. Returns a
     /// failure for each.
     pub(crate) fn postpone_queries(
@@ -126,7 +119,7 @@ impl Schema {
             let into = create.select.target.as_ref().map(|into| location(&into.measurement));
             if let Some(((into, policy), run)) = into.zip(query.run.as_ref())
                 && existing.all(|it| it.name != query.name)
-                && reads_any(create.clone(), run, &missing)
+                && needs_any(create.clone(), run, &missing)
             {
                 missing.push(RequiredRange {
                     database: into.into(),
@@ -181,20 +174,20 @@ impl Schema {
     }
 }
 
-fn may_overlap(first: &Measurement, second: &Measurement) -> bool {
+pub(super) fn may_overlap(first: &Measurement, second: &Measurement) -> bool {
     let is_pattern = |it: &Measurement| !matches!(it.name, MeasurementName::Name(_));
     location(first) == location(second)
         && (is_pattern(first) || is_pattern(second) || first.name == second.name)
 }
 
-/// Returns whether the windows that are due after `run` may read points in `ranges`.
-fn reads_any(mut create: CreateContinuousQuery, run: &ContinuousQueryRun, ranges: &[RequiredRange]) -> bool {
+/// Returns whether the windows that are due after `run` may read points in `ranges`, or have the source's own
+/// results there.
+fn needs_any(mut create: CreateContinuousQuery, run: &ContinuousQueryRun, ranges: &[RequiredRange]) -> bool {
     let Some(interval) = compile(&create.select, now_ns()).ok().and_then(|compiled| compiled.interval) else {
         return false;
     };
     let since = run.last_run.saturating_sub(schedule(&create, interval.every).1);
-    create.select.target = None;
-    let sources = measurements(&mut create.select);
+    let used = measurements(&mut create.select);
     let mut ranges = ranges.iter().filter(|range| run.last_run >= MIN_TIME && range.time.end > since);
-    ranges.any(|range| sources.iter().any(|it| location(it) == (&range.database[..], &range.policy[..])))
+    ranges.any(|range| used.iter().any(|it| location(it) == (&range.database[..], &range.policy[..])))
 }

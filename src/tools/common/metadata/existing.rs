@@ -3,25 +3,23 @@
 use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, MeasurementName};
 use tidemark_influxql::quote_ident;
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun};
+use tidemark_meta::ClusterMeta;
 use tidemark_query::plan::compile::{CompiledSelect, compile};
+use tidemark_query::window::{MAX_TIME, MIN_TIME, Windows};
 
-use super::catch_up::{schedule, time};
-use super::{Schema, location, measurements};
+use super::apply::{describe_query, find_query};
+use super::backlog::{Backlog, Entry};
+use super::catch_up::{may_overlap, schedule, time};
+use super::{Outcome, Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::units::now_ns;
 
 impl Schema {
-    /// Removes the grants on existing data, and the missed windows that already have results. `meta` is the
-    /// target's metadata, and `is_copy` says whether the database was renamed. Returns notes.
-    pub(crate) fn spare_existing(
-        &mut self,
-        target: &AdminClient,
-        meta: &ClusterMeta,
-        is_copy: bool,
-    ) -> Vec<String> {
-        let mut notes = self.spare_results(target, meta, None);
+    /// Removes the grants on existing data. `meta` is the target's metadata, and `is_copy` says whether the
+    /// database was renamed. Returns notes.
+    pub(crate) fn spare_existing(&mut self, meta: &ClusterMeta, is_copy: bool) -> Vec<String> {
+        let mut notes = Vec::new();
         for source in self.databases.iter().filter(|it| is_copy && meta.database(&it.name).is_some()) {
             for user in &mut self.users {
                 if user.privileges.extract_if(.., |(name, _)| *name == source.name).count() > 0 {
@@ -35,78 +33,161 @@ impl Schema {
         notes
     }
 
-    /// Removes the missed windows that already have results. Returns notes. If the source's own results are
-    /// on the target, `source_ahead_ns` is the time from a query's progress to the end of the source.
-    pub(crate) fn spare_results(
+    /// Chooses and saves where each new query starts, unless an earlier run has. Removes a query whose target
+    /// is unreadable. If the source's own results are already on the target, `source_ahead_ns` is the time
+    /// from a query's progress to the end of the source. Otherwise, call this before they are restored.
+    pub(crate) fn plan_catch_up(
         &mut self,
         target: &AdminClient,
-        meta: &ClusterMeta,
+        backlog: &mut Backlog,
         source_ahead_ns: Option<i64>,
-    ) -> Vec<String> {
-        let mut notes = Vec::new();
-        for database in &mut self.databases {
-            let (source, existing) = (database.clone(), meta.database(&database.name));
-            for query in &mut database.continuous_queries {
-                let has_progress = meta.continuous_query_runs.iter().any(|run| {
-                    run.name == query.name && existing.is_some_and(|existing| existing.id == run.database)
-                });
-                let run = query.run.take().filter(|_| !has_progress);
-                let (Some(mut run), Ok(create)) = (run, source.parse(query)) else { continue };
-                let source_end = source_ahead_ns.map(|ns| run.last_run.saturating_add(ns));
-                let skipped = match skip_existing_results(target, meta, &create, &mut run, source_end) {
-                    Ok(newest) => {
-                        query.run = Some(run);
-                        newest.map(|newest| format!("up to {}, because its target has results", time(newest)))
-                    }
-                    Err(error) => {
-                        Some(format!("since the backup, because its target is unreadable ({error})"))
-                    }
-                };
-                notes.extend(skipped.map(|skipped| {
-                    format!(
-                        "continuous query {} of {} does not compute the windows {skipped}; its regular runs \
-                         still recompute the recent ones; use SELECT INTO for any that are missing",
-                        query.name, source.name
-                    )
-                }));
+    ) -> Result<Outcome> {
+        let (meta, source, mut outcome) = (target.metadata()?, self.clone(), Outcome::default());
+        let queries = source.queries_in_dependency_order();
+        let claimed_until = backlog.entries.iter().map(|entry| entry.claimed_until).fold(MIN_TIME, i64::max);
+        // The targets of the queries that an earlier run has created, and that the server now runs.
+        let mut running = Vec::new();
+        for (database, query, create) in &queries {
+            if find_query(&meta, database, query).is_some() {
+                match backlog.entry(database, query).is_some_and(|entry| entry.has_started) {
+                    true => running.extend(create.select.target.as_ref().map(|into| &into.measurement)),
+                    false => backlog.remove(database, query),
+                }
             }
         }
-        notes
+        for (database, query, create) in &queries {
+            let (Some(run), None) = (&query.run, find_query(&meta, database, query)) else { continue };
+            let description = describe_query(database, query);
+            let newest = match newest_result(target, &meta, create, now_ns()) {
+                Ok(newest) => newest,
+                Err(error) => {
+                    outcome.failures.push(format!(
+                        "{description}: failed to read its target: {error}; run the same command again, or \
+                         run: {}",
+                        query.query
+                    ));
+                    let named = self.databases.iter_mut().filter(|it| it.name == database.name);
+                    named.for_each(|it| it.continuous_queries.retain(|it| it.name != query.name));
+                    continue;
+                }
+            };
+            // A saved entry is out of date if someone else has written newer results, or dropped them all.
+            let mut into = create.select.target.iter();
+            let is_shared = into.any(|into| running.iter().any(|it| may_overlap(it, &into.measurement)));
+            if backlog.entry(database, query).is_some()
+                && newest.is_some_and(|it| is_shared || it.may_exist_at(claimed_until))
+            {
+                continue;
+            }
+            // Versions mean nothing in another cluster.
+            let late = run.replica_ranges.iter().map(|(range, _)| range);
+            let mut entry = Entry {
+                database: database.name.clone(),
+                name: query.name.clone(),
+                last_run: run.last_run,
+                recompute: run.recompute.iter().chain(late).copied().collect(),
+                claimed_until: now_ns(),
+                has_started: false,
+            };
+            let source_end = source_ahead_ns.map(|ns| run.last_run.saturating_add(ns));
+            if let Some(newest) = newest.filter(|it| source_end.is_none_or(|end| !it.may_exist_at(end)))
+                && newest.skip(&mut entry)
+            {
+                outcome.notes.push(format!(
+                    "{description} does not compute the windows up to {}, because its target has results; \
+                     its regular runs still recompute the recent ones; use SELECT INTO for any that are \
+                     missing",
+                    time(newest.window.start)
+                ));
+            }
+            backlog.remove(database, query);
+            backlog.entries.push(entry);
+        }
+        backlog.save().map(|()| outcome)
+    }
+
+    /// Advances the queries that have not started to where the source stopped, which InfluxDB does not
+    /// record. The source's results must be on the target. Returns notes.
+    pub(crate) fn skip_source_results(
+        &self,
+        target: &AdminClient,
+        backlog: &mut Backlog,
+        source_ahead_ns: i64,
+    ) -> Result<Vec<String>> {
+        let (meta, mut notes) = (target.metadata()?, Vec::new());
+        for (database, query, create) in self.queries_in_dependency_order() {
+            let entry = backlog.entry(database, query).filter(|entry| !entry.has_started);
+            let (Some(entry), Some(run)) = (entry, &query.run) else { continue };
+            let (description, end) =
+                (describe_query(database, query), run.last_run.saturating_add(source_ahead_ns));
+            let newest = newest_result(target, &meta, &create, end)
+                .map_err(|error| format!("failed to read the target of {description}: {error}"))?;
+            let Some(NewestResult { window, .. }) = newest else { continue };
+            if entry.last_run < end && end < window.end {
+                notes.push(format!(
+                    "{description} recomputes the window at {}, which was open at the end of the source",
+                    time(window.start)
+                ));
+            }
+            entry.last_run = entry.last_run.max(window.end.min(end));
+        }
+        Ok(notes)
     }
 }
 
-/// Advances `run` past the newest result on the target, which may come from points that the backup lacks.
-/// Returns the time of that result if this skips any window. Results up to `source_end` are the source's own,
-/// so the query continues where it stopped there.
-fn skip_existing_results(
+/// The newest window that has a result on the target, with the schedule of its query.
+#[derive(Clone, Copy)]
+struct NewestResult {
+    window: TimeRange,
+    interval: i64,
+    every: i64,
+    look_back: i64,
+}
+
+impl NewestResult {
+    /// Returns whether the query can have written this result by `time`. Only a query that runs more than
+    /// once per window computes an open one.
+    fn may_exist_at(self, time: i64) -> bool {
+        time >= if self.every < self.interval { self.window.start } else { self.window.end }
+    }
+
+    /// Advances `entry` past this result, which may come from points that the source lacks. Returns whether
+    /// that skips any window.
+    fn skip(self, entry: &mut Entry) -> bool {
+        let (before, next_window, now) = (entry.clone(), self.window.end, now_ns());
+        // The next run must not reach back to the result.
+        entry.last_run =
+            entry.last_run.max(next_window.saturating_add(self.look_back - self.interval).min(now));
+        entry.recompute.iter_mut().for_each(|range| range.start = range.start.max(next_window));
+        entry.recompute.retain(|range| range.start < range.end);
+        if *entry == before {
+            return false;
+        }
+        // It may then start later than the window after the result.
+        let end = entry.last_run.saturating_add(self.every).min(now);
+        entry.recompute.extend((next_window < end).then(|| TimeRange::new(next_window, end)));
+        true
+    }
+}
+
+/// Returns the newest result of a query whose timestamp is at most `until`.
+fn newest_result(
     target: &AdminClient,
     meta: &ClusterMeta,
     create: &CreateContinuousQuery,
-    run: &mut ContinuousQueryRun,
-    source_end: Option<i64>,
-) -> Result<Option<i64>> {
+    until: i64,
+) -> Result<Option<NewestResult>> {
     let Ok(compiled) = compile(&create.select, now_ns()) else { return Ok(None) };
-    let Some((interval, probe)) = compiled.interval.zip(newest_results_query(meta, create, &compiled)) else {
+    let Some((interval, probe)) = compiled.interval.zip(newest_results_query(meta, create, &compiled, until))
+    else {
         return Ok(None);
     };
-    let Some(newest) = target.newest_time(&probe)? else { return Ok(None) };
-    let (before, next_window, now) = (run.clone(), newest.saturating_add(interval.every), now_ns());
-    if let Some(end) = source_end.filter(|end| newest <= *end) {
-        run.last_run = run.last_run.max(next_window.min(end));
-        return Ok(None);
-    }
-    // The next run must not reach back to the newest result.
+    let windows = Windows { interval: Some(interval), zone: compiled.zone, start: MIN_TIME, end: MAX_TIME };
     let (every, look_back) = schedule(create, interval.every);
-    run.last_run = run.last_run.max(newest.saturating_add(look_back).min(now));
-    run.recompute.retain(|range| range.start >= next_window);
-    run.replica_ranges.retain(|(range, _)| range.start >= next_window);
-    if *run == before {
-        return Ok(None);
-    }
-    // It may then start later than the window after that result.
-    let end = run.last_run.saturating_add(every).min(now);
-    run.recompute.extend((next_window < end).then(|| TimeRange::new(next_window, end)));
-    Ok(Some(newest))
+    Ok(target.newest_time(&probe)?.map(|newest| {
+        let (start, end) = windows.bounds(newest);
+        NewestResult { window: TimeRange::new(start, end), interval: interval.every, every, look_back }
+    }))
 }
 
 /// Returns a query for the newest results of a continuous query, or `None` if its target policy does not
@@ -115,6 +196,7 @@ fn newest_results_query(
     meta: &ClusterMeta,
     create: &CreateContinuousQuery,
     compiled: &CompiledSelect,
+    until: i64,
 ) -> Option<String> {
     let mut select = (*create.select).clone();
     let into = select.target.take()?.measurement;
@@ -129,7 +211,7 @@ fn newest_results_query(
     let sources = names.into_iter().map(|name| Measurement { name, ..into.clone() }.to_string());
     let columns = compiled.column_names().map(|names| Vec::from_iter(names.iter().map(|it| quote_ident(it))));
     Some(format!(
-        "SELECT {} FROM {} WHERE time <= now() ORDER BY time DESC LIMIT 1",
+        "SELECT {} FROM {} WHERE time <= {until} ORDER BY time DESC LIMIT 1",
         columns.map_or("*".to_owned(), |columns| columns.join(", ")),
         Vec::from_iter(sources).join(", ")
     ))

@@ -8,6 +8,7 @@
 //!
 //! ```text
 //! apply.rs     creates the objects and verifies them
+//! backlog.rs   records the windows that are still to be computed
 //! catch_up.rs  computes the windows that a new continuous query has missed
 //! existing.rs  limits the effects on the data that the target already has
 //! expiry.rs    explains how to restore points that would expire at once
@@ -15,6 +16,7 @@
 //! ```
 
 mod apply;
+mod backlog;
 mod catch_up;
 mod existing;
 pub(crate) mod expiry;
@@ -25,6 +27,7 @@ use tidemark_influxql::ast::{CreateContinuousQuery, Measurement, SelectStatement
 use tidemark_influxql::parse_statement;
 use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo};
 
+pub(crate) use self::backlog::Backlog;
 use crate::Result;
 
 /// The metadata to apply, without shard groups.

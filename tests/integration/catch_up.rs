@@ -1,0 +1,147 @@
+//! Tests how imports and restores compute the windows that continuous queries have missed.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use crate::import_metadata::{assert_shows, continuous_query};
+use crate::import_sources::{Format, create_source, metadata};
+use crate::support::points::{execute, node_with, write};
+use crate::support::repository::{Repository, Run};
+use crate::support::{Node, proxy, wait_until};
+
+/// Returns a query that shares its target column with those of other hosts.
+fn sum_of(host: &str, interval: &str) -> String {
+    format!("SELECT sum(v) AS v INTO n FROM live WHERE host = '{host}' GROUP BY time({interval}), host")
+}
+
+/// Returns a backup with an hourly query for each of two hosts, and the hour in whose middle it was made. The
+/// node has a point of each host in that hour and the four after it.
+fn old_backup() -> (Node, Repository, i64) {
+    let (node, backup, mut metadata) = (node_with(&[]), Repository::new(), metadata());
+    let hour = chrono::Utc::now().timestamp() / 3_600 - 10;
+    for host in ["a", "b"] {
+        metadata.databases[0].continuous_queries.push(continuous_query(host, &sum_of(host, "1h")));
+        (hour..hour + 5).for_each(|at| write(&node, "d", &[&format!("live,host={host} v=1 {at}")]));
+    }
+    create_source(&backup.path, Format::Legacy, &metadata);
+    let time = UNIX_EPOCH + Duration::from_secs(hour as u64 * 3_600 + 1_800);
+    let file = std::fs::File::open(backup.path.join("meta.00"));
+    file.and_then(|file| file.set_modified(time)).expect("failed to set the time");
+    (node, backup, hour)
+}
+
+fn import(backup: &Repository, node: &Node, flags: &str) -> Run {
+    backup.run(&format!("import-influxdb -host {} {flags}", node.client().address))
+}
+
+/// Kills a command after this many statements with `INTO`, which include those that create queries.
+fn kill_after(statements: usize, backup: &Repository, node: &Node, arguments: &str) {
+    let ((reached, has_reached), seen) = (mpsc::channel(), AtomicUsize::new(0));
+    let address = proxy::start(node.client().address, move |request| {
+        if request.windows(4).any(|word| word == b"INTO")
+            && seen.fetch_add(1, Ordering::Relaxed) == statements
+        {
+            reached.send(()).expect("the test has ended");
+            loop {
+                std::thread::park();
+            }
+        }
+    });
+    let _process = backup.spawn(&format!("{arguments} -host {address}"));
+    has_reached.recv_timeout(Duration::from_secs(60)).expect("the command sent too few statements");
+}
+
+#[track_caller]
+fn assert_total(node: &Node, total: i64) {
+    assert_shows(node, "SELECT sum(v) FROM d.autogen.n", &format!(",{total}]]"));
+}
+
+#[test]
+fn finish_keeps_the_final_result_of_the_window_that_was_open_at_the_backup() {
+    let (node, backup, hour) = old_backup();
+    import(&backup, &node, "").succeeds();
+    write(&node, "d", &[&format!("n,host=a v=100 {hour}")]);
+    let run = import(&backup, &node, "-finish").succeeds();
+    assert_total(&node, 108);
+    run.prints("does not compute the windows");
+}
+
+#[test]
+fn rerun_completes_a_catch_up_that_was_killed_before_any_statement() {
+    for arguments in ["import-influxdb -finish", "restore"] {
+        for statements in 0..4 {
+            let (node, backup, _) = old_backup();
+            import(&backup, &node, "").succeeds();
+            kill_after(statements, &backup, &node, arguments);
+            let run = backup.run(&format!("{arguments} -host {}", node.client().address)).succeeds();
+            assert_total(&node, 10);
+            assert!(!run.text.contains("does not compute"), "{}", run.text);
+        }
+    }
+}
+
+#[test]
+fn rerun_completes_the_catch_up_of_a_killed_restore_from_a_repository() {
+    let (node, repository) = (node_with(&[]), Repository::new());
+    let write_at = |second: i64| {
+        let lines = format!("live,host=a v=1 {second}\nlive,host=b v=1 {second}");
+        assert_eq!(node.client().write("db=d&precision=s", &lines).status, 204);
+    };
+    for host in ["a", "b"] {
+        execute(&node, &continuous_query(host, &sum_of(host, "1s")).query);
+    }
+    write_at(chrono::Utc::now().timestamp() + 1);
+    wait_until("the queries have run", || node.client().query("d", "SELECT sum(v) FROM n").contains(",2]]"));
+    repository.snapshot(&node, "");
+    execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+    let second = chrono::Utc::now().timestamp() + 1;
+    write_at(second);
+    wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 2);
+    kill_after(1, &repository, &node, "restore");
+    repository.restore(&node, "").succeeds();
+    assert_total(&node, 4);
+}
+
+#[test]
+fn rerun_starts_over_if_the_results_were_dropped() {
+    let (node, backup, _) = old_backup();
+    kill_after(2, &backup, &node, "restore");
+    execute(&node, "DROP MEASUREMENT n");
+    backup.restore(&node, "").succeeds();
+    assert_total(&node, 10);
+}
+
+#[test]
+fn restore_fails_until_the_windows_are_computed() {
+    let (node, backup, hour) = old_backup();
+    execute(&node, "DROP MEASUREMENT live");
+    write(&node, "d", &[&format!("live,host=a v=\"text\" {hour}")]);
+    for _ in 0..2 {
+        backup.restore(&node, "").fails_with("failed to compute the windows");
+    }
+    execute(&node, "DROP MEASUREMENT live");
+    write(&node, "d", &[&format!("live,host=a v=7 {hour}")]);
+    backup.restore(&node, "").succeeds();
+    assert_total(&node, 7);
+}
+
+#[test]
+fn finish_is_refused_before_the_data_import() {
+    let hour = chrono::Utc::now().timestamp() / 3_600;
+    let (node, backup) = (node_with(&[&format!("live,host=a v=1 {hour}")]), Repository::new());
+    execute(&node, &continuous_query("hourly", &sum_of("a", "1h")).query);
+    backup.backup(&node, "-portable").succeeds();
+    for way_out in [&["", "-meta-only", "-finish"][..], &["-finish -ignore-missing"]] {
+        execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+        import(&backup, &node, "-finish").fails_with("has not been imported");
+        import(&backup, &node, "-meta-only").succeeds();
+        // A forwarded write creates the shard group.
+        write(&node, "d", &[&format!("live,host=b v=1 {hour}")]);
+        import(&backup, &node, "-finish").fails_with("has not been imported");
+        assert!(!execute(&node, "SHOW CONTINUOUS QUERIES").contains("hourly"));
+        way_out.iter().for_each(|flags| _ = import(&backup, &node, flags).succeeds());
+        assert_shows(&node, "SHOW CONTINUOUS QUERIES", "hourly");
+        assert!(!backup.sibling("tidemark-move-in").exists());
+    }
+}
