@@ -6,7 +6,7 @@ use crate::backup::{stdout_of_success, tidemarkd};
 use crate::cluster::three_nodes;
 use crate::support::points::{assert_points, execute, node_with, write};
 use crate::support::repository::{Fault, Repository, find_files, path_str};
-use crate::support::{Client, proxy, wait_until};
+use crate::support::{Client, Node, proxy, wait_until};
 
 const POINTS: &[&str] =
     &["m,host=a v=1 1", "m,host=a v=2 2", "m,host=b v=3 2", "m,host=b v=4 100", "n v=5 1"];
@@ -105,9 +105,9 @@ fn restore_gives_every_replica_the_same_points() {
     }
 }
 
-/// Restores `m v=1`, and runs `change` after the first of three owners has it. Checks each owner's files.
-fn check_change_between_owners(flags: &str, change: fn(&Client), expected: &[&str]) {
-    let (mut nodes, repository) = (three_nodes(), Repository::new());
+/// Restores `m v=1`, and runs `change` after the first of three owners has it.
+fn restore_around(flags: &str, change: fn(&Client)) -> [Node; 3] {
+    let (nodes, repository) = (three_nodes(), Repository::new());
     execute(&nodes[0], "CREATE DATABASE d WITH REPLICATION 3");
     write(&nodes[0], "d", &["m v=1 0"]);
     repository.snapshot(&nodes[0], "");
@@ -118,6 +118,10 @@ fn check_change_between_owners(flags: &str, change: fn(&Client), expected: &[&st
         }
     });
     repository.run(&format!("restore -host {address} {flags}")).succeeds();
+    nodes
+}
+
+fn assert_stored(mut nodes: [Node; 3], expected: &[&str]) {
     nodes.iter_mut().for_each(|node| node.kill());
     for node in &nodes {
         let export = stdout_of_success(&tidemarkd(node, &["inspect", "export", "-db", "d"]));
@@ -129,14 +133,21 @@ fn check_change_between_owners(flags: &str, change: fn(&Client), expected: &[&st
 fn delete_between_two_owners_applies_on_all_of_them() {
     for flags in ["", "-replace"] {
         let delete = |client: &Client| assert!(!client.query("d", "DELETE FROM m").contains("error"));
-        check_change_between_owners(flags, delete, &[]);
+        assert_stored(restore_around(flags, delete), &[]);
+    }
+}
+
+#[test]
+fn drop_between_two_owners_frees_the_field_types() {
+    for node in &restore_around("", |client| _ = client.query("d", "DROP MEASUREMENT m")) {
+        assert_eq!(node.client().write("db=d&consistency=all", "m v=true 0").status, 204);
     }
 }
 
 #[test]
 fn write_between_two_owners_wins_on_all_of_them() {
     let overwrite = |client: &Client| assert_eq!(client.write("db=d&consistency=all", "m v=2 0").status, 204);
-    check_change_between_owners("-replace", overwrite, &["m v=2 0"]);
+    assert_stored(restore_around("-replace", overwrite), &["m v=2 0"]);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Orders an import among a shard's deletes and other imports in the same way on every owner.
 //!
 //! Invariant: replicas with the same coverage and the same import IDs have the same rows. Imported rows lose
-//! to every write, so only the order of deletes and imports matters. The first owner decides it:
+//! to every write, so only the order of deletes and imports matters. The first owner orders the deletes:
 //!
 //! ```text
 //! first owner   delete 1   IMPORT   delete 2             returns the position "after delete 1"
@@ -44,6 +44,14 @@ impl ImportPosition {
         let mut deletes: Coverage = deletes(manifest, coverage).filter_map(Predicate::span).collect();
         deletes.remove_below(state.watermark);
         Self { watermark: state.watermark, deletes, imports: state.imports.clone(), version: None }
+    }
+
+    /// Returns whether the import comes before the delete with this version.
+    pub fn precedes(&self, delete: Version) -> bool {
+        match self.version {
+            Some(version) => version < delete,
+            None => delete > (self.watermark, 0) && !self.deletes.contains_delete(delete),
+        }
     }
 
     /// Moves the position past the deletes whose tombstones a replica may have dropped. Returns false if the
