@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use tidemark::cores::{CoreReply, CoreRequest, FileRequest};
 use tidemark::write::Consistency;
@@ -269,7 +270,9 @@ impl Scenario {
                 }
             }
             tracing::info!(step = self.steps.last(), "finished a step");
-            sleep(&self.world, random.below(3)).await;
+            // Simulated requests can take no time, and the versions of simultaneous steps have no order.
+            let pause = Duration::from_millis(10 + 1_000 * random.below(3));
+            self.world.simulation.runtime().sleep(pause).await;
             self.check().await;
         }
         if let Some(index) = stopped {
