@@ -18,12 +18,17 @@ fn sum_of(host: &str, interval: &str) -> String {
 /// Returns a backup with an hourly query for each of two hosts, and the hour in whose middle it was made. The
 /// node has a point of each host in that hour and the four after it.
 fn old_backup() -> (Node, Repository, i64) {
+    old_backup_with(None)
+}
+
+fn old_backup_with(other_query: Option<&str>) -> (Node, Repository, i64) {
     let (node, backup, mut metadata) = (node_with(&[]), Repository::new(), metadata());
     let hour = chrono::Utc::now().timestamp() / 3_600 - 10;
     for host in ["a", "b"] {
         metadata.databases[0].continuous_queries.push(continuous_query(host, &sum_of(host, "1h")));
         (hour..hour + 5).for_each(|at| write(&node, "d", &[&format!("live,host={host} v=1 {at}")]));
     }
+    metadata.databases[0].continuous_queries.extend(other_query.map(|it| continuous_query("other", it)));
     create_source(&backup.path, Format::Legacy, &metadata);
     let time = UNIX_EPOCH + Duration::from_secs(hour as u64 * 3_600 + 1_800);
     let file = std::fs::File::open(backup.path.join("meta.00"));
@@ -105,11 +110,23 @@ fn rerun_completes_the_catch_up_of_a_killed_restore_from_a_repository() {
 
 #[test]
 fn rerun_starts_over_if_the_results_were_dropped() {
-    let (node, backup, _) = old_backup();
+    let (node, backup, hour) = old_backup();
+    write(&node, "d", &[&format!("n v=100 {}", hour - 5)]);
     kill_after(2, &backup, &node, "restore");
-    execute(&node, "DROP MEASUREMENT n");
+    execute(&node, &format!("DELETE FROM n WHERE time >= {hour}h"));
     backup.restore(&node, "").succeeds();
-    assert_total(&node, 10);
+    assert_total(&node, 110);
+}
+
+#[test]
+fn rerun_for_a_failed_query_keeps_the_results_of_the_others() {
+    let (node, backup, hour) = old_backup_with(Some("SELECT sum(v) INTO x FROM text GROUP BY time(1h)"));
+    write(&node, "d", &[&format!("text v=\"text\" {hour}")]);
+    backup.restore(&node, "").fails_with("failed to compute the windows");
+    write(&node, "d", &[&format!("n,host=a v=100 {hour}")]);
+    execute(&node, "DROP MEASUREMENT text");
+    backup.restore(&node, "").succeeds();
+    assert_total(&node, 109);
 }
 
 #[test]

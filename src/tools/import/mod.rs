@@ -51,7 +51,7 @@ use tidemark_meta::ClusterMeta;
 use super::Result;
 use super::common::admin_client::AdminClient;
 use super::common::login::connect;
-use super::common::metadata::{Backlog, Outcome, Schema};
+use super::common::metadata::{Backlog, Outcome, QUERY_DELAY_NS, Schema};
 use super::common::offline_server::{OfflineServer, load_config};
 use super::common::shard_groups::RequiredRange;
 use super::common::work_dir::WorkDir;
@@ -61,9 +61,6 @@ use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
 use retention::Retention;
 use source::{Source, SourceGroup};
-
-/// How long after the end of a window InfluxDB is assumed to have written a continuous query's result.
-const QUERY_DELAY_NS: i64 = 60_000_000_000;
 
 /// Suffix of the file that lists skipped values. The file is created next to the work directory.
 const SKIPPED_FILE: &str = "left-out.txt";

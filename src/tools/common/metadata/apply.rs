@@ -8,7 +8,7 @@ use tidemark_meta::{
 };
 
 use super::backlog::{Backlog, Entry};
-use super::catch_up::catch_up;
+use super::catch_up::{catch_up, may_overlap};
 use super::{ContinuousQuery, Database, Outcome, Policy, Schema, User, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
@@ -41,8 +41,13 @@ impl Schema {
         // A running server schedules a new query from the current time, and then overwrites any recorded
         // progress. The missed windows are therefore computed before the queries are created, and again for
         // those that end meanwhile. The second pass also retries the failures of the first.
-        applier.catch_up(backlog)?;
-        for (database, query) in self.queries() {
+        let mut progress = backlog.entries.clone();
+        applier.catch_up(backlog, &mut progress)?;
+        // A server runs a database's queries in the order of their creation.
+        let valid =
+            self.queries_in_dependency_order().into_iter().map(|(database, query, _)| (database, query));
+        let invalid = self.queries().filter(|(database, query)| database.parse(query).is_err());
+        for (database, query) in valid.chain(invalid) {
             if find_query(&applier.before, database, query).is_none()
                 && let Some(entry) = backlog.entry(database, query)
             {
@@ -51,23 +56,28 @@ impl Schema {
             }
             applier.create_continuous_query(database, query)?;
         }
-        let failures = applier.catch_up(backlog)?;
+        let failures = applier.catch_up(backlog, &mut progress)?;
         applier.outcome.failures.extend(failures);
         let after = target.metadata()?;
         for (database, query) in self.queries() {
             if find_query(&after, database, query).is_some()
                 && applier.can_run(database, query)
                 && let Some(entry) = backlog.entry(database, query)
+                && let Some(advanced) = progress.iter().find(|it| it.is_for(database, query))
             {
-                applier.record_progress(database, query, entry)?;
+                applier.record_progress(database, query, advanced)?;
+                if advanced.is_done {
+                    entry.clone_from(advanced);
+                }
             }
         }
         // A query that was postponed needs the other entries too, to recognize their results.
-        let is_done = |entry: &Entry| self.queries().any(|(database, query)| entry.is_for(database, query));
-        if applier.outcome.failures.is_empty() && backlog.entries.iter().all(is_done) {
+        let is_included =
+            |entry: &Entry| self.queries().any(|(database, query)| entry.is_for(database, query));
+        if applier.outcome.failures.is_empty() && backlog.entries.iter().all(is_included) {
             backlog.entries.clear();
-            backlog.save()?;
         }
+        backlog.save()?;
         // Subscriptions come last, because the source has already forwarded some of the results above.
         for database in &self.databases {
             for policy in &database.policies {
@@ -329,9 +339,10 @@ impl<'a> Applier<'a> {
             && self.absent_dependency(database, &mut create).is_none()
     }
 
-    /// Computes the windows in the backlog, and returns the failures. All new queries stop at the same time,
-    /// and none advances if one fails, or it could pass a window whose input has not been written yet.
-    fn catch_up(&mut self, backlog: &mut Backlog) -> Result<Vec<String>> {
+    /// Claims the windows up to now in `backlog`, computes those after `progress`, and returns the failures.
+    /// All new queries stop at the same time, and one that reads from a failed one does not advance, or it
+    /// could pass a window whose input has not been written yet.
+    fn catch_up(&mut self, backlog: &mut Backlog, progress: &mut [Entry]) -> Result<Vec<String>> {
         let (now, mut queries) = (now_ns(), self.schema.queries_in_dependency_order());
         queries.retain(|(database, query, _)| self.can_run(database, query));
         for (database, query, _) in &queries {
@@ -347,9 +358,15 @@ impl<'a> Applier<'a> {
         if self.target.connection.target().unix.is_some() {
             queries.retain(|(database, query, _)| has_progress(&self.before, database, query));
         }
-        let (mut advanced, mut failures) = (backlog.entries.clone(), Vec::new());
-        for (database, query, create) in &queries {
-            let Some(entry) = advanced.iter_mut().find(|it| it.is_for(database, query)) else { continue };
+        let (mut unfinished, mut failures) = (Vec::new(), Vec::new());
+        for (database, query, create) in &mut queries {
+            let entry = progress.iter_mut().find(|it| it.is_for(database, query));
+            let Some((entry, claim)) = entry.zip(backlog.entry(database, query)) else { continue };
+            if claim.is_done {
+                continue;
+            }
+            (entry.claimed_until, entry.has_started) = (claim.claimed_until, true);
+            let failed_before = failures.len();
             let description = describe_query(database, query);
             match catch_up(self.target, &self.before, create, entry) {
                 Ok(note) => self.outcome.notes.extend(note.map(|note| format!("{description}: {note}"))),
@@ -359,12 +376,16 @@ impl<'a> Applier<'a> {
                     backlog.path.display()
                 )),
             }
-            (entry.last_run, entry.recompute) = (entry.claimed_until.min(now), Vec::new());
+            let mut used = measurements(&mut create.select).into_iter();
+            let into = used.next();
+            entry.is_done = failures.len() == failed_before
+                && !used.any(|source| unfinished.iter().any(|it| may_overlap(it, source)));
+            match entry.is_done {
+                true => (entry.last_run, entry.recompute) = (entry.claimed_until.min(now), Vec::new()),
+                false => unfinished.extend(into.cloned()),
+            }
         }
-        if failures.is_empty() {
-            backlog.entries = advanced;
-        }
-        backlog.save().map(|()| failures)
+        Ok(failures)
     }
 
     /// Records a query's progress unless it has any. An earlier time would make it overwrite old results.

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - An entry is saved before any result that it accounts for is written.
-//! - It advances only after its windows are computed, and is removed only when none is left.
+//! - It keeps its starting point until the query exists and all its windows are computed.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
@@ -35,9 +35,11 @@ pub(super) struct Entry {
     pub claimed_until: i64,
     /// Whether the tool may have computed a window or created the query.
     pub has_started: bool,
+    /// Whether the windows are computed. The entry then no longer holds the starting point.
+    pub is_done: bool,
 }
 
-binary_struct!(Entry { database, name, last_run, recompute, claimed_until, has_started });
+binary_struct!(Entry { database, name, last_run, recompute, claimed_until, has_started, is_done });
 
 impl Entry {
     pub(super) fn is_for(&self, database: &Database, query: &ContinuousQuery) -> bool {

@@ -10,9 +10,10 @@ use tidemark_query::window::{MAX_TIME, MIN_TIME, Windows};
 use super::apply::{describe_query, find_query};
 use super::backlog::{Backlog, Entry};
 use super::catch_up::{may_overlap, schedule, time};
-use super::{Outcome, Schema, location, measurements};
+use super::{Outcome, QUERY_DELAY_NS, Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
+use crate::common::shard_groups::RequiredRange;
 use crate::common::units::now_ns;
 
 impl Schema {
@@ -44,19 +45,26 @@ impl Schema {
     ) -> Result<Outcome> {
         let (meta, source, mut outcome) = (target.metadata()?, self.clone(), Outcome::default());
         let queries = source.queries_in_dependency_order();
-        let claimed_until = backlog.entries.iter().map(|entry| entry.claimed_until).fold(MIN_TIME, i64::max);
-        // The targets of the queries that an earlier run has created, and that the server now runs.
-        let mut running = Vec::new();
+        // The targets that an earlier run has written, each with the time until which results are its own.
+        // Those of a query that it has created are all its own, because the server has continued them.
+        let (mut claims, mut unreadable) = (Vec::new(), Vec::new());
         for (database, query, create) in &queries {
-            if find_query(&meta, database, query).is_some() {
-                match backlog.entry(database, query).is_some_and(|entry| entry.has_started) {
-                    true => running.extend(create.select.target.as_ref().map(|into| &into.measurement)),
-                    false => backlog.remove(database, query),
-                }
+            let exists = find_query(&meta, database, query).is_some();
+            let Some((entry, into)) = backlog.entry(database, query).zip(create.select.target.as_ref())
+            else {
+                continue;
+            };
+            match (exists, entry.has_started) {
+                (true, true) => claims.push((&into.measurement, MAX_TIME)),
+                (false, true) if !entry.is_done => claims.push((&into.measurement, entry.claimed_until)),
+                (false, false) => {}
+                // Someone else has created or dropped the query.
+                _ => backlog.remove(database, query),
             }
         }
         for (database, query, create) in &queries {
             let (Some(run), None) = (&query.run, find_query(&meta, database, query)) else { continue };
+            let Some(into) = create.select.target.as_ref().map(|into| &into.measurement) else { continue };
             let description = describe_query(database, query);
             let newest = match newest_result(target, &meta, create, now_ns()) {
                 Ok(newest) => newest,
@@ -68,14 +76,20 @@ impl Schema {
                     ));
                     let named = self.databases.iter_mut().filter(|it| it.name == database.name);
                     named.for_each(|it| it.continuous_queries.retain(|it| it.name != query.name));
+                    let (database, policy) = location(into);
+                    unreadable.push(RequiredRange {
+                        database: database.into(),
+                        policy: policy.into(),
+                        time: TimeRange::ALL,
+                    });
                     continue;
                 }
             };
             // A saved entry is out of date if someone else has written newer results, or dropped them all.
-            let mut into = create.select.target.iter();
-            let is_shared = into.any(|into| running.iter().any(|it| may_overlap(it, &into.measurement)));
-            if backlog.entry(database, query).is_some()
-                && newest.is_some_and(|it| is_shared || it.may_exist_at(claimed_until))
+            // The source's results do not count, because the earlier run may have restored them.
+            let claimed = claims.iter().filter(|(it, _)| may_overlap(it, into)).map(|(_, until)| *until);
+            let own_until = claimed.fold(run.last_run.saturating_add(QUERY_DELAY_NS), i64::max);
+            if backlog.entry(database, query).is_some() && newest.is_some_and(|it| it.may_exist_at(own_until))
             {
                 continue;
             }
@@ -88,6 +102,7 @@ impl Schema {
                 recompute: run.recompute.iter().chain(late).copied().collect(),
                 claimed_until: now_ns(),
                 has_started: false,
+                is_done: false,
             };
             let source_end = source_ahead_ns.map(|ns| run.last_run.saturating_add(ns));
             if let Some(newest) = newest.filter(|it| source_end.is_none_or(|end| !it.may_exist_at(end)))
@@ -103,6 +118,7 @@ impl Schema {
             backlog.remove(database, query);
             backlog.entries.push(entry);
         }
+        outcome.failures.extend(self.postpone_queries(&meta, &unreadable));
         backlog.save().map(|()| outcome)
     }
 

@@ -30,6 +30,9 @@ use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo};
 pub(crate) use self::backlog::Backlog;
 use crate::Result;
 
+/// How long after the end of a window a source is assumed to have written a continuous query's result.
+pub(crate) const QUERY_DELAY_NS: i64 = 60_000_000_000;
+
 /// The metadata to apply, without shard groups.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Schema {
