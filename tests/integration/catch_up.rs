@@ -146,7 +146,7 @@ fn restore_fails_until_the_windows_are_computed() {
 #[test]
 fn finish_is_refused_before_the_data_import() {
     let hour = chrono::Utc::now().timestamp() / 3_600;
-    let (node, backup) = (node_with(&[&format!("live,host=a v=1 {hour}")]), Repository::new());
+    let (node, backup) = (node_with(&["live v=1 1", &format!("live,host=a v=1 {hour}")]), Repository::new());
     execute(&node, &continuous_query("hourly", &sum_of("a", "1h")).query);
     backup.backup(&node, "-portable").succeeds();
     for way_out in [&["", "-meta-only", "-finish"][..], &["-finish -ignore-missing"]] {

@@ -5,11 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use tidemark_engine::model::TimeRange;
 use tidemark_meta::ClusterMeta;
 
 use super::retention::is_expired;
 use super::source::{Source, SourceGroup};
 use crate::Result;
+use crate::common::shard_groups::RequiredRange;
 use crate::common::work_dir::WorkDir;
 
 /// Records the databases that have no data on the target, if the source has continuous queries.
@@ -48,20 +50,27 @@ pub(super) fn check_imported(
     work: &WorkDir,
     incomplete: &BTreeSet<String>,
 ) -> Result<()> {
-    let mut awaited = work.awaited_databases(target.cluster_id)?;
+    let awaited = work.awaited_databases(target.cluster_id)?;
     let absent = source.importable_groups().filter(|group| {
         is_absent(group, target)
             && !is_expired(group, &source.schema, target)
             && !incomplete.contains(&group.name())
     });
-    awaited.extend(absent.map(|group| group.database.clone()));
-    let missing = source.groups.iter().filter(|it| !it.is_empty() && awaited.contains(&it.database));
-    let missing = Vec::from_iter(missing.map(SourceGroup::required_range));
-    match source.schema.clone().postpone_queries(target, &missing).len() {
-        0 => Ok(()),
-        count => Err(format!(
-            "nothing was changed, because {count} continuous queries need data that has not been imported; \
-             run the command without -finish first, or add -ignore-missing to do without that data"
+    // Neither sign is enough for a whole database: an old group may have been dropped on purpose, and the
+    // import may have used another work directory.
+    let missing = Vec::from_iter(absent.map(|group| match awaited.contains(&group.database) {
+        true => RequiredRange { time: TimeRange::ALL, ..group.required_range() },
+        false => group.required_range(),
+    }));
+    let mut ready = source.schema.clone();
+    ready.postpone_queries(target, &missing);
+    let mut queries = source.schema.queries();
+    match queries.find(|(_, query)| ready.queries().all(|(_, other)| other != *query)) {
+        None => Ok(()),
+        Some((database, query)) => Err(format!(
+            "nothing was changed, because continuous query {} of {} needs data that has not been imported; \
+             run the command without -finish first, or add -ignore-missing to do without that data",
+            query.name, database.name
         )),
     }
 }
