@@ -51,12 +51,19 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     let mut spared = HashSet::new();
     for entry in &unfinished {
         outln!(
-            "note: the removal of snapshot {} is unfinished; the next prune with -keep flags finishes it",
+            "note: the removal of snapshot {} is unfinished; the next prune with -keep flags finishes it, \
+             if another snapshot is intact",
             entry.id
         );
         match repository.load_pruned(entry) {
             Ok(snapshot) => spared.extend(snapshot.files().map(|file| file.key.clone())),
             Err(problem) => unreadable.push(format!("{}: snapshot {}: {problem}", problem.label(), entry.id)),
+        }
+    }
+    // A record that cannot be read now may be intact, so it must outlive this run.
+    for entry in &pruned {
+        if let Some(problem) = repository.load_pruned(entry).err().filter(|it| it.may_be_intact()) {
+            unreadable.push(format!("{}: snapshot {}: {problem}", problem.label(), entry.id));
         }
     }
     objects.retain(|it| !spared.contains(&it.key));

@@ -19,6 +19,10 @@ enum Kind {
 }
 
 impl Problem {
+    pub(crate) fn may_be_intact(&self) -> bool {
+        self.kind == Kind::Unreadable
+    }
+
     pub(super) fn missing(location: &str) -> Self {
         Self { message: format!("{location} is missing"), kind: Kind::Missing }
     }
@@ -45,7 +49,7 @@ impl Problem {
     pub(crate) fn with_advice(&self, advice: &str) -> String {
         format!(
             "{self}; {}",
-            if self.kind == Kind::Unreadable { "run the command again when it can be read" } else { advice }
+            if self.may_be_intact() { "run the command again when it can be read" } else { advice }
         )
     }
 }
