@@ -355,7 +355,11 @@ impl<'a> Applier<'a> {
         }
         backlog.save()?;
         // A temporary server runs no queries, so the real one continues from the progress to be recorded.
-        if self.target.connection.target().unix.is_some() {
+        // It runs one database after another, though, which can be the wrong order for a chain across them.
+        let crosses_databases = queries.iter_mut().any(|(database, _, create)| {
+            measurements(&mut create.select).iter().any(|it| location(it).0 != database.name)
+        });
+        if self.target.connection.target().unix.is_some() && !crosses_databases {
             queries.retain(|(database, query, _)| has_progress(&self.before, database, query));
         }
         let (mut unfinished, mut failures) = (Vec::new(), Vec::new());
