@@ -70,6 +70,7 @@ fn finish_keeps_the_final_result_of_the_window_that_was_open_at_the_backup() {
     let run = import(&backup, &node, "-finish").succeeds();
     assert_total(&node, 108);
     run.prints("does not compute the windows");
+    import(&backup, &node, "").succeeds().prints("already run");
 }
 
 #[test]

@@ -74,3 +74,17 @@ pub(super) fn check_imported(
         )),
     }
 }
+
+/// Returns a note if `-finish` may have come before this import, which [`check_imported`] cannot always tell.
+pub(super) fn note_running_queries(source: &Source, target: &ClusterMeta) -> Option<String> {
+    let (database, query) = source.schema.queries().find(|(database, query)| {
+        let mut existing = target.database(&database.name).into_iter().flat_map(|it| &it.continuous_queries);
+        existing.any(|it| it.name == query.name)
+    })?;
+    Some(format!(
+        "continuous queries such as {} of {} already run, and do not recompute windows for imported points; \
+         if they were created before this data was first imported, recompute the windows around the end of \
+         the source with SELECT INTO",
+        query.name, database.name
+    ))
+}

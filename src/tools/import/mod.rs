@@ -117,6 +117,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         metadata = retention.create_containers(is_online)?;
         is_complete &= metadata.print();
     } else if !args.finish {
+        awaited::note_running_queries(&source, &before).iter().for_each(|note| outln!("note: {note}"));
         let (outcome, values) = import_data(&retention, is_online)?;
         is_complete &= outcome.failures.is_empty() && values.is_complete();
         (metadata, totals) = (outcome, Some(values));
