@@ -359,7 +359,8 @@ impl<'a> Applier<'a> {
         let crosses_databases = queries.iter_mut().any(|(database, _, create)| {
             measurements(&mut create.select).iter().any(|it| location(it).0 != database.name)
         });
-        if self.target.connection.target().unix.is_some() && !crosses_databases {
+        let is_offline = self.target.connection.target().unix.is_some();
+        if is_offline && !crosses_databases {
             queries.retain(|(database, query, _)| has_progress(&self.before, database, query));
         }
         let (mut unfinished, mut failures) = (Vec::new(), Vec::new());
@@ -382,7 +383,9 @@ impl<'a> Applier<'a> {
             }
             let mut used = measurements(&mut create.select).into_iter();
             let into = used.next();
+            // A stopped server's own queries are behind too, so it must go over these windows again.
             entry.is_done = failures.len() == failed_before
+                && (!is_offline || has_progress(&self.before, database, query))
                 && !used.any(|source| unfinished.iter().any(|it| may_overlap(it, source)));
             match entry.is_done {
                 true => (entry.last_run, entry.recompute) = (entry.claimed_until.min(now), Vec::new()),

@@ -133,8 +133,8 @@ impl Schema {
             let named = self.databases.iter_mut().filter(|it| it.name == database);
             named.for_each(|it| it.continuous_queries.retain(|it| it.name != query.name));
             format!(
-                "continuous query {} of {database}: points that it reads are missing; restore them, or \
-                 run: {}",
+                "continuous query {} of {database}: points that it reads are missing or unreadable; fix \
+                 that and run the same command again, or skip its missed windows with: {}",
                 query.name, query.query
             )
         };
