@@ -5,13 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use tidemark_engine::model::TimeRange;
 use tidemark_meta::ClusterMeta;
 
 use super::retention::is_expired;
 use super::source::{Source, SourceGroup};
 use crate::Result;
-use crate::common::shard_groups::RequiredRange;
 use crate::common::work_dir::WorkDir;
 
 /// Records the databases that have no data on the target, if the source has continuous queries.
@@ -58,10 +56,10 @@ pub(super) fn check_imported(
     });
     // Neither sign is enough for a whole database: an old group may have been dropped on purpose, and the
     // import may have used another work directory.
-    let missing = Vec::from_iter(absent.map(|group| match awaited.contains(&group.database) {
-        true => RequiredRange { time: TimeRange::ALL, ..group.required_range() },
-        false => group.required_range(),
-    }));
+    let absent = Vec::from_iter(absent);
+    let unimported = &awaited & &BTreeSet::from_iter(absent.iter().map(|group| group.database.clone()));
+    let whole = source.groups.iter().filter(|it| !it.is_empty() && unimported.contains(&it.database));
+    let missing = Vec::from_iter(whole.chain(absent).map(SourceGroup::required_range));
     let mut ready = source.schema.clone();
     ready.postpone_queries(target, &missing);
     let mut queries = source.schema.queries();
