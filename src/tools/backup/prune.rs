@@ -60,19 +60,15 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
             Err(problem) => unreadable.push(format!("{}: snapshot {}: {problem}", problem.label(), entry.id)),
         }
     }
-    // A record that cannot be read now may be intact, so it must outlive this run.
-    for entry in &pruned {
-        if let Some(problem) = repository.load_pruned(entry).err().filter(|it| it.may_be_intact()) {
-            unreadable.push(format!("{}: snapshot {}: {problem}", problem.label(), entry.id));
-        }
-    }
+    let (released, unread) = released_files(&repository, &removed, &pruned);
+    // A record that cannot be read now may be intact, so only its removal by ID gives it up.
+    unreadable.extend(unread.into_iter().filter(|_| only_id.is_none()));
     objects.retain(|it| !spared.contains(&it.key));
     // Any file may belong to a snapshot that cannot be read.
     objects.retain(|it| {
         unreadable.is_empty()
             && (is_part_key(&it.key) || is_file_key(&it.key) && !needed.contains_key(&it.key))
     });
-    let released = released_files(&repository, &removed, &pruned);
     let (mut deleted, unlisted): (Vec<_>, Vec<_>) = objects
         .into_iter()
         .partition(|it| args.delete_unlisted || is_part_key(&it.key) || released.contains(&it.key));
@@ -167,16 +163,24 @@ fn check_present(repository: &Repository, needed: &BTreeMap<String, u64>, object
 
 /// Returns the keys of the files in the snapshots that this or an unfinished prune removes. The files of a
 /// corrupt snapshot are unknown.
-fn released_files(repository: &Repository, removed: &[Entry], pruned: &[Entry]) -> HashSet<String> {
-    let mut keys = HashSet::new();
+/// Also returns a message for each snapshot that may be intact but cannot be read.
+fn released_files(
+    repository: &Repository,
+    removed: &[Entry],
+    pruned: &[Entry],
+) -> (HashSet<String>, Vec<String>) {
+    let (mut keys, mut unread) = (HashSet::new(), Vec::new());
     let earlier = pruned.iter().map(|entry| repository.load_pruned(entry));
     for loaded in removed.iter().map(|entry| repository.load(entry)).chain(earlier) {
         match loaded {
             Ok(snapshot) => keys.extend(snapshot.files().map(|file| file.key.clone())),
-            Err(problem) => outln!("note: {problem}; the files of that snapshot count as unlisted"),
+            Err(problem) => {
+                outln!("note: {problem}; the files of that snapshot count as unlisted");
+                unread.extend(problem.may_be_intact().then(|| format!("{}: {problem}", problem.label())));
+            }
         }
     }
-    keys
+    (keys, unread)
 }
 
 /// Prints whether each snapshot is kept. Returns those that no rule keeps.
