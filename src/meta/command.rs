@@ -212,6 +212,14 @@ pub enum Command {
         user: String,
         admin: bool,
     },
+    /// `now` is in Unix nanoseconds. Creating the same query again keeps its creation time.
+    CreateContinuousQueryAt {
+        database: String,
+        name: String,
+        query: String,
+        now: i64,
+    },
+    /// Like `CreateContinuousQueryAt`, but the query starts when a leader first sees it.
     CreateContinuousQuery {
         database: String,
         name: String,

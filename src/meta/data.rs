@@ -157,6 +157,8 @@ pub struct ContinuousQueryInfo {
     pub name: String,
     /// The complete `CREATE CONTINUOUS QUERY` statement, in canonical form.
     pub query: String,
+    /// In Unix nanoseconds. The first run computes the windows since then. `None` if it was not recorded.
+    pub created_at: Option<i64>,
 }
 
 /// The progress of a continuous query.

@@ -144,6 +144,7 @@ pub(crate) async fn alter_retention_policy(
 pub(crate) async fn create_continuous_query(
     environment: &impl Environment,
     create: &CreateContinuousQuery,
+    now: i64,
 ) -> Result<()> {
     let meta = environment.meta();
     if meta.database(&create.database).is_none() {
@@ -153,7 +154,7 @@ pub(crate) async fn create_continuous_query(
     normalize::pin_policies(&mut create.select, &meta)?;
     let (database, name) = (create.database.clone(), create.name.clone());
     let query = Statement::CreateContinuousQuery(create).to_string();
-    propose(environment, Command::CreateContinuousQuery { database, name, query }).await
+    propose(environment, Command::CreateContinuousQueryAt { database, name, query, now }).await
 }
 
 /// Drops a continuous query. As in InfluxDB, succeeds if the query or its database does not exist.

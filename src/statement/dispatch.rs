@@ -67,7 +67,9 @@ pub(crate) async fn execute(
             let target = DropTarget::RetentionPolicy { database: database.clone(), name: name.clone() };
             ddl::propose_drop(environment, target).await
         }
-        Statement::CreateContinuousQuery(create) => ddl::create_continuous_query(environment, create).await,
+        Statement::CreateContinuousQuery(create) => {
+            ddl::create_continuous_query(environment, create, context.now).await
+        }
         Statement::DropContinuousQuery { name, database } => {
             ddl::drop_continuous_query(environment, database, name).await
         }

@@ -99,6 +99,28 @@ fn window_containing_the_creation_time_is_computed() {
     client.query_until("db", "SELECT sum(sum) FROM n", "[0,7]");
 }
 
+#[test]
+fn windows_since_the_creation_are_computed_after_a_kill_before_the_first_run() {
+    let mut node = Node::start("[continuous_queries]\nrun-interval = \"1h\"\n");
+    let client = node.client();
+    let create = |name: &str| {
+        let select = format!("SELECT sum(v) INTO {name} FROM m GROUP BY time(1s)");
+        client.query("", &format!("CREATE CONTINUOUS QUERY {name} ON db BEGIN {select} END"));
+    };
+    client.query("", "CREATE DATABASE db");
+    // After the first run of this query, the next round is an hour away.
+    create("first");
+    client.query_until("", "SHOW DIAGNOSTICS FOR 'continuous_queries'", "\"first\"");
+    let before = now() - 2 * SECOND;
+    create("second");
+    let after = now();
+    assert_eq!(client.write("db=db", &format!("m v=1i {before}\nm v=7i {after}")).status, 204);
+    node.kill();
+    wait_until("later windows have ended", || now() > after + 3 * SECOND);
+    node.restart();
+    node.client().query_until("db", "SELECT sum(sum) FROM second", "[0,7]");
+}
+
 /// Uses one-second windows to check late points before and after a restart, and the windows missed during the
 /// downtime.
 #[test]

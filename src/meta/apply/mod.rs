@@ -157,16 +157,11 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             user_mut(meta, user)?.admin = *admin;
             Ok(Outcome::default())
         }
+        Command::CreateContinuousQueryAt { database, name, query, now } => {
+            create_continuous_query(database_mut(meta, database)?, name, query, Some(*now))
+        }
         Command::CreateContinuousQuery { database, name, query } => {
-            let database = database_mut(meta, database)?;
-            match database.continuous_queries.iter().find(|existing| existing.name == *name) {
-                Some(existing) if existing.query.eq_ignore_ascii_case(query) => {}
-                Some(_) => return Err(MetaError::ContinuousQueryExists),
-                None => database
-                    .continuous_queries
-                    .push(ContinuousQueryInfo { name: name.clone(), query: query.clone() }),
-            }
-            Ok(Outcome::default())
+            create_continuous_query(database_mut(meta, database)?, name, query, None)
         }
         Command::DropContinuousQuery { database, name } => {
             let database = database_mut(meta, database)?;
@@ -312,6 +307,21 @@ fn drop_database(meta: &mut ClusterMeta, name: &str) -> Outcome {
     let dropped_shards =
         database.retention_policies.iter().flat_map(|policy| live_shard_ids(policy)).collect();
     Outcome { id: database.id.0, dropped_shards }
+}
+
+fn create_continuous_query(
+    database: &mut DatabaseInfo,
+    name: &str,
+    query: &str,
+    created_at: Option<i64>,
+) -> Result<Outcome, MetaError> {
+    let queries = &mut database.continuous_queries;
+    match queries.iter().find(|existing| existing.name == name) {
+        Some(existing) if existing.query.eq_ignore_ascii_case(query) => {}
+        Some(_) => return Err(MetaError::ContinuousQueryExists),
+        None => queries.push(ContinuousQueryInfo { name: name.into(), query: query.into(), created_at }),
+    }
+    Ok(Outcome::default())
 }
 
 fn record_continuous_query_runs<'a>(

@@ -22,6 +22,23 @@ pub(super) struct Additions {
     /// The `replica_ranges` of each continuous query run, in order.
     replica_ranges: Vec<Vec<(TimeRange, Version)>>,
     last_backup: i64,
+    creation_times: CreationTimes,
+}
+
+/// The `created_at` of each continuous query, in order. The list ends the metadata, and is omitted if no
+/// query has one.
+struct CreationTimes(Vec<Option<i64>>);
+
+impl BinaryCodec for CreationTimes {
+    fn put(&self, out: &mut Vec<u8>) {
+        if self.0.iter().any(Option::is_some) {
+            self.0.put(out);
+        }
+    }
+
+    fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
+        Ok(Self(if bytes.is_empty() { Vec::new() } else { BinaryCodec::take(bytes)? }))
+    }
 }
 
 binary_struct!(Additions {
@@ -31,7 +48,8 @@ binary_struct!(Additions {
     losses,
     removals,
     replica_ranges,
-    last_backup
+    last_backup,
+    creation_times
 });
 binary_struct!(Removal { database, retention_policy, measurement, time, version, last_shard });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
@@ -95,6 +113,7 @@ impl Additions {
         let policies = meta.databases.iter().flat_map(|database| &database.retention_policies);
         let groups = policies.flat_map(|policy| &policy.shard_groups);
         let last_deletes = groups.map(|group| (group.id, group.last_delete));
+        let queries = meta.databases.iter().flat_map(|database| &database.continuous_queries);
         Self {
             feature_level: meta.feature_level,
             members: meta
@@ -107,6 +126,7 @@ impl Additions {
             removals: Arc::clone(&meta.removals),
             replica_ranges: meta.continuous_query_runs.iter().map(|run| run.replica_ranges.clone()).collect(),
             last_backup: meta.last_backup,
+            creation_times: CreationTimes(queries.map(|query| query.created_at).collect()),
         }
     }
 
@@ -118,6 +138,10 @@ impl Additions {
         }
         for (run, ranges) in meta.continuous_query_runs.iter_mut().zip(self.replica_ranges) {
             run.replica_ranges = ranges;
+        }
+        let queries = meta.databases.iter_mut().flat_map(|it| &mut Arc::make_mut(it).continuous_queries);
+        for (query, created_at) in queries.zip(self.creation_times.0) {
+            query.created_at = created_at;
         }
         let last_deletes: BTreeMap<ShardGroupId, Version> = self.last_deletes.into_iter().collect();
         let policies =

@@ -97,7 +97,7 @@ format_3_struct!(ShardGroupInfo { id, start, end, deleted_at, type_authority, sh
 binary_struct!(ShardInfo { id, epoch, owners });
 binary_struct!(ShardOwner { node, slot, state });
 binary_enum!(OwnerState { 0 => Joining, 1 => Serving, 2 => Leaving });
-binary_struct!(ContinuousQueryInfo { name, query });
+format_3_struct!(ContinuousQueryInfo { name, query; created_at });
 format_3_struct!(ContinuousQueryRun { database, name, last_run, recompute, error; replica_ranges });
 binary_struct!(SubscriptionInfo { name, mode, destinations });
 binary_struct!(UserInfo { name, hash, admin, privileges });
@@ -214,6 +214,7 @@ binary_command! {
     60 => Drop { version, target },
     61 => RecordContinuousQueryProgress { runs },
     62 => RecordBackup { now },
+    63 => CreateContinuousQueryAt { database, name, query, now },
 }
 
 #[cfg(test)]
@@ -345,7 +346,9 @@ pub(super) mod tests {
             error: String::new(),
         };
         let drop = |target| Command::Drop { version: (9, 1), target };
+        let (database, name, query) = ("db".to_owned(), "new".to_owned(), "SELECT".to_owned());
         let added = [
+            Command::CreateContinuousQueryAt { database, name, query, now: 5 },
             Command::RecordContinuousQueryProgress { runs: vec![RunProgress(run)] },
             drop(DropTarget::Database { name: "missing".to_owned() }),
             drop(DropTarget::RetentionPolicy { database: "db".to_owned(), name: "missing".to_owned() }),

@@ -60,7 +60,7 @@ mod tests {
                 "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO db.{target} FROM db.{source} \
                  GROUP BY time(1m) END"
             );
-            Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+            Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query, created_at: None }, 0)
                 .expect("failed to parse the continuous query")
         };
         let queries: Vec<_> = cases.iter().map(parse).collect();

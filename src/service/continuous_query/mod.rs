@@ -135,8 +135,6 @@ pub(crate) struct Service {
     /// Whether any core may have watches installed, including those of a former leader.
     is_watching: bool,
     late_reports: ReportCollector,
-    /// The time of the last scheduled round. A query without progress was created after that time.
-    last_round_at: Option<i64>,
 }
 
 impl Service {
@@ -162,7 +160,6 @@ impl Service {
             settings,
             is_watching: true,
             late_reports: ReportCollector::default(),
-            last_round_at: None,
         }
     }
 
@@ -177,8 +174,6 @@ impl Service {
                     return;
                 };
                 self = service;
-            } else {
-                self.last_round_at = Some(runtime.wall_ns());
             }
             let request = async { requests.recv_async().await.map(Some) };
             let tick = async {
@@ -211,7 +206,7 @@ impl Service {
                 let result = self.run_now(&request).await;
                 let _ = request.reply.send(result);
             }
-            None => self.run_scheduled_round(self.cores.runtime().wall_ns()).await,
+            None => self.run_round(self.cores.runtime().wall_ns(), None).await,
         }
         self
     }
@@ -224,11 +219,6 @@ impl Service {
         }
         self.run_round(self.cores.runtime().wall_ns(), Some(request)).await;
         Ok(())
-    }
-
-    async fn run_scheduled_round(&mut self, now: i64) {
-        self.run_round(now, None).await;
-        self.last_round_at = Some(now);
     }
 
     /// Performs steps 1 to 4 of a round.
@@ -286,7 +276,6 @@ impl Service {
                     self.definitions.remove(&key);
                     self.progress.remove(&key);
                 }
-                let is_new = !self.progress.contains_key(&key);
                 let progress = self.progress.entry(key.clone()).or_default();
                 let cached = self.definitions.get(&key).filter(|(text, _)| !depends_on_now(text));
                 let parsed = match cached {
@@ -306,10 +295,10 @@ impl Service {
                 if cached.is_none() {
                     self.definitions.insert(key.clone(), (info.query.clone(), definition.clone()));
                 }
-                let run = match self.last_round_at {
-                    Some(last_round_at) if is_new => Some(definition.first_run(last_round_at, now)),
-                    _ if request.is_some() && progress.last_run.is_some() => None,
-                    _ => definition.due_run(progress.last_run, now),
+                let run = match (progress.last_run, info.created_at) {
+                    (None, Some(created_at)) => Some(created_at.min(now)),
+                    (Some(_), _) if request.is_some() => None,
+                    (last_run, _) => definition.due_run(last_run, now),
                 };
                 if let Some(run) = run {
                     progress.schedule(limit_catch_up(&definition, definition.range(run, now), &info.name));

@@ -198,7 +198,7 @@ mod tests {
 
     fn definition(select: &str) -> Definition {
         let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} END");
-        Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+        Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query, created_at: None }, 0)
             .expect("failed to parse the continuous query")
     }
 

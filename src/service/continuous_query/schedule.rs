@@ -102,12 +102,6 @@ impl Definition {
         }
     }
 
-    /// Returns the first run time of a query created between `created_after` and `now`. The run includes a
-    /// window that was open at creation and has ended since.
-    pub(crate) fn first_run(&self, created_after: i64, now: i64) -> i64 {
-        created_after.clamp(now.saturating_sub(self.interval), now)
-    }
-
     /// Returns the time range to compute for the run that was due at `run`. It may be empty.
     pub(crate) fn range(&self, run: i64, now: i64) -> TimeRange {
         let end = now.saturating_add(self.interval - self.run_interval.min(self.interval));
@@ -317,7 +311,7 @@ mod tests {
             "CREATE CONTINUOUS QUERY cq ON db {resample} BEGIN SELECT mean(v) INTO db.rp.n FROM db.rp.m \
              GROUP BY {dimensions} END"
         );
-        Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
+        Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query, created_at: None }, 0)
             .expect("failed to parse the continuous query")
     }
 
@@ -345,20 +339,6 @@ mod tests {
         // The query still runs after the clock moves back.
         check(&query, Some(600), 70 * 60, Some((60, 70, 70)));
         assert_eq!(query.closed_before(70 * MINUTE), 70 * MINUTE);
-    }
-
-    #[test]
-    fn first_run_covers_the_window_ended_since_creation() {
-        let query = query("", "time(10m)");
-        let computed = |created_after: i64, now: i64| {
-            let range = query.range(query.first_run(created_after * MINUTE, now * MINUTE), now * MINUTE);
-            (range.start / MINUTE, range.end / MINUTE)
-        };
-        assert_eq!(computed(69, 71), (60, 70));
-        // No window ended; the previous round was long ago; the clock moved back.
-        assert_eq!(computed(71, 72), (70, 70));
-        assert_eq!(computed(0, 71), (60, 70));
-        assert_eq!(computed(90, 71), (70, 70));
     }
 
     #[test]
@@ -406,8 +386,9 @@ mod tests {
     fn transformation_reads_the_previous_window() {
         let check = |select: &str, end: i64| {
             let query = format!("CREATE CONTINUOUS QUERY cq ON db BEGIN {select} GROUP BY time(1m) END");
-            let query = Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
-                .expect("failed to parse the continuous query");
+            let query =
+                Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query, created_at: None }, 0)
+                    .expect("failed to parse the continuous query");
             assert_eq!(query.windows_reading(TimeRange::new(1, 2)), TimeRange::new(0, end * MINUTE));
         };
         check("SELECT mean(v) INTO n FROM m", 1);
@@ -422,8 +403,9 @@ mod tests {
                 "CREATE CONTINUOUS QUERY cq ON db {resample} BEGIN SELECT {field} INTO n FROM m \
                  GROUP BY time(1m) END"
             );
-            let query = Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query }, 0)
-                .expect("failed to parse the continuous query");
+            let query =
+                Definition::parse(&ContinuousQueryInfo { name: "cq".into(), query, created_at: None }, 0)
+                    .expect("failed to parse the continuous query");
             let range = query.recompute_range(TimeRange::new(late * MINUTE, late * MINUTE + 1), 20 * MINUTE);
             let minutes = (!range.is_empty()).then_some((range.start / MINUTE, range.end / MINUTE));
             assert_eq!(minutes, expected, "{resample} {field} {late}");
@@ -442,7 +424,7 @@ mod tests {
     fn time_condition_is_replaced() {
         let text = "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT mean(v) INTO db.rp.n FROM db.rp.m WHERE \
                     time > now() - 1h AND host = 'a' GROUP BY time(1m) END";
-        let info = ContinuousQueryInfo { name: "cq".into(), query: text.into() };
+        let info = ContinuousQueryInfo { name: "cq".into(), query: text.into(), created_at: None };
         let select = Definition::parse(&info, 0)
             .expect("failed to parse the continuous query")
             .select_over(TimeRange::new(0, 60 * SECOND), 0);
@@ -456,7 +438,7 @@ mod tests {
     #[test]
     fn query_without_aggregates_is_rejected() {
         let query = "CREATE CONTINUOUS QUERY cq ON db BEGIN SELECT v INTO n FROM m END";
-        let info = ContinuousQueryInfo { name: "cq".into(), query: query.into() };
+        let info = ContinuousQueryInfo { name: "cq".into(), query: query.into(), created_at: None };
         assert!(Definition::parse(&info, 0).is_err());
     }
 }
