@@ -28,7 +28,7 @@ mod output;
 mod output_file;
 mod progress;
 mod query;
-mod response;
+pub mod response;
 mod script;
 mod session;
 pub mod socket;

@@ -144,22 +144,40 @@ fn restore_fails_until_the_windows_are_computed() {
     assert_total(&node, 7);
 }
 
-#[test]
-fn finish_is_refused_before_the_data_import() {
+/// Returns an empty node, a backup with an hourly query and one shard group, and the hour of its points.
+fn recent_backup() -> (Node, Repository, i64) {
     let hour = chrono::Utc::now().timestamp() / 3_600;
-    let (node, backup) = (node_with(&["live v=1 1", &format!("live,host=a v=1 {hour}")]), Repository::new());
+    let lines = ["live,host=a v=1", r#"live,it's=a\ "b",v=é v=1"#, "unused v=1"];
+    let (node, backup) = (node_with(&[]), Repository::new());
+    lines.iter().for_each(|line| write(&node, "d", &[&format!("{line} {hour}")]));
     execute(&node, &continuous_query("hourly", &sum_of("a", "1h")).query);
     backup.backup(&node, "-portable").succeeds();
-    for way_out in [&["", "-meta-only", "-finish"][..], &["-finish -ignore-missing"]] {
-        execute(&node, "DROP DATABASE d; CREATE DATABASE d");
+    execute(&node, "DROP DATABASE d");
+    (node, backup, hour)
+}
+
+#[test]
+fn finish_is_refused_before_the_data_import() {
+    let (node, backup, hour) = recent_backup();
+    for way_out in [&["-work other", "-meta-only", "-finish"][..], &["-finish -ignore-missing"]] {
         import(&backup, &node, "-finish").fails_with("has not been imported");
         import(&backup, &node, "-meta-only").succeeds();
-        // A forwarded write creates the shard group.
-        write(&node, "d", &[&format!("live,host=b v=1 {hour}")]);
-        import(&backup, &node, "-finish").fails_with("has not been imported");
+        // A forwarded write creates the only shard group, with a series that resembles the source's.
+        write(&node, "d", &[&format!("live,host=a,rack=1 v=1 {hour}")]);
+        import(&backup, &node, "-finish").fails_with(r#"field "v" of "live,host=a""#);
         assert!(!execute(&node, "SHOW CONTINUOUS QUERIES").contains("hourly"));
         way_out.iter().for_each(|flags| _ = import(&backup, &node, flags).succeeds());
         assert_shows(&node, "SHOW CONTINUOUS QUERIES", "hourly");
         assert!(!backup.sibling("tidemark-move-in").exists());
+        execute(&node, "DROP DATABASE d");
     }
+}
+
+#[test]
+fn finish_accepts_the_deletion_of_points_that_no_query_needs() {
+    let (node, backup, _) = recent_backup();
+    import(&backup, &node, "").succeeds();
+    execute(&node, "DROP MEASUREMENT unused");
+    import(&backup, &node, "-finish").succeeds();
+    assert_shows(&node, "SHOW CONTINUOUS QUERIES", "hourly");
 }

@@ -16,6 +16,7 @@ use tidemark_engine::store::{ImportPosition, RestoreOutcome, RestoreRequest};
 use tidemark_meta::codec::{FORMAT, decode_meta, encode_command};
 use tidemark_meta::{BackupPoint, ClusterMeta, Command, ShardGroupInfo, ShardInfo};
 use tidemark_shell::connection::{Connection, QueryRequest, RequestError};
+use tidemark_shell::response::QueryResponse;
 
 use super::request_failure;
 use crate::{Result, failed_to};
@@ -104,14 +105,20 @@ impl AdminClient {
         response.first_error().map_or(Ok(()), |error| Err(error.to_owned()))
     }
 
-    /// Returns the newest timestamp in the result of a `SELECT`. Fails if the result may be incomplete.
-    pub(crate) fn newest_time(&self, statement: &str) -> Result<Option<i64>> {
+    /// Runs a `SELECT`, with timestamps in nanoseconds. Fails if the result may be incomplete.
+    pub(crate) fn select(&self, statement: &str) -> Result<QueryResponse> {
         let query = QueryRequest { text: statement.to_owned(), epoch: "ns".to_owned(), ..Default::default() };
         let response = self.connection.query_buffered(&query).map_err(|failure| failure.to_string())?;
         let warning = response.results.iter().flat_map(|result| &result.messages).next();
         if let Some(problem) = response.first_error().or(warning.map(|warning| warning.text.as_str())) {
             return Err(problem.to_owned());
         }
+        Ok(response)
+    }
+
+    /// Returns the newest timestamp in the result of [`Self::select`].
+    pub(crate) fn newest_time(&self, statement: &str) -> Result<Option<i64>> {
+        let response = self.select(statement)?;
         let rows = response.results.iter().flat_map(|result| &result.series).flat_map(|it| &it.values);
         Ok(rows.filter_map(|row| row.first()?.as_i64()).max())
     }

@@ -83,8 +83,6 @@ const PAUSED: &str = "paused";
 const PLANNED: &str = "planned";
 /// The file that holds the id of the target cluster and the names of the incomplete source shard groups.
 const INCOMPLETE: &str = "import-incomplete";
-/// The file that holds the id of the target cluster and the databases that have only their metadata so far.
-const AWAITED: &str = "import-awaited";
 /// The start of the name of a file that holds a [`Backlog`](super::metadata::Backlog).
 pub(super) const BACKLOG_PREFIX: &str = "tidemark-catch-up-";
 
@@ -98,7 +96,7 @@ fn layout() -> Layout {
     let task = format!("{ID}-{ID}-(0|[0-9a-f]{{8,16}})");
     let files = [
         r"lock|(target|paused|planned|import-incomplete)(\.tmp)?|server\.log|server/socket".to_owned(),
-        format!(r"({AWAITED}|{BACKLOG_PREFIX}[0-9a-f]{{16}})(\.tmp)?"),
+        format!(r"{BACKLOG_PREFIX}[0-9a-f]{{16}}(\.tmp)?"),
         format!(r"{task}\.(record|record\.tmp|txt|index|wal{ID}|unpacked/{ID}/[^/]+\.(tsm|tombstone))"),
         format!(r"({task}-|{ID}-{ID}-|whole-)?{ID}\.tsm(\.tmp)?"),
     ];
@@ -187,20 +185,6 @@ impl WorkDir {
         }
     }
 
-    /// Returns the databases that `-meta-only` found empty in `cluster`, and whose import has not begun.
-    pub(crate) fn awaited_databases(&self, cluster: u64) -> Result<BTreeSet<String>> {
-        let (target, names): (u64, Vec<String>) = self.load_or_default(AWAITED)?;
-        Ok(names.into_iter().filter(|_| target == cluster).collect())
-    }
-
-    /// Replaces the set of awaited databases durably.
-    pub(crate) fn set_awaited_databases(&self, cluster: u64, names: BTreeSet<String>) -> Result<()> {
-        match names.is_empty() {
-            true => self.directory.delete("", |name| name == AWAITED),
-            false => self.save(AWAITED, &(cluster, Vec::from_iter(names))),
-        }
-    }
-
     /// Deletes the work files in a subdirectory, and then the subdirectory if it is empty.
     pub(crate) fn remove_subdirectory(&self, name: &str) -> Result<()> {
         self.directory.remove_subdirectory(name)
@@ -286,8 +270,7 @@ impl WorkDir {
         // Delete the target file first. If it outlived the list of paused policies, `has_legacy_migration`
         // would mistake the directory for that of an earlier release.
         self.directory.delete("", |name| name == TARGET)?;
-        let is_unfinished =
-            |name: &str| [INCOMPLETE, AWAITED].contains(&name) || name.starts_with(BACKLOG_PREFIX);
+        let is_unfinished = |name: &str| name == INCOMPLETE || name.starts_with(BACKLOG_PREFIX);
         let has_unfinished = self.directory.list("")?.files.iter().any(|name| is_unfinished(name));
         match self.paused_policies()?.is_empty() && !has_unfinished {
             true => self.directory.remove(),

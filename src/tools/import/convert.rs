@@ -136,7 +136,7 @@ fn has_stale_values(earlier: &TaskRecord, current: &[MeasurementTotals]) -> bool
         || earlier.notes.iter().any(|note| note.ends_with(SOURCE_CHANGED))
 }
 
-fn loss_messages(diagnostics: &Diagnostics, unpacked: &UnpackedShards<'_>) -> Vec<String> {
+pub(super) fn loss_messages(diagnostics: &Diagnostics, unpacked: &UnpackedShards<'_>) -> Vec<String> {
     let corruptions = diagnostics.corruptions.iter().map(ToString::to_string);
     let messages = truncate_messages(corruptions.chain(diagnostics.data_loss_messages.iter().cloned()));
     messages.into_iter().map(|message| unpacked.name_archives(message)).collect()

@@ -18,17 +18,18 @@
 //! series_reader.rs  converts a series to rows, which common/shard_writer.rs writes to Tidemark TSM files
 //! convert.rs        runs these steps, verifies the files, and uploads them
 //! target_check.rs   has the server verify the shards that it already had
+//! finish_check.rs   checks that the data is on the server before `-finish` starts continuous queries
 //! ```
 //! Each result is recorded in the work directory, so an interrupted import can resume. `restore.rs` uses
 //! the same steps for `tidemarkd restore` of a backup in InfluxDB's format.
 
 mod archives;
-mod awaited;
 mod backups;
 mod convert;
 mod directory;
 mod estimate;
 mod fields;
+mod finish_check;
 mod importer;
 mod inventory;
 mod merged_input;
@@ -46,7 +47,6 @@ use std::path::{Path, PathBuf};
 
 use tidemark_cli::outln;
 use tidemark_cli::server::{ImportArgs, config_file};
-use tidemark_meta::ClusterMeta;
 
 use super::Result;
 use super::common::admin_client::AdminClient;
@@ -56,6 +56,7 @@ use super::common::offline_server::{OfflineServer, load_config};
 use super::common::shard_groups::RequiredRange;
 use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
+use finish_check::{check_imported, note_absent_groups, note_running_queries};
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
@@ -108,16 +109,15 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
     let before = target.metadata()?;
     let incomplete_groups = work.incomplete_groups(before.cluster_id)?;
     if args.finish && !args.ignore_missing {
-        awaited::check_imported(&source, &before, &work, &incomplete_groups)?;
+        check_imported(&source, &target, &before, &work, &incomplete_groups)?;
     }
     let mut is_complete = !args.finish || report_incomplete_groups(&incomplete_groups, &source);
     let (mut metadata, mut totals) = (Outcome::default(), None);
     if args.meta_only {
-        awaited::record(&source, &before, &work)?;
         metadata = retention.create_containers(is_online)?;
         is_complete &= metadata.print();
     } else if !args.finish {
-        awaited::note_running_queries(&source, &before).iter().for_each(|note| outln!("note: {note}"));
+        note_running_queries(&source, &before).iter().for_each(|note| outln!("note: {note}"));
         let (outcome, values) = import_data(&retention, is_online)?;
         is_complete &= outcome.failures.is_empty() && values.is_complete();
         (metadata, totals) = (outcome, Some(values));
@@ -132,7 +132,6 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         let mut backlog = Backlog::open(work.path(), &schema, before.cluster_id)?;
         let mut outcome = schema.plan_catch_up(&target, &mut backlog, Some(QUERY_DELAY_NS))?;
         outcome.merge(create_services(schema, &target, &mut backlog, &missing)?);
-        awaited::forget(source.schema.databases.iter().map(|it| &it.name), before.cluster_id, &work)?;
         outcome.merge(retention.resume()?);
         let meta = target.metadata()?;
         outcome.notes.extend(retention::expiry_notes(&source, &meta));
@@ -205,11 +204,6 @@ fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outc
     let (own_groups, incomplete_groups) =
         (source.non_empty_group_names(), work.incomplete_groups(cluster_id)?);
     work.set_incomplete_groups(cluster_id, &incomplete_groups | &own_groups)?;
-    awaited::forget(
-        source.groups.iter().filter(|it| !it.is_empty()).map(|it| &it.database),
-        cluster_id,
-        work,
-    )?;
     let outcome = retention.create_containers(pause_retention)?;
     let has_containers = outcome.print();
     let name = format!("{}-{SKIPPED_FILE}", work.path().file_name().unwrap_or_default().display());
@@ -220,16 +214,6 @@ fn import_data(retention: &Retention<'_>, pause_retention: bool) -> Result<(Outc
         work.set_incomplete_groups(cluster_id, &incomplete_groups - &own_groups)?;
     }
     Ok((outcome, totals))
-}
-
-/// Returns a note if the target has no shard group for some of the source's data.
-fn note_absent_groups(source: &Source, target: &ClusterMeta) -> Option<String> {
-    let count = source.groups.iter().filter(|group| awaited::is_absent(group, target)).count();
-    (count > 0).then(|| {
-        format!(
-            "{count} shard groups of the source are not on the server; to import them, run without -finish"
-        )
-    })
 }
 
 /// Reports the shard groups of incomplete imports. Returns whether none of them is in `source`. The others

@@ -8,13 +8,13 @@ use tidemark_engine::model::TimeRange;
 use tidemark_influxql::ast::{
     BinaryOp, CreateContinuousQuery, Expr, Measurement, MeasurementName, Statement,
 };
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun};
+use tidemark_meta::ClusterMeta;
 use tidemark_query::plan::compile::compile;
 use tidemark_query::plan::condition::{self, TimeContext};
 use tidemark_query::window::{Interval, MAX_TIME, MIN_TIME, Windows};
 
 use super::backlog::Entry;
-use super::{ContinuousQuery, Database, Schema, location, measurements};
+use super::{ContinuousQuery, Database, NeededPoints, Schema, location, measurements};
 use crate::Result;
 use crate::common::admin_client::AdminClient;
 use crate::common::shard_groups::RequiredRange;
@@ -117,9 +117,10 @@ impl Schema {
             let mut existing =
                 target.database(&database.name).into_iter().flat_map(|it| &it.continuous_queries);
             let into = create.select.target.as_ref().map(|into| location(&into.measurement));
+            let is_missing = |needed: &NeededPoints| missing.iter().any(|range| needed.overlaps(range));
             if let Some(((into, policy), run)) = into.zip(query.run.as_ref())
                 && existing.all(|it| it.name != query.name)
-                && needs_any(create.clone(), run, &missing)
+                && NeededPoints::of(create.clone(), run).iter().any(is_missing)
             {
                 missing.push(RequiredRange {
                     database: into.into(),
@@ -178,16 +179,4 @@ pub(super) fn may_overlap(first: &Measurement, second: &Measurement) -> bool {
     let is_pattern = |it: &Measurement| !matches!(it.name, MeasurementName::Name(_));
     location(first) == location(second)
         && (is_pattern(first) || is_pattern(second) || first.name == second.name)
-}
-
-/// Returns whether the windows that are due after `run` may read points in `ranges`, or have the source's own
-/// results there.
-fn needs_any(mut create: CreateContinuousQuery, run: &ContinuousQueryRun, ranges: &[RequiredRange]) -> bool {
-    let Some(interval) = compile(&create.select, now_ns()).ok().and_then(|compiled| compiled.interval) else {
-        return false;
-    };
-    let since = run.last_run.saturating_sub(schedule(&create, interval.every).1);
-    let used = measurements(&mut create.select);
-    let mut ranges = ranges.iter().filter(|range| run.last_run >= MIN_TIME && range.time.end > since);
-    ranges.any(|range| used.iter().any(|it| location(it) == (&range.database[..], &range.policy[..])))
 }

@@ -12,6 +12,7 @@
 //! catch_up.rs  computes the windows that a new continuous query has missed
 //! existing.rs  limits the effects on the data that the target already has
 //! expiry.rs    explains how to restore points that would expire at once
+//! needed.rs    lists the points that the missed windows depend on
 //! scope.rs     selects and renames a database or retention policy
 //! ```
 
@@ -20,6 +21,7 @@ mod backlog;
 mod catch_up;
 mod existing;
 pub(crate) mod expiry;
+mod needed;
 mod scope;
 
 use tidemark_cli::outln;
@@ -28,6 +30,7 @@ use tidemark_influxql::parse_statement;
 use tidemark_meta::{ContinuousQueryRun, Privilege, SubscriptionInfo};
 
 pub(crate) use self::backlog::Backlog;
+pub(crate) use self::needed::NeededPoints;
 use crate::Result;
 
 /// How long after the end of a window a source is assumed to have written a continuous query's result.
