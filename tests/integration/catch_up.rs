@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use crate::import_metadata::{assert_shows, continuous_query};
 use crate::import_sources::{Format, create_source, metadata};
 use crate::support::points::{execute, node_with, write};
-use crate::support::repository::{Repository, Run};
+use crate::support::repository::{Repository, Run, find_files};
 use crate::support::{Node, proxy, wait_until};
 
 /// Returns a query that shares its target column with those of other hosts.
@@ -147,7 +147,7 @@ fn restore_fails_until_the_windows_are_computed() {
 /// Returns an empty node, a backup with an hourly query and one shard group, and the hour of its points.
 fn recent_backup() -> (Node, Repository, i64) {
     let hour = chrono::Utc::now().timestamp() / 3_600;
-    let lines = ["live,host=a v=1", r#"live,it's=a\ "b",v=é v=1"#, "unused v=1"];
+    let lines = ["live,host=a v=1", r#"live,it's=a\ "b",v=é v=1"#, "live,tIME=x v=1", "unused v=1"];
     let (node, backup) = (node_with(&[]), Repository::new());
     lines.iter().for_each(|line| write(&node, "d", &[&format!("{line} {hour}")]));
     execute(&node, &continuous_query("hourly", &sum_of("a", "1h")).query);
@@ -180,4 +180,28 @@ fn finish_accepts_the_deletion_of_points_that_no_query_needs() {
     execute(&node, "DROP MEASUREMENT unused");
     import(&backup, &node, "-finish").succeeds();
     assert_shows(&node, "SHOW CONTINUOUS QUERIES", "hourly");
+}
+
+#[test]
+fn finish_is_refused_if_only_an_earlier_backup_was_imported() {
+    let (node, trial, hour) = recent_backup();
+    import(&trial, &node, "").succeeds();
+    import(&trial, &node, "-finish").succeeds();
+    let line = format!("live,host=a v=1 {}", hour * 3_600 + 1);
+    assert_eq!(node.client().write("db=d&precision=s", &line).status, 204);
+    let backup = Repository::new();
+    backup.backup(&node, "-portable").succeeds();
+    execute(&node, "DROP DATABASE d");
+    import(&trial, &node, "").succeeds();
+    import(&backup, &node, "-finish").fails_with("has not been imported");
+}
+
+#[test]
+fn finish_is_refused_if_a_needed_archive_is_missing() {
+    let (node, backup, _) = recent_backup();
+    import(&backup, &node, "-meta-only").succeeds();
+    for archive in find_files(&backup.path, ".tar.gz") {
+        std::fs::remove_file(archive).expect("failed to delete the archive");
+    }
+    import(&backup, &node, "-finish").fails_with("failed to check").prints(".tar.gz");
 }

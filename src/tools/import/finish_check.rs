@@ -1,9 +1,10 @@
 //! Refuses `-finish` before the data import, because continuous queries compute their missed windows once.
 //!
 //! Neither the target's shard groups nor the work directory show what was imported: forwarded writes create
-//! groups too, and the import may have used another directory. The check therefore looks up points of the
-//! source on the target. It takes the oldest ones that the queries need, because forwarding misses those.
+//! groups too, and the import may have used another directory. The check therefore counts the needed values
+//! of some series on both sides. It takes the series with the oldest values, because forwarding misses those.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{TimeRange, series_key};
@@ -25,10 +26,12 @@ use crate::common::work_dir::WorkDir;
 /// The series that are looked up per measurement and shard group. Each costs one query.
 const SAMPLES_MAX: usize = 32;
 
-/// The oldest needed value of a series.
+/// The needed values of one field of a series. Samples sort by their oldest value.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Sample {
-    time: i64,
+    first_time: i64,
+    last_time: i64,
+    count: u64,
     key: String,
     field: String,
 }
@@ -56,21 +59,22 @@ pub(super) fn check_imported(
                 group.name()
             )
         })?;
-        if let Some(Sample { time, key, field }) = absent {
+        if let Some(Sample { first_time, last_time, key, field, .. }) = absent {
+            let [first, last] = [first_time, last_time].map(chrono::DateTime::from_timestamp_nanos);
             return Err(format!(
-                "nothing was changed, because continuous queries need data that has not been imported, such \
-                 as field {field:?} of {key:?} at {:?} in {}.{}; run the command without -finish first, or \
-                 add -ignore-missing if you deleted that data or do not need it",
-                chrono::DateTime::from_timestamp_nanos(time),
-                group.database,
-                group.policy
+                "nothing was changed, because continuous queries need values that the server lacks, such as \
+                 of field {field:?} of {key:?} from {first:?} to {last:?} in {}.{}\n\
+                 if this source has not been imported, run the command without -finish first\n\
+                 if the import skipped them or you deleted them, add -ignore-missing; another import would \
+                 bring deleted points back",
+                group.database, group.policy
             ));
         }
     }
     Ok(())
 }
 
-/// Returns a needed value of `group` that the target lacks, and that its retention policy would keep.
+/// Returns a sample of `group` of which the target lacks values that its retention policy would keep.
 fn find_absent(
     group: &SourceGroup,
     needed: &[&NeededPoints],
@@ -84,6 +88,9 @@ fn find_absent(
     if retained.is_empty() {
         return Ok(None);
     }
+    if let Some(message) = group.missing().next() {
+        return Err(message.clone());
+    }
     // The work directory recognizes the files by this form of name, which is that of an import task.
     let (name, mut diagnostics) = (format!("{}-0-0", group.id), Diagnostics::default());
     let unpacked = unpack(&group.shards, work, &name, &mut diagnostics)?;
@@ -93,7 +100,7 @@ fn find_absent(
         return Err(message);
     }
     for sample in samples {
-        if policy.is_none() || !is_on_target(&sample, group, target)? {
+        if policy.is_none() || count_on_target(&sample, group, target)? < sample.count {
             return Ok(Some(sample));
         }
     }
@@ -115,11 +122,10 @@ fn take_samples(
         let name = series_key::measurement(key.as_bytes());
         let since = needed.iter().filter(|it| it.includes(&name)).map(|it| it.since).min();
         let Some(since) = since else { continue };
-        let mut spans = spans(&series, TimeRange::new(since.max(time.start), time.end)).into_iter();
-        let first = spans.find_map(|span| first_value(&mut reader, &series, span, diagnostics));
-        let Some((time, field)) = first else { continue };
+        let time = TimeRange::new(since.max(time.start), time.end);
+        let Some(sample) = sample_series(&mut reader, &series, key, time, diagnostics) else { continue };
         let oldest = samples.entry(name.into_owned()).or_default();
-        oldest.insert(Sample { time, key: key.to_owned(), field: field.to_owned() });
+        oldest.insert(sample);
         if oldest.len() > SAMPLES_MAX {
             oldest.pop_last();
         }
@@ -127,20 +133,27 @@ fn take_samples(
     samples.into_values().flatten().collect()
 }
 
-/// Returns the time and the field of a series' oldest value within `span`.
-fn first_value<'a>(
+/// Returns the sample of the field that has the oldest value within `time`.
+fn sample_series(
     reader: &mut Reader<'_>,
-    series: &'a Series<'_>,
-    span: TimeRange,
+    series: &Series<'_>,
+    key: &str,
+    time: TimeRange,
     diagnostics: &mut Diagnostics,
-) -> Option<(i64, &'a str)> {
+) -> Option<Sample> {
+    let spans = spans(series, time);
     let per_field = series.fields.iter().filter_map(|field| {
-        let name = as_query_text(&field.name).filter(|name| *name != "time")?;
-        let field_type = field.parts.iter().rev().find_map(|part| part.values.type_within(span))?;
-        let values = reader.read_field(series, field, span, field_type, &mut Vec::new(), diagnostics);
-        Some((*values.times.first()?, name))
+        let name = as_query_text(&field.name).filter(|name| !is_reserved(name))?;
+        let field_type = field.parts.iter().rev().find_map(|part| part.values.type_within(time))?;
+        let per_span = spans.iter().filter_map(|span| {
+            let values = reader.read_field(series, field, *span, field_type, &mut Vec::new(), diagnostics);
+            Some((*values.times.first()?, *values.times.last()?, values.times.len() as u64))
+        });
+        let (first_time, last_time, count) =
+            per_span.reduce(|(first, _, total), (_, last, count)| (first, last, total + count))?;
+        Some(Sample { first_time, last_time, count, key: key.to_owned(), field: name.to_owned() })
     });
-    per_field.min()
+    per_field.min_by_key(|sample| (sample.first_time, Reverse(sample.count)))
 }
 
 /// Returns `None` for a name that InfluxQL may be unable to express.
@@ -148,22 +161,33 @@ fn as_query_text(name: &[u8]) -> Option<&str> {
     str::from_utf8(name).ok().filter(|name| !name.contains(char::is_control))
 }
 
-fn is_on_target(sample: &Sample, group: &SourceGroup, target: &AdminClient) -> Result<bool> {
+/// Returns whether a query would take this key for something other than a tag or field.
+fn is_reserved(key: &str) -> bool {
+    key.eq_ignore_ascii_case("time") || key == "_name"
+}
+
+fn count_on_target(sample: &Sample, group: &SourceGroup, target: &AdminClient) -> Result<u64> {
     let (key, text) = (sample.key.as_bytes(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned());
-    let conditions = Vec::from_iter(series_key::tags(key).map(|(name, value)| {
-        format!(" AND {}::tag = {}", quote_ident(&text(&name)), quote_string(&text(&value)))
-    }));
+    let tags = series_key::tags(key).map(|(name, value)| (text(&name), text(&value)));
+    let conditions = tags
+        .filter(|(name, _)| !is_reserved(name))
+        .map(|(name, value)| format!(" AND {}::tag = {}", quote_ident(&name), quote_string(&value)));
+    let conditions = Vec::from_iter(conditions);
     let from = [&group.database, &group.policy, &text(&series_key::measurement(key))];
     let response = target.select(&format!(
-        "SELECT {}::field FROM {} WHERE time = {}{} GROUP BY *",
+        "SELECT count({}::field) FROM {} WHERE time >= {} AND time <= {}{} GROUP BY *",
         quote_ident(&sample.field),
         from.map(|name| quote_ident(name)).join("."),
-        sample.time,
+        sample.first_time,
+        sample.last_time,
         conditions.concat()
     ))?;
     // Series with further tags match too.
-    let mut found = response.results.iter().flat_map(|result| &result.series);
-    Ok(found.any(|it| it.tags.values().filter(|value| **value != "").count() == conditions.len()))
+    let exact = response.results.iter().flat_map(|result| &result.series).filter(|series| {
+        let tags = series.tags.iter().filter(|(name, value)| !is_reserved(name) && **value != "");
+        tags.count() == conditions.len()
+    });
+    Ok(exact.filter_map(|series| series.values.first()?.get(1)?.as_u64()).max().unwrap_or(0))
 }
 
 /// Returns a note if the target has no shard group for some of the source's data.
