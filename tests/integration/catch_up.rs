@@ -205,3 +205,16 @@ fn finish_is_refused_if_a_needed_archive_is_missing() {
     }
     import(&backup, &node, "-finish").fails_with("failed to check").prints(".tar.gz");
 }
+
+#[test]
+fn restored_query_that_never_ran_computes_the_windows_since_the_backup() {
+    let (source, repository) = (Node::start("[continuous_queries]\nenabled = false\n"), Repository::new());
+    execute(&source, "CREATE DATABASE d");
+    execute(&source, &continuous_query("a", &sum_of("a", "1s")).query);
+    repository.snapshot(&source, "");
+    let (node, second) = (node_with(&[]), chrono::Utc::now().timestamp());
+    assert_eq!(node.client().write("db=d&precision=s", &format!("live,host=a v=7 {second}")).status, 204);
+    wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 2);
+    repository.restore(&node, "").succeeds();
+    assert_total(&node, 7);
+}
