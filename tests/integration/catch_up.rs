@@ -200,7 +200,7 @@ fn finish_is_refused_if_only_an_earlier_backup_was_imported() {
 fn finish_is_refused_if_a_needed_archive_is_missing() {
     let (node, backup, _) = recent_backup();
     import(&backup, &node, "-meta-only").succeeds();
-    for archive in find_files(&backup.path, ".tar.gz") {
+    for archive in find_files(&backup.path, "gz") {
         std::fs::remove_file(archive).expect("failed to delete the archive");
     }
     import(&backup, &node, "-finish").fails_with("failed to check").prints(".tar.gz");

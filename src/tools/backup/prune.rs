@@ -22,7 +22,10 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
     let repository = open(&args.dir, if args.dry_run { Access::Read } else { Access::Delete })?;
     let (mut kept, verb) = (repository.entries()?, if args.dry_run { "would remove" } else { "remove" });
     let removed = match (&args.snapshot, rules) {
-        (Some(id), _) if is_already_removed(&repository, &kept, id)? => Vec::new(),
+        (Some(id), _) if is_already_removed(&repository, &kept, id)? => {
+            outln!("{verb} what an interrupted prune left of snapshot {id}");
+            Vec::new()
+        }
         (Some(id), _) => vec![repository.find(id).inspect(|entry| outln!("{verb} snapshot {}", entry.id))?],
         (None, Some(rules)) => select_by_rules(&repository, &kept, rules, verb)?,
         (None, None) => Vec::new(),
@@ -60,9 +63,8 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
             Err(problem) => unreadable.push(format!("{}: snapshot {}: {problem}", problem.label(), entry.id)),
         }
     }
-    let (released, unread) = released_files(&repository, &removed, &pruned);
-    // A record that cannot be read now may be intact, so only its removal by ID gives it up.
-    unreadable.extend(unread.into_iter().filter(|_| only_id.is_none()));
+    let (released, unread) = released_files(&repository, &removed, &pruned, args.snapshot.as_deref());
+    unreadable.extend(unread);
     objects.retain(|it| !spared.contains(&it.key));
     // Any file may belong to a snapshot that cannot be read.
     objects.retain(|it| {
@@ -99,7 +101,7 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
         repository.storage.abort_uploads(&is_file_key)?;
     }
     unreadable.iter().for_each(|problem| {
-        outln!("{problem}; no file is deleted until that snapshot is readable or removed")
+        outln!("{problem}; no file is deleted until that snapshot is readable or removed with -snapshot")
     });
     if let Some(example) = unlisted.first() {
         outln!(
@@ -162,22 +164,23 @@ fn check_present(repository: &Repository, needed: &BTreeMap<String, u64>, object
 }
 
 /// Returns the keys of the files in the snapshots that this or an unfinished prune removes. The files of a
-/// corrupt snapshot are unknown.
-/// Also returns a message for each snapshot that may be intact but cannot be read.
+/// corrupt snapshot are unknown. Also returns a message for each snapshot that may be intact but cannot be
+/// read, unless the operator has given it up with `named_id`.
 fn released_files(
     repository: &Repository,
     removed: &[Entry],
     pruned: &[Entry],
+    named_id: Option<&str>,
 ) -> (HashSet<String>, Vec<String>) {
     let (mut keys, mut unread) = (HashSet::new(), Vec::new());
-    let earlier = pruned.iter().map(|entry| repository.load_pruned(entry));
-    for loaded in removed.iter().map(|entry| repository.load(entry)).chain(earlier) {
+    let earlier = pruned.iter().map(|entry| (entry, repository.load_pruned(entry)));
+    for (entry, loaded) in removed.iter().map(|entry| (entry, repository.load(entry))).chain(earlier) {
         match loaded {
             Ok(snapshot) => keys.extend(snapshot.files().map(|file| file.key.clone())),
-            Err(problem) => {
-                outln!("note: {problem}; the files of that snapshot count as unlisted");
-                unread.extend(problem.may_be_intact().then(|| format!("{}: {problem}", problem.label())));
+            Err(problem) if problem.may_be_intact() && named_id.is_none_or(|id| !entry.has_id(id)) => {
+                unread.push(format!("{}: snapshot {}: {problem}", problem.label(), entry.id));
             }
+            Err(problem) => outln!("note: {problem}; the files of that snapshot count as unlisted"),
         }
     }
     (keys, unread)
