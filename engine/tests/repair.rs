@@ -8,7 +8,7 @@ use tidemark_engine::disk::sim::SimDisk;
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::model::coverage::Coverage;
 use tidemark_engine::model::replica_state::{ReplicaState, WatermarkAdvance};
-use tidemark_engine::store::{Store, StoreOptions, Transfer};
+use tidemark_engine::store::{FileOrigin, Store, StoreOptions, Transfer};
 
 use crate::overwrites::{Event, apply, compact_and_read, deliver, event, replica_options, version};
 use crate::support::scan::scan;
@@ -371,4 +371,34 @@ fn shard_that_moves_back_does_not_replay_its_old_wal_entries() {
     returning.repair(&source, true).expect("repair failed");
     returning.crash();
     assert_eq!(returning.contents(), Model::new());
+}
+
+#[test]
+fn only_fields_that_outlast_the_deletes_of_both_replicas_are_live() {
+    let point = |time, field| Point { measurement: 0, tag: 0, time, fields: vec![(field, 1)] };
+    let (points, shard) = (Event::Write(vec![point(1, 0), point(5, 1)]), shards()[0]);
+    // The event number of the write is 4.
+    let cases = [(6, Some(0), 9, 0), (6, None, 9, 0), (6, None, 2, 1), (6, Some(1), 9, 2), (2, None, 9, 2)];
+    for (number, tag, end, expected) in cases {
+        for (is_on_source, is_rebuild) in [(true, true), (false, true), (true, false), (false, false)] {
+            let (source, receiver) = (Replica::new(1), Replica::new(2));
+            let before = (!is_rebuild).then(|| receiver.state(shard));
+            let export = |token| {
+                let transfer = source.store.export_transfer(shard, before.as_ref(), token, NOW);
+                run(&source.store, transfer).expect("export failed")
+            };
+            source.deliver(4, &points);
+            // An export flushes the rows.
+            export(4);
+            let deleting = if is_on_source { &source } else { &receiver };
+            deleting.deliver(number, &Event::Delete { tag, start: 0, end });
+            let (transfer, store) = (export(8), &receiver.store);
+            receiver.receive(&source, shard, &transfer);
+            let live = transfer.manifest.files.iter().flat_map(|file| {
+                let fields = store.verify_live_fields(shard, file.id, FileOrigin::Repair(&transfer));
+                run(store, fields).expect("intact file was rejected")
+            });
+            assert_eq!(live.count(), expected, "{number} {tag:?} {end} {is_on_source} {is_rebuild}");
+        }
+    }
 }

@@ -107,14 +107,19 @@ fn restore_gives_every_replica_the_same_points() {
 
 /// Restores `m v=1`, and runs `change` after the first of three owners has it.
 fn restore_around(flags: &str, change: fn(&Client)) -> [Node; 3] {
+    restore_with_changes(flags, [|_| {}, change, |_| {}])
+}
+
+/// Restores `m v=1`, and runs one of the `changes` before each owner installs it.
+fn restore_with_changes(flags: &str, changes: [fn(&Client); 3]) -> [Node; 3] {
     let (nodes, repository) = (three_nodes(), Repository::new());
     execute(&nodes[0], "CREATE DATABASE d WITH REPLICATION 3");
     write(&nodes[0], "d", &["m v=1 0"]);
     repository.snapshot(&nodes[0], "");
     let (client, installs) = (nodes[0].client(), AtomicUsize::new(0));
     let address = proxy::start(client.address.to_string(), move |request| {
-        if request.starts_with(b"POST /move/restore") && installs.fetch_add(1, Ordering::Relaxed) % 3 == 1 {
-            change(&client);
+        if request.starts_with(b"POST /move/restore") {
+            changes[installs.fetch_add(1, Ordering::Relaxed) % 3](&client);
         }
     });
     repository.run(&format!("restore -host {address} {flags}")).succeeds();
@@ -141,6 +146,19 @@ fn delete_between_two_owners_applies_on_all_of_them() {
 fn drop_between_two_owners_frees_the_field_types() {
     for node in &restore_around("", |client| _ = client.query("d", "DROP MEASUREMENT m")) {
         assert_eq!(node.client().write("db=d&consistency=all", "m v=true 0").status, 204);
+    }
+}
+
+#[test]
+fn unrelated_delete_between_two_owners_leaves_the_field_types_on_all_of_them() {
+    let drop_all = |client: &Client| _ = client.query("d", "DROP MEASUREMENT m");
+    let delete_other = |client: &Client| _ = client.query("d", "DELETE FROM m WHERE host = 'other'");
+    for stopped in 0..3 {
+        let mut nodes = restore_with_changes("", [drop_all, delete_other, |_| {}]);
+        nodes[stopped].kill();
+        let status = || nodes[(stopped + 1) % 3].client().write("db=d", "m v=true 1").status;
+        wait_until("the write is accepted or rejected", || status() < 500);
+        assert_eq!(status(), 400, "without node {stopped}");
     }
 }
 

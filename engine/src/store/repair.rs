@@ -38,19 +38,6 @@ pub struct Transfer {
     pub superseded: Vec<u64>,
 }
 
-impl Transfer {
-    /// Returns whether one tombstone masks all rows of a measurement in one of the files.
-    pub fn is_deleted(&self, file: &FileEntry, measurement: &[u8]) -> bool {
-        self.manifest.tombstones.iter().any(|(delete, files)| {
-            files.contains(&file.id)
-                && delete.series.is_none()
-                && delete.measurement.as_ref().is_none_or(|name| name == measurement)
-                && [file.time_min, file.time_max].iter().all(|time| delete.time.contains(*time))
-                && file.versions.zip(delete.before).is_none_or(|((_, newest), before)| newest < before)
-        })
-    }
-}
-
 impl BinaryCodec for Transfer {
     fn put(&self, out: &mut Vec<u8>) {
         (self.since, self.manifest.to_bytes()).put(out);

@@ -7,7 +7,7 @@ use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
 use tidemark_engine::model::coverage::Span;
 use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{ShardRef, Version, binary};
-use tidemark_engine::store::Transfer;
+use tidemark_engine::store::{FileOrigin, Transfer};
 use tidemark_engine::{Error, Result};
 use tidemark_runtime::Priority;
 
@@ -108,7 +108,7 @@ impl<D: Disk> Server<D> {
         let (missing, mut observers) = (before.missing(&coverage), Vec::new());
         let is_new = |version| missing.may_contain(version) && !coverage.contains(&Span::restore(version));
         for file in &transfer.manifest.files {
-            self.verify_and_register_fields(shard, file.id, |name| transfer.is_deleted(file, name)).await?;
+            self.verify_and_register_fields(shard, file.id, FileOrigin::Repair(transfer)).await?;
             // Only the rows that this replica lacked can be new to continuous queries, and only if they still
             // have versions. The others have been on every replica. Restored rows never count as new.
             if file.versions.is_some()
@@ -138,16 +138,13 @@ impl<D: Disk> Server<D> {
 
     /// Verifies an incoming file and registers its fields. A type conflict does not reject the file, because
     /// its values were already acknowledged. The shard then stores both types.
-    ///
-    /// Skips the measurements for which `is_deleted` holds, because their types may have been freed.
     pub(super) async fn verify_and_register_fields(
         &self,
         shard: ShardRef,
         name: u64,
-        is_deleted: impl Fn(&[u8]) -> bool,
+        origin: FileOrigin<'_>,
     ) -> Result<()> {
-        let (mut fields, mut conflict) = (self.store.check_incoming(shard, name).await?, None);
-        fields.retain(|field| !is_deleted(&field.measurement));
+        let (fields, mut conflict) = (self.store.verify_live_fields(shard, name, origin).await?, None);
         for requested in fields.chunks(FIELD_REQUEST_FIELDS_MAX) {
             let registered = self.register_fields(shard.group, requested).await?;
             conflict = conflict.or(requested

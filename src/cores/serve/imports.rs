@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::{NodeId, ShardRef, Version};
-use tidemark_engine::store::{ImportPosition, RestoreOutcome, RestoreRequest};
+use tidemark_engine::store::{FileOrigin, ImportPosition, RestoreOutcome, RestoreRequest};
 use tidemark_engine::{Error, Result};
 use tidemark_meta::{OwnerState, ShardInfo};
 
@@ -28,7 +28,7 @@ impl<D: Disk> Server<D> {
         position: Option<&ImportPosition>,
     ) -> Result<Option<ImportPosition>> {
         self.wait_until_ready(shard).await?;
-        self.verify_upload(shard, upload, position).await?;
+        self.verify_and_register_fields(shard, upload, FileOrigin::import(import_id, position)).await?;
         let position = self.store.import_as_oldest(shard, upload, import_id, position).await?;
         self.store.discard_uploads(shard, &[upload]).await;
         Ok(position)
@@ -37,7 +37,7 @@ impl<D: Disk> Server<D> {
     /// Serves the tools of release 7031218, which do not notice that a shard has moved. An owner that starts
     /// to leave after this has succeeded keeps its replica until the other owners have the import.
     pub(super) async fn import_without_id(&self, shard: ShardRef, upload: u64) -> Result<()> {
-        self.verify_upload(shard, upload, None).await?;
+        self.verify_and_register_fields(shard, upload, FileOrigin::NewImport).await?;
         let deletes = self.wait_until_ready(shard).await?;
         self.check_not_leaving(shard)?;
         self.store.import_without_id(shard, upload, &deletes).await?;
@@ -55,8 +55,10 @@ impl<D: Disk> Server<D> {
             return Ok(RestoreOutcome { position: None, is_repaired: false });
         }
         self.wait_until_ready(shard).await?;
+        // The sender has registered the field types, but a delete may have freed them since.
+        let origin = FileOrigin::import(request.import_id, request.position.as_ref());
         for upload in &request.uploads {
-            self.verify_upload(shard, *upload, request.position.as_ref()).await?;
+            self.verify_and_register_fields(shard, *upload, origin).await?;
         }
         // Another replica may have rows that the backup lacks, so it is the better source for a repair.
         request.repair &= self.shard_info(shard)?.owners.len() == 1;
@@ -72,19 +74,6 @@ impl<D: Disk> Server<D> {
             );
         }
         Ok(outcome)
-    }
-
-    /// The sender has registered the upload's field types, but a delete may have freed them since. Registers
-    /// them again, unless the last delete applies to the upload too.
-    async fn verify_upload(
-        &self,
-        shard: ShardRef,
-        upload: u64,
-        position: Option<&ImportPosition>,
-    ) -> Result<()> {
-        let last_delete = self.last_delete(shard)?;
-        let may_be_deleted = position.is_some_and(|position| position.precedes(last_delete));
-        self.verify_and_register_fields(shard, upload, |_| may_be_deleted).await
     }
 
     /// Issues a version above the replica's writes and deletes, and above the one from the previous owner.
