@@ -6,6 +6,8 @@
 mod format_2;
 mod format_4;
 
+use std::collections::BTreeSet;
+
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, BinaryCodec, take_byte};
 use tidemark_engine::{binary_enum, binary_struct};
@@ -44,6 +46,22 @@ pub fn encode_meta_format_3(meta: &ClusterMeta) -> Vec<u8> {
     let (mut meta, mut out) = (meta.clone(), vec![FORMAT_WITHOUT_ADDITIONS]);
     for run in &mut meta.continuous_query_runs {
         run.recompute.extend(run.replica_ranges.drain(..).map(|(range, _)| range));
+    }
+    // This format has no creation times, so a query that has not run gets its starting point as progress.
+    let runs = &mut meta.continuous_query_runs;
+    let recorded = BTreeSet::from_iter(runs.iter().map(|run| (run.database, run.name.clone())));
+    for database in &meta.databases {
+        let starts = database.continuous_queries.iter().filter_map(|query| {
+            Some(ContinuousQueryRun {
+                database: database.id,
+                name: query.name.clone(),
+                last_run: query.created_at?,
+                recompute: Vec::new(),
+                replica_ranges: Vec::new(),
+                error: String::new(),
+            })
+        });
+        runs.extend(starts.filter(|run| !recorded.contains(&(run.database, run.name.clone()))));
     }
     meta.put(&mut out);
     out

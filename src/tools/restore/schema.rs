@@ -1,6 +1,6 @@
 //! Collects the metadata that a restore applies.
 
-use tidemark_meta::{ClusterMeta, ContinuousQueryRun, DatabaseInfo, RetentionPolicyInfo, UserInfo};
+use tidemark_meta::{ClusterMeta, DatabaseInfo, RetentionPolicyInfo, UserInfo};
 
 use crate::common::metadata::{ContinuousQuery, Database, Policy, Schema, User};
 use crate::repository::snapshot::Snapshot;
@@ -10,7 +10,7 @@ use crate::repository::snapshot::Snapshot;
 pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
     let is_whole = snapshots.iter().any(|it| it.scope.database.is_none() && it.scope.policy.is_none());
     let mut schema = Schema { is_whole, ..Schema::default() };
-    for (at, Snapshot { meta, scope, time, .. }) in snapshots.iter().enumerate() {
+    for (at, Snapshot { meta, scope, .. }) in snapshots.iter().enumerate() {
         let newer = || snapshots[..at].iter().map(|newer| &newer.scope);
         for info in &meta.databases {
             let is_known = |name: &str| newer().any(|newer| newer.has_policy(&info.name, name));
@@ -19,7 +19,7 @@ pub(super) fn collect(snapshots: &[Snapshot]) -> Schema {
             match schema.databases.iter_mut().find(|database| database.name == info.name) {
                 Some(database) => database.policies.extend(policies),
                 None if newer().any(|newer| newer.has_database(&info.name)) => {}
-                None => schema.databases.push(convert_database(info, policies.collect(), meta, *time)),
+                None => schema.databases.push(convert_database(info, policies.collect(), meta)),
             }
         }
         if newer().all(|newer| newer.database.is_some()) {
@@ -43,20 +43,11 @@ fn add_user(schema: &mut Schema, info: &UserInfo, has_hash: bool, is_new_databas
     user.privileges.extend(info.privileges.iter().filter(|(database, _)| is_new_database(database)).cloned());
 }
 
-/// A continuous query that had not run yet starts at `time`, which is that of the snapshot.
-fn convert_database(info: &DatabaseInfo, policies: Vec<Policy>, meta: &ClusterMeta, time: i64) -> Database {
+fn convert_database(info: &DatabaseInfo, policies: Vec<Policy>, meta: &ClusterMeta) -> Database {
     let queries = info.continuous_queries.iter().map(|query| {
         let run =
             meta.continuous_query_runs.iter().find(|run| run.database == info.id && run.name == query.name);
-        let run = run.cloned().unwrap_or_else(|| ContinuousQueryRun {
-            database: info.id,
-            name: query.name.clone(),
-            last_run: time,
-            recompute: Vec::new(),
-            replica_ranges: Vec::new(),
-            error: String::new(),
-        });
-        ContinuousQuery { name: query.name.clone(), query: query.query.clone(), run: Some(run) }
+        ContinuousQuery { name: query.name.clone(), query: query.query.clone(), run: run.cloned() }
     });
     Database {
         name: info.name.clone(),
