@@ -47,7 +47,7 @@ impl ImportPosition {
     }
 
     /// Returns whether the import comes before the delete with this version.
-    pub(super) fn precedes(&self, delete: Version) -> bool {
+    pub fn precedes(&self, delete: Version) -> bool {
         match self.version {
             Some(version) => version < delete,
             None => delete > (self.watermark, 0) && !self.deletes.contains_delete(delete),

@@ -17,6 +17,9 @@ use crate::model::{Field, Rows, ShardRef};
 use crate::shard::Shard;
 use crate::tsm::{BlockCache, BlockEntry, ColumnSelection, FieldId, Schema, TsmReader};
 
+/// A file is scanned again if a delete arrived meanwhile. The limit keeps deletes from starving a repair.
+const SCANS_MAX: usize = 3;
+
 /// Where an incoming file comes from, which determines the tombstones that will mask it.
 #[derive(Debug, Clone, Copy)]
 pub enum FileOrigin<'a> {
@@ -42,21 +45,36 @@ impl<D: Disk> Store<D> {
         origin: FileOrigin<'_>,
     ) -> Result<Vec<FieldDefinition>> {
         let (all, shard) = (self.check_incoming(shard, upload_id).await?, self.writable_shard(shard)?);
-        let predicates = self.future_tombstones(&shard, upload_id, origin).await?;
+        let (mut live, mut applied) = (all, Vec::new());
+        for _ in 0..SCANS_MAX {
+            let predicates = self.future_tombstones(&shard, upload_id, origin).await?;
+            if predicates == applied {
+                break;
+            }
+            live = self.unmasked_fields(&shard, upload_id, &predicates).await?;
+            applied = predicates;
+        }
         // A replica skips an import that it has, and may have dropped the tombstones that applied to it.
         if matches!(origin, FileOrigin::OrderedImport(id, _) if shard.replica_state().imports.contains(id)) {
-            return Ok(Vec::new());
+            live.clear();
         }
-        if predicates.is_empty() {
-            return Ok(all);
-        }
-        let tombstones = predicates.into_iter().map(|it| Tombstone::new(it, vec![upload_id]).map(Rc::new));
+        Ok(live)
+    }
+
+    async fn unmasked_fields(
+        &self,
+        shard: &Shard<D>,
+        upload_id: u64,
+        predicates: &[Predicate],
+    ) -> Result<Vec<FieldDefinition>> {
+        let tombstones = predicates.iter().map(|it| Tombstone::new(it.clone(), vec![upload_id]).map(Rc::new));
         let tombstones = tombstones.collect::<Result<Vec<_>>>()?;
         let path = shard.incoming_path(upload_id);
         let reader = TsmReader::open(&self.0.disk, &path, BlockCache::new(0)).await?;
         let (schema, mut cursor) = (reader.schema().await?, reader.uncached_cursor());
         let ids = (0..).zip(&schema.fields).filter(|(_, field)| !is_version_column(&field.name));
-        let mut unseen: BTreeMap<_, _> = ids.map(|(id, _)| FieldId(id)).zip(all).collect();
+        let mut unseen: BTreeMap<_, _> =
+            ids.map(|(id, _)| FieldId(id)).zip(schema.field_definitions()).collect();
         let mut live = Vec::new();
         while !unseen.is_empty()
             && let Some(series) = cursor.next().await?
@@ -66,7 +84,7 @@ impl<D: Disk> Store<D> {
             for block in &series.blocks {
                 let remaining = remaining_fields(&reader, &schema, block, &masks).await?;
                 live.extend(remaining.iter().filter_map(|id| unseen.remove(id)));
-                self.0.yield_budget.consume(u64::from(block.rows) + tombstones.len() as u64).await;
+                self.0.yield_budget.consume_at_least(1_000 + 20 * u64::from(block.rows)).await;
             }
         }
         Ok(live)

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use tidemark_engine::disk::Disk;
+use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::limits::FIELD_REQUEST_FIELDS_MAX;
 use tidemark_engine::model::coverage::Span;
 use tidemark_engine::model::replica_state::ReplicaState;
@@ -108,7 +109,8 @@ impl<D: Disk> Server<D> {
         let (missing, mut observers) = (before.missing(&coverage), Vec::new());
         let is_new = |version| missing.may_contain(version) && !coverage.contains(&Span::restore(version));
         for file in &transfer.manifest.files {
-            self.verify_and_register_fields(shard, file.id, FileOrigin::Repair(transfer)).await?;
+            let fields = self.store.verify_live_fields(shard, file.id, FileOrigin::Repair(transfer)).await?;
+            self.register_incoming(shard, &fields).await?;
             // Only the rows that this replica lacked can be new to continuous queries, and only if they still
             // have versions. The others have been on every replica. Restored rows never count as new.
             if file.versions.is_some()
@@ -136,15 +138,10 @@ impl<D: Disk> Server<D> {
         Ok(self.cores.view().current().live_group(shard.group).ok_or(Error::Closed)?.last_delete)
     }
 
-    /// Verifies an incoming file and registers its fields. A type conflict does not reject the file, because
-    /// its values were already acknowledged. The shard then stores both types.
-    pub(super) async fn verify_and_register_fields(
-        &self,
-        shard: ShardRef,
-        name: u64,
-        origin: FileOrigin<'_>,
-    ) -> Result<()> {
-        let (fields, mut conflict) = (self.store.verify_live_fields(shard, name, origin).await?, None);
+    /// Registers the fields of an incoming file. A type conflict does not reject the file, because its values
+    /// were already acknowledged. The shard then stores both types.
+    pub(super) async fn register_incoming(&self, shard: ShardRef, fields: &[FieldDefinition]) -> Result<()> {
+        let mut conflict = None;
         for requested in fields.chunks(FIELD_REQUEST_FIELDS_MAX) {
             let registered = self.register_fields(shard.group, requested).await?;
             conflict = conflict.or(requested

@@ -1,8 +1,10 @@
 //! Adds the files of a restore or an import to a shard on this core. See docs/internals/replication.md.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
+use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::{NodeId, ShardRef, Version};
 use tidemark_engine::store::{FileOrigin, ImportPosition, RestoreOutcome, RestoreRequest};
 use tidemark_engine::{Error, Result};
@@ -19,6 +21,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How far the version from another owner may be ahead of this node's clock: twice the tolerated skew.
 const VERSION_LEAD_MAX_NS: u64 = 600_000_000_000;
 
+struct RegisteredTypes {
+    fields: Vec<FieldDefinition>,
+    /// The shard group's last delete before the registration.
+    last_delete: Version,
+}
+
 impl<D: Disk> Server<D> {
     pub(super) async fn import(
         &self,
@@ -28,17 +36,18 @@ impl<D: Disk> Server<D> {
         position: Option<&ImportPosition>,
     ) -> Result<Option<ImportPosition>> {
         self.wait_until_ready(shard).await?;
-        self.verify_and_register_fields(shard, upload, FileOrigin::import(import_id, position)).await?;
+        let types = self.register_uploads(shard, &[upload], FileOrigin::import(import_id, position)).await?;
         let position = self.store.import_as_oldest(shard, upload, import_id, position).await?;
         self.store.discard_uploads(shard, &[upload]).await;
+        self.register_again(shard, &types, position.as_ref()).await?;
         Ok(position)
     }
 
     /// Serves the tools of release 7031218, which do not notice that a shard has moved. An owner that starts
     /// to leave after this has succeeded keeps its replica until the other owners have the import.
     pub(super) async fn import_without_id(&self, shard: ShardRef, upload: u64) -> Result<()> {
-        self.verify_and_register_fields(shard, upload, FileOrigin::NewImport).await?;
         let deletes = self.wait_until_ready(shard).await?;
+        self.register_uploads(shard, &[upload], FileOrigin::NewImport).await?;
         self.check_not_leaving(shard)?;
         self.store.import_without_id(shard, upload, &deletes).await?;
         self.cores.catch_up().await;
@@ -55,11 +64,8 @@ impl<D: Disk> Server<D> {
             return Ok(RestoreOutcome { position: None, is_repaired: false });
         }
         self.wait_until_ready(shard).await?;
-        // The sender has registered the field types, but a delete may have freed them since.
         let origin = FileOrigin::import(request.import_id, request.position.as_ref());
-        for upload in &request.uploads {
-            self.verify_and_register_fields(shard, *upload, origin).await?;
-        }
+        let types = self.register_uploads(shard, &request.uploads, origin).await?;
         // Another replica may have rows that the backup lacks, so it is the better source for a repair.
         request.repair &= self.shard_info(shard)?.owners.len() == 1;
         let version = self.restore_version(shard, &request).await?;
@@ -73,7 +79,39 @@ impl<D: Disk> Server<D> {
                  are kept in quarantine/, are lost"
             );
         }
+        self.register_again(shard, &types, outcome.position.as_ref()).await?;
         Ok(outcome)
+    }
+
+    /// Verifies uploads and registers their field types. The sender has done so too, but a delete may have
+    /// freed them since.
+    async fn register_uploads(
+        &self,
+        shard: ShardRef,
+        uploads: &[u64],
+        origin: FileOrigin<'_>,
+    ) -> Result<RegisteredTypes> {
+        let (last_delete, mut fields) = (self.last_delete(shard)?, BTreeSet::new());
+        for upload in uploads {
+            fields.extend(self.store.verify_live_fields(shard, *upload, origin).await?);
+        }
+        let fields = Vec::from_iter(fields);
+        self.register_incoming(shard, &fields).await?;
+        Ok(RegisteredTypes { fields, last_delete })
+    }
+
+    /// Registers `types` again if a delete came between their registration and the installation.
+    async fn register_again(
+        &self,
+        shard: ShardRef,
+        types: &RegisteredTypes,
+        installed_at: Option<&ImportPosition>,
+    ) -> Result<()> {
+        let last_delete = self.last_delete(shard)?;
+        if last_delete != types.last_delete && installed_at.is_some_and(|it| !it.precedes(last_delete)) {
+            self.register_incoming(shard, &types.fields).await?;
+        }
+        Ok(())
     }
 
     /// Issues a version above the replica's writes and deletes, and above the one from the previous owner.
