@@ -200,3 +200,18 @@ fn unreadable_record_of_an_interrupted_prune_is_removed_only_by_its_id() {
     repository.run(&format!("backup prune -snapshot {first} -delete-unlisted")).succeeds();
     assert_eq!((repository.files("pruned"), repository.files("tsm")), (Vec::new(), files[..1].to_vec()));
 }
+
+#[test]
+fn two_corrupt_records_of_an_interrupted_prune_are_removed_in_turn() {
+    let (node, repository, [first, second]) = two_snapshots();
+    let paths = repository.files("snapshot");
+    repository.snapshot(&node, "");
+    for path in paths {
+        Fault::Remove.apply(&path.with_extension("copy"));
+        Fault::FlipEarly.apply(&path);
+        fs::rename(&path, path.with_extension("pruned")).expect("failed to rename the snapshot");
+    }
+    repository.run(&format!("backup prune -snapshot {first}")).fails_with(&format!("snapshot {second}"));
+    repository.run(&format!("backup prune -snapshot {second}")).succeeds();
+    assert!(repository.files("pruned").is_empty());
+}

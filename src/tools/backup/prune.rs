@@ -91,12 +91,13 @@ pub fn prune(args: &PruneArgs) -> Result<bool> {
             legacy::delete_files(&*repository.storage)?;
         }
         deleted.iter().try_for_each(|object| repository.delete_file(&object.key))?;
-        if unreadable.is_empty() {
-            let finished = repository.pruned_entries()?;
-            finished
-                .iter()
-                .filter(|entry| is_selected(entry))
-                .try_for_each(|entry| repository.forget(entry))?;
+        for entry in repository.pruned_entries()?.iter().filter(|entry| is_selected(entry)) {
+            // Two unreadable records must not block each other's removal.
+            let is_given_up = args.snapshot.as_ref().is_some_and(|id| entry.has_id(id))
+                && repository.load_pruned(entry).is_err();
+            if unreadable.is_empty() || is_given_up {
+                repository.forget(entry)?;
+            }
         }
         repository.storage.abort_uploads(&is_file_key)?;
     }
