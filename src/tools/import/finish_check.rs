@@ -168,10 +168,11 @@ fn is_reserved(key: &str) -> bool {
 
 fn count_on_target(sample: &Sample, group: &SourceGroup, target: &AdminClient) -> Result<u64> {
     let (key, text) = (sample.key.as_bytes(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned());
-    let tags = series_key::tags(key).map(|(name, value)| (text(&name), text(&value)));
+    let tags = BTreeMap::from_iter(series_key::tags(key).map(|(name, value)| (text(&name), text(&value))));
     let conditions = tags
+        .iter()
         .filter(|(name, _)| !is_reserved(name))
-        .map(|(name, value)| format!(" AND {}::tag = {}", quote_ident(&name), quote_string(&value)));
+        .map(|(name, value)| format!(" AND {}::tag = {}", quote_ident(name), quote_string(value)));
     let conditions = Vec::from_iter(conditions);
     let from = [&group.database, &group.policy, &text(&series_key::measurement(key))];
     let response = target.select(&format!(
@@ -183,11 +184,10 @@ fn count_on_target(sample: &Sample, group: &SourceGroup, target: &AdminClient) -
         conditions.concat()
     ))?;
     // Series with further tags match too.
-    let exact = response.results.iter().flat_map(|result| &result.series).filter(|series| {
-        let tags = series.tags.iter().filter(|(name, value)| !is_reserved(name) && **value != "");
-        tags.count() == conditions.len()
+    let exact = response.results.iter().flat_map(|result| &result.series).find(|series| {
+        series.tags.iter().all(|(name, value)| *value == tags.get(name).map_or("", String::as_str))
     });
-    Ok(exact.filter_map(|series| series.values.first()?.get(1)?.as_u64()).max().unwrap_or(0))
+    Ok(exact.and_then(|series| series.values.first()?.get(1)?.as_u64()).unwrap_or(0))
 }
 
 /// Returns a note if the target has no shard group for some of the source's data.
