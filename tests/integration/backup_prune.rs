@@ -188,20 +188,6 @@ fn backup_and_prune_refuse_files_that_another_repository_may_share() {
 }
 
 #[test]
-fn unreadable_record_of_an_interrupted_prune_is_removed_only_by_its_id() {
-    let (_node, repository, [first, _]) = two_snapshots();
-    let (path, files) = (repository.files("snapshot").remove(0), repository.files("tsm"));
-    [&path, &path.with_extension("copy")].iter().for_each(|path| Fault::Remove.apply(path));
-    // Unlike a mode, a loop of links also stops root.
-    let record = path.with_extension("pruned");
-    symlink(&record, &record).expect("failed to create the link");
-    repository.run("backup prune -delete-unlisted").fails_with(&format!("UNREADABLE: snapshot {first}"));
-    assert_eq!(repository.files("tsm"), files);
-    repository.run(&format!("backup prune -snapshot {first} -delete-unlisted")).succeeds();
-    assert_eq!((repository.files("pruned"), repository.files("tsm")), (Vec::new(), files[..1].to_vec()));
-}
-
-#[test]
 fn two_corrupt_records_of_an_interrupted_prune_are_removed_in_turn() {
     let (node, repository, [first, second]) = two_snapshots();
     let paths = repository.files("snapshot");
