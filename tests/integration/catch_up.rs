@@ -187,12 +187,17 @@ fn finish_is_refused_if_only_an_earlier_backup_was_imported() {
     let (node, trial, hour) = recent_backup();
     import(&trial, &node, "").succeeds();
     import(&trial, &node, "-finish").succeeds();
-    let line = format!("live,host=a v=1 {}", hour * 3_600 + 1);
-    assert_eq!(node.client().write("db=d&precision=s", &line).status, 204);
+    let write_at = |second: i64| {
+        let line = format!("live,host=a v=1 {}", hour * 3_600 + second);
+        assert_eq!(node.client().write("db=d&precision=s", &line).status, 204);
+    };
+    write_at(2);
     let backup = Repository::new();
     backup.backup(&node, "-portable").succeeds();
     execute(&node, "DROP DATABASE d");
     import(&trial, &node, "").succeeds();
+    // The node has as many points as the backup, but not the same ones.
+    write_at(1);
     import(&backup, &node, "-finish").fails_with("has not been imported");
 }
 

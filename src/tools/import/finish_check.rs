@@ -1,10 +1,9 @@
 //! Refuses `-finish` before the data import, because continuous queries compute their missed windows once.
 //!
 //! Neither the target's shard groups nor the work directory show what was imported: forwarded writes create
-//! groups too, and the import may have used another directory. The check therefore counts the needed values
-//! of some series on both sides. It takes the series with the oldest values, because forwarding misses those.
+//! groups too, and the import may have used another directory. The check therefore looks up the needed values
+//! of some series on the target. It takes the series with the oldest values, because forwarding misses those.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use tidemark_engine::model::{TimeRange, series_key};
@@ -14,7 +13,7 @@ use tidemark_meta::ClusterMeta;
 
 use super::archives::unpack;
 use super::convert::loss_messages;
-use super::merged_input::{Diagnostics, Inputs, Series};
+use super::merged_input::{Diagnostics, FieldParts, Inputs, Series};
 use super::series_reader::{Reader, spans};
 use super::source::{Source, SourceGroup};
 use crate::Result;
@@ -23,15 +22,16 @@ use crate::common::metadata::NeededPoints;
 use crate::common::units::now_ns;
 use crate::common::work_dir::WorkDir;
 
-/// The series that are looked up per measurement and shard group. Each costs one query.
+/// The series that are looked up per measurement and shard group.
 const SAMPLES_MAX: usize = 32;
 
-/// The needed values of one field of a series. Samples sort by their oldest value.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+/// Keeps a response small, and within the usual values of `max-row-limit`.
+const VALUES_PER_QUERY: usize = 1_000;
+
+/// A value in the source.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Sample {
-    first_time: i64,
-    last_time: i64,
-    count: u64,
+    time: i64,
     key: String,
     field: String,
 }
@@ -59,11 +59,11 @@ pub(super) fn check_imported(
                 group.name()
             )
         })?;
-        if let Some(Sample { first_time, last_time, key, field, .. }) = absent {
-            let [first, last] = [first_time, last_time].map(chrono::DateTime::from_timestamp_nanos);
+        if let Some(Sample { time, key, field }) = absent {
+            let time = chrono::DateTime::from_timestamp_nanos(time);
             return Err(format!(
                 "nothing was changed, because continuous queries need values that the server lacks, such as \
-                 of field {field:?} of {key:?} from {first:?} to {last:?} in {}.{}\n\
+                 field {field:?} of {key:?} at {time:?} in {}.{}\n\
                  if this source has not been imported, run the command without -finish first\n\
                  if the import skipped them or you deleted them, add -ignore-missing; another import would \
                  bring deleted points back",
@@ -74,7 +74,7 @@ pub(super) fn check_imported(
     Ok(())
 }
 
-/// Returns a sample of `group` of which the target lacks values that its retention policy would keep.
+/// Returns a needed value of `group` that the target lacks, and that its retention policy would keep.
 fn find_absent(
     group: &SourceGroup,
     needed: &[&NeededPoints],
@@ -96,18 +96,14 @@ fn find_absent(
     let unpacked = unpack(&group.shards, work, &name, &mut diagnostics)?;
     let inputs = Inputs::open(&unpacked.shards, &work.path().join(&name), &mut diagnostics)?;
     let samples = take_samples(&inputs, needed, retained, &mut diagnostics);
-    if let Some(message) = loss_messages(&diagnostics, &unpacked).into_iter().next() {
-        return Err(message);
-    }
-    for sample in samples {
-        if policy.is_none() || count_on_target(&sample, group, target)? < sample.count {
-            return Ok(Some(sample));
-        }
-    }
-    Ok(None)
+    let absent = match policy {
+        Some(_) => compare(&inputs, &samples, group, target, &mut diagnostics)?,
+        None => samples.into_iter().next(),
+    };
+    loss_messages(&diagnostics, &unpacked).into_iter().next().map_or(Ok(absent), Err)
 }
 
-/// Returns the oldest samples of each needed measurement within `time`.
+/// Returns the first needed value within `time` of the series of each measurement that have the oldest ones.
 fn take_samples(
     inputs: &Inputs,
     needed: &[&NeededPoints],
@@ -122,10 +118,17 @@ fn take_samples(
         let name = series_key::measurement(key.as_bytes());
         let since = needed.iter().filter(|it| it.includes(&name)).map(|it| it.since).min();
         let Some(since) = since else { continue };
-        let time = TimeRange::new(since.max(time.start), time.end);
-        let Some(sample) = sample_series(&mut reader, &series, key, time, diagnostics) else { continue };
+        let mut spans = spans(&series, TimeRange::new(since.max(time.start), time.end)).into_iter();
+        let first = spans.find_map(|span| {
+            let per_field = series.fields.iter().filter_map(|field| {
+                let name = as_query_text(&field.name).filter(|name| !is_reserved(name))?;
+                Some((*read_times(&mut reader, &series, field, span, diagnostics).first()?, name))
+            });
+            per_field.min()
+        });
+        let Some((time, field)) = first else { continue };
         let oldest = samples.entry(name.into_owned()).or_default();
-        oldest.insert(sample);
+        oldest.insert(Sample { time, key: key.to_owned(), field: field.to_owned() });
         if oldest.len() > SAMPLES_MAX {
             oldest.pop_last();
         }
@@ -133,27 +136,46 @@ fn take_samples(
     samples.into_values().flatten().collect()
 }
 
-/// Returns the sample of the field that has the oldest value within `time`.
-fn sample_series(
+/// Looks up each sample and the later values of its field. Returns the first one that the target lacks.
+fn compare(
+    inputs: &Inputs,
+    samples: &[Sample],
+    group: &SourceGroup,
+    target: &AdminClient,
+    diagnostics: &mut Diagnostics,
+) -> Result<Option<Sample>> {
+    let samples = BTreeMap::from_iter(samples.iter().map(|sample| (sample.key.as_bytes(), sample)));
+    let (mut reader, mut keys) = (Reader::new(inputs), KeyReader::default());
+    let (mut cursor, mut series) = (inputs.series_cursor(diagnostics), Series::default());
+    while cursor.next(&mut series, diagnostics) {
+        let Some(&sample) = keys.canonical(&series.key).and_then(|key| samples.get(key)) else { continue };
+        let Some(field) = series.fields.iter().find(|it| it.name == sample.field.as_bytes()) else {
+            continue;
+        };
+        for span in spans(&series, TimeRange::new(sample.time, group.end)) {
+            for times in read_times(&mut reader, &series, field, span, diagnostics).chunks(VALUES_PER_QUERY) {
+                let range = TimeRange::new(times[0], times[times.len() - 1] + 1);
+                let present = times_on_target(sample, range, group, target)?;
+                if let Some(&time) = times.iter().find(|time| !present.contains(time)) {
+                    return Ok(Some(Sample { time, ..sample.clone() }));
+                }
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn read_times(
     reader: &mut Reader<'_>,
     series: &Series<'_>,
-    key: &str,
-    time: TimeRange,
+    field: &FieldParts<'_>,
+    span: TimeRange,
     diagnostics: &mut Diagnostics,
-) -> Option<Sample> {
-    let spans = spans(series, time);
-    let per_field = series.fields.iter().filter_map(|field| {
-        let name = as_query_text(&field.name).filter(|name| !is_reserved(name))?;
-        let field_type = field.parts.iter().rev().find_map(|part| part.values.type_within(time))?;
-        let per_span = spans.iter().filter_map(|span| {
-            let values = reader.read_field(series, field, *span, field_type, &mut Vec::new(), diagnostics);
-            Some((*values.times.first()?, *values.times.last()?, values.times.len() as u64))
-        });
-        let (first_time, last_time, count) =
-            per_span.reduce(|(first, _, total), (_, last, count)| (first, last, total + count))?;
-        Some(Sample { first_time, last_time, count, key: key.to_owned(), field: name.to_owned() })
-    });
-    per_field.min_by_key(|sample| (sample.first_time, Reverse(sample.count)))
+) -> Vec<i64> {
+    let field_type = field.parts.iter().rev().find_map(|part| part.values.type_within(span));
+    field_type.map_or_else(Vec::new, |field_type| {
+        reader.read_field(series, field, span, field_type, &mut Vec::new(), diagnostics).times
+    })
 }
 
 /// Returns `None` for a name that InfluxQL may be unable to express.
@@ -166,7 +188,13 @@ fn is_reserved(key: &str) -> bool {
     key.eq_ignore_ascii_case("time") || key == "_name"
 }
 
-fn count_on_target(sample: &Sample, group: &SourceGroup, target: &AdminClient) -> Result<u64> {
+/// Returns the times within `range` at which the target has a value for the series and field of `sample`.
+fn times_on_target(
+    sample: &Sample,
+    range: TimeRange,
+    group: &SourceGroup,
+    target: &AdminClient,
+) -> Result<BTreeSet<i64>> {
     let (key, text) = (sample.key.as_bytes(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned());
     let tags = BTreeMap::from_iter(series_key::tags(key).map(|(name, value)| (text(&name), text(&value))));
     let conditions = tags
@@ -176,18 +204,18 @@ fn count_on_target(sample: &Sample, group: &SourceGroup, target: &AdminClient) -
     let conditions = Vec::from_iter(conditions);
     let from = [&group.database, &group.policy, &text(&series_key::measurement(key))];
     let response = target.select(&format!(
-        "SELECT count({}::field) FROM {} WHERE time >= {} AND time <= {}{} GROUP BY *",
+        "SELECT {}::field FROM {} WHERE time >= {} AND time < {}{} GROUP BY *",
         quote_ident(&sample.field),
         from.map(|name| quote_ident(name)).join("."),
-        sample.first_time,
-        sample.last_time,
+        range.start,
+        range.end,
         conditions.concat()
     ))?;
     // Series with further tags match too.
-    let exact = response.results.iter().flat_map(|result| &result.series).find(|series| {
+    let exact = response.results.iter().flat_map(|result| &result.series).filter(|series| {
         series.tags.iter().all(|(name, value)| *value == tags.get(name).map_or("", String::as_str))
     });
-    Ok(exact.and_then(|series| series.values.first()?.get(1)?.as_u64()).unwrap_or(0))
+    Ok(exact.flat_map(|series| &series.values).filter_map(|row| row.first()?.as_i64()).collect())
 }
 
 /// Returns a note if the target has no shard group for some of the source's data.
