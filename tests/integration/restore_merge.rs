@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::backup::{stdout_of_success, tidemarkd};
-use crate::cluster::three_nodes;
+use crate::cluster::{three_nodes, wait_for_three_voters};
 use crate::support::points::{assert_points, execute, node_with, write};
 use crate::support::repository::{Fault, Repository, find_files, path_str};
 use crate::support::{Client, Node, proxy, wait_until};
@@ -155,10 +155,13 @@ fn unrelated_delete_between_two_owners_leaves_the_field_types_on_all_of_them() {
     let delete_other = |client: &Client| _ = client.query("d", "DELETE FROM m WHERE host = 'other'");
     for stopped in 0..3 {
         let mut nodes = restore_with_changes("", [drop_all, delete_other, |_| {}]);
+        wait_for_three_voters(&nodes);
         nodes[stopped].kill();
-        let status = || nodes[(stopped + 1) % 3].client().write("db=d", "m v=true 1").status;
-        wait_until("the write is accepted or rejected", || status() < 500);
-        assert_eq!(status(), 400, "without node {stopped}");
+        let client = nodes[(stopped + 1) % 3].client();
+        // Until another node has become the field type authority, a coordinator reads its own shards.
+        wait_until("there is a leader", || !client.query("", "CREATE DATABASE e").contains("error"));
+        wait_until("a new field is accepted", || client.write("db=d", "other v=1 1").status == 204);
+        assert_eq!(client.write("db=d", "m v=true 1").status, 400, "without node {stopped}");
     }
 }
 
