@@ -26,6 +26,9 @@ const ERROR_BYTES_MAX: u64 = 64 << 10;
 
 const OCTET_STREAM: &str = "application/octet-stream";
 
+/// The most memory that a response's `Content-Length` alone can claim: one chunk of a backup.
+const PREALLOCATED_BYTES_MAX: u64 = 1 << 20;
+
 /// Locations of the CA bundle on common Linux distributions.
 const CERTIFICATE_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
@@ -295,7 +298,8 @@ impl Connection {
             });
         }
         self.has_exchanged.store(true, Ordering::Relaxed);
-        let mut bytes = Vec::new();
+        let length = response.body().content_length().unwrap_or(0);
+        let mut bytes = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX) as usize);
         let read = response.into_body().into_reader().read_to_end(&mut bytes);
         read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
     }

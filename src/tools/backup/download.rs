@@ -13,7 +13,7 @@ use tidemark_engine::tsm::footer::FOOTER_BYTES;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardInfo};
 
 use super::audit::Audit;
-use super::pacing::{lower_priority, write_through};
+use super::pacing::{evict_from_page_cache, lower_priority, wait_for_writes, write_behind};
 use crate::common::admin_client::{AdminClient, RetryPolicy, ShardReplica};
 use crate::common::file_owner::Owner;
 use crate::common::owned_dir::{create_private_directory, private_file};
@@ -269,6 +269,9 @@ impl Worker<'_> {
             let part = self.parts_dir.join(content.part_name(shard));
             stored.checksum = Some(self.fetch_part(replica, (shard, file, content), &part)?);
             storage.put_file(&stored.key, &part)?;
+            if let Some(path) = storage.local_path(&stored.key) {
+                evict_from_page_cache(&path);
+            }
         }
         let object = storage.stat(&stored.key)?.filter(|object| object.bytes == stored.bytes);
         let stamp = object.ok_or_else(|| format!("{} was not stored", storage.location(&stored.key)))?.stamp;
@@ -330,9 +333,10 @@ impl Worker<'_> {
         let resume_at = if present < file.bytes { present - present % CHUNK_BYTES } else { 0 };
         for at in (resume_at..file.bytes).step_by(CHUNK_BYTES as usize) {
             let chunk = self.read(replica, file, at)?;
-            write_through(&output, &chunk, at).map_err(failed_to("write", path))?;
+            write_behind(&output, &chunk, at).map_err(failed_to("write", path))?;
             self.throttle(chunk.len() as u64);
         }
+        wait_for_writes(&output).map_err(failed_to("write", path))?;
         Ok(output.set_len(file.bytes).map_err(failed_to("write", path))?)
     }
 
