@@ -202,7 +202,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "DIRECTORY", value_parser = path)]
     pub work: Option<PathBuf>,
     /// Import what is there, and report absent and unlisted shards or archives only as notes. Corrupt files
-    /// are still errors.
+    /// are still errors. With `-finish`, do not check that the import is complete.
     #[arg(long)]
     pub ignore_missing: bool,
     /// Print a summary of the source, and import nothing.
