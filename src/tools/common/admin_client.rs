@@ -107,7 +107,9 @@ impl AdminClient {
 
     /// Runs a `SELECT`, with timestamps in nanoseconds. Fails if the result may be incomplete.
     pub(crate) fn select(&self, statement: &str) -> Result<QueryResponse> {
-        let query = QueryRequest { text: statement.to_owned(), epoch: "ns".to_owned(), ..Default::default() };
+        // `max-row-limit` truncates only responses that are not chunked.
+        let (text, epoch) = (statement.to_owned(), "ns".to_owned());
+        let query = QueryRequest { text, epoch, chunked: true, ..Default::default() };
         let response = self.connection.query_buffered(&query).map_err(|failure| failure.to_string())?;
         let warning = response.results.iter().flat_map(|result| &result.messages).next();
         if let Some(problem) = response.first_error().or(warning.map(|warning| warning.text.as_str())) {
