@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use tidemark_tools::tsm1::meta::ContinuousQuery;
+
 use crate::import_metadata::{assert_shows, continuous_query};
 use crate::import_sources::{Format, create_source, metadata};
 use crate::support::points::{execute, node_with, write};
@@ -18,17 +20,17 @@ fn sum_of(host: &str, interval: &str) -> String {
 /// Returns a backup with an hourly query for each of two hosts, and the hour in whose middle it was made. The
 /// node has a point of each host in that hour and the four after it.
 fn old_backup() -> (Node, Repository, i64) {
-    old_backup_with(None)
+    old_backup_with(|_| {})
 }
 
-fn old_backup_with(other_query: Option<&str>) -> (Node, Repository, i64) {
+fn old_backup_with(edit: impl FnOnce(&mut Vec<ContinuousQuery>)) -> (Node, Repository, i64) {
     let (node, backup, mut metadata) = (node_with(&[]), Repository::new(), metadata());
     let hour = chrono::Utc::now().timestamp() / 3_600 - 10;
     for host in ["a", "b"] {
         metadata.databases[0].continuous_queries.push(continuous_query(host, &sum_of(host, "1h")));
         (hour..hour + 5).for_each(|at| write(&node, "d", &[&format!("live,host={host} v=1 {at}")]));
     }
-    metadata.databases[0].continuous_queries.extend(other_query.map(|it| continuous_query("other", it)));
+    edit(&mut metadata.databases[0].continuous_queries);
     create_source(&backup.path, Format::Legacy, &metadata);
     let time = UNIX_EPOCH + Duration::from_secs(hour as u64 * 3_600 + 1_800);
     let file = std::fs::File::open(backup.path.join("meta.00"));
@@ -121,7 +123,8 @@ fn rerun_starts_over_if_the_results_were_dropped() {
 
 #[test]
 fn rerun_for_a_failed_query_keeps_the_results_of_the_others() {
-    let (node, backup, hour) = old_backup_with(Some("SELECT sum(v) INTO x FROM text GROUP BY time(1h)"));
+    let other = continuous_query("other", "SELECT sum(v) INTO x FROM text GROUP BY time(1h)");
+    let (node, backup, hour) = old_backup_with(|queries| queries.push(other));
     write(&node, "d", &[&format!("text v=\"text\" {hour}")]);
     backup.restore(&node, "").fails_with("failed to compute the windows");
     write(&node, "d", &[&format!("n,host=a v=100 {hour}")]);
@@ -222,4 +225,36 @@ fn restored_query_that_never_ran_computes_the_windows_since_the_backup() {
     wait_until("the window is out of range", || chrono::Utc::now().timestamp() > second + 2);
     repository.restore(&node, "").succeeds();
     assert_total(&node, 7);
+}
+
+#[test]
+fn finish_recomputes_a_forwarded_result_that_may_be_partial() {
+    let (node, backup, hour) = old_backup_with(|queries| {
+        queries[0].query = queries[0].query.replace(" BEGIN", " RESAMPLE EVERY 10m BEGIN");
+    });
+    import(&backup, &node, "").succeeds();
+    write(&node, "d", &[&format!("n,host=a v=100 {}", hour + 3), &format!("n,host=a v=0.5 {}", hour + 4)]);
+    import(&backup, &node, "-finish").succeeds();
+    assert_total(&node, 101);
+}
+
+#[test]
+fn finish_finds_more_points_than_the_row_limit() {
+    let ((_, backup, hour), node) = (recent_backup(), Node::start("max-row-limit = 1\n"));
+    import(&backup, &node, "").succeeds();
+    let line = format!("live,host=a v=1 {}", hour * 3_600 + 1);
+    assert_eq!(node.client().write("db=d&precision=s", &line).status, 204);
+    let query = continuous_query("hourly", &sum_of("a", "1h")).query;
+    execute(&node, &query);
+    let later = Repository::new();
+    later.backup(&node, "-portable").succeeds();
+    execute(&node, "DROP CONTINUOUS QUERY hourly ON d");
+    import(&later, &node, "-finish").succeeds();
+}
+
+#[test]
+fn finish_notes_a_source_without_continuous_queries() {
+    let (node, backup, _) = old_backup_with(Vec::clear);
+    import(&backup, &node, "").succeeds();
+    import(&backup, &node, "-finish").succeeds().prints("the source has no continuous queries");
 }

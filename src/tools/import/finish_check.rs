@@ -218,6 +218,15 @@ fn times_on_target(
     Ok(exact.flat_map(|series| &series.values).filter_map(|row| row.first()?.as_i64()).collect())
 }
 
+/// Returns a note if the source has no continuous queries, because the migration drops those of InfluxDB.
+pub(super) fn note_no_queries(source: &Source) -> Option<String> {
+    source.schema.databases.iter().all(|database| database.continuous_queries.is_empty()).then(|| {
+        "the source has no continuous queries; if you have dropped them in InfluxDB, run -finish with a \
+         backup from before that, or create them again"
+            .to_owned()
+    })
+}
+
 /// Returns a note if the target has no shard group for some of the source's data.
 pub(super) fn note_absent_groups(source: &Source, target: &ClusterMeta) -> Option<String> {
     let absent = source.groups.iter().filter(|group| {

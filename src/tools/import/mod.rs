@@ -56,7 +56,7 @@ use super::common::offline_server::{OfflineServer, load_config};
 use super::common::shard_groups::RequiredRange;
 use super::common::work_dir::WorkDir;
 pub(crate) use backups::is_influxdb_backup;
-use finish_check::{check_imported, note_absent_groups, note_running_queries};
+use finish_check::{check_imported, note_absent_groups, note_no_queries, note_running_queries};
 use importer::Importer;
 use progress::Totals;
 pub(crate) use restore::restore_influxdb_backup;
@@ -136,6 +136,7 @@ pub fn import_influxdb(args: &ImportArgs) -> Result<bool> {
         let meta = target.metadata()?;
         outcome.notes.extend(retention::expiry_notes(&source, &meta));
         outcome.notes.extend(args.finish.then(|| note_absent_groups(&source, &meta)).flatten());
+        outcome.notes.extend(args.finish.then(|| note_no_queries(&source)).flatten());
         is_complete &= outcome.print();
         metadata.merge(outcome);
     } else if is_online {

@@ -106,13 +106,14 @@ impl Schema {
             };
             let source_end = source_ahead_ns.map(|ns| run.last_run.saturating_add(ns));
             if let Some(newest) = newest.filter(|it| source_end.is_none_or(|end| !it.may_exist_at(end)))
-                && newest.skip(&mut entry)
+                && let resume_at = newest.resume_at(source_end.is_some())
+                && newest.skip_to(resume_at, &mut entry)
             {
                 outcome.notes.push(format!(
-                    "{description} does not compute the windows up to {}, because its target has results; \
+                    "{description} does not compute the windows before {}, because its target has results; \
                      its regular runs still recompute the recent ones; use SELECT INTO for any that are \
                      missing",
-                    time(newest.window.start)
+                    time(resume_at)
                 ));
             }
             backlog.remove(database, query);
@@ -167,10 +168,15 @@ impl NewestResult {
         time >= if self.every < self.interval { self.window.start } else { self.window.end }
     }
 
-    /// Advances `entry` past this result, which may come from points that the source lacks. Returns whether
-    /// that skips any window.
-    fn skip(self, entry: &mut Entry) -> bool {
-        let (before, next_window, now) = (entry.clone(), self.window.end, now_ns());
+    /// Returns the start of the first window to compute. The result is kept, because it may come from points
+    /// that the source lacks, unless it was forwarded by InfluxDB while its window may have been open.
+    fn resume_at(self, is_forwarded: bool) -> i64 {
+        if is_forwarded && self.every < self.interval { self.window.start } else { self.window.end }
+    }
+
+    /// Advances `entry` to `next_window`. Returns whether that skips any window.
+    fn skip_to(self, next_window: i64, entry: &mut Entry) -> bool {
+        let (before, now) = (entry.clone(), now_ns());
         // The next run must not reach back to the result.
         entry.last_run =
             entry.last_run.max(next_window.saturating_add(self.look_back - self.interval).min(now));
