@@ -38,6 +38,8 @@ LOAD_INTERVAL = 0.02
 LOAD_START_SECONDS = START_SECONDS + (GROUPS + ROUNDS) * 3600
 # Requests per round, with and without a backup. Five of them are slower than the p99.
 LOAD_REQUESTS = 500
+# A file system that is mounted with `discard` stalls writes for a moment after large files are deleted.
+DISCARD_SECONDS = 3
 
 
 class Cost(NamedTuple):
@@ -61,6 +63,12 @@ def run(directory: Path, *command: str | Path) -> Cost:
         check=True,
     )
     return Cost(time.monotonic() - begun, int(usage.read_text()) / 1024)
+
+
+def remove_and_settle(directory: Path) -> None:
+    shutil.rmtree(directory)
+    os.sync()
+    time.sleep(DISCARD_SECONDS)
 
 
 def evict_from_page_cache(directory: Path) -> None:
@@ -104,7 +112,7 @@ class Benchmark:
 
     def remove_repository(self) -> None:
         if self.repository.exists():
-            shutil.rmtree(self.repository)
+            remove_and_settle(self.repository)
 
     def full_backup(self) -> Cost:
         self.remove_repository()
@@ -114,7 +122,7 @@ class Benchmark:
     def copy(self, script: str) -> Cost:
         copy = self.directory / "copy"
         cost = run(self.directory, "sh", "-c", script, "sh", self.node.directory / "data", copy)
-        shutil.rmtree(copy)
+        remove_and_settle(copy)
         return cost
 
     def measure_full(self) -> Cost:
@@ -167,7 +175,6 @@ class Benchmark:
         busy, quiet = [], []
         for _ in range(ROUNDS):
             self.remove_repository()
-            os.sync()
             quiet.append(p99_ms(self.write_for(LOAD_REQUESTS)))
             busy.append(p99_ms(self.write_during_backups()))
             log(f"write p99 {busy[-1]:.2f} ms during backups, {quiet[-1]:.2f} ms without")
@@ -183,7 +190,6 @@ class Benchmark:
         latencies: list[float] = []
         while len(latencies) < LOAD_REQUESTS:
             self.remove_repository()
-            os.sync()
             with subprocess.Popen(self.backup, stdout=subprocess.DEVNULL) as backup:
                 latencies += self.write_while(partial(is_running, backup))
             if backup.returncode != 0:
