@@ -304,6 +304,31 @@ impl Connection {
         read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
     }
 
+    /// Sends a request without a body and returns the JSON response. `path` has no leading slash. Any status
+    /// other than 200 is [`RequestError::Rejected`], and so is a response that is not JSON.
+    pub fn request_json(
+        &self,
+        method: &str,
+        path: &str,
+        parameters: &[(&str, &str)],
+    ) -> Result<serde_json::Value, RequestError> {
+        // Without a body of known length, a POST would use chunked encoding.
+        let body = (method == "POST").then_some((&[][..], OCTET_STREAM));
+        let response = self.send(method, path, parameters, body, None)?;
+        let status = response.status().as_u16();
+        let rejected = |message, body| RequestError::Rejected { status, message, body, retry_after: None };
+        if status != 200 {
+            let body = read_error_body(response);
+            return Err(rejected(error_message(&body), body));
+        }
+        let mut bytes = Vec::new();
+        let read = response.into_body().into_reader().read_to_end(&mut bytes);
+        read.map_err(|error| self.convert_error(&error.into()))?;
+        serde_json::from_slice(&bytes).map_err(|error| {
+            rejected(format!("the response is not JSON: {error}"), String::from_utf8_lossy(&bytes).into())
+        })
+    }
+
     fn send(
         &self,
         method: &str,
