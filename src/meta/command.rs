@@ -140,6 +140,16 @@ pub enum Command {
         id: NodeId,
         now: i64,
     },
+    /// Like `RemoveUnreachableNode`, but replaces the shards that only this node has with empty ones, which
+    /// go to `successors` in turn. Fails if the owners of such a shard have changed after `accepted_index`,
+    /// the metadata index at which the operator accepted the loss. `version` is as in `Drop`.
+    AbandonNode {
+        id: NodeId,
+        accepted_index: u64,
+        successors: Vec<NodeId>,
+        version: Version,
+        now: i64,
+    },
     /// Adds owners to under-replicated shards. The new owners start in the `Joining` state and copy the
     /// existing data. Nodes in `unreachable` are not chosen.
     AddOwners {

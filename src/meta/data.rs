@@ -418,6 +418,16 @@ impl ClusterMeta {
     }
 }
 
+impl NodeInfo {
+    /// Returns whether `host` is one of the node's addresses, with or without the port.
+    pub fn has_address(&self, host: &str) -> bool {
+        [&self.tcp_address, &self.http_address].into_iter().any(|address| {
+            address == host
+                || address.rsplit_once(':').is_some_and(|(name, _)| !name.is_empty() && name == host)
+        })
+    }
+}
+
 impl DatabaseInfo {
     /// Returns the named retention policy, or the default one if `name` is empty.
     #[inline]
@@ -515,6 +525,11 @@ impl ShardInfo {
     /// longer serves queries.
     pub fn has_copy_besides(&self, node: NodeId) -> bool {
         self.owners.iter().any(|owner| owner.node != node && owner.state != OwnerState::Joining)
+    }
+
+    /// Returns whether `node` is an owner, and no other has a full copy.
+    pub fn is_only_on(&self, node: NodeId) -> bool {
+        self.has_replica_on(node) && !self.has_copy_besides(node)
     }
 
     /// Returns whether any owner is joining or leaving.

@@ -43,6 +43,8 @@ pub enum LossCause {
     RemovedNode,
     DroppedHints,
     CorruptFile,
+    /// The node was removed with the only replica.
+    LostShard,
 }
 
 impl LossCause {
@@ -56,6 +58,7 @@ impl LossCause {
             Self::RemovedNode => "removed node",
             Self::DroppedHints => "dropped hints",
             Self::CorruptFile => "corrupt file",
+            Self::LostShard => "lost shard",
         }
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! A rejected command may leave the state partly modified, so the caller must apply it to a copy.
 
+mod abandon;
 mod access;
 mod losses;
 mod membership;
@@ -117,6 +118,10 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
             close_deletes_before_last_removal(meta, *id)?;
             losses::report_node(meta, *id, crate::LossCause::RemovedNode, *now);
             owners::remove_node(meta, *id)
+        }
+        Command::AbandonNode { id, accepted_index, successors, now, .. } => {
+            close_deletes_before_last_removal(meta, *id)?;
+            abandon::abandon_node(meta, *id, *accepted_index, successors, *now)
         }
         Command::FinishCopy { group, shard, node } => Ok(owners::finish_copy(meta, *group, *shard, *node)),
         Command::DropReplica { group, shard, node } => {

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use tidemark_engine::model::{ShardId, TimeRange, Version};
+use tidemark_engine::model::{NodeId, ShardId, TimeRange, Version};
 
 use super::for_each_live_group;
 use crate::command::{Command, DropTarget};
@@ -45,6 +45,7 @@ pub(super) fn of_command(meta: &ClusterMeta, command: &Command) -> Vec<Removal> 
             }
             DropTarget::Shard { id, .. } => Vec::from_iter(of_shard(meta, *version, *id)),
         },
+        Command::AbandonNode { id, version, .. } => of_only_replicas(meta, *version, *id),
         _ => Vec::new(),
     }
 }
@@ -131,6 +132,16 @@ fn of_shard(meta: &ClusterMeta, version: Version, id: ShardId) -> Option<Removal
         let group = policy.live_groups().find(|group| group.shards.iter().any(|shard| shard.id == id))?;
         Some(of_drop(database, policy, group.range(), version))
     })
+}
+
+fn of_only_replicas(meta: &ClusterMeta, version: Version, node: NodeId) -> Vec<Removal> {
+    let removals = policies(meta).filter_map(|(database, policy)| {
+        let groups =
+            || policy.live_groups().filter(|group| group.shards.iter().any(|it| it.is_only_on(node)));
+        let time = TimeRange::new(groups().next()?.start, groups().last()?.end);
+        Some(of_drop(database, policy, time, version))
+    });
+    removals.collect()
 }
 
 fn of_drop(database: &str, policy: &RetentionPolicyInfo, time: TimeRange, version: Version) -> Removal {

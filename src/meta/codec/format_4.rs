@@ -63,6 +63,7 @@ binary_enum!(LossCause {
     4 => RemovedNode,
     5 => DroppedHints,
     6 => CorruptFile,
+    7 => LostShard,
 });
 
 impl BinaryCodec for DropTarget {

@@ -233,6 +233,7 @@ binary_command! {
     61 => RecordContinuousQueryProgress { runs },
     62 => RecordBackup { now },
     63 => CreateContinuousQueryAt { database, name, query, now },
+    64 => AbandonNode { id, accepted_index, successors, version, now },
 }
 
 #[cfg(test)]
