@@ -23,12 +23,11 @@ fn main() -> ExitCode {
         Request::Command { name, command } => execute(command).map_err(|error| format!("{name}: {error}")),
         Request::Help(text) => {
             out!("{text}");
-            Ok(true)
+            Ok(ExitCode::SUCCESS)
         }
     });
     match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+        Ok(code) => code,
         Err(error) => {
             errln!("{error}");
             ExitCode::FAILURE
@@ -36,9 +35,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs a command. Returns `false` if it finished, but has reported missing or corrupt data.
-fn execute(command: Command) -> Result<bool, String> {
-    match command {
+/// Runs a command. It fails without an error if it finished, but has reported missing or corrupt data.
+fn execute(command: Command) -> Result<ExitCode, String> {
+    let is_complete = match command {
+        Command::ClusterStatus(args) => return tidemark_tools::cluster::status(&args),
+        Command::ClusterCanStop(args) => return tidemark_tools::cluster::can_stop(&args),
+        Command::ClusterRemove(args) => return tidemark_tools::cluster::remove(&args),
         Command::Run(args) => run(args).map(|()| true),
         Command::Config(args) => print_config(&args).map(|()| true),
         Command::Backup(args) => tidemark_tools::backup(&args),
@@ -55,7 +57,8 @@ fn execute(command: Command) -> Result<bool, String> {
             outln!("serves the interface of InfluxDB v{INFLUXDB_VERSION}");
             Ok(true)
         }
-    }
+    }?;
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn run(args: RunArgs) -> Result<(), String> {

@@ -15,6 +15,7 @@
 pub mod print;
 
 mod backup;
+mod cluster;
 #[cfg(test)]
 mod generate;
 mod go_flags;

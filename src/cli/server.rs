@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
 
 pub use crate::backup::{BackupArgs, ListArgs, PruneArgs, RestoreArgs, VerifyArgs};
+pub use crate::cluster::{ClusterArgs, NodeArgs, RemoveArgs};
 use crate::go_flags::{self, Stop, redact};
 use crate::help::Page;
 
@@ -31,6 +32,24 @@ pub enum Command {
     Run(RunArgs),
     /// Print the effective configuration.
     Config(ConfigArgs),
+    /// Show the nodes of a cluster and the state of its shards.
+    ///
+    /// The exit code is 0 if the cluster has a leader, every node works and every shard is fully replicated.
+    /// Otherwise it is 2, or 1 if the command fails.
+    #[command(name = "cluster status")]
+    ClusterStatus(ClusterArgs),
+    /// Check whether a node can be stopped now.
+    ///
+    /// The exit code is 0 if the other nodes keep the voter majority and enough current replicas of its
+    /// shards. Otherwise it is 2, or 1 if the command fails. Check and stop one node at a time.
+    #[command(name = "cluster can-stop")]
+    ClusterCanStop(NodeArgs),
+    /// Remove a stopped or dead node from the cluster for good.
+    ///
+    /// If that would lose data, it lists the shards and exits with code 2, unless `-force` is given. The exit
+    /// code is 1 if the command fails.
+    #[command(name = "cluster remove")]
+    ClusterRemove(RemoveArgs),
     /// Back up a running server or cluster to a repository.
     ///
     /// Each run adds a snapshot with every write that was acknowledged before it started, and downloads only
@@ -304,6 +323,16 @@ pub fn parse(arguments: &[String]) -> Result<Request, String> {
             (name, &help_flag[..])
         }
         [first, second, ..] if let Some(name) = find_two_words(first, second) => (name, &arguments[2..]),
+        ["help", "cluster"] | ["cluster", "-h" | "-help" | "--help"] => {
+            return Ok(Request::Help(Page::new("tidemarkd", &program).to_text()));
+        }
+        ["cluster", ..] => {
+            let names = program.get_subcommands().filter_map(|it| it.get_name().strip_prefix("cluster "));
+            return Err(format!(
+                "cluster: the next word must be one of: {}",
+                Vec::from_iter(names).join(", ")
+            ));
+        }
         ["help", topic, ..] if !topic.starts_with('-') => (topic, &help_flag[..]),
         ["help" | "-h" | "-help" | "--help", ..] => {
             return Ok(Request::Help(Page::new("tidemarkd", &program).to_text()));

@@ -7,10 +7,12 @@
 //! | [`replication`] | Applies remote writes and tracks each replica's progress | `rpc` |
 //! | [`repair`] | Copies shard files between replicas | `rpc`, `replication` |
 //! | [`handoff`] | Stores and replays the writes that a replica missed | `rpc`, `replication`, `repair` |
+//! | [`admin`] | Implements the operator's commands | `rpc` |
 //!
 //! This layer must not know about statements, client protocols or the write and read coordinators. It
 //! provides RPC handlers, but `server::rpc_dispatch` decides which one serves each method.
 
+pub(crate) mod admin;
 pub(crate) mod handoff;
 pub(crate) mod meta;
 pub(crate) mod repair;

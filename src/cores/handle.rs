@@ -23,6 +23,7 @@ use super::admission::Admission;
 use super::calls::{PendingReply, RunToCompletion};
 use super::cancellation::CancelledWork;
 use super::clock::Clock;
+use super::copies::CopyProgress;
 use super::counters::{self, Counters};
 use super::file_request::RepairRequest;
 use super::in_flight::InFlightWrites;
@@ -80,6 +81,7 @@ struct Inner {
     recovered_until: Cell<u64>,
     in_flight: InFlightWrites,
     lagging: LaggingReplicas,
+    copies: RefCell<BTreeMap<ShardId, CopyProgress>>,
     repair_requests: RefCell<BTreeMap<ShardId, RepairRequest>>,
     progress: RefCell<Rc<ClusterProgress>>,
     progress_resumed_ns: Cell<Option<u64>>,
@@ -117,6 +119,7 @@ impl Cores {
             recovered_until: Cell::default(),
             in_flight: InFlightWrites::default(),
             lagging: LaggingReplicas::new(endpoint.gauges.lagging_replicas.clone(), endpoint.core),
+            copies: RefCell::default(),
             repair_requests: RefCell::default(),
             progress: RefCell::default(),
             progress_resumed_ns: Cell::new(None),
@@ -237,6 +240,11 @@ impl Cores {
     /// replicated.
     pub(crate) fn in_flight(&self) -> &InFlightWrites {
         &self.0.in_flight
+    }
+
+    /// Returns the running copies of shards to this node. Only core 0 has any.
+    pub(crate) fn copies(&self) -> &RefCell<BTreeMap<ShardId, CopyProgress>> {
+        &self.0.copies
     }
 
     /// Returns the repairs that anti-entropy has asked this node for. Only core 0 has any.

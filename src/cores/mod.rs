@@ -15,6 +15,7 @@ mod calls;
 mod cancellation;
 mod client;
 mod clock;
+mod copies;
 pub(crate) mod counters;
 mod file_request;
 mod handle;
@@ -31,6 +32,7 @@ mod scans;
 pub mod serve;
 pub mod start;
 
+pub use copies::CopyProgress;
 pub use counters::{CoreStats, CounterValues, Counters};
 pub use file_request::{FileRequest, RepairRequest};
 pub use handle::Cores;

@@ -9,10 +9,11 @@ use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef, TimeRan
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
-use tidemark_meta::{ClusterMeta, Command, MetaError, Outcome};
+use tidemark_meta::{ClusterMeta, Command, MetaError, Outcome, RaftStatus};
 use tidemark_query::Reject;
 use tidemark_runtime::Priority;
 
+use super::copies::CopyProgress;
 use super::counters::CoreStats;
 use super::file_request::FileRequest;
 use super::lagging::{Lag, Replica};
@@ -54,6 +55,8 @@ pub enum CoreRequest {
     Propose(Command),
     /// Returns the metadata leader. Core 0 only.
     Leader,
+    /// Returns the state of Raft and the running copies. Core 0 only.
+    ClusterActivity,
     /// Waits, up to a timeout, for the local metadata to catch up with the leader's. Core 0 only.
     CatchUp,
     /// Waits until the given nodes have applied this metadata index or lost their leases. Core 0 only.
@@ -255,6 +258,7 @@ pub enum CoreReply {
     Schema(Result<SchemaQueryReply, Error>),
     Proposed(Result<Outcome, MetaError>),
     Leader(Option<NodeId>),
+    ClusterActivity(RaftStatus, Vec<CopyProgress>),
     LeasesAwaited(Result<(), MetaError>),
     ReplicationReport(Option<CoreReport>),
     LaggingReplicas(Vec<(Replica, Lag)>),
@@ -285,6 +289,7 @@ impl CoreRequest {
             | Self::ForgetMeasurement { .. }
             | Self::Propose(_)
             | Self::Leader
+            | Self::ClusterActivity
             | Self::CatchUp
             | Self::WaitForLeases(..)
             | Self::InstallMetadata(_)

@@ -9,6 +9,7 @@
 
 mod access_log;
 pub(crate) mod auth;
+mod cluster;
 mod console;
 mod continuous_query;
 mod credentials;

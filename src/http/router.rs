@@ -37,6 +37,9 @@ enum Route {
     PrometheusWrite,
     PrometheusRead,
     Transfer,
+    ClusterStatus,
+    CanStop,
+    RemoveNode,
     FluxUnsupported,
     V2Unsupported,
     Console,
@@ -44,7 +47,7 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 27] = [
+const ROUTES: [(&str, &[Method], Route); 30] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -69,6 +72,9 @@ const ROUTES: [(&str, &[Method], Route); 27] = [
     ("/health", &[Method::GET, Method::HEAD], Route::Health),
     ("/ready", &[Method::GET, Method::HEAD], Route::Ready),
     ("/metrics", &[Method::GET], Route::Metrics),
+    ("/cluster/status", &[Method::GET], Route::ClusterStatus),
+    ("/cluster/can-stop", &[Method::GET], Route::CanStop),
+    ("/cluster/remove", &[Method::GET, Method::POST], Route::RemoveNode),
     ("/debug/vars", &[Method::GET], Route::DebugVars),
     ("/debug/requests", &[Method::GET], Route::DebugRequests),
     ("/debug/vars/", &[Method::GET], Route::DebugVars),
@@ -223,6 +229,9 @@ impl Http {
             Route::Console => self.console_file(head),
             Route::ConsoleApi => self.console_api(head, body).await,
             Route::Transfer => self.transfer(head, body).await,
+            Route::ClusterStatus => self.cluster_status(head).await,
+            Route::CanStop => self.can_stop(head).await,
+            Route::RemoveNode => self.remove_node(head).await,
             Route::FluxUnsupported => Err(ApiError::forbidden(
                 "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",
             )),

@@ -77,7 +77,7 @@ impl fmt::Display for MetaError {
             Self::OnlyReplica { node, shards, first_shard: first } => write!(
                 f,
                 "node {node} has the only replica of {shards} shards, including shard {first}; list \
-                 them with SHOW SHARDS, or use DROP SHARD to discard their data"
+                 them with SHOW SHARDS, and discard their data with DROP SHARD or `tidemarkd cluster remove`"
             ),
             Self::DeletePending(node) => {
                 write!(f, "node {node} is still applying a delete that it missed; try again shortly")

@@ -9,6 +9,7 @@
 //! This crate must not know about sockets, messaging between cores, stored points or query execution. It
 //! reaches other nodes only through [`RaftTransport`].
 
+pub mod admin;
 pub mod apply;
 mod backup_point;
 pub mod codec;
@@ -23,7 +24,9 @@ mod shard_group;
 pub mod store;
 mod view;
 
-pub use self::raft::{Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftTransport};
+pub use self::raft::{
+    Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftStatus, RaftTransport,
+};
 pub use backup_point::BackupPoint;
 pub use command::{
     Command, DataDirectory, DropTarget, GroupPlan, NewOwner, Outcome, Registration, RetentionPolicyChange,

@@ -17,7 +17,7 @@ use crate::cluster::meta::{apply_barrier, clock_sync, membership};
 use crate::cluster::repair::{backup_source, shard_files};
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::replication::{field_types, status};
-use crate::cluster::{Responder, RpcError, RpcMethod, Service};
+use crate::cluster::{Responder, RpcError, RpcMethod, Service, admin};
 use crate::cores::Cores;
 use crate::statement::executor::Executor;
 
@@ -117,6 +117,7 @@ impl RpcDispatcher {
             RpcMethod::RegisterFields => data()?.replica.register_fields(&body).await,
             RpcMethod::KnownFields => field_types::serve_known_fields(&data()?.cores, &body).await,
             RpcMethod::ReplicationStatus => status::serve(&data()?.cores, from, &body).await,
+            RpcMethod::NodeReport => admin::report::serve(&data()?.cores).await,
             RpcMethod::ShardFiles => shard_files::serve(&data()?.cores, &body).await,
             RpcMethod::ImportFiles => backup_source::serve(&data()?.cores, &body).await,
 

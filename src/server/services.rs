@@ -18,6 +18,7 @@ use tidemark_net::socket::uring::SocketConnector;
 use tidemark_runtime::Priority;
 
 use crate::auth::credentials::Credentials;
+use crate::cluster::admin::single_replica;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
 use crate::cluster::meta::membership;
 use crate::cluster::repair::{placement, reconcile};
@@ -176,6 +177,7 @@ impl Services {
                 retention::run(cores.clone(), config.retention.check_interval.std()),
             );
         }
+        runtime.spawn(Priority::Background, single_replica::log_warnings(cores.view().clone()));
         if config.shard_precreation.enabled {
             let precreation = &config.shard_precreation;
             let (interval, advance) = (precreation.check_interval.std(), precreation.advance_period.std());

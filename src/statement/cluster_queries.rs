@@ -235,7 +235,7 @@ impl ClusterQueries {
         let mut others: Vec<&NodeInfo> = meta.nodes.iter().filter(|node| node.id != local_node).collect();
         let is_local = |host: &str| {
             local_names.contains(&host)
-                || meta.nodes.iter().any(|node| node.id == local_node && matches_host(node, host))
+                || meta.nodes.iter().any(|node| node.id == local_node && node.has_address(host))
         };
         let mut outcome = KillOutcome::Unknown;
         if host.is_none_or(is_local) {
@@ -243,7 +243,7 @@ impl ClusterQueries {
         }
         if outcome == KillOutcome::Unknown && !others.is_empty() {
             match host {
-                Some(host) => others.retain(|node| matches_host(node, host)),
+                Some(host) => others.retain(|node| node.has_address(host)),
                 None => others = self.nodes_running_query(others, id).await,
             }
             outcome = match &others[..] {
@@ -293,13 +293,6 @@ pub(crate) fn display_address(node: &NodeInfo) -> &str {
     if node.tcp_address.is_empty() { &node.http_address } else { &node.tcp_address }
 }
 
-/// Returns whether `host` is one of the node's addresses, with or without the port.
-fn matches_host(node: &NodeInfo, host: &str) -> bool {
-    [&node.tcp_address, &node.http_address].into_iter().any(|address| {
-        address == host || address.rsplit_once(':').is_some_and(|(name, _)| !name.is_empty() && name == host)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -315,10 +308,10 @@ mod tests {
             cores: 1,
         };
         for host in ["two", "two:8088", "10.0.0.2", "10.0.0.2:8086"] {
-            assert!(matches_host(&node, host), "{host}");
+            assert!(node.has_address(host), "{host}");
         }
         for host in ["", "tw", "two:8086", "10.0.0"] {
-            assert!(!matches_host(&node, host), "{host}");
+            assert!(!node.has_address(host), "{host}");
         }
     }
 

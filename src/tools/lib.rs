@@ -6,6 +6,7 @@
 //!
 //! ```text
 //! backup/      backup and its subcommands
+//! cluster/     cluster status, can-stop and remove
 //! restore/     restore
 //! import/      import-influxdb
 //! export/      export-influxdb
@@ -20,6 +21,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod backup;
+pub mod cluster;
 mod common;
 mod export;
 mod import;

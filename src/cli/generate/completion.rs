@@ -83,14 +83,23 @@ fn words_function(programs: &[Program]) -> String {
     text += WORDS_HEADER;
     for program in programs {
         let names: Vec<&str> = program.definition.get_subcommands().map(Command::get_name).collect();
-        let first_words: Vec<&str> = names.iter().copied().filter(|name| !name.contains(' ')).collect();
+        let mut first_words: Vec<&str> = names.iter().filter_map(|name| name.split(' ').next()).collect();
+        first_words.dedup();
+        let second_words = |first: &str| {
+            Vec::from_iter(names.iter().filter_map(|name| name.strip_prefix(first)?.strip_prefix(' ')))
+        };
         text += &cases(program.name(), &program.definition, &first_words);
+        // Some first words are not commands by themselves.
+        for word in first_words.iter().filter(|word| !names.contains(word)) {
+            text += &cases(&format!("{} {word}", program.name()), &program.definition, &second_words(word));
+        }
         for command in program.definition.get_subcommands() {
             let context = format!("{} {}", program.name(), command.get_name());
-            let second_words =
-                names.iter().filter_map(|name| name.strip_prefix(command.get_name())?.strip_prefix(' '));
-            let subcommands: Vec<&str> =
-                command.get_subcommands().map(Command::get_name).chain(second_words).collect();
+            let subcommands: Vec<&str> = command
+                .get_subcommands()
+                .map(Command::get_name)
+                .chain(second_words(command.get_name()))
+                .collect();
             text += &match command.get_name() {
                 "help" => cases(&context, &program.definition, &first_words),
                 _ => cases(&context, command, &subcommands),
@@ -140,6 +149,8 @@ fn bash_completes_single_dash_flags() {
     check("tidemarkd backup -password -", "");
     check("tidemarkd backup pr", "prune");
     check("tidemarkd backup prune -keep-d", "-keep-daily");
+    check("tidemarkd cl", "cluster");
+    check("tidemarkd cluster c", "can-stop");
     check("tidemarkd help ba", "backup");
     check("tidemarkd inspect -db d ve", "verify");
     check("tidemarkd inspect verify ve", "");

@@ -16,7 +16,7 @@ use tidemark_runtime::Runtime;
 
 use super::shard_files::{ReplicaError, ShardFilesOp, call_owner, local_core};
 use crate::cluster::{NodeState, Nodes};
-use crate::cores::{Cores, FileRequest};
+use crate::cores::{CopyProgress, Cores, FileRequest};
 
 /// The size of a chunk, and the pause after each one, which leaves capacity for client traffic.
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -148,6 +148,7 @@ impl<'a> SourceReplica<'a> {
             Ok(before) => work(before).await,
             Err(malformed) => Err(malformed.0.to_owned()),
         };
+        self.cores.copies().borrow_mut().remove(&self.shard.shard);
         let uploads = if result.is_ok() { Vec::new() } else { self.uploads.take() };
         self.run_locally(FileRequest::EndRepair { shard: self.shard, uploads }).await?;
         result
@@ -203,6 +204,13 @@ impl<'a> SourceReplica<'a> {
         let runtime = self.cores.runtime();
         let (started_ns, is_reachable) =
             (runtime.monotonic_ns(), || self.nodes.state(self.node) != NodeState::Unreachable);
+        let publish = |fetched_bytes| {
+            let (shard, elapsed_ns) = (shard.shard, runtime.monotonic_ns() - started_ns);
+            let progress =
+                CopyProgress { shard, source: self.node, bytes: needed, fetched_bytes, elapsed_ns };
+            self.cores.copies().borrow_mut().insert(shard, progress);
+        };
+        publish(0);
         for file in &manifest.files {
             let name = upload_id(self.index, file.id);
             self.uploads.borrow_mut().push(name);
@@ -232,6 +240,7 @@ impl<'a> SourceReplica<'a> {
                 let request = FileRequest::Put { shard, name, offset, bytes };
                 self.run_locally(request).await?;
                 offset += length;
+                publish(fetched_bytes + offset);
                 runtime.sleep(CHUNK_PAUSE).await;
             }
             fetched_bytes += file.bytes;

@@ -49,10 +49,12 @@ pub enum RpcMethod {
     /// Forwards to another node a request that is normally sent between cores and has no method of its own,
     /// such as listing queries or statistics.
     Core,
+    /// Returns the state of the node, for the cluster commands.
+    NodeReport,
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 21] = [
+    pub(crate) const ALL: [Self; 22] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -74,6 +76,7 @@ impl RpcMethod {
         Self::Scan,
         Self::Schema,
         Self::Core,
+        Self::NodeReport,
     ];
 
     pub fn number(self) -> u16 {
@@ -99,6 +102,7 @@ impl RpcMethod {
             Self::Scan => 0x201,
             Self::Schema => 0x202,
             Self::Core => 0x203,
+            Self::NodeReport => 0x204,
         }
     }
 
@@ -122,6 +126,7 @@ impl RpcMethod {
             | Self::RegisterFields
             | Self::ReplicationStatus
             | Self::KnownFields
+            | Self::NodeReport
             | Self::Core => Priority::Control,
             Self::Write | Self::Delete | Self::ImportFiles => Priority::Ingest,
             Self::ShardFiles | Self::Scan | Self::Schema => Priority::Query,
@@ -143,6 +148,7 @@ impl RpcMethod {
                 | Self::ShardFiles
                 | Self::Scan
                 | Self::Schema
+                | Self::NodeReport
         )
     }
 }

@@ -113,6 +113,11 @@ impl<D: Disk> Server<D> {
                 let local_node = NodeId(self.cores.node());
                 CoreReply::Leader(self.meta_store.as_ref().and_then(|meta| meta.leader_node(local_node)))
             }
+            CoreRequest::ClusterActivity => {
+                let raft = self.meta_store.as_ref().map(|meta| meta.status(NodeId(self.cores.node())));
+                let copies = self.cores.copies().borrow().values().copied().collect();
+                CoreReply::ClusterActivity(raft.unwrap_or_default(), copies)
+            }
             CoreRequest::CatchUp => {
                 self.catch_up().await;
                 CoreReply::Done(Ok(()))

@@ -656,6 +656,9 @@ impl<D: Disk> Driver<D> {
         }
         self.shared.leader.set(leader);
         self.shared.is_single_node.set(self.is_single_node());
+        if *self.shared.configuration.borrow() != self.members {
+            self.shared.configuration.replace(self.members.clone());
+        }
         self.shared.voters.set(stable_voters(&self.members, &self.state_machine));
     }
 }

@@ -16,6 +16,7 @@ mod reads;
 mod recovery;
 mod rollback;
 pub(crate) mod state_machine;
+mod status;
 mod survey;
 
 use std::cell::{Cell, RefCell};
@@ -23,6 +24,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::raft::eraftpb::ConfState;
 use tidemark_engine::disk::Disk;
 use tidemark_engine::journal::ReplayReport;
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, binary};
@@ -36,6 +38,7 @@ use super::store::{StartMode, Store};
 use super::{ClusterMeta, Command, MetaError, Outcome};
 use driver::{Driver, Input};
 use recovery::Recovery;
+pub use status::RaftStatus;
 
 /// Delay between attempts to get the read index from the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -138,6 +141,8 @@ struct Shared {
     is_single_node: Cell<bool>,
     /// See [`MetaStore::voters`].
     voters: Cell<usize>,
+    /// The Raft configuration that this node has applied.
+    configuration: RefCell<ConfState>,
     fatal_error: RefCell<Option<Error>>,
     /// Raised when `fatal_error` is set.
     failed: Signal,
@@ -174,6 +179,7 @@ impl MetaStore {
             leader: Cell::new(Leader::Unknown),
             is_single_node: Cell::new(false),
             voters: Cell::new(0),
+            configuration: RefCell::default(),
             fatal_error: RefCell::default(),
             failed: Signal::new(),
             grants: RefCell::new(Grants::new(runtime.monotonic_ns())),

@@ -6,6 +6,7 @@ use tidemark_cli::{errln, outln};
 use tidemark_engine::model::TimeRange;
 
 use crate::Result;
+use crate::common::table::print_table;
 use crate::common::units::{format_size, format_time};
 use crate::repository::Repository;
 use crate::repository::snapshot::Snapshot;
@@ -59,14 +60,4 @@ fn to_json(snapshot: &Snapshot) -> Value {
         "complete": snapshot.is_complete(),
         "bytes": snapshot.bytes(),
     })
-}
-
-fn print_table<const N: usize>(rows: &[[String; N]]) {
-    let widths: [usize; N] =
-        std::array::from_fn(|at| rows.iter().map(|row| row[at].len()).max().unwrap_or(0));
-    for row in rows {
-        let cells: Vec<String> =
-            row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        outln!("{}", cells.join("  ").trim_end());
-    }
 }

@@ -10,7 +10,7 @@ const RPC_PORT: u32 = 8088;
 const BAD_CERTIFICATE: &str = "invalid peer certificate";
 
 /// Explains why the server did not respond to the first request.
-pub(super) fn explain_unreachable(target: &Target, failure: &RequestError) -> String {
+pub(crate) fn explain_unreachable(target: &Target, failure: &RequestError) -> String {
     let (url, cause) = (target.address.url(), failure.to_string());
     if target.unix.is_some() {
         return format!("lost the connection to the temporary server: {cause}");
@@ -36,7 +36,7 @@ pub(super) fn explain_unreachable(target: &Target, failure: &RequestError) -> St
 
 /// Explains a response to the first request that shows a wrong server, scheme or user. Returns `None` for
 /// other failures. `version` is the InfluxDB version that the server reported in response to a ping.
-pub(super) fn explain_refusal(
+pub(crate) fn explain_refusal(
     target: &Target,
     version: Option<&str>,
     failure: &RequestError,

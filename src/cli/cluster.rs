@@ -1,0 +1,37 @@
+//! The flags of `tidemarkd cluster`.
+
+use clap::Args;
+
+use crate::server::Login;
+
+#[derive(Debug, PartialEq, Args)]
+pub struct ClusterArgs {
+    /// HTTP address of any node, or several separated by commas. Default: `127.0.0.1:8086`.
+    #[arg(long, value_name = "HOST:PORT,...", default_value = "")]
+    pub host: String,
+    #[command(flatten)]
+    pub login: Login,
+    /// Print the result as JSON.
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct NodeArgs {
+    /// The id, host name or address of the node, as `cluster status` lists it.
+    pub node: String,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+}
+
+#[derive(Debug, PartialEq, Args)]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    pub target: NodeArgs,
+    /// Remove the node even if that loses data.
+    #[arg(long)]
+    pub force: bool,
+    /// List what would be lost, and change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+}

@@ -1,0 +1,18 @@
+//! The server's side of `tidemarkd cluster`. Each command collects a [`report`] from every node, and decides
+//! from that [`overview`]. A replica or a vote counts only if its own node has just confirmed it.
+
+pub(crate) mod can_stop;
+pub(crate) mod overview;
+pub(crate) mod remove;
+pub(crate) mod report;
+pub(crate) mod single_replica;
+pub(crate) mod status;
+
+#[cfg(test)]
+mod tests;
+
+/// The server's own statistics. They have one replica by default, which must not block every command.
+const STATISTICS_DATABASE: &str = "_internal";
+
+/// The number of shards to examine without yielding.
+const SHARDS_PER_YIELD: usize = 1_024;

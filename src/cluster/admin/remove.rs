@@ -1,0 +1,73 @@
+//! `tidemarkd cluster remove`.
+
+use tidemark_engine::model::NodeId;
+use tidemark_meta::admin::NodeRemoval;
+use tidemark_meta::{Command, MetaError};
+
+use super::overview::Overview;
+use crate::cores::Cores;
+use crate::error::ApiError;
+
+/// Lists what the removal of a dead node would lose. Fails if it cannot be removed at all.
+pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemoval, ApiError> {
+    if overview.reports.contains_key(&node) {
+        return Err(conflict(format!(
+            "node {node} is running; stop it when `tidemarkd cluster can-stop {node}` succeeds, and try again"
+        )));
+    }
+    if let Some((peer, _)) =
+        overview.reports.iter().find(|(_, it)| !it.is_fenced && !it.unreachable.contains(&node))
+    {
+        return Err(conflict(format!(
+            "node {peer} is still in contact with node {node}; if it has just stopped, try again shortly"
+        )));
+    }
+    if overview.raft().leader.is_none() {
+        return Err(conflict("the cluster has no leader; a removal needs a majority of the voters"));
+    }
+    if successors(overview).is_empty() {
+        return Err(conflict("no working data node would remain; start or add one first"));
+    }
+    let (lost, at_risk) = Default::default();
+    let mut removal = NodeRemoval { node: node.0, removed: false, needs_force: false, lost, at_risk };
+    let classify = overview.for_each_shard(|shard| {
+        if shard.info.is_only_on(node) {
+            removal.lost.add(|| shard.describe());
+        } else if shard.info.has_replica_on(node) && shard.current.is_empty() {
+            removal.at_risk.add(|| shard.describe());
+        } else {
+            return;
+        }
+        removal.needs_force |= !shard.is_statistics();
+    });
+    classify.await;
+    Ok(removal)
+}
+
+/// Removes the node. It loses no shard that [`plan`] has not listed for the same `overview`.
+pub(crate) async fn remove(cores: &Cores, overview: &Overview, node: NodeId) -> Result<(), ApiError> {
+    let command = Command::AbandonNode {
+        id: node,
+        accepted_index: overview.meta.index,
+        successors: successors(overview),
+        version: cores.next_version(),
+        now: cores.runtime().wall_ns(),
+    };
+    let explain = |error| match error {
+        MetaError::Unavailable(_) => ApiError::overload(format!(
+            "{error}; node {node} may or may not have been removed, so check `tidemarkd cluster status`"
+        )),
+        error => conflict(error.to_string()),
+    };
+    cores.propose(command).await.map_err(explain)?;
+    cores.wait_for_leases(overview.meta.nodes.iter().map(|node| node.id).collect()).await.map_err(explain)
+}
+
+fn successors(overview: &Overview) -> Vec<NodeId> {
+    let nodes = overview.meta.nodes.iter().filter(|node| node.is_data && overview.working(node.id).is_some());
+    nodes.map(|node| node.id).collect()
+}
+
+fn conflict(text: impl Into<String>) -> ApiError {
+    ApiError::new(409, text)
+}

@@ -1,0 +1,125 @@
+use std::sync::Arc;
+
+use futures_lite::future::block_on;
+use tidemark_engine::model::{NodeId, ShardId};
+use tidemark_meta::apply::apply;
+use tidemark_meta::{ClusterMeta, Command, RaftStatus, RetentionPolicySpec};
+
+use super::can_stop::can_stop;
+use super::overview::Overview;
+use super::remove;
+use super::report::NodeReport;
+use super::status::status;
+use crate::cores::CopyProgress;
+
+/// Builds a cluster with one character per node: up, down, stale or full. All nodes vote, and node 1 leads.
+fn cluster(states: &str, replicas: u32) -> Overview {
+    let (mut meta, nodes) = (ClusterMeta::default(), Vec::from_iter((1..).map(NodeId).zip(states.chars())));
+    let joins = nodes.iter().map(|(id, _)| Command::SetNode {
+        id: *id,
+        http_address: format!("host:{id}"),
+        tcp_address: format!("db{id}:8088"),
+        is_meta: true,
+        is_data: true,
+        cores: 1,
+    });
+    let spec = Some(RetentionPolicySpec { replica_n: Some(replicas), ..Default::default() });
+    let database = Command::CreateDatabase { name: "d".to_owned(), spec, autocreate: true };
+    let group = Command::CreateShardGroup {
+        database: "d".to_owned(),
+        retention_policy: String::new(),
+        timestamp: 0,
+        shards_per_node: 1,
+        unreachable: Vec::new(),
+    };
+    joins.chain([database, group]).for_each(|command| assert!(apply(&mut meta, &command).is_ok()));
+    let voter_sets = vec![nodes.iter().map(|(id, _)| Some(*id)).collect()];
+    let raft = RaftStatus { leader: Some(NodeId(1)), can_vote: true, voter_sets };
+    let report = |state| NodeReport {
+        index: meta.index,
+        raft: raft.clone(),
+        problem: (state == 'f').then(|| "disk full".to_owned()),
+        unreachable: nodes.iter().filter(|(_, state)| *state == 'd').map(|(id, _)| *id).collect(),
+        stale_shards: meta.live_shards().map(|(_, shard)| shard.id).filter(|_| state == 's').collect(),
+        ..NodeReport::default()
+    };
+    let reports = nodes.iter().filter(|(_, state)| *state != 'd').map(|(id, state)| (*id, report(*state)));
+    Overview { reports: reports.collect(), meta: Arc::new(meta) }
+}
+
+fn with_report(mut overview: Overview, node: u64, edit: impl FnOnce(&mut NodeReport)) -> Overview {
+    edit(overview.reports.get_mut(&NodeId(node)).expect("the node is down"));
+    overview
+}
+
+#[track_caller]
+fn check_stop(overview: Overview, reason: &str) {
+    let check = block_on(can_stop(&overview, NodeId(1)));
+    assert!(check.can_stop == reason.is_empty() && check.reasons.concat().contains(reason), "{check:?}");
+}
+
+#[test]
+fn node_can_stop_only_if_the_others_keep_all_quorums() {
+    check_stop(cluster("uuu", 3), "");
+    check_stop(cluster("uuu", 2), "");
+    check_stop(cluster("suu", 3), "");
+    check_stop(cluster("uuuud", 5), "");
+    check_stop(cluster("u", 1), "majority");
+    check_stop(cluster("uud", 3), "majority");
+    check_stop(cluster("uuf", 3), "majority");
+    check_stop(cluster("uuu", 1), "no other replica");
+    check_stop(cluster("uus", 2), "no other current replica");
+    check_stop(cluster("uus", 3), "quorum");
+    check_stop(cluster("uuuud", 3), "quorum");
+    check_stop(with_report(cluster("uuu", 3), 2, |it| it.index = 0), "quorum");
+    check_stop(with_report(cluster("uuu", 3), 2, |it| it.raft.can_vote = false), "majority");
+    check_stop(with_report(cluster("uuu", 3), 2, |it| it.unreachable = vec![NodeId(3)]), "cannot reach");
+    check_stop(with_report(cluster("uuu", 3), 1, |it| it.raft.voter_sets[0][2] = None), "majority");
+    check_stop(
+        with_report(cluster("uuu", 3), 1, |it| it.raft.voter_sets.push(vec![Some(NodeId(1))])),
+        "majority",
+    );
+}
+
+#[test]
+fn status_counts_shards_by_their_current_replicas() {
+    let check = |states, replicas| {
+        let status = block_on(status(&cluster(states, replicas)));
+        (status.leader, status.under_replicated.count, status.unavailable.count, status.problems.len())
+    };
+    assert_eq!(check("uuu", 9), (Some(1), 0, 0, 0));
+    assert_eq!(check("uus", 2), (Some(1), 2, 0, 1));
+    assert_eq!(check("uud", 1), (Some(1), 0, 1, 2));
+    assert_eq!(check("udd", 2), (None, 2, 1, 5));
+}
+
+#[test]
+fn status_estimates_the_rest_of_a_copy() {
+    for (fetched_bytes, expected) in [(0, (100, None)), (25, (75, Some(6))), (200, (0, Some(0)))] {
+        let (shard, source) = (ShardId(1), NodeId(1));
+        let copy = CopyProgress { shard, source, bytes: 100, fetched_bytes, elapsed_ns: 2_000_000_000 };
+        let copies = block_on(status(&with_report(cluster("uu", 2), 2, |it| it.copies.push(copy)))).copies;
+        assert_eq!((copies[0].bytes_left, copies[0].seconds_left), expected);
+    }
+}
+
+#[test]
+fn removal_needs_a_dead_node_and_lists_its_cost() {
+    let plan = |overview| {
+        let plan = block_on(remove::plan(&overview, NodeId(3))).ok()?;
+        Some((plan.lost.count, plan.at_risk.count, plan.needs_force))
+    };
+    assert_eq!(plan(cluster("uud", 2)), Some((0, 0, false)));
+    assert_eq!(plan(cluster("uud", 1)), Some((1, 0, true)));
+    assert_eq!(plan(cluster("usd", 2)), Some((0, 1, true)));
+    assert_eq!(plan(cluster("uuu", 2)), None);
+    assert_eq!(plan(cluster("udd", 2)), None);
+    assert_eq!(plan(with_report(cluster("uud", 2), 2, |it| it.unreachable.clear())), None);
+}
+
+#[test]
+fn node_is_named_by_its_id_or_an_unambiguous_address() {
+    let find = |name| cluster("uuu", 3).find_node(name).ok().map(|node| node.0);
+    assert_eq!(["2", "db2", "db2:8088", "host:2"].map(find), [Some(2); 4]);
+    assert_eq!(["", "4", "db", "host"].map(find), [None; 4]);
+}

@@ -1,0 +1,70 @@
+//! `/cluster/…`: the routes behind `tidemarkd cluster`. They require an administrator.
+
+use std::rc::Rc;
+
+use http::{Method, Response};
+use serde::Serialize;
+use tidemark_net::http1::ResponseBody;
+
+use super::origin::is_cross_site;
+use super::reply::{self, JSON};
+use super::{Head, Http};
+use crate::cluster::admin::overview::Overview;
+use crate::cluster::admin::{can_stop, remove, status};
+use crate::error::ApiError;
+
+type Result<T = Response<ResponseBody>> = std::result::Result<T, ApiError>;
+
+impl Http {
+    pub(crate) async fn cluster_status(self: &Rc<Self>, head: &Head) -> Result {
+        json(&status::status(&self.overview(head).await?).await)
+    }
+
+    pub(crate) async fn can_stop(self: &Rc<Self>, head: &Head) -> Result {
+        let overview = self.overview(head).await?;
+        json(&can_stop::can_stop(&overview, overview.find_node(head.parameters.get("node"))?).await)
+    }
+
+    /// A GET request only lists what would be lost.
+    pub(crate) async fn remove_node(self: &Rc<Self>, head: &Head) -> Result {
+        let is_forced = match head.parameters.find("force") {
+            None | Some("false") => false,
+            Some("true") => true,
+            Some(other) => {
+                return Err(ApiError::bad_request(format!("force must be true or false: {other}")));
+            }
+        };
+        let overview = self.overview(head).await?;
+        let node = overview.find_node(head.parameters.get("node"))?;
+        let mut removal = remove::plan(&overview, node).await?;
+        if head.parts.method == Method::POST {
+            if removal.needs_force && !is_forced {
+                return Err(ApiError::new(
+                    409,
+                    format!(
+                        "removing node {node} loses {} shards, and may lose writes to {} more; \
+                         use force to accept that",
+                        removal.lost.count, removal.at_risk.count
+                    ),
+                ));
+            }
+            remove::remove(&self.cores, &overview, node).await?;
+            removal.removed = true;
+        }
+        json(&removal)
+    }
+
+    async fn overview(self: &Rc<Self>, head: &Head) -> Result<Overview> {
+        if is_cross_site(&head.parts.method, &head.parts.headers) {
+            return Err(ApiError::forbidden("cross-site requests to /cluster are not allowed"));
+        }
+        self.refuse_if_fenced()?;
+        self.authorize_admin(head).await?;
+        Ok(Overview::collect(&self.cores, self.executor.nodes().map(|nodes| &**nodes)).await)
+    }
+}
+
+fn json(value: &impl Serialize) -> Result {
+    let text = serde_json::to_string(value).map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(reply::with_body(200, JSON, text))
+}

@@ -1,0 +1,111 @@
+//! The JSON responses of the `/cluster/` routes, which `tidemarkd cluster` reads. Scripts depend on the field
+//! names. Times are in nanoseconds since the Unix epoch.
+
+use serde::{Deserialize, Serialize};
+
+/// The most shards in one list. It keeps a response near 200 KB.
+const LISTED_SHARDS_MAX: usize = 1_000;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// Empty if the cluster is healthy.
+    pub problems: Vec<String>,
+    pub leader: Option<u64>,
+    pub feature_level: u32,
+    pub nodes: Vec<Node>,
+    pub shards: u64,
+    /// The shards that are readable, but have fewer current replicas than they should.
+    pub under_replicated: ShardList,
+    /// The shards that no node serves.
+    pub unavailable: ShardList,
+    /// The shards with an owner that is joining or leaving.
+    pub moving: ShardList,
+    pub copies: Vec<RunningCopy>,
+    pub single_replica_policies: Vec<Policy>,
+    pub loss_reports: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Node {
+    pub id: u64,
+    pub http_address: String,
+    pub rpc_address: String,
+    /// `up`, `catching up`, `failing`, `fenced` or `unreachable`.
+    pub state: String,
+    /// Any of `data`, `meta`, `voter` and `leader`.
+    pub roles: Vec<String>,
+    pub version: String,
+    pub shards: u64,
+    /// The sizes are unknown if the node is unreachable.
+    pub used_bytes: Option<u64>,
+    pub free_bytes: Option<u64>,
+    pub hint_bytes: Option<u64>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ShardList {
+    pub count: u64,
+    /// The first of them.
+    pub shards: Vec<Shard>,
+}
+
+impl ShardList {
+    /// Counts a shard, and lists it if there is room.
+    pub fn add(&mut self, describe: impl FnOnce() -> Shard) {
+        self.count += 1;
+        if self.shards.len() < LISTED_SHARDS_MAX {
+            self.shards.push(describe());
+        }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Shard {
+    pub id: u64,
+    pub database: String,
+    pub retention_policy: String,
+    pub start: i64,
+    pub end: i64,
+    pub owners: Vec<u64>,
+    /// The owners whose replicas are current.
+    pub current: Vec<u64>,
+}
+
+/// A transfer of a shard's files, for a move or a repair.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RunningCopy {
+    pub shard: u64,
+    pub from: u64,
+    pub to: u64,
+    pub bytes: u64,
+    pub bytes_left: u64,
+    /// Unknown until the first bytes have arrived.
+    pub seconds_left: Option<u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Policy {
+    pub database: String,
+    pub retention_policy: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StopCheck {
+    pub node: u64,
+    pub can_stop: bool,
+    /// Why the node must keep running.
+    pub reasons: Vec<String>,
+    /// The effects of stopping it that waiting would not avoid.
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeRemoval {
+    pub node: u64,
+    pub removed: bool,
+    pub needs_force: bool,
+    /// The shards of which the node has the only replica.
+    pub lost: ShardList,
+    /// The shards whose other replicas are all down or behind.
+    pub at_risk: ShardList,
+}

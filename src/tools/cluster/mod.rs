@@ -1,0 +1,87 @@
+//! `tidemarkd cluster`. The server makes all decisions; these commands print them.
+
+mod print;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tidemark_cli::outln;
+use tidemark_cli::server::{ClusterArgs, NodeArgs, RemoveArgs};
+use tidemark_meta::admin::{NodeRemoval, Status, StopCheck};
+use tidemark_shell::connection::{Connection, RequestError};
+
+use crate::Result;
+use crate::common::login::{DEFAULT_HOST, connect};
+use crate::common::request_failure::{explain_refusal, explain_unreachable};
+
+/// Covers the server's waits for the nodes' reports, for a proposal and for the leases.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// The exit code for a negative answer. Errors have code 1.
+const EXIT_NO: u8 = 2;
+
+pub fn status(args: &ClusterArgs) -> Result<ExitCode> {
+    let response = request(&open(args)?, "GET", "status", &[])?;
+    let status: Status = show(args, &response, print::status)?;
+    Ok(exit_code(status.problems.is_empty()))
+}
+
+pub fn can_stop(args: &NodeArgs) -> Result<ExitCode> {
+    let response = request(&open(&args.cluster)?, "GET", "can-stop", &[("node", &args.node)])?;
+    let check: StopCheck = show(&args.cluster, &response, print::stop_check)?;
+    Ok(exit_code(check.can_stop))
+}
+
+pub fn remove(args: &RemoveArgs) -> Result<ExitCode> {
+    let NodeArgs { node, cluster } = &args.target;
+    let connection = open(cluster)?;
+    let mut response = request(&connection, "GET", "remove", &[("node", node)])?;
+    let plan: NodeRemoval = parse(&response)?;
+    let is_allowed = args.force || !plan.needs_force;
+    if is_allowed && !args.dry_run {
+        let (node, force) = (plan.node.to_string(), args.force.to_string());
+        response = request(&connection, "POST", "remove", &[("node", &node), ("force", &force)])?;
+    }
+    show(cluster, &response, print::removal)?;
+    Ok(exit_code(is_allowed))
+}
+
+fn open(args: &ClusterArgs) -> Result<Connection> {
+    let host = if args.host.is_empty() { DEFAULT_HOST } else { &args.host };
+    Ok(connect(host, &args.login)?.with_timeout(REQUEST_TIMEOUT))
+}
+
+fn request(connection: &Connection, method: &str, route: &str, parameters: &[(&str, &str)]) -> Result<Value> {
+    connection.request_json(method, &format!("cluster/{route}"), parameters).map_err(|failure| match &failure
+    {
+        RequestError::Rejected { status: 404, .. } => format!(
+            "{} has no cluster commands; give -host the HTTP address of a Tidemark node of this release",
+            connection.target().address.url()
+        ),
+        RequestError::Rejected { .. } => {
+            explain_refusal(connection.target(), None, &failure).unwrap_or_else(|| failure.to_string())
+        }
+        _ if method == "POST" => format!("{failure}; check the outcome with `tidemarkd cluster status`"),
+        _ => explain_unreachable(connection.target(), &failure),
+    })
+}
+
+fn parse<T: DeserializeOwned>(response: &Value) -> Result<T> {
+    T::deserialize(response).map_err(|error| format!("invalid response from the server: {error}"))
+}
+
+/// Prints a response. The JSON keeps the fields that a newer server has added.
+fn show<T: DeserializeOwned>(args: &ClusterArgs, response: &Value, print_text: fn(&T)) -> Result<T> {
+    let parsed = parse(response)?;
+    match args.json {
+        true => outln!("{response:#}"),
+        false => print_text(&parsed),
+    }
+    Ok(parsed)
+}
+
+fn exit_code(is_yes: bool) -> ExitCode {
+    if is_yes { ExitCode::SUCCESS } else { ExitCode::from(EXIT_NO) }
+}

@@ -1,0 +1,118 @@
+//! The text output of `tidemarkd cluster`.
+
+use std::time::Duration;
+
+use tidemark_cli::outln;
+use tidemark_meta::admin::{Node, NodeRemoval, RunningCopy, Shard, ShardList, Status, StopCheck};
+
+use crate::common::table::print_table;
+use crate::common::units::{format_duration, format_size, format_time};
+
+/// The rows per list of shards that keep the status on one screen.
+const STATUS_SHARDS_MAX: usize = 10;
+
+pub(super) fn status(status: &Status) {
+    let header = ["ID", "HTTP", "RPC", "STATE", "ROLES", "VERSION", "SHARDS", "USED", "FREE", "HINTS"];
+    table(header, status.nodes.iter().map(node_row));
+    shards("unavailable shards", &status.unavailable, STATUS_SHARDS_MAX);
+    shards("under-replicated shards", &status.under_replicated, STATUS_SHARDS_MAX);
+    shards("shards that are changing owners", &status.moving, STATUS_SHARDS_MAX);
+    if !status.copies.is_empty() {
+        outln!("running copies:");
+        table(["SHARD", "FROM", "TO", "SIZE", "LEFT", "TIME LEFT"], status.copies.iter().map(copy_row));
+    }
+    for policy in &status.single_replica_policies {
+        outln!(
+            "note: retention policy {:?} of {:?} has one replica",
+            policy.retention_policy,
+            policy.database
+        );
+    }
+    if status.loss_reports > 0 {
+        outln!("note: SHOW LOSS has {} reports", status.loss_reports);
+    }
+    status.problems.iter().for_each(|problem| outln!("PROBLEM: {problem}"));
+    if status.problems.is_empty() {
+        outln!("the cluster is healthy: {} nodes, {} shards", status.nodes.len(), status.shards);
+    }
+}
+
+pub(super) fn stop_check(check: &StopCheck) {
+    if check.can_stop {
+        check.notes.iter().for_each(|note| outln!("note: {note}"));
+        outln!("node {} can be stopped", check.node);
+    }
+    check.reasons.iter().for_each(|reason| outln!("node {} is needed: {reason}", check.node));
+}
+
+pub(super) fn removal(removal: &NodeRemoval) {
+    let node = removal.node;
+    shards("shards that are lost with the node", &removal.lost, usize::MAX);
+    shards("shards whose other replicas are down or behind", &removal.at_risk, usize::MAX);
+    match (removal.removed, removal.needs_force) {
+        (true, _) => outln!("removed node {node}; SHOW LOSS lists the shards that may lack writes"),
+        (false, true) => {
+            outln!("node {node} was not removed; removing it needs -force, which accepts this loss")
+        }
+        (false, false) => outln!("node {node} can be removed"),
+    }
+}
+
+fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
+    print_table(&Vec::from_iter([header.map(str::to_owned)].into_iter().chain(rows)));
+    outln!("");
+}
+
+fn shards(title: &str, list: &ShardList, rows_max: usize) {
+    let shown = list.shards.len().min(rows_max);
+    match list.count {
+        0 => return,
+        count if count == shown as u64 => outln!("{title}:"),
+        count => outln!("{title} ({shown} of {count}; SHOW REPLICATION lists all shards):"),
+    }
+    let header = ["SHARD", "DATABASE", "POLICY", "START", "END", "OWNERS", "CURRENT"];
+    table(header, list.shards[..shown].iter().map(shard_row));
+}
+
+fn node_row(node: &Node) -> [String; 10] {
+    let size = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), format_size);
+    [
+        node.id.to_string(),
+        node.http_address.clone(),
+        node.rpc_address.clone(),
+        node.state.clone(),
+        node.roles.join(","),
+        node.version.clone(),
+        node.shards.to_string(),
+        size(node.used_bytes),
+        size(node.free_bytes),
+        size(node.hint_bytes),
+    ]
+}
+
+fn shard_row(shard: &Shard) -> [String; 7] {
+    let nodes = |ids: &[u64]| match ids {
+        [] => "-".to_owned(),
+        ids => Vec::from_iter(ids.iter().map(u64::to_string)).join(","),
+    };
+    [
+        shard.id.to_string(),
+        shard.database.escape_debug().to_string(),
+        shard.retention_policy.escape_debug().to_string(),
+        format_time(shard.start),
+        format_time(shard.end),
+        nodes(&shard.owners),
+        nodes(&shard.current),
+    ]
+}
+
+fn copy_row(copy: &RunningCopy) -> [String; 6] {
+    [
+        copy.shard.to_string(),
+        copy.from.to_string(),
+        copy.to.to_string(),
+        format_size(copy.bytes),
+        format_size(copy.bytes_left),
+        copy.seconds_left.map_or_else(|| "-".to_owned(), |it| format_duration(Duration::from_secs(it))),
+    ]
+}
