@@ -11,9 +11,11 @@ use tidemark_meta::{
     ShardOwner, SubscriptionMode as MetaSubscriptionMode,
 };
 use tidemark_query::error::{QueryError, Result};
+use tidemark_query::result::ResultSink;
 use tidemark_query::show::meta::ClusterStatus;
 
 use super::{Environment, normalize};
+use crate::cluster::admin::single_replica;
 
 /// Proposes a command and discards its outcome.
 pub(crate) async fn propose(environment: &impl Environment, command: Command) -> Result<()> {
@@ -137,6 +139,23 @@ pub(crate) async fn alter_retention_policy(
     let command =
         Command::AlterRetentionPolicy { database: alter.database.clone(), name: alter.name.clone(), change };
     propose(environment, command).await
+}
+
+/// Adds a warning if a retention policy has one replica in a cluster. An empty name selects the default one.
+pub(crate) async fn warn_of_single_replica(
+    environment: &impl Environment,
+    database: &str,
+    policy: &str,
+    sink: &mut impl ResultSink,
+) -> Result<()> {
+    let meta = environment.meta();
+    let name = meta.retention_policy(database, policy).map(|policy| &policy.name);
+    match single_replica::policies(&meta)
+        .find(|it| it.database == database && Some(&it.retention_policy) == name)
+    {
+        Some(policy) => sink.message("warning", &single_replica::warning(&meta, &policy)).await,
+        None => Ok(()),
+    }
 }
 
 /// Stores the query as canonical text with fully qualified names, so that changing the default retention

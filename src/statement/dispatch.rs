@@ -57,12 +57,21 @@ pub(crate) async fn execute(
             "BUG: SELECT and EXPLAIN must be run by the executor, not dispatched here",
         )),
 
-        Statement::CreateDatabase(create) => ddl::create_database(environment, create).await,
+        Statement::CreateDatabase(create) => {
+            ddl::create_database(environment, create).await?;
+            ddl::warn_of_single_replica(environment, &create.name, "", sink).await
+        }
         Statement::DropDatabase { name } => {
             ddl::propose_drop(environment, DropTarget::Database { name: name.clone() }).await
         }
-        Statement::CreateRetentionPolicy(create) => ddl::create_retention_policy(environment, create).await,
-        Statement::AlterRetentionPolicy(alter) => ddl::alter_retention_policy(environment, alter).await,
+        Statement::CreateRetentionPolicy(create) => {
+            ddl::create_retention_policy(environment, create).await?;
+            ddl::warn_of_single_replica(environment, &create.database, &create.name, sink).await
+        }
+        Statement::AlterRetentionPolicy(alter) => {
+            ddl::alter_retention_policy(environment, alter).await?;
+            ddl::warn_of_single_replica(environment, &alter.database, &alter.name, sink).await
+        }
         Statement::DropRetentionPolicy { name, database } => {
             let target = DropTarget::RetentionPolicy { database: database.clone(), name: name.clone() };
             ddl::propose_drop(environment, target).await

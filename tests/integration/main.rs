@@ -8,6 +8,7 @@ mod cancellation;
 mod catch_up;
 mod clients;
 mod cluster;
+mod cluster_commands;
 mod command_line;
 mod console;
 mod continuous_query;

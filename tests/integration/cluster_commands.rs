@@ -1,0 +1,120 @@
+//! Tests `tidemarkd cluster`, and the warnings about databases with one replica.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::cluster::{three_nodes, wait_for_three_voters};
+use crate::support::points::{execute, node_with, points, write};
+use crate::support::repository::{Run, find_files};
+use crate::support::{Node, wait_until};
+
+fn cluster(via: &Node, arguments: &str) -> Run {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
+    Run::of(command.arg("cluster").args(arguments.split(' ')).arg(format!("-host={}", via.client().address)))
+}
+
+#[track_caller]
+fn wait_for_answer(via: &Node, arguments: &str, code: i32, text: &str) {
+    wait_until(&format!("`{arguments}` exits with {code} and prints {text:?}"), || {
+        let run = cluster(via, arguments);
+        run.code == Some(code) && run.text.contains(text)
+    });
+}
+
+/// Writes 60 series, which reach every shard.
+fn write_series(node: &Node, database: &str) {
+    let lines = Vec::from_iter((0..60).map(|host| format!("m,h={host} v=1 0")));
+    write(node, database, &[&lines.join("\n")]);
+}
+
+#[test]
+fn status_and_can_stop_follow_an_outage() {
+    let [first, mut second, mut third] = three_nodes();
+    execute(&first, "CREATE DATABASE d WITH REPLICATION 3");
+    write_series(&first, "d");
+    wait_for_answer(&second, "can-stop 1", 0, "node 1 can be stopped");
+    wait_for_answer(&third, "status", 0, "healthy: 3 nodes");
+
+    third.kill();
+    assert_eq!(cluster(&second, "can-stop 1").prints("not a majority").code, Some(2));
+    let status: Value = serde_json::from_str(&cluster(&first, "status -json").text).expect("invalid JSON");
+    assert_eq!(status["nodes"][2]["state"], "unreachable");
+    assert!(status["under_replicated"]["count"].as_u64() > Some(0), "{status}");
+    assert!(status["nodes"][1]["free_bytes"].as_u64() > Some(0), "{status}");
+
+    second.kill();
+    assert_eq!(cluster(&first, "status").prints("a majority of the voters is unreachable").code, Some(2));
+    wait_for_answer(&first, &format!("remove {} -force", third.bind_address), 1, "no leader");
+    second.restart();
+    third.restart();
+    wait_for_answer(&second, "can-stop 1", 0, "can be stopped");
+}
+
+#[test]
+fn node_with_only_replicas_is_removed_only_by_force() {
+    let [first, second, mut third] = three_nodes();
+    wait_for_three_voters([&first, &second, &third]);
+    execute(&first, "CREATE DATABASE d WITH REPLICATION 1; CREATE DATABASE kept WITH REPLICATION 2");
+    ["d", "kept"].iter().for_each(|database| write_series(&first, database));
+    execute(&first, "DELETE FROM m WHERE h = '0'");
+    let remove = format!("remove {}", third.bind_address);
+    cluster(&first, &format!("{remove} -force")).fails_with("is running");
+
+    third.stop();
+    let files = find_files(third.data_root(), "tsm");
+    wait_for_answer(&first, &remove, 2, "needs -force");
+    let route = format!("/cluster/remove?node={}", third.bind_address);
+    assert_eq!(first.client().request("POST", &route, &[], b"").status, 409);
+    cluster(&first, &format!("{remove} -force -dry-run")).succeeds().prints("was not removed");
+    cluster(&second, &format!("{remove} -force")).succeeds().prints("removed node");
+    assert!(execute(&first, "SHOW LOSS").contains("lost shard"));
+
+    wait_for_answer(&first, "status", 0, "healthy: 2 nodes");
+    assert!((1..59).contains(&points(&first, "d").len()));
+    write_series(&second, "d");
+    assert_eq!([points(&first, "d").len(), points(&first, "kept").len()], [60, 60]);
+    third.spawn();
+    wait_until("the node learns of its removal", || third.log().contains("removed"));
+    assert!(!files.is_empty() && files.iter().all(|file| file.exists()));
+}
+
+#[test]
+fn one_replica_is_reported_once_there_is_a_cluster() {
+    let first = Node::start_member("");
+    assert!(!execute(&first, "CREATE DATABASE d WITH REPLICATION 1").contains("messages"));
+    let second = Node::start_member(&first.bind_address);
+    let advice = "ALTER RETENTION POLICY autogen ON d REPLICATION 2";
+    wait_until("the warning is logged", || first.log().contains(advice));
+    cluster(&second, "status").prints(r#""autogen" of "d" has one replica"#);
+    for (statement, has_warning) in [
+        ("CREATE DATABASE d", true),
+        (advice, false),
+        ("CREATE DATABASE e", false),
+        ("CREATE RETENTION POLICY p ON d DURATION 1d REPLICATION 1", true),
+        ("ALTER RETENTION POLICY autogen ON e REPLICATION 1", true),
+    ] {
+        assert_eq!(execute(&second, statement).contains("has one replica"), has_warning, "{statement}");
+    }
+}
+
+#[test]
+fn standalone_server_is_healthy_but_needed() {
+    let node = node_with(&["m v=1 0"]);
+    cluster(&node, "status").succeeds().prints("voter,leader");
+    assert_eq!(cluster(&node, "can-stop 1").prints("no other replica").code, Some(2));
+    cluster(&node, "can-stop 7").fails_with("its node ids are 1");
+    cluster(&node, "stop 1").fails_with("status, can-stop, remove");
+    let origin = [("Origin", "http://other.example")];
+    assert_eq!(node.client().request("POST", "/cluster/remove?node=1", &origin, b"").status, 403);
+}
+
+#[test]
+fn cluster_commands_need_an_administrator() {
+    let node = Node::start("auth-enabled = true");
+    execute(&node, "CREATE USER root WITH PASSWORD 'secret' WITH ALL PRIVILEGES");
+    for command in ["status", "can-stop 1", "remove 1"] {
+        cluster(&node, command).fails_with("refused access");
+    }
+    cluster(&node, "status -username root -password secret").succeeds();
+}
