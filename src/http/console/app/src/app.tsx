@@ -6,6 +6,7 @@ import { isOffline, needsLogin } from './api'
 import { ConfirmDialog } from './dialog'
 import { focusEditor } from './editor'
 import { Login } from './login'
+import { ClusterPage } from './pages/cluster'
 import { Explore } from './pages/explore'
 import { HealthPage } from './pages/health'
 import { Manage } from './pages/manage'
@@ -28,6 +29,12 @@ const PAGES: Record<string, Page> = {
   schema: { name: 'Schema', icon: 'M4 5h6M4 12h10M4 19h16', view: SchemaPage },
   queries: { name: 'Queries', icon: 'M12 7v5l3 3M21 12a9 9 0 11-18 0 9 9 0 0118 0', view: Queries },
   health: { name: 'Health', icon: 'M2 12h5l2-6 4 12 3-6h6', view: HealthPage },
+  cluster: {
+    name: 'Cluster',
+    icon: 'M9 3h6v6H9zM3 15h6v6H3zM15 15h6v6h-6zM12 9v3M6 15v-3h12v3',
+    view: ClusterPage,
+    isAdminOnly: true,
+  },
   write: { name: 'Write', icon: 'M12 4v12M7 9l5-5 5 5M4 20h16', view: () => <Write /> },
   manage: {
     name: 'Manage',
@@ -43,7 +50,7 @@ const SHORTCUTS: [string, string][] = [
   ['Ctrl Enter', 'Run query'],
   ['Ctrl Space', 'Autocomplete'],
   ['Alt ↑ ↓', 'Previous or next query in history'],
-  ['g then e s q h w m', 'Go to a page by its first letter'],
+  ['g then e s q h c w m', 'Go to a page by its first letter'],
   ['?', 'Show keyboard shortcuts'],
 ]
 const KEY_SEQUENCE_TIMEOUT_MS = 1000

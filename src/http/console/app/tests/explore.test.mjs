@@ -387,6 +387,7 @@ const PAGES = [
   ['schema?db=telegraf', '.two meter'],
   ['queries', 'td code'],
   ['health', '.card b'],
+  ['cluster', '[aria-label=Nodes] td'],
   ['write', 'textarea'],
   ['manage', 'td b'],
 ]

@@ -413,6 +413,10 @@ test(
         .filter({ hasText: `${member}: unreachable` })
         .waitFor()
       assert.match(await page.locator('tbody tr').first().textContent(), new RegExp(member + 'unreachable'))
+      await page.goto(second.url + 'ui/#cluster')
+      await page.getByRole('alert').filter({ hasText: 'a majority of the voters is unreachable' }).waitFor()
+      assert.match(await page.getByRole('group', { name: 'Nodes' }).textContent(), /1unreachable/)
+      await screenshot(page, 'cluster')
     } finally {
       await Promise.all([first.remove(), second.remove()])
     }
