@@ -113,7 +113,7 @@ pub struct RunArgs {
     /// Write the process ID to this file.
     #[arg(long, value_name = "FILE", value_parser = path)]
     pub pidfile: Option<PathBuf>,
-    /// Join the cluster that these nodes belong to. Only one of them has to be reachable.
+    /// Join the cluster of these nodes, or form one if all of them are empty and have this list.
     #[arg(long, value_name = "HOST:PORT,...")]
     pub join: Option<String>,
     /// Host name that other nodes use to reach this node.

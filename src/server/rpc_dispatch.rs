@@ -4,7 +4,7 @@
 //! there until it is open. Data RPCs run on the receiving core. Until that core's store is open they get no
 //! response, and callers retry or use another replica.
 
-use std::cell::OnceCell;
+use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -94,6 +94,7 @@ impl RpcDispatcher {
             RpcMethod::Survey => self.forward_to_raft(from, RaftRpc::Survey, body).await?,
             RpcMethod::Join => self.forward(async move |meta| meta.serve_join(&body).await).await?,
             RpcMethod::Identify => self.forward(async |meta| Some(meta.serve_identify())).await?,
+            RpcMethod::Discover => self.forward(async move |meta| meta.serve_discover(&body)).await?,
             RpcMethod::SyncClock => {
                 self.forward(async move |meta| clock_sync::serve(meta.cores(), &body)).await?
             }
@@ -203,12 +204,13 @@ impl ForwardedRpc {
 pub(super) async fn serve_meta_rpcs(
     runtime: Runtime,
     requests: flume::Receiver<ForwardedRpc>,
-    service: Rc<OnceCell<Rc<MetaService>>>,
+    service: Rc<RefCell<Option<Rc<MetaService>>>>,
 ) {
     while let Ok(request) = requests.recv_async().await {
         let meta = loop {
-            match service.get() {
-                Some(meta) => break Rc::clone(meta),
+            let current = service.borrow().clone();
+            match current {
+                Some(meta) => break meta,
                 None => runtime.sleep(META_POLL_INTERVAL).await,
             }
         };

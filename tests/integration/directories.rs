@@ -389,6 +389,21 @@ fn members_keep_running_when_an_empty_node_starts_first() {
 }
 
 #[test]
+fn wiped_first_node_without_join_is_fenced_until_it_joins() {
+    let [mut first, second, _third] = cluster_with_point();
+    first.kill();
+    move_aside(&first, &ALL);
+    first.spawn();
+    wait_until("the node is fenced", || first.log().contains("a running cluster has its node 1"));
+    assert_eq!(first.client().request("GET", "/ready", &[], b"").status, 503);
+    first.kill();
+    drop_server(&second, 1);
+    first.join_at(&second.bind_address);
+    first.restart();
+    wait_until("the node has the point", || has_point(&first));
+}
+
+#[test]
 fn interrupted_first_join_resumes() {
     let (mut node, port) = (Node::start_member(""), free_port());
     node.stop();

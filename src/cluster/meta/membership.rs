@@ -13,7 +13,9 @@ use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{decode_prefix, encode};
 use tidemark_engine::task::join::join_all;
 use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore, NodeInfo};
+use tidemark_runtime::Priority;
 
+use super::discovery::{self, Claim};
 use crate::cluster::{Nodes, RpcMethod};
 use crate::cores::Cores;
 
@@ -86,6 +88,10 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
             let response = nodes.call(peer, RpcMethod::CheckMembership, request.clone(), RPC_TIMEOUT).await;
             if let Some(standing) = response.ok().and_then(|bytes| decode_prefix(&bytes).ok()) {
                 check(standing).await;
+            } else if let Some(info) = meta.node(peer) {
+                // The peer may have lost its directories, and must not serve as a cluster of its own.
+                let claim = Claim { cluster: meta.cluster_id, node: peer, address: info.tcp_address.clone() };
+                cores.runtime().spawn(Priority::Control, discovery::send_claim(&*nodes, claim));
             }
         });
         join_all(requests.collect()).await;

@@ -5,6 +5,7 @@
 
 pub(crate) mod apply_barrier;
 pub(crate) mod clock_sync;
+pub(crate) mod discovery;
 pub(crate) mod join;
 pub(crate) mod membership;
 pub(crate) mod raft_transport;

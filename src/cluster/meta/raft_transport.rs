@@ -14,6 +14,7 @@ use tidemark_meta::{
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use super::apply_barrier::ApplyBarrier;
+use super::discovery::{Claim, Discovery};
 use super::join::{self, JoinRequest, JoinResponse, JoinResult, Process};
 use super::membership::Announcement;
 use crate::cluster::{Nodes, RpcMethod};
@@ -80,6 +81,7 @@ pub struct MetaService {
     joined: RefCell<Option<JoinResult>>,
     /// Set once the clock is initialized.
     cores: OnceCell<Cores>,
+    pub(crate) discovery: Discovery,
 }
 
 impl MetaService {
@@ -98,6 +100,7 @@ impl MetaService {
             announcements: RefCell::default(),
             joined: RefCell::default(),
             cores: OnceCell::new(),
+            discovery: Discovery::default(),
         }
     }
 
@@ -115,6 +118,20 @@ impl MetaService {
     pub(crate) async fn serve_join(&self, body: &[u8]) -> Option<Vec<u8>> {
         let request = binary::decode_prefix(body).ok()?;
         Some(binary::encode(&(self.nodes.local_id(), self.join(request).await)))
+    }
+
+    /// Handles [`RpcMethod::Discover`]. Returns `None` if the request cannot be decoded.
+    pub(crate) fn serve_discover(&self, body: &[u8]) -> Option<Vec<u8>> {
+        let (cluster, now_ns) = (self.meta_store.current().cluster_id, self.runtime.monotonic_ns());
+        let claim: Option<Claim> = binary::decode_prefix(body).ok()?;
+        if let Some(claim) = claim.filter(|claim| claim.cluster != cluster && claim.address == self.address) {
+            self.discovery.record_claim(now_ns);
+            if let Some(cores) = self.cores().filter(|_| self.meta_store.is_single_node()) {
+                cores.fence(claim.fence_reason());
+            }
+        }
+        let is_member = cluster != 0 || self.nodes.local_id() != NodeId(0);
+        Some(binary::encode(&self.discovery.report(self.meta_store.incarnation(), is_member, now_ns)))
     }
 
     /// Handles [`RpcMethod::Identify`]. A fenced process no longer runs its node, so it responds with `None`.

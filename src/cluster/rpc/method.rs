@@ -28,6 +28,8 @@ pub enum RpcMethod {
     LeaseReport,
     /// Returns the node's position in Raft to a member that was rolled back.
     Survey,
+    /// Returns whether the process at an address is empty or belongs to a cluster.
+    Discover,
     /// Writes batches to the node's shards.
     Write,
     /// Assigns the types of new fields in a shard group.
@@ -66,6 +68,7 @@ impl RpcMethod {
         Self::Lease,
         Self::LeaseReport,
         Self::Survey,
+        Self::Discover,
         Self::Write,
         Self::RegisterFields,
         Self::Delete,
@@ -92,6 +95,7 @@ impl RpcMethod {
             Self::LeaseReport => 0x009,
             Self::Identify => 0x00a,
             Self::Survey => 0x00b,
+            Self::Discover => 0x00c,
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
@@ -123,6 +127,7 @@ impl RpcMethod {
             | Self::Lease
             | Self::LeaseReport
             | Self::Survey
+            | Self::Discover
             | Self::RegisterFields
             | Self::ReplicationStatus
             | Self::KnownFields

@@ -12,6 +12,7 @@ use tidemark_meta::ClusterMeta;
 use tidemark_net::rpc::client::{PendingResponse, Request, RequestError};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
+use super::auth::NodeIdentity;
 use super::client::{NodeState, Nodes, ResponseStream};
 use super::error::RpcError;
 use super::handshake::{Handshaker, timeout_message};
@@ -188,7 +189,11 @@ impl Nodes for Peers {
         body: Vec<u8>,
         timeout: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
-        let handshaker = self.0.handshaker.clone();
+        let mut handshaker = self.0.handshaker.clone();
+        if method == RpcMethod::Discover {
+            // A process of another cluster would reject this node's cluster ID.
+            handshaker.auth.identity = NodeIdentity::default();
+        }
         Box::pin(async move { handshaker.call_once(&address, method, body, timeout).await })
     }
 

@@ -60,9 +60,9 @@ pub async fn start<D: Disk>(
     if meta.is_some() {
         losses::report_recorded(&core.cores, &disks.data).await.map_err(error_text)?;
     }
-    if let Some((nodes, meta_service)) = &cluster_handles
-        && let Some(meta_service) = meta_service.get()
-    {
+    let cluster_handles =
+        cluster_handles.and_then(|(nodes, service)| Some((nodes, service.borrow().clone()?)));
+    if let Some((nodes, meta_service)) = &cluster_handles {
         clock_sync::initialize(&core.cores, &**nodes, meta_service, &disks.data).await.map_err(error_text)?;
         runtime.spawn(Priority::Control, clock_sync::maintain_ceiling(core.cores.clone(), disks.data));
     }

@@ -71,7 +71,8 @@ pub(super) enum Action {
     ResumeStandalone,
     /// Serves from the local metadata immediately, and catches up in the background.
     ResumeMember,
-    /// Asks any cluster for a node ID. A repeated attempt gets the same ID.
+    /// Asks any cluster for a node ID. A repeated attempt gets the same ID. If all nodes in `join` are empty,
+    /// one of them bootstraps.
     JoinAsNewNode,
     /// Fetches the metadata from the cluster that the data belongs to.
     JoinAsSameNode,

@@ -2,13 +2,16 @@
 //!
 //! [`observe`] reads the state of the node's directories, [`decision`] maps that state to an action or a
 //! refusal, and this module carries the action out. The [`registrar`] registers the process with its cluster.
+//! A node without metadata contacts its [`seeds`]. If all are empty, [`formation`] selects one to bootstrap.
 
 mod decision;
+mod formation;
 mod lineage;
 mod observe;
 mod registrar;
+mod seeds;
 
-use std::cell::OnceCell;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,17 +26,14 @@ use tidemark_runtime::Runtime;
 use self::decision::{Action, Refusal, Wal, decide};
 use self::observe::Observation;
 use self::registrar::Registrar;
+use self::seeds::{Admission, Seeds};
 use super::identity::Identity;
 use crate::cluster::Nodes;
-use crate::cluster::meta::join::{JoinResponse, JoinResult};
 use crate::cluster::meta::raft_transport::{MetaService, RpcRaftTransport};
 use crate::cores::{losses, start};
 
 /// Time limit for joining. The node then exits, so that its supervisor can restart it.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Timeout of one join RPC. The member forwards it to the leader, which may require an election.
-const JOIN_RPC_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// How long a restarted member waits for a peer to accept or refuse it, before it serves anyway.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -57,10 +57,10 @@ pub struct NodeDescriptor {
 /// The cluster connections that core 0 needs during startup.
 pub struct BootstrapPeers {
     pub nodes: Rc<dyn Nodes>,
-    /// Addresses of existing members. Empty if the node is not configured to join a cluster.
+    /// Addresses of current or future members. Empty if the node is not configured to join a cluster.
     pub join: Vec<String>,
-    /// The handler for metadata RPCs, set once the meta store is open.
-    pub meta_service: Rc<OnceCell<Rc<MetaService>>>,
+    /// The handler for metadata RPCs, set whenever the meta store has been opened.
+    pub meta_service: Rc<RefCell<Option<Rc<MetaService>>>>,
     /// Called with an error message if this node was removed from the cluster while it was down.
     pub on_removed: Rc<dyn Fn(String)>,
 }
@@ -111,13 +111,33 @@ pub(crate) async fn open_meta<D: Disk>(
     if matches!(action, Action::JoinAsNewNode | Action::JoinAsSameNode) && meta.is_single_node() {
         // The node was a standalone server, so the cluster's metadata replaces its own.
         meta.close().await.map_err(error_text)?;
-        let opened = MetaStore::open(meta_disk, "journal", StartMode::Rejoin, transport, runtime).await;
+        let opened =
+            MetaStore::open(meta_disk.clone(), "journal", StartMode::Rejoin, Rc::clone(&transport), runtime)
+                .await;
         (meta, _) = opened.map_err(error_text)?;
     }
     let startup = Startup { runtime, meta: &meta, disk: data_disk, descriptor, found };
-    let (node, is_current) = startup.run(action, peers.as_ref()).await?;
+    let (node, is_current) = match startup.run(action, peers.as_ref()).await? {
+        Progress::Started { node, is_current } => (node, is_current),
+        Progress::MustBootstrap(peers) => {
+            let found = startup.found;
+            meta.close().await.map_err(error_text)?;
+            let opened =
+                MetaStore::open(meta_disk, "journal", StartMode::Bootstrap, transport, runtime).await;
+            (meta, _) = opened.map_err(error_text)?;
+            Startup { runtime, meta: &meta, disk: data_disk, descriptor, found }.form_cluster(peers).await?
+        }
+    };
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
     Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data }))
+}
+
+/// The result of carrying out an [`Action`].
+enum Progress<'a> {
+    /// `is_current` is whether the node's metadata is known to be up to date.
+    Started { node: NodeId, is_current: bool },
+    /// The node found no cluster to join, and was selected to bootstrap one for these peers.
+    MustBootstrap(&'a BootstrapPeers),
 }
 
 struct Startup<'a, D> {
@@ -129,8 +149,7 @@ struct Startup<'a, D> {
 }
 
 impl<D: Disk> Startup<'_, D> {
-    /// Carries out `action`, and returns this node's ID and whether its metadata is known to be up to date.
-    async fn run(&self, action: Action, peers: Option<&BootstrapPeers>) -> Result<(NodeId, bool)> {
+    async fn run<'p>(&self, action: Action, peers: Option<&'p BootstrapPeers>) -> Result<Progress<'p>> {
         let (meta, member) = (self.meta, self.meta.member());
         // The last process adopted a new member ID, and stopped before it had caught up.
         let is_unlisted = !meta.current().members.iter().any(|info| info.member == member);
@@ -161,15 +180,15 @@ impl<D: Disk> Startup<'_, D> {
                 meta.set_starting(action == Action::ResumeMember);
             }
         }
-        let peers = peers.map(|peers| {
-            let (nodes, address) = (Rc::clone(&peers.nodes), self.descriptor.tcp_address.clone());
-            let service = Rc::new(MetaService::new(meta.clone(), nodes, self.runtime.clone(), address));
-            let _ = peers.meta_service.set(Rc::clone(&service));
-            (peers, service)
-        });
+        let peers = peers.map(|peers| (peers, self.start_service(peers)));
         let identity = match (action, &peers) {
             (Action::Bootstrap | Action::ResumeStandalone, _) | (_, None) => self.bootstrap().await?,
-            (Action::JoinAsNewNode | Action::JoinAsSameNode, Some((peers, _))) => self.join(peers).await?,
+            (Action::JoinAsNewNode | Action::JoinAsSameNode, Some((peers, service))) => {
+                match self.join(action, peers, service).await? {
+                    Some(identity) => identity,
+                    None => return Ok(Progress::MustBootstrap(peers)),
+                }
+            }
             (Action::ResumeMember | Action::ReadmitWithoutData, Some(_)) => {
                 Identity { cluster: meta.current().cluster_id, ..self.found.identity }
             }
@@ -192,7 +211,41 @@ impl<D: Disk> Startup<'_, D> {
             wait_until_registered(&registrar, meta).await?;
             read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         }
+        let is_current = read_index.is_some_and(|index| index <= meta.current().index);
+        Ok(Progress::Started { node: identity.node, is_current })
+    }
+
+    /// Bootstraps a cluster and waits for the peers to join it. Returns this node's ID and whether its
+    /// metadata is known to be up to date. After a crash before the first join, the node counts as empty.
+    async fn form_cluster(&self, peers: &BootstrapPeers) -> Result<(NodeId, bool)> {
+        let meta = self.meta;
+        if !meta.is_single_node() {
+            return Err(
+                "cannot bootstrap a cluster, because meta.dir is left from an interrupted join: move \
+                 its contents aside and start the node again"
+                    .to_owned(),
+            );
+        }
+        // The identity must be durable before a peer is admitted, so the service starts afterwards.
+        let identity = self.bootstrap().await?;
+        tracing::info!(cluster = identity.cluster, "bootstrapped a cluster: all nodes in join are empty");
+        self.complete_directories(Action::Bootstrap, identity).await?;
+        peers.nodes.set_incarnation(meta.incarnation());
+        peers.nodes.update_membership(identity.node, &meta.current());
+        self.start_registrar(Action::Bootstrap, identity, peers, self.start_service(peers));
+        let mut seeds = Seeds::new(self.runtime, meta, peers);
+        seeds.wait_for_second_member().await;
+        seeds.wait_for_running_peers(meta.current().nodes.len()).await;
+        let read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         Ok((identity.node, read_index.is_some_and(|index| index <= meta.current().index)))
+    }
+
+    /// Starts serving metadata RPCs.
+    fn start_service(&self, peers: &BootstrapPeers) -> Rc<MetaService> {
+        let (nodes, address) = (Rc::clone(&peers.nodes), self.descriptor.tcp_address.clone());
+        let service = Rc::new(MetaService::new(self.meta.clone(), nodes, self.runtime.clone(), address));
+        peers.meta_service.replace(Some(Rc::clone(&service)));
+        service
     }
 
     /// Records what the WAL has lost, and then creates the WAL if there is none.
@@ -318,8 +371,13 @@ impl<D: Disk> Startup<'_, D> {
         update.await.or_else(|error| if is_unchanged { Ok(id) } else { Err(error) })
     }
 
-    /// Asks the cluster to admit this node.
-    async fn join(&self, peers: &BootstrapPeers) -> Result<Identity> {
+    /// Joins a cluster and saves the assigned identity. Returns `None` if this node must bootstrap instead.
+    async fn join(
+        &self,
+        action: Action,
+        peers: &BootstrapPeers,
+        service: &MetaService,
+    ) -> Result<Option<Identity>> {
         let cluster = match self.meta.current().cluster_id {
             // Without metadata, only the saved identity shows which cluster the data belongs to.
             0 => self.found.identity.cluster,
@@ -328,46 +386,28 @@ impl<D: Disk> Startup<'_, D> {
         // Save the token first, so that retries are assigned the same node ID.
         self.found.identity.save(self.disk).await.map_err(error_text)?;
         self.found.lineage.begin(self.disk, self.meta.incarnation()).await.map_err(error_text)?;
-        let (cluster_meta, registration) = (self.meta.current(), self.registration(self.found.identity));
-        let member_addresses = cluster_meta.nodes.iter().map(|node| node.tcp_address.clone());
-        let addresses: Vec<String> = peers.join.iter().cloned().chain(member_addresses).collect();
-        tracing::info!(members = addresses.join(","), "joining the cluster");
-        let joining = async {
-            loop {
-                for address in &addresses {
-                    let request = registrar::request(self.meta, cluster, &registration);
-                    let response = registrar::send(&*peers.nodes, address, &request, JOIN_RPC_TIMEOUT).await;
-                    let reason = match response.map(|(_, response)| response) {
-                        Ok(JoinResponse::Joined(joined)) => return Ok(joined),
-                        Ok(JoinResponse::Refused(reason)) => return Err(reason),
-                        Ok(JoinResponse::Removed) => {
-                            return Err(Refusal::Removed.message(registration.node.id));
-                        }
-                        Ok(JoinResponse::RetryLater(reason)) | Err(reason) => reason,
-                        Ok(other) => format!("unexpected response: {other:?}"),
-                    };
-                    tracing::warn!(address, reason, "failed to join the cluster; will retry");
-                }
-                self.runtime.sleep(registrar::RETRY_INTERVAL).await;
-            }
+        let registration = self.registration(self.found.identity);
+        let mut seeds = Seeds::new(self.runtime, self.meta, peers);
+        tracing::info!(members = peers.join.join(","), "joining the cluster");
+        let joined = match action {
+            Action::JoinAsNewNode => match seeds.discover(&service.discovery, &registration).await? {
+                Admission::Joined(joined) => joined,
+                Admission::Bootstrap => return Ok(None),
+            },
+            _ => seeds.rejoin(cluster, &registration).await?,
         };
-        let timed_out = || {
-            format!(
-                "failed to join the cluster: no member admitted this node within {JOIN_TIMEOUT:?}. The \
-                 warnings in the log give the reason for each address; correct it and start the node again. \
-                 To add a node of another cluster to this one, move the contents of meta.dir, data.dir and \
-                 data.wal-dir aside first"
-            )
-        };
-        let joined: JoinResult =
-            self.runtime.timeout(JOIN_TIMEOUT, joining).await.ok_or_else(timed_out)??;
         let identity = Identity { cluster: joined.cluster, node: joined.node, ..self.found.identity };
         identity.save(self.disk).await.map_err(error_text)?;
         let initial_meta =
             ClusterMeta { cluster_id: joined.cluster, nodes: joined.nodes, ..ClusterMeta::default() };
         peers.nodes.update_membership(identity.node, &initial_meta);
         tracing::info!(node = identity.node.0, cluster = identity.cluster, "joined the cluster");
-        Ok(identity)
+        let others = initial_meta.nodes.iter().filter(|node| node.id != identity.node);
+        for NodeInfo { id, .. } in others.filter(|node| node.tcp_address == self.descriptor.tcp_address) {
+            tracing::warn!("node {id} had this address; if its directories are lost, run `DROP SERVER {id}`");
+        }
+        seeds.wait_for_running_peers(initial_meta.nodes.len()).await;
+        Ok(Some(identity))
     }
 }
 
@@ -381,5 +421,7 @@ async fn wait_until_registered<D: Disk>(registrar: &Registrar<D>, meta: &MetaSto
     }
 }
 
+#[cfg(all(test, feature = "sim"))]
+mod formation_tests;
 #[cfg(all(test, feature = "sim"))]
 mod tests;

@@ -16,10 +16,10 @@ use super::*;
 use crate::cluster::{NodeState, Responder, ResponseStream, RpcError, RpcMethod};
 use crate::server::rpc_dispatch::RpcDispatcher;
 
-type MetaServiceSlot = Rc<OnceCell<Rc<MetaService>>>;
+type MetaServiceSlot = Rc<RefCell<Option<Rc<MetaService>>>>;
 
 /// The RPC handler at each address.
-type Hosts = Rc<RefCell<BTreeMap<String, MetaServiceSlot>>>;
+pub(super) type Hosts = Rc<RefCell<BTreeMap<String, MetaServiceSlot>>>;
 
 /// One node's view of the simulated network.
 struct Network {
@@ -72,7 +72,7 @@ impl Nodes for Network {
         timeout: Duration,
     ) -> LocalFuture<std::result::Result<Vec<u8>, RpcError>> {
         let meta_service =
-            self.hosts.borrow().get(&address).and_then(|meta_service| meta_service.get().cloned());
+            self.hosts.borrow().get(&address).and_then(|meta_service| meta_service.borrow().clone());
         let (from, runtime) = (self.local_id(), self.runtime.clone());
         Box::pin(async move {
             runtime.sleep(Duration::from_millis(1)).await;
@@ -106,28 +106,28 @@ impl Nodes for Network {
 
 /// A node's directories.
 #[derive(Clone)]
-struct Dirs {
-    meta: SimDisk,
-    data: SimDisk,
+pub(super) struct Dirs {
+    pub meta: SimDisk,
+    pub data: SimDisk,
 }
 
 impl Dirs {
-    fn new(seed: u64) -> Self {
+    pub(super) fn new(seed: u64) -> Self {
         Self { meta: SimDisk::new(seed), data: SimDisk::new(seed + 1) }
     }
 
-    fn after_power_cut(&self) -> Self {
+    pub(super) fn after_power_cut(&self) -> Self {
         Self { meta: self.meta.crash(), data: self.data.crash() }
     }
 }
 
-struct TestCluster {
-    runtime: Runtime,
-    hosts: Hosts,
+pub(super) struct TestCluster {
+    pub runtime: Runtime,
+    pub hosts: Hosts,
 }
 
 impl TestCluster {
-    async fn start(
+    pub(super) async fn start(
         &self,
         address: &str,
         join: &[&str],
@@ -160,7 +160,11 @@ impl TestCluster {
             while updates.recv_async().await.is_ok() {
                 network.update_membership(
                     local_node,
-                    &service_slot.get().expect("the meta store is not open").meta_with_current_addresses(),
+                    &service_slot
+                        .borrow()
+                        .as_ref()
+                        .expect("the meta store is not open")
+                        .meta_with_current_addresses(),
                 );
             }
         });
@@ -179,7 +183,7 @@ fn with_cluster<F: Future<Output = ()> + 'static>(seed: u64, test: impl FnOnce(T
     simulation.block_on(test(cluster));
 }
 
-fn create(name: &str) -> Command {
+pub(super) fn create(name: &str) -> Command {
     Command::CreateDatabase { name: name.to_owned(), spec: None, autocreate: true }
 }
 
