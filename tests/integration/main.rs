@@ -33,6 +33,7 @@ mod last_backup;
 mod limits;
 mod machine;
 mod malformed;
+mod manifests;
 mod manual;
 mod move_in;
 mod nodes;

@@ -1,0 +1,132 @@
+# A three-node cluster for Kubernetes. Build the image from Containerfile, set `image` below, and then run:
+#     kubectl create secret generic tidemark --from-literal=shared-secret="$(openssl rand -hex 32)"
+#     kubectl apply --filename scripts/packaging/kubernetes.yaml
+# docs/containers.md has the next steps.
+apiVersion: v1
+kind: Service
+metadata:
+  name: tidemark-nodes
+spec:
+  clusterIP: None
+  # The nodes must find each other before any of them is ready.
+  publishNotReadyAddresses: true
+  selector: {app: tidemark}
+  ports:
+    - {name: rpc, port: 8088}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: tidemark
+spec:
+  selector: {app: tidemark}
+  ports:
+    - {name: http, port: 8086}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: tidemark
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: tidemark}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: tidemark
+spec:
+  serviceName: tidemark-nodes
+  replicas: 3
+  # The first pod does not become ready until the others run.
+  podManagementPolicy: Parallel
+  # Gives a restarted node time to receive its hints before a rollout stops the next one.
+  minReadySeconds: 30
+  selector:
+    matchLabels: {app: tidemark}
+  template:
+    metadata:
+      labels: {app: tidemark}
+    spec:
+      # Covers the drain period and a shutdown of at most 30 seconds.
+      terminationGracePeriodSeconds: 45
+      # Service links would add variables with the prefix of Tidemark's configuration overrides.
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        fsGroup: 8086
+        fsGroupChangePolicy: OnRootMismatch
+        # The default profile blocks io_uring.
+        seccompProfile: {type: Unconfined}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: tidemark}
+      containers:
+        - name: tidemark
+          image: localhost/tidemark
+          imagePullPolicy: IfNotPresent
+          command: ["tidemarkd", "run", "-config", "/etc/tidemark/tidemark.conf"]
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: TIDEMARK_HOSTNAME
+              value: "$(POD_NAME).tidemark-nodes"
+            - name: TIDEMARK_JOIN
+              value: "tidemark-0.tidemark-nodes:8088,tidemark-1.tidemark-nodes:8088,\
+                tidemark-2.tidemark-nodes:8088"
+            - name: TIDEMARK_BIND_ADDRESS
+              value: ":8088"
+            - name: TIDEMARK_NODES_SHARED_SECRET
+              valueFrom: {secretKeyRef: {name: tidemark, key: shared-secret}}
+            - name: TIDEMARK_HTTP_BIND_ADDRESS
+              value: ":8086"
+            - name: TIDEMARK_HTTP_AUTH_ENABLED
+              value: "true"
+            - name: TIDEMARK_HTTP_SHUTDOWN_DRAIN_PERIOD
+              value: "5s"
+            - name: TIDEMARK_ENGINE_CORES
+              value: "2"
+          ports:
+            - {name: http, containerPort: 8086}
+            - {name: rpc, containerPort: 8088}
+          resources:
+            requests: {cpu: "2", memory: 4Gi}
+            limits: {memory: 4Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+          # Allows an hour for the other nodes to start, and for WAL replay.
+          startupProbe:
+            httpGet:
+              path: /ping
+              port: http
+            periodSeconds: 5
+            failureThreshold: 720
+          livenessProbe:
+            httpGet:
+              path: /ping
+              port: http
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet:
+              path: /ready
+              port: http
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 2
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/tidemark}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 100Gi}
