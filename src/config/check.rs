@@ -96,6 +96,14 @@ impl Config {
             "nodes.shared-secret must have at least 32 bytes, or it can be guessed",
         );
         errors.require(
+            matches!(self.nodes.accepted_secret.len(), 0 | SHARED_SECRET_BYTES_MIN..),
+            "nodes.accepted-secret must have at least 32 bytes, or it can be guessed",
+        );
+        errors.require(
+            self.nodes.accepted_secret.is_empty() || !self.nodes.shared_secret.is_empty(),
+            "nodes.accepted-secret requires nodes.shared-secret",
+        );
+        errors.require(
             self.nodes.certificate.as_os_str().is_empty() == self.nodes.ca.as_os_str().is_empty(),
             "nodes.certificate and nodes.ca must be set together, because nodes authenticate each other",
         );

@@ -65,7 +65,10 @@ section! {
 
 section! {
     /// Authentication between nodes.
-    Nodes { shared_secret: String, certificate: PathBuf, private_key: PathBuf, ca: PathBuf, }
+    Nodes {
+        shared_secret: String, accepted_secret: String, certificate: PathBuf, private_key: PathBuf,
+        ca: PathBuf,
+    }
 }
 
 section! { Coordinator {

@@ -97,6 +97,8 @@ fn missing_and_invalid_values_are_rejected() {
     check_error(&format!("{MINIMAL}[http]\nmax-body-size = true\n"), "max-body-size");
     check_error(&format!("{MINIMAL}[http]\nshared-secret = \"short\"\n"), "at least 32 bytes");
     check_error(&format!("{MINIMAL}[nodes]\nshared-secret = \"short\"\n"), "nodes.shared-secret must have");
+    check_error(&format!("{MINIMAL}[nodes]\naccepted-secret = \"short\"\n"), "accepted-secret must have");
+    check_error(&format!("{MINIMAL}[nodes]\naccepted-secret = \"{:032}\"\n", 0), "requires nodes.shared");
     check_error(&format!("{MINIMAL}[nodes]\ncertificate = \"c.pem\"\n"), "nodes.ca must be set together");
 }
 

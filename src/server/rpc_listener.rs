@@ -24,8 +24,11 @@ const RPC_BIND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Loads the credentials for authentication between nodes.
 pub(crate) fn load_auth(config: &Config) -> Result<RpcAuth, String> {
-    let secret = config.nodes.shared_secret.as_bytes();
-    let secret = (!secret.is_empty()).then(|| Secret::new(secret));
+    let secret = match (config.nodes.shared_secret.as_bytes(), config.nodes.accepted_secret.as_bytes()) {
+        ([], _) => None,
+        (shared, []) => Some(Secret::new(shared)),
+        (shared, accepted) => Some(Secret::new(shared).also_accepting(accepted)),
+    };
     Ok(RpcAuth { secret, tls: tls::internode_config(config)?, ..RpcAuth::default() })
 }
 

@@ -83,6 +83,8 @@ fn commands_do_not_print_secrets() {
     let valid = format!("[nodes]\nshared-secret = \"{SECRET}{SECRET}\"");
     for (configuration, expected) in [
         (valid.clone(), "shared-secret = \"[REDACTED]\""),
+        (format!("{valid}\naccepted-secret = \"{SECRET}{SECRET}\""), "accepted-secret = \"[REDACTED]\""),
+        (format!("{valid}\naccepted-secret = \"{SECRET}"), "line 7"),
         (valid.replace("nodes", "http"), "shared-secret = \"[REDACTED]\""),
         (format!("[nodes]\nshared-secret = \"{SECRET}"), "line 6"),
         (format!("[nodes]\nshared-secret = {SECRET}"), "must be a string"),

@@ -76,11 +76,25 @@ pub struct HandshakeInfo {
 
 /// The secret shared by all nodes of a cluster.
 #[derive(Clone)]
-pub struct Secret(hmac::Key);
+pub struct Secret {
+    key: hmac::Key,
+    /// Verifies the proofs of peers during a rotation, but never signs.
+    accepted: Option<hmac::Key>,
+}
 
 impl Secret {
     pub fn new(secret: &[u8]) -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
+        Self { key: hmac::Key::new(hmac::HMAC_SHA256, secret), accepted: None }
+    }
+
+    /// Also accepts peers that prove knowledge of `other`.
+    #[must_use]
+    pub fn also_accepting(self, other: &[u8]) -> Self {
+        Self { accepted: Some(Self::new(other).key), ..self }
+    }
+
+    fn verifies(&self, input: &[u8], proof: &[u8]) -> bool {
+        std::iter::once(&self.key).chain(&self.accepted).any(|key| hmac::verify(key, input, proof).is_ok())
     }
 }
 
@@ -385,7 +399,7 @@ impl Handshake {
     fn verify_proof(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
         let secret = self.secret.as_ref().ok_or(HandshakeError::MissingSecret)?;
         let peer_role = if self.role == Role::Client { Role::Server } else { Role::Client };
-        if hmac::verify(&secret.0, &proof_input(peer_role, &self.transcript), bytes).is_err() {
+        if !secret.verifies(&proof_input(peer_role, &self.transcript), bytes) {
             if self.role == Role::Client {
                 // An invalid proof lets the server tell a different secret from a client that has stopped.
                 self.output = vec![0; PROOF_BYTES];
@@ -412,7 +426,7 @@ fn proof_input(role: Role, transcript: &[u8]) -> Vec<u8> {
 }
 
 fn proof(secret: &Secret, role: Role, transcript: &[u8]) -> hmac::Tag {
-    hmac::sign(&secret.0, &proof_input(role, transcript))
+    hmac::sign(&secret.key, &proof_input(role, transcript))
 }
 
 #[cfg(test)]
@@ -425,8 +439,12 @@ mod tests {
         HandshakeInfo { cluster, node, incarnation: 0, wall_ns: 1_000, limits, nonce: [node as u8; 16] }
     }
 
+    /// Parses `secret` or `secret+accepted`.
     fn secret(text: &str) -> Option<Secret> {
-        (!text.is_empty()).then(|| Secret::new(text.as_bytes()))
+        match text.split_once('+') {
+            Some((own, other)) => Some(Secret::new(own.as_bytes()).also_accepting(other.as_bytes())),
+            None => (!text.is_empty()).then(|| Secret::new(text.as_bytes())),
+        }
     }
 
     /// Runs both sides until neither makes progress and returns their results. `flipped_bit` selects a bit to
@@ -507,6 +525,15 @@ mod tests {
         check((7, 1, "secret", 2), (7, 2, ""), Some(HandshakeError::MissingSecret));
         check((7, 1, "", 2), (7, 2, "secret"), Some(HandshakeError::MissingSecret));
         check((7, 1, "secret", 2), (7, 2, "other"), Some(HandshakeError::Secret));
+    }
+
+    #[test]
+    fn consecutive_steps_of_a_rotation_accept_each_other() {
+        for steps in ["old", "old+new", "new+old", "new"].windows(2) {
+            check((7, 1, steps[0], 2), (7, 2, steps[1]), None);
+            check((7, 1, steps[1], 2), (7, 2, steps[0]), None);
+        }
+        check((7, 1, "old+new", 2), (7, 2, "other+old"), Some(HandshakeError::Secret));
     }
 
     #[test]
