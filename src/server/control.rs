@@ -1,6 +1,7 @@
 //! The messages between the control thread and the cores.
 
 use super::tls::certificates::Certificates;
+use crate::cluster::NodeTls;
 
 /// A core's report to the control thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +23,8 @@ pub(crate) enum Event {
 pub(crate) enum ControlCommand {
     /// Use these certificates for new connections.
     ReloadCertificates(Certificates),
+    /// Use this certificate and CA for new connections between nodes.
+    ReloadNodeTls(NodeTls),
     /// Stop accepting client requests and points, and finish those in flight.
     Drain,
     /// Stop accepting RPCs from other nodes.

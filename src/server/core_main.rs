@@ -88,8 +88,13 @@ impl CoreMain {
         let listener = rpc_socket.map(SocketListener::tcp).transpose();
         let listener = listener.map_err(|error| format!("failed to listen for RPC connections: {error}"))?;
         let handshaker = Handshaker::new(runtime.clone(), Rc::new(SocketConnector), self.rpc_auth);
-        let (peers, rpc_server) =
-            rpc_listener::start(handshaker, listener, request_bytes, monitors_peers, Rc::clone(&dispatcher));
+        let (peers, rpc_server) = rpc_listener::start(
+            handshaker.clone(),
+            listener,
+            request_bytes,
+            monitors_peers,
+            Rc::clone(&dispatcher),
+        );
         let meta_requests = self.meta_rpc_channel.1;
         let events = self.events.clone();
         let on_removed = Rc::new(move |reason| _ = events.send(Event::Failed(reason)));
@@ -147,8 +152,12 @@ impl CoreMain {
 
         // Any other command is `Drain` and starts the shutdown. So does a closed channel, which means that
         // the control thread has exited.
-        while let Ok(ControlCommand::ReloadCertificates(reloaded)) = self.commands.recv_async().await {
-            certificates.replace(reloaded);
+        loop {
+            match self.commands.recv_async().await {
+                Ok(ControlCommand::ReloadCertificates(reloaded)) => certificates.replace(reloaded),
+                Ok(ControlCommand::ReloadNodeTls(reloaded)) => handshaker.replace_tls(reloaded),
+                _ => break,
+            }
         }
         stop.trigger();
         executor.tracker().cancel_all();

@@ -44,6 +44,7 @@ use process::recent_logs::RecentWarnings;
 use process::signals::{SignalAction, Signals};
 use sockets::Sockets;
 use tls::certificates::Certificates;
+use tls::node::NodeCertificate;
 
 pub use bootstrap::resources::wals_replayed;
 
@@ -189,15 +190,17 @@ impl Node<'_> {
     ) -> Result<(), String> {
         let cores = self.resources.cores;
         let config = self.config;
-        let (certificates, rpc_auth) = (Certificates::read(config)?, rpc_listener::load_auth(config)?);
+        let (certificates, node_certificate) = (Certificates::read(config)?, NodeCertificate::read(config)?);
+        let rpc_auth = rpc_listener::load_auth(config, node_certificate.as_ref());
         let (mut sockets, http_address) = sockets::bind(config, cores)?;
         let (rpc_sockets, rpc_address) = rpc_listener::bind(config, &rpc_auth, cores)?;
         for (core, socket) in sockets.iter_mut().zip(rpc_sockets) {
             core.rpc = socket;
         }
+        let advertised = rpc_listener::advertised_address(config, rpc_address);
         let descriptor = bootstrap::join::NodeDescriptor {
             http_address: rpc_listener::advertised_address(config, http_address),
-            tcp_address: rpc_listener::advertised_address(config, rpc_address),
+            tcp_address: advertised.clone(),
             is_meta: config.meta.enabled,
             is_data: config.data.enabled,
             cores: cores as u32,
@@ -248,7 +251,8 @@ impl Node<'_> {
         let _ = writeln!(std::io::stdout(), "tidemarkd is ready{http}");
         process::systemd::notify(process::systemd::READY);
 
-        block_on(or(self.handle_signals(&signals, &commands, access_log), wait_for_failure(&events)))?;
+        let running = self.handle_signals(&signals, &commands, access_log, &advertised);
+        block_on(or(running, wait_for_failure(&events)))?;
         process::systemd::notify(process::systemd::STOPPING);
         signals.force_exit_at(Instant::now() + SHUTDOWN_TIMEOUT);
         for (command, expected_event) in [
@@ -337,11 +341,17 @@ impl Node<'_> {
         signals: &Signals,
         cores: &[flume::Sender<ControlCommand>],
         access_log: Option<&LineWriter>,
+        rpc_address: &str,
     ) -> Result<(), String> {
         while signals.next().await == SignalAction::Reopen {
             tracing::info!("SIGHUP received; reopening logs and reloading certificates");
             if let Some(Err(error)) = access_log.map(LineWriter::reopen) {
                 tracing::error!(%error, "failed to reopen the access log; still writing to the old file");
+            }
+            if let Some(tls) = tls::node::reload(self.config, rpc_address) {
+                for core in cores {
+                    let _ = core.send(ControlCommand::ReloadNodeTls(tls.clone()));
+                }
             }
             match Certificates::read(self.config) {
                 Ok(certificates) => {

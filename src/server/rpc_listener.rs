@@ -15,7 +15,7 @@ use tidemark_runtime::{Priority, Runtime};
 use super::bind_retry::wait_until_free;
 use super::bootstrap::join::BootstrapPeers;
 use super::rpc_dispatch::{ForwardedRpc, RpcDispatcher, serve_meta_rpcs};
-use super::tls;
+use super::tls::node::NodeCertificate;
 use crate::cluster::{self, Handshaker, Peers, RpcAuth};
 
 /// How long to wait for the RPC port. Startup has already waited for this node's previous process to release
@@ -23,13 +23,14 @@ use crate::cluster::{self, Handshaker, Peers, RpcAuth};
 const RPC_BIND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Loads the credentials for authentication between nodes.
-pub(crate) fn load_auth(config: &Config) -> Result<RpcAuth, String> {
+pub(crate) fn load_auth(config: &Config, certificate: Option<&NodeCertificate>) -> RpcAuth {
     let secret = match (config.nodes.shared_secret.as_bytes(), config.nodes.accepted_secret.as_bytes()) {
         ([], _) => None,
         (shared, []) => Some(Secret::new(shared)),
         (shared, accepted) => Some(Secret::new(shared).also_accepting(accepted)),
     };
-    Ok(RpcAuth { secret, tls: tls::internode_config(config)?, ..RpcAuth::default() })
+    let tls = certificate.map(|certificate| certificate.tls.clone());
+    RpcAuth { secret, tls, ..RpcAuth::default() }
 }
 
 /// Binds one RPC socket per core and returns the sockets and their address. If binding fails and `join` is

@@ -13,6 +13,7 @@ use super::log_limit::LogRateLimiter;
 #[derive(Clone, Default)]
 pub struct RpcAuth {
     pub secret: Option<Secret>,
+    /// The TLS configuration at startup. Each core's `Handshaker` has the current one.
     pub tls: Option<NodeTls>,
     /// Limits how often connection failures are logged.
     pub log_limiter: LogRateLimiter,

@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::future::Future;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tidemark_engine::model::NodeId;
@@ -16,7 +15,7 @@ use tidemark_net::socket::tls::Tls;
 use tidemark_net::socket::{BoxStream, Connector};
 use tidemark_runtime::{Priority, Runtime};
 
-use super::auth::RpcAuth;
+use super::auth::{NodeTls, RpcAuth};
 use super::error::RpcError;
 use super::method::RpcMethod;
 
@@ -34,13 +33,25 @@ pub struct Handshaker {
     pub runtime: Runtime,
     pub auth: RpcAuth,
     connector: Rc<dyn Connector>,
+    /// The TLS configuration for new connections.
+    tls: Rc<RefCell<Option<NodeTls>>>,
     /// The incarnations whose nodes another process has taken over.
     superseded: Rc<RefCell<Vec<u64>>>,
 }
 
 impl Handshaker {
     pub fn new(runtime: Runtime, connector: Rc<dyn Connector>, auth: RpcAuth) -> Self {
-        Self { runtime, auth, connector, superseded: Rc::default() }
+        let tls = Rc::new(RefCell::new(auth.tls.clone()));
+        Self { runtime, auth, connector, tls, superseded: Rc::default() }
+    }
+
+    /// Uses `tls` for new connections. Open connections are not affected.
+    pub(crate) fn replace_tls(&self, tls: NodeTls) {
+        self.tls.replace(Some(tls));
+    }
+
+    fn tls(&self) -> Option<NodeTls> {
+        self.tls.borrow().clone()
     }
 
     /// Sets the IDs that this node presents in later handshakes.
@@ -99,10 +110,8 @@ impl Handshaker {
         let connected = async {
             let mut stream = self.connector.connect(self.resolve(address).await?).await?;
             stream.limit_unsent_bytes();
-            if let Some(tls) = &self.auth.tls {
-                let name = address.rsplit_once(':').map_or(address, |(host, _)| host);
-                let name = name.trim_start_matches('[').trim_end_matches(']');
-                stream = Box::new(Tls::connect(stream, Arc::clone(&tls.client), name).await?);
+            if let Some(tls) = self.tls() {
+                stream = Box::new(Tls::connect(stream, tls.client, host_of(address)).await?);
             }
             let handshake = Handshake::dial(
                 self.new_handshake_identity()?,
@@ -128,8 +137,8 @@ impl Handshaker {
     pub(crate) async fn accept(&self, mut stream: BoxStream) -> Result<(BoxStream, HandshakeOutcome), Error> {
         stream.limit_unsent_bytes();
         let connected = async {
-            if let Some(tls) = &self.auth.tls {
-                stream = Box::new(Tls::accept(stream, Arc::clone(&tls.server)).await?);
+            if let Some(tls) = self.tls() {
+                stream = Box::new(Tls::accept(stream, tls.server).await?);
             }
             let handshake = Handshake::accept(self.new_handshake_identity()?, self.auth.secret.clone());
             let negotiated = perform_handshake(&mut stream, handshake).await?;
@@ -179,6 +188,12 @@ impl Handshaker {
             self.runtime.timeout(timeout, futures_lite::future::or(response, driver)).await.flatten();
         response.map_or_else(|| Err(RpcError::Unknown(timeout_message(timeout))), |response| Ok(response?))
     }
+}
+
+/// Returns the host name or IP address in `host:port`, for which a node's certificate must be valid.
+pub(crate) fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
 }
 
 pub(crate) fn timeout_message(timeout: Duration) -> String {

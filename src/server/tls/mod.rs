@@ -1,6 +1,7 @@
 //! Builds TLS configurations from PEM files and the versions and ciphers in `[tls]`.
 
 pub(crate) mod certificates;
+pub(crate) mod node;
 pub(crate) mod pem;
 
 use std::fs;
@@ -10,13 +11,10 @@ use std::sync::Arc;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::version::{TLS12, TLS13};
 use rustls::{DigitallySignedStruct, SignatureScheme, SupportedProtocolVersion};
 use tidemark_config::{Config, Tls};
-
-use crate::cluster::NodeTls;
 
 /// The input listeners' TLS configurations. For example, `tcp[1]` belongs to the second `[[tcp]]` section,
 /// and is `None` if that section does not use TLS.
@@ -72,21 +70,6 @@ pub(crate) fn for_subscriber(config: &Config) -> Result<Option<Arc<rustls::Clien
     section
         .enabled
         .then(|| TlsPolicy::new(&config.tls)?.client(&section.ca_certs, section.insecure_skip_verify))
-        .transpose()
-}
-
-/// Returns the TLS configuration for connections between nodes, if a certificate is configured.
-pub(crate) fn internode_config(config: &Config) -> Result<Option<NodeTls>, String> {
-    let section = &config.nodes;
-    let is_enabled = !section.certificate.as_os_str().is_empty();
-    is_enabled
-        .then(|| {
-            TlsPolicy::new(&config.tls)?.for_node_connections(
-                &section.certificate,
-                &section.private_key,
-                &section.ca,
-            )
-        })
         .transpose()
 }
 
@@ -169,42 +152,6 @@ impl TlsPolicy {
                 format!("failed to configure TLS with certificate {}: {error}", certificate.display())
             })
     }
-
-    /// Builds a mutual TLS configuration in which both ends present certificates signed by `ca`.
-    fn for_node_connections(&self, certificate: &Path, key: &Path, ca: &Path) -> Result<NodeTls, String> {
-        let mut trusted = rustls::RootCertStore::empty();
-        if trusted.add_parsable_certificates(pem::certificates(ca)?).0 == 0 {
-            return Err(format!("{}: no certificate", ca.display()));
-        }
-        let trusted = Arc::new(trusted);
-        let (chain, private) = certificate_and_key(certificate, key)?;
-        let with_path = |error: rustls::Error| format!("{}: {error}", certificate.display());
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(Arc::clone(&trusted), Arc::clone(&self.provider));
-        let verifier =
-            verifier.build().map_err(|error| format!("failed to use CA file {}: {error}", ca.display()))?;
-        let server = rustls::ServerConfig::builder_with_provider(Arc::clone(&self.provider))
-            .with_protocol_versions(&self.versions)
-            .map_err(with_path)?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), private.clone_key())
-            .map_err(with_path)?;
-        let client = rustls::ClientConfig::builder_with_provider(Arc::clone(&self.provider))
-            .with_protocol_versions(&self.versions)
-            .map_err(with_path)?
-            .with_root_certificates(trusted)
-            .with_client_auth_cert(chain, private)
-            .map_err(with_path)?;
-        Ok(NodeTls { server: Arc::new(server), client: Arc::new(client) })
-    }
-}
-
-type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-/// Loads a certificate chain and its key. If `key` is empty, the key is read from the certificate file.
-fn certificate_and_key(certificate: &Path, key: &Path) -> Result<ChainAndKey, String> {
-    let key = if key.as_os_str().is_empty() { certificate } else { key };
-    Ok((pem::certificates(certificate)?, pem::private_key(key)?))
 }
 
 /// Accepts any server certificate. Implements `insecure-skip-verify`.
