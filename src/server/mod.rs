@@ -6,6 +6,7 @@
 //! [`run`] is the control thread, which waits for signals and for events from the cores.
 
 mod accept;
+mod advertise;
 mod bind_retry;
 pub mod bootstrap;
 mod control;
@@ -197,9 +198,9 @@ impl Node<'_> {
         for (core, socket) in sockets.iter_mut().zip(rpc_sockets) {
             core.rpc = socket;
         }
-        let advertised = rpc_listener::advertised_address(config, rpc_address);
+        let advertised = advertise::rpc_address(config, rpc_address, node_certificate.as_ref());
         let descriptor = bootstrap::join::NodeDescriptor {
-            http_address: rpc_listener::advertised_address(config, http_address),
+            http_address: advertise::listener_address(config, http_address),
             tcp_address: advertised.clone(),
             is_meta: config.meta.enabled,
             is_data: config.data.enabled,

@@ -77,20 +77,6 @@ fn bind_all(config: &Config, auth: &RpcAuth, cores: usize) -> Result<(Vec<OwnedF
     Ok((sockets, address))
 }
 
-/// Returns the address to advertise for a listener. Uses `hostname` if it is set, and the system's host name
-/// for a wildcard address. Loopback addresses are returned unchanged.
-pub(crate) fn advertised_address(config: &Config, address: Option<SocketAddr>) -> String {
-    let Some(address) = address else { return String::new() };
-    if address.ip().is_loopback() || config.hostname.is_empty() && !address.ip().is_unspecified() {
-        return address.to_string();
-    }
-    let name = match config.hostname.as_str() {
-        "" => std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default(),
-        name => name.to_owned(),
-    };
-    format!("{}:{}", name.trim(), address.port())
-}
-
 /// Starts this core's RPC client and server. `memory_bytes` limits the memory of inbound requests.
 /// `monitors_peers` makes this core check which nodes are reachable, and must be true on exactly one core per
 /// node.

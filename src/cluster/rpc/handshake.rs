@@ -108,7 +108,7 @@ impl Handshaker {
         expected: NodeId,
     ) -> Result<(Client, impl Future<Output = Result<(), Error>> + use<>), Error> {
         let connected = async {
-            let mut stream = self.connector.connect(self.resolve(address).await?).await?;
+            let mut stream = self.connect(address).await?;
             stream.limit_unsent_bytes();
             if let Some(tls) = self.tls() {
                 stream = Box::new(Tls::connect(stream, tls.client, host_of(address)).await?);
@@ -148,16 +148,31 @@ impl Handshaker {
         connected.unwrap_or(Err(Error::Timeout("the peer did not complete the handshake in time")))
     }
 
-    async fn resolve(&self, address: &str) -> Result<SocketAddr, Error> {
+    /// Connects to the first IP address of a host. If that is a loopback address, also tries the host's other
+    /// ones, because `localhost` has one for each IP version and a node listens on only one of them.
+    async fn connect(&self, address: &str) -> Result<BoxStream, Error> {
+        let resolved = self.resolve(address).await?;
+        let unresolved = || std::io::Error::other("the host name did not resolve to any address");
+        let (first, others) = resolved.split_first().ok_or_else(unresolved)?;
+        let connected = self.connector.connect(*first).await;
+        if connected.is_err() && first.ip().is_loopback() {
+            for other in others.iter().filter(|other| other.ip().is_loopback()) {
+                if let Ok(stream) = self.connector.connect(*other).await {
+                    return Ok(stream);
+                }
+            }
+        }
+        Ok(connected?)
+    }
+
+    async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>, Error> {
         if let Ok(address) = address.parse() {
-            return Ok(address);
+            return Ok(vec![address]);
         }
         let name = address.to_owned();
-        let resolved =
-            self.runtime.offload(move || name.to_socket_addrs().map(|mut addresses| addresses.next())).await;
+        let resolved = self.runtime.offload(move || name.to_socket_addrs().map(Vec::from_iter)).await;
         let busy = || std::io::Error::other("name resolution is temporarily unavailable");
-        let address = resolved.ok_or_else(busy)??;
-        address.ok_or_else(|| std::io::Error::other("the host name did not resolve to any address").into())
+        Ok(resolved.ok_or_else(busy)??)
     }
 
     /// Sends one RPC to `address` over a temporary connection. A joining node uses this because it knows no
