@@ -19,6 +19,7 @@ pub(crate) mod repair;
 pub mod replication;
 pub(crate) mod rpc;
 
+pub use rpc::admission::Admission;
 pub use rpc::auth::{NodeTls, RpcAuth};
 pub use rpc::client::{NodeState, Nodes, ResponseStream};
 pub use rpc::error::RpcError;

@@ -81,6 +81,7 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
     })?;
     config.join = options.join.clone().unwrap_or(config.join);
     config.hostname = options.hostname.clone().unwrap_or(config.hostname);
+    let auth_enabled = config.http.auth_enabled;
     if let Some(socket) = &options.offline_socket {
         bootstrap::offline::receive_only(&mut config, socket);
         bootstrap::offline::exit_with_parent();
@@ -123,7 +124,14 @@ pub fn run(options: &RunOptions) -> Result<(), String> {
         (Some(file), _) => Some(file.sender()),
         (None, is_enabled) => is_enabled.then(|| log.sender()),
     };
-    let node = Node { config: &config, resources: &resources, dirs: &dirs, host: &host, recent_warnings };
+    let node = Node {
+        config: &config,
+        resources: &resources,
+        dirs: &dirs,
+        host: &host,
+        recent_warnings,
+        auth_enabled,
+    };
     let result = node.run(access_lines, access_log.as_ref(), signals);
     match &result {
         Ok(()) => tracing::info!("server shutdown completed"),
@@ -164,6 +172,8 @@ struct Node<'a> {
     dirs: &'a Dirs,
     host: &'a host::Host,
     recent_warnings: RecentWarnings,
+    /// `[http] auth-enabled` as configured. An offline server overrides it, but still has an RPC port.
+    auth_enabled: bool,
 }
 
 /// Startup state shared by all cores.
@@ -192,7 +202,7 @@ impl Node<'_> {
         let cores = self.resources.cores;
         let config = self.config;
         let (certificates, node_certificate) = (Certificates::read(config)?, NodeCertificate::read(config)?);
-        let rpc_auth = rpc_listener::load_auth(config, node_certificate.as_ref());
+        let rpc_auth = rpc_listener::load_auth(config, node_certificate.as_ref(), self.auth_enabled);
         let (mut sockets, http_address) = sockets::bind(config, cores)?;
         let (rpc_sockets, rpc_address) = rpc_listener::bind(config, &rpc_auth, cores)?;
         for (core, socket) in sockets.iter_mut().zip(rpc_sockets) {

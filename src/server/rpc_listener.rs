@@ -23,14 +23,18 @@ use crate::cluster::{self, Handshaker, Peers, RpcAuth};
 const RPC_BIND_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Loads the credentials for authentication between nodes.
-pub(crate) fn load_auth(config: &Config, certificate: Option<&NodeCertificate>) -> RpcAuth {
+pub(crate) fn load_auth(
+    config: &Config,
+    certificate: Option<&NodeCertificate>,
+    authenticates_clients: bool,
+) -> RpcAuth {
     let secret = match (config.nodes.shared_secret.as_bytes(), config.nodes.accepted_secret.as_bytes()) {
         ([], _) => None,
         (shared, []) => Some(Secret::new(shared)),
         (shared, accepted) => Some(Secret::new(shared).also_accepting(accepted)),
     };
     let tls = certificate.map(|certificate| certificate.tls.clone());
-    RpcAuth { secret, tls, ..RpcAuth::default() }
+    RpcAuth { secret, tls, authenticates_clients, ..RpcAuth::default() }
 }
 
 /// Binds one RPC socket per core and returns the sockets and their address. If binding fails and `join` is
@@ -73,6 +77,13 @@ fn bind_all(config: &Config, auth: &RpcAuth, cores: usize) -> Result<(Vec<OwnedF
         // With port 0, the other cores reuse the port assigned to the first socket.
         address = uring::local_address(&socket).map_err(error_text)?;
         sockets.push(socket);
+    }
+    if auth.tls.is_none() && !address.ip().is_loopback() {
+        tracing::warn!(
+            %address,
+            "traffic between nodes is not encrypted, and includes points and password hashes; set \
+             nodes.certificate and nodes.ca"
+        );
     }
     Ok((sockets, address))
 }

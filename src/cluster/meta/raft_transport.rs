@@ -17,7 +17,7 @@ use super::apply_barrier::ApplyBarrier;
 use super::discovery::{Claim, Discovery};
 use super::join::{self, JoinRequest, JoinResponse, JoinResult, Process};
 use super::membership::Announcement;
-use crate::cluster::{Nodes, RpcMethod};
+use crate::cluster::{Admission, Nodes, RpcMethod};
 use crate::cores::Cores;
 
 /// Timeout for small requests, which either complete quickly or are retried.
@@ -160,6 +160,11 @@ impl MetaService {
             return JoinResponse::RetryLater("this is the node's own address".to_owned());
         }
         let existing = meta.members.iter().find(|info| info.token == registration.token);
+        if existing.is_none()
+            && let Some(objection) = self.check_new(&meta, &registration.node).await
+        {
+            return objection;
+        }
         let command = Command::Register {
             registration: registration.clone(),
             replaces: existing.map_or((0, 0), |info| (info.incarnation, info.member)),
@@ -192,6 +197,17 @@ impl MetaService {
         let current = self.meta_with_current_addresses();
         self.nodes.update_membership(self.nodes.local_id(), &current);
         JoinResponse::Joined(JoinResult { cluster: current.cluster_id, node: id, nodes: current.nodes })
+    }
+
+    /// Returns why `node` may not become a member, if it may not.
+    async fn check_new(&self, meta: &ClusterMeta, node: &NodeInfo) -> Option<JoinResponse> {
+        match self.nodes.admit(self.address.clone(), node.tcp_address.clone()).await {
+            Admission::Granted => None,
+            // Other credentials would not help this node.
+            _ if meta.has_removed(node.id) => Some(JoinResponse::Removed),
+            Admission::Deferred(reason) => Some(JoinResponse::RetryLater(reason)),
+            Admission::Refused(reason) => Some(JoinResponse::Refused(reason)),
+        }
     }
 
     /// Returns why a process may not take over the node `registered`, if it may not.

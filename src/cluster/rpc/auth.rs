@@ -7,6 +7,7 @@ use tidemark_net::mux::handshake::Secret;
 use tidemark_runtime::SharedAtomics;
 
 use super::log_limit::LogRateLimiter;
+use super::method::RpcMethod;
 
 /// Authentication settings for the RPC port, shared by all cores. Without a secret or TLS, the port must not
 /// be reachable from other hosts.
@@ -15,6 +16,8 @@ pub struct RpcAuth {
     pub secret: Option<Secret>,
     /// The TLS configuration at startup. Each core's `Handshaker` has the current one.
     pub tls: Option<NodeTls>,
+    /// Whether clients must log in, which the RPC port should not let them bypass.
+    pub authenticates_clients: bool,
     /// Limits how often connection failures are logged.
     pub log_limiter: LogRateLimiter,
     pub identity: NodeIdentity,
@@ -27,6 +30,8 @@ pub struct NodeIdentity {
     cluster: SharedAtomics,
     node: SharedAtomics,
     pub(super) incarnation: SharedAtomics,
+    /// 1 once this process has seen another node in the metadata.
+    has_peers: SharedAtomics,
 }
 
 impl Default for NodeIdentity {
@@ -35,6 +40,7 @@ impl Default for NodeIdentity {
             cluster: SharedAtomics::new(1),
             node: SharedAtomics::new(1),
             incarnation: SharedAtomics::new(1),
+            has_peers: SharedAtomics::new(1),
         }
     }
 }
@@ -54,6 +60,33 @@ impl RpcAuth {
     /// Returns true if peers are not authenticated.
     pub(crate) fn is_unauthenticated(&self) -> bool {
         self.secret.is_none() && self.tls.is_none()
+    }
+
+    /// Returns true if joining would give any local process the data that clients need a password for.
+    pub(super) fn refuses_new_nodes(&self) -> bool {
+        self.authenticates_clients && self.is_unauthenticated()
+    }
+
+    /// Returns whether inbound RPCs of `method` are served. A standalone server that refuses new nodes has no
+    /// legitimate callers. It serves only what it needs to explain the refusal, or to rejoin its own cluster.
+    pub(super) fn serves(&self, method: RpcMethod) -> bool {
+        !self.refuses_new_nodes()
+            || self.identity.has_peers.max() != 0
+            || matches!(method, RpcMethod::Join | RpcMethod::Identify)
+    }
+
+    /// Records that this node is not standalone.
+    pub(super) fn record_peers(&self) {
+        if self.identity.has_peers.max() != 0 {
+            return;
+        }
+        self.identity.has_peers.set(0, 1);
+        if self.refuses_new_nodes() {
+            tracing::warn!(
+                "any local process can bypass http.auth-enabled through the RPC port, and new nodes are \
+                 refused; set nodes.shared-secret or nodes.certificate on all nodes"
+            );
+        }
     }
 }
 

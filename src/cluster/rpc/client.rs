@@ -8,6 +8,7 @@ use tidemark_engine::model::NodeId;
 use tidemark_meta::ClusterMeta;
 use tidemark_runtime::LocalFuture;
 
+use super::admission::Admission;
 use super::error::RpcError;
 use super::method::RpcMethod;
 
@@ -49,6 +50,11 @@ pub trait Nodes: 'static {
         body: Vec<u8>,
         timeout: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>>;
+
+    /// Checks the credentials of a node that advertises `address` and is not a member yet.
+    fn admit(&self, _own_address: String, _address: String) -> LocalFuture<Admission> {
+        Box::pin(async { Admission::Granted })
+    }
 
     /// Sets this node's identity and the peers' addresses. Must be called before the first RPC and after
     /// every metadata change. On the meta store's core, it is called before the cores start serving.

@@ -9,6 +9,7 @@
 //!
 //! This module must not know what a body contains, and uses no other part of `cluster`.
 
+pub(crate) mod admission;
 pub(crate) mod auth;
 pub(crate) mod client;
 pub(crate) mod error;

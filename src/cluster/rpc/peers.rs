@@ -12,6 +12,7 @@ use tidemark_meta::ClusterMeta;
 use tidemark_net::rpc::client::{PendingResponse, Request, RequestError};
 use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
+use super::admission::{self, Admission};
 use super::auth::NodeIdentity;
 use super::client::{NodeState, Nodes, ResponseStream};
 use super::error::RpcError;
@@ -59,6 +60,9 @@ impl Inner {
 
     fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta) {
         self.handshaker.set_identity(meta.cluster_id, local_node);
+        if meta.nodes.len() > 1 {
+            self.handshaker.auth.record_peers();
+        }
         self.handshaker
             .set_superseded(meta.members.iter().flat_map(|info| &info.superseded).copied().collect());
         let others = meta.nodes.iter().filter(|info| info.id != local_node && !info.tcp_address.is_empty());
@@ -199,6 +203,11 @@ impl Nodes for Peers {
 
     fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta) {
         self.0.update_membership(local_node, meta);
+    }
+
+    fn admit(&self, own_address: String, address: String) -> LocalFuture<Admission> {
+        let handshaker = self.0.handshaker.clone();
+        Box::pin(async move { admission::check(&handshaker, &own_address, &address).await })
     }
 
     fn set_incarnation(&self, incarnation: u64) {

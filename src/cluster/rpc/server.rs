@@ -143,6 +143,9 @@ impl Server {
         let Some(method) = RpcMethod::from_number(method_number) else {
             return responder.sender().reject_unsupported();
         };
+        if !self.handshaker.auth.serves(method) {
+            return responder.end();
+        }
         // A superseded process may only find out that it is. Callers treat a missing response as a failure.
         let is_inquiry = matches!(method, RpcMethod::CheckMembership | RpcMethod::Join | RpcMethod::Identify);
         if !is_inquiry && self.handshaker.is_superseded(incarnation) {
