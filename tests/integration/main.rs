@@ -36,6 +36,7 @@ mod malformed;
 mod manifests;
 mod manual;
 mod move_in;
+mod node_credentials;
 mod nodes;
 #[path = "../oracle/mod.rs"]
 mod oracle;

@@ -107,6 +107,21 @@ fn rpc_requires_the_secret_and_logs_mismatch_once() {
 }
 
 #[test]
+fn standalone_server_with_auth_serves_no_anonymous_rpcs() {
+    let response = |configuration: &str| {
+        let node = Node::start(&format!("{configuration}\n[engine]\ncores = 1"));
+        let (mut stream, limits) = perform_handshake(connect(rpc_port(&node)), "").expect("no handshake");
+        let mut state = ClientState::new(limits, 0);
+        match send_rpc(&mut stream, &mut state, RpcMethod::Core.number(), LIST_QUERIES.to_vec()) {
+            ClientEvent::Response { .. } => state.payload().len(),
+            event => panic!("unexpected event: {event:?}"),
+        }
+    };
+    assert_ne!(response("auth-enabled = false"), 0);
+    assert_eq!(response("auth-enabled = true"), 0);
+}
+
+#[test]
 fn rpc_over_tls_requires_a_client_certificate() {
     let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let file = dir.path().join("pem");
