@@ -124,6 +124,7 @@ impl MetaService {
     pub(crate) fn serve_discover(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (cluster, now_ns) = (self.meta_store.current().cluster_id, self.runtime.monotonic_ns());
         let claim: Option<Claim> = binary::decode_prefix(body).ok()?;
+        let claim = claim.filter(|_| !self.nodes.refuses_new_nodes());
         if let Some(claim) = claim.filter(|claim| claim.cluster != cluster && claim.address == self.address) {
             self.discovery.record_claim(now_ns);
             if let Some(cores) = self.cores().filter(|_| self.meta_store.is_single_node()) {

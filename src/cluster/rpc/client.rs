@@ -51,6 +51,11 @@ pub trait Nodes: 'static {
         timeout: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>>;
 
+    /// Returns whether clients must log in while nodes need not, so that no unknown caller can be believed.
+    fn refuses_new_nodes(&self) -> bool {
+        false
+    }
+
     /// Checks the credentials of a node that advertises `address` and is not a member yet.
     fn admit(&self, _own_address: String, _address: String) -> LocalFuture<Admission> {
         Box::pin(async { Admission::Granted })

@@ -56,7 +56,7 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 22] = [
+    pub(crate) const ALL: [Self; 23] = [
         Self::Raft,
         Self::Propose,
         Self::Join,

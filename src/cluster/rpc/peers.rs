@@ -205,6 +205,10 @@ impl Nodes for Peers {
         self.0.update_membership(local_node, meta);
     }
 
+    fn refuses_new_nodes(&self) -> bool {
+        self.0.handshaker.auth.refuses_new_nodes()
+    }
+
     fn admit(&self, own_address: String, address: String) -> LocalFuture<Admission> {
         let handshaker = self.0.handshaker.clone();
         Box::pin(async move { admission::check(&handshaker, &own_address, &address).await })
