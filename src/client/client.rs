@@ -7,17 +7,22 @@ use std::time::{Duration, SystemTime};
 use std::{fmt, thread};
 
 use ureq::Agent;
-use ureq::http::{Request, Response};
+use ureq::http::{Request, Response, Uri};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, TlsProvider, parse_pem};
 use ureq::unversioned::resolver::DefaultResolver;
 
 use crate::asynchronous::Connections;
+use crate::failover::{Failure, Nodes};
 use crate::request::{Target, parse_error_response};
+use crate::resend::Resend;
 use crate::retries::Retries;
 use crate::{Consistency, Error, Point, Precision, Query, line, point, transport};
 
 /// The timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A node that takes longer to respond to a probe is treated as hung. It allows for two lost SYN packets.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The maximum number of bytes read from the body of an error response.
 const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;
@@ -26,12 +31,13 @@ const ERROR_BODY_BYTES_MAX: u64 = 1 << 20;
 const CERTIFICATE_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// A blocking client for one server. Clones are cheap and share a connection pool.
+/// A blocking client for one server or cluster. Clones are cheap and share a connection pool.
 #[derive(Clone)]
 pub struct Client {
     agent: Agent,
     /// Used instead of `agent` by asynchronous requests.
     connections: Arc<Connections>,
+    nodes: Arc<Nodes>,
     target: Target,
     timeout: Duration,
     retry_for: Duration,
@@ -43,16 +49,54 @@ impl Client {
     /// For `https`, the client trusts the certificates in the file named by `SSL_CERT_FILE`, or else the
     /// system's CA bundle.
     pub fn new(url: &str) -> Self {
-        let url = match url.contains("://") {
-            true => url.to_owned(),
-            false => format!("http://{url}"),
+        Self::with_urls(vec![base_url(url, "http")])
+    }
+
+    /// Creates a client that fails over between the nodes of one cluster, without connecting to them.
+    ///
+    /// ```
+    /// let client = tidemark_client::Client::with_addresses("db1:8086,db2:8086".split(','))?;
+    /// # Ok::<(), tidemark_client::Error>(())
+    /// ```
+    ///
+    /// The client and its clones stay with a node until it is unreachable, exceeds the
+    /// [timeout](Self::timeout), or responds with 502, 503 or 504. Each attempt tries every node if needed.
+    ///
+    /// * Pings, queries that only read, and writes of [`Point`]s or of lines with timestamps are resent to
+    ///   the next node. A query is not resent once its response has begun.
+    /// * Other statements and lines are sent once, to a node that has just responded to `/ready`. After
+    ///   [`Error::Unavailable`], they may or may not have been executed.
+    /// * `KILL QUERY` goes only to the node in use.
+    ///
+    /// An address without a scheme uses `https` if another one does. With one address, the client behaves as
+    /// with [`new`](Self::new). Returns [`Error::Invalid`] if there is no address, or if one is malformed.
+    pub fn with_addresses<A: AsRef<str>>(addresses: impl IntoIterator<Item = A>) -> Result<Self, Error> {
+        let addresses = Vec::from_iter(addresses.into_iter().map(|it| it.as_ref().trim().to_owned()));
+        if addresses.is_empty() {
+            return Err(Error::Invalid("the address list is empty".to_owned()));
+        }
+        let scheme = if addresses.iter().any(|it| it.starts_with("https://")) { "https" } else { "http" };
+        let urls = Vec::from_iter(addresses.iter().map(|address| base_url(address, scheme)));
+        let is_valid = |uri: Uri| {
+            matches!(uri.scheme_str(), Some("http" | "https"))
+                && uri.host().is_some_and(|host| !host.is_empty() && !host.contains(','))
         };
-        let trusted = if url.starts_with("https") { trusted_certificates() } else { Vec::new() };
+        match urls.iter().position(|url| !url.parse().is_ok_and(is_valid)) {
+            // The address is not quoted, because it may contain a password.
+            Some(index) => Err(Error::Invalid(format!("address {} is not a valid HTTP URL", index + 1))),
+            None => Ok(Self::with_urls(urls)),
+        }
+    }
+
+    fn with_urls(urls: Vec<String>) -> Self {
+        let uses_tls = urls.iter().any(|url| url.starts_with("https"));
+        let trusted = if uses_tls { trusted_certificates() } else { Vec::new() };
         let agent = agent(trusted);
         Self {
             connections: Connections::new(agent.config().clone()),
             agent,
-            target: Target { url: url.trim_end_matches('/').to_owned(), ..Target::default() },
+            nodes: Arc::new(Nodes::new(urls)),
+            target: Target::default(),
             timeout: Duration::from_secs(30),
             retry_for: Duration::from_secs(60),
         }
@@ -130,7 +174,8 @@ impl Client {
 
     /// Checks that the server is reachable and returns its version.
     pub fn ping(&self) -> Result<String, Error> {
-        let response = self.send(&self.target.ping()?, Some(self.timeout))?;
+        let response =
+            self.send(&self.target.ping()?, || Resend::Always, Some(self.timeout)).map_err(|it| it.error)?;
         let version = response.headers().get("X-Influxdb-Version").and_then(|value| value.to_str().ok());
         Ok(version.unwrap_or_default().to_owned())
     }
@@ -196,36 +241,69 @@ impl Client {
 
     /// Writes line protocol, and retries after retryable errors for up to `retry_for`.
     pub(crate) fn write_lines_with_retries(&self, lines: &str, retry_for: Duration) -> Result<(), Error> {
+        self.try_write_lines(lines, retry_for).map_err(|failure| failure.error)
+    }
+
+    /// Writes like [`Self::write_lines_with_retries`], and also reports whether the caller may retry.
+    pub(crate) fn try_write_lines(&self, lines: &str, retry_for: Duration) -> Result<(), Failure> {
         if lines.is_empty() {
             return Ok(());
         }
         let request = self.target.write(lines)?;
         let mut retries = Retries::new(retry_for);
         loop {
-            let Err(error) = self.send(&request, Some(self.timeout)) else { return Ok(()) };
-            let Some(wait) = retries.next_delay(&error) else { return Err(error) };
+            let sent = self.send(&request, || Resend::for_write(lines), Some(self.timeout));
+            let Err(failure) = sent else { return Ok(()) };
+            let wait = retries.next_delay(&failure.error).filter(|_| failure.may_resend).ok_or(failure)?;
             thread::sleep(wait);
         }
     }
 
     /// Sends a query. The timeout covers the response headers but not the body, which may stream for longer.
-    pub(crate) fn send_query(&self, request: &Request<Vec<u8>>) -> Result<Response<ureq::Body>, Error> {
-        self.send(request, None)
+    pub(crate) fn send_query(
+        &self,
+        text: &str,
+        request: &Request<Vec<u8>>,
+    ) -> Result<Response<ureq::Body>, Error> {
+        self.send(request, || Resend::for_query(text), None).map_err(|failure| failure.error)
     }
 
-    /// Sends a request once. Returns an error for any status other than 2xx.
+    /// Makes one attempt, which may involve several nodes.
     fn send(
         &self,
         request: &Request<Vec<u8>>,
+        resend: impl FnOnce() -> Resend,
+        total_timeout: Option<Duration>,
+    ) -> Result<Response<ureq::Body>, Failure> {
+        let probe = |url: &str| {
+            let response = self.send_to(url, &self.target.ready()?, Some(self.timeout.min(PROBE_TIMEOUT)))?;
+            // Reading the body makes the connection reusable.
+            response.into_body().read_to_vec()?;
+            Ok(())
+        };
+        self.nodes.send(resend, probe, |url| self.send_to(url, request, total_timeout))
+    }
+
+    /// Sends a request once. Returns an error for any status other than 2xx.
+    fn send_to(
+        &self,
+        url: &str,
+        request: &Request<Vec<u8>>,
         total_timeout: Option<Duration>,
     ) -> Result<Response<ureq::Body>, Error> {
-        let mut outgoing = Request::builder().method(request.method()).uri(request.uri());
+        let mut outgoing = Request::builder().method(request.method()).uri(format!("{url}{}", request.uri()));
         if let Some(headers) = outgoing.headers_mut() {
             headers.clone_from(request.headers());
         }
         let outgoing =
             outgoing.body(request.body().as_slice()).map_err(|error| Error::Invalid(error.to_string()))?;
-        let outgoing = self.agent.configure_request(outgoing);
+        let mut outgoing = self.agent.configure_request(outgoing);
+        if self.nodes.urls.len() > 1 {
+            // A hung node must not block a query before the wait for its response begins.
+            outgoing = outgoing
+                .timeout_connect(Some(self.timeout.min(CONNECT_TIMEOUT)))
+                .timeout_per_write(Some(self.timeout));
+        }
         let outgoing =
             outgoing.timeout_global(total_timeout).timeout_recv_response(Some(self.timeout)).build();
         let response = self.agent.run(outgoing)?;
@@ -243,9 +321,18 @@ impl Client {
 /// Omits the credentials.
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Target { url, database, .. } = &self.target;
+        let (url, database) = (&self.nodes.urls.join(","), &self.target.database);
         f.debug_struct("Client").field("url", url).field("database", database).finish_non_exhaustive()
     }
+}
+
+/// Returns an address as a URL without a trailing slash.
+fn base_url(address: &str, default_scheme: &str) -> String {
+    let url = match address.contains("://") {
+        true => address.to_owned(),
+        false => format!("{default_scheme}://{address}"),
+    };
+    url.trim_end_matches('/').to_owned()
 }
 
 /// Creates the HTTP agent, which owns the connection pool.

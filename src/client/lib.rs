@@ -27,22 +27,25 @@
 //!
 //! * [`Point`] builds a point and escapes its names and values for line protocol.
 //! * [`Client`] writes points, waits until they are stored, and retries after transient errors.
+//!   With [several addresses](Client::with_addresses), it fails over between the nodes of a cluster.
 //! * [`Writer`] batches points from many threads in a bounded buffer. It reports failed batches from `flush`
 //!   or through a callback.
 //! * [`Query`] binds parameters and streams the result as rows of your own type.
 //!
 //! These types block. The [`asynchronous`] module has async versions that work with any runtime. The crate
-//! does not depend on the server's code and uses only `/write`, `/query` and `/ping`.
+//! does not depend on the server's code and uses only `/write`, `/query`, `/ping` and `/ready`.
 
 pub mod asynchronous;
 mod buffer;
 mod client;
 mod error;
+mod failover;
 mod failures;
 mod line;
 mod point;
 mod query;
 mod request;
+mod resend;
 mod retries;
 mod row;
 mod series;

@@ -65,8 +65,9 @@ impl Query {
     /// [`Series`] values with the same name and tags.
     pub fn series(self) -> Result<SeriesParts, Error> {
         let parameters = parameters_json(&self.parameters)?;
-        let response =
-            self.client.send_query(&self.client.target().query(&self.text, &parameters, CHUNK_ROWS)?)?;
+        let response = self
+            .client
+            .send_query(&self.text, &self.client.target().query(&self.text, &parameters, CHUNK_ROWS)?)?;
         let reader: Box<dyn Read + Send> = Box::new(response.into_body().into_reader());
         let documents = serde_json::Deserializer::from_reader(BufReader::new(reader)).into_iter();
         Ok(SeriesParts { documents, ready: Vec::new().into_iter(), more_follows: true, is_done: false })

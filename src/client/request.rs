@@ -82,11 +82,9 @@ impl Consistency {
     }
 }
 
-/// The server address and the settings that apply to every request of a client.
+/// The settings that apply to every request of a client. The URIs of the requests are relative to a node.
 #[derive(Clone, Default)]
 pub(crate) struct Target {
-    /// The base URL, without a trailing slash.
-    pub url: String,
     pub database: String,
     pub retention_policy: String,
     pub precision: Precision,
@@ -102,6 +100,10 @@ impl Target {
 
     pub fn ping(&self) -> Result<Request<Vec<u8>>, Error> {
         build_request(self.request_builder("GET", "ping", &[]), Vec::new())
+    }
+
+    pub fn ready(&self) -> Result<Request<Vec<u8>>, Error> {
+        build_request(self.request_builder("GET", "ready", &[]), Vec::new())
     }
 
     pub fn write(&self, lines: &str) -> Result<Request<Vec<u8>>, Error> {
@@ -139,7 +141,7 @@ impl Target {
     }
 
     fn request_builder(&self, method: &str, path: &str, parameters: &[(&str, &str)]) -> Builder {
-        let url = format!("{}/{path}?{}", self.url, encode_parameters(parameters));
+        let url = format!("/{path}?{}", encode_parameters(parameters));
         let request = Request::builder().method(method).uri(url);
         match &self.authorization {
             Some(authorization) => request.header("Authorization", authorization),

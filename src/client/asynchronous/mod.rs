@@ -40,6 +40,7 @@ use serde::de::DeserializeOwned;
 use self::connections::{ConnectionLease, Request, lock};
 use self::threads::Task;
 use crate::buffer::Buffer;
+use crate::failover::Failure;
 use crate::retries::Retries;
 use crate::{Error, Point, Series, SeriesParts, Unwritten, UnwrittenBatch, Value, WriterOptions, row};
 
@@ -75,9 +76,12 @@ impl Client {
         let mut start = Instant::now();
         loop {
             let lines = Arc::clone(&lines);
-            let try_once =
-                move |client: crate::Client| client.write_lines_with_retries(&lines, Duration::ZERO);
-            let Err(error) = send(&self.0, start, try_once).await else { return Ok(()) };
+            let try_once = move |client: crate::Client| Ok(client.try_write_lines(&lines, Duration::ZERO));
+            let error = match send(&self.0, start, try_once).await {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(Failure { error, may_resend: false })) => return Err(error),
+                Ok(Err(Failure { error, .. })) | Err(error) => error,
+            };
             start =
                 retries.next_delay(&error).and_then(|wait| Instant::now().checked_add(wait)).ok_or(error)?;
         }

@@ -4,6 +4,7 @@
 
 mod asynchronous;
 mod deprecated;
+mod failover;
 mod mock;
 #[path = "../../../../tests/integration/support/ports.rs"]
 mod ports;
