@@ -21,7 +21,7 @@ tidemark -database metrics -host localhost -port 8086";
 #[derive(Debug, Clone, PartialEq, Parser)]
 #[command(name = "tidemark", after_help = EXAMPLES)]
 pub struct Flags {
-    /// Host name of the server.
+    /// Host name of the server, or several nodes to fail over between, as in `a:8086,b:8086`.
     #[arg(long, default_value = "localhost")]
     pub host: String,
     /// HTTP port of the server.

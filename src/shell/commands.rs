@@ -216,8 +216,11 @@ fn run_insert(session: &mut Session, line: &str) -> Result {
     session.interrupt.clear();
     if let Err(failure) = session.connection.write(&target, insert.line.as_bytes()) {
         match &failure {
-            // Scripts get the raw response body, as with `influx`. Interactive users get the message.
-            RequestError::Rejected { body, .. } if !session.is_interactive => {
+            // Scripts get the raw response body, as with `influx`. Interactive users get the message. With
+            // several addresses, so do scripts, because it says whether the point may have been stored.
+            RequestError::Rejected { body, .. }
+                if !session.is_interactive && session.connection.node_count() == 1 =>
+            {
                 session.print_line(&format!("ERR: {body}"))?
             }
             failure => session.print_line(&format!("ERR: {failure}"))?,

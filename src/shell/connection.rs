@@ -1,10 +1,10 @@
 //! The shell's blocking HTTP client for ping, query and write requests. A [`Connection`] is cheap to clone,
-//! and clones share a socket pool.
+//! and clones share a socket pool and the choice of a node (see [`failover`]).
 
 use std::io::{BufReader, Read};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base64::Engine;
@@ -17,12 +17,17 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig, TlsProvider};
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector, RustlsConnector};
 
+use super::failover::{self, NodeCheck, PROBE_TIMEOUT, Selection};
 use super::interrupt::Interrupt;
+use super::resend::Resend;
 use super::response::QueryResponse;
-use super::socket::{SocketConnector, WaitHooks};
+use super::socket::{SocketConnector, WaitHooks, Watchdog};
 
 /// Maximum number of bytes to read from an error response.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
+
+/// The HTTP port of an address that has none.
+pub const DEFAULT_PORT: u32 = 8086;
 
 const OCTET_STREAM: &str = "application/octet-stream";
 
@@ -47,6 +52,10 @@ impl Address {
     /// Parses `host`, `host:port` or `[v6]:port`, with an optional `http://` or `https://` scheme and an
     /// optional path.
     pub fn parse(text: &str, ssl: bool) -> Result<Self, String> {
+        Self::parse_with_port(text, ssl, DEFAULT_PORT)
+    }
+
+    pub(crate) fn parse_with_port(text: &str, ssl: bool, default_port: u32) -> Result<Self, String> {
         let (ssl, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
             (Some(rest), _) => (true, rest),
             (_, Some(rest)) => (false, rest),
@@ -61,7 +70,7 @@ impl Address {
                 let port = port.parse().map_err(|_| format!("invalid port number {port:?} in {text:?}"))?;
                 (host, port)
             }
-            None => (authority, 8086),
+            None => (authority, default_port),
         };
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let host = if host.is_empty() { "localhost" } else { host };
@@ -151,19 +160,15 @@ pub(crate) struct WriteTarget {
     pub consistency: String,
 }
 
+/// One node and the sockets to it.
 #[derive(Clone)]
-pub struct Connection {
+struct Endpoint {
     agent: Agent,
-    target: Arc<Target>,
-    /// The time limit of requests that do not have their own.
-    timeout: Option<Duration>,
-    /// Shared by all clones.
-    has_exchanged: Arc<AtomicBool>,
-    pub wait_hooks: WaitHooks,
+    target: Target,
 }
 
-impl Connection {
-    pub fn new(target: Target, wait_hooks: WaitHooks) -> Self {
+impl Endpoint {
+    fn new(target: Target, wait_hooks: &WaitHooks, watchdog: Option<Watchdog>) -> Self {
         let tls = TlsConfig::builder()
             .provider(TlsProvider::Rustls)
             .root_certs(match target.unsafe_ssl || !target.address.ssl {
@@ -180,21 +185,100 @@ impl Connection {
             .user_agent(concat!("TidemarkShell/", env!("CARGO_PKG_VERSION")))
             .tls_config(tls)
             .build();
-        let connector = SocketConnector { unix: target.unix.clone(), wait_hooks: wait_hooks.clone() }
-            .chain(RustlsConnector::default());
+        let connector =
+            SocketConnector { unix: target.unix.clone(), wait_hooks: wait_hooks.clone(), watchdog }
+                .chain(RustlsConnector::default());
         let agent = Agent::with_parts(config, connector, DefaultResolver::default());
-        Self { agent, target: Arc::new(target), timeout: None, has_exchanged: Arc::default(), wait_hooks }
+        Self { agent, target }
     }
 
+    /// Creates an endpoint whose requests fail if the node hangs.
+    fn watched(target: Target, wait_hooks: &WaitHooks) -> Self {
+        let (agent, url) =
+            (Self::new(target.clone(), wait_hooks, None).agent, format!("{}/ping", target.address.url()));
+        Self::new(target, wait_hooks, Some(Watchdog { agent, url, timeout: PROBE_TIMEOUT }))
+    }
+}
+
+#[derive(Clone)]
+pub struct Connection {
+    /// Never empty.
+    endpoints: Arc<[Endpoint]>,
+    pub(crate) selection: Arc<Mutex<Selection>>,
+    /// Overrides `selection`.
+    pub(crate) pinned_index: Option<usize>,
+    pub(crate) node_check: Option<NodeCheck>,
+    /// The time limit of requests that do not have their own. It applies to each node separately.
+    timeout: Option<Duration>,
+    /// Shared by all clones.
+    has_exchanged: Arc<AtomicBool>,
+    pub wait_hooks: WaitHooks,
+}
+
+impl Connection {
+    pub fn new(target: Target, wait_hooks: WaitHooks) -> Self {
+        Self::with_targets(vec![target], wait_hooks)
+    }
+
+    /// Creates a connection that fails over between the nodes of a cluster. Panics if `targets` is empty.
+    pub fn with_targets(targets: Vec<Target>, wait_hooks: WaitHooks) -> Self {
+        assert!(!targets.is_empty(), "BUG: a connection needs an address");
+        let is_single = targets.len() == 1;
+        let endpoints = targets.into_iter().map(|target| match is_single {
+            true => Endpoint::new(target, &wait_hooks, None),
+            false => Endpoint::watched(target, &wait_hooks),
+        });
+        Self::with_endpoints(endpoints.collect(), wait_hooks)
+    }
+
+    fn with_endpoints(endpoints: Arc<[Endpoint]>, wait_hooks: WaitHooks) -> Self {
+        Self {
+            endpoints,
+            selection: Arc::default(),
+            pinned_index: None,
+            node_check: None,
+            timeout: None,
+            has_exchanged: Arc::default(),
+            wait_hooks,
+        }
+    }
+
+    /// Returns the node in use.
     pub fn target(&self) -> &Target {
-        &self.target
+        &self.endpoints[self.index()].target
+    }
+
+    /// Returns all nodes, starting with the one in use.
+    pub fn targets(&self) -> impl Iterator<Item = &Target> {
+        let (earlier, later) = self.endpoints.split_at(self.index());
+        later.iter().chain(earlier).map(|endpoint| &endpoint.target)
+    }
+
+    pub fn node_count(&self) -> usize {
+        self.endpoints.len()
+    }
+
+    /// Returns a separate connection to each node.
+    pub fn nodes(&self) -> impl Iterator<Item = Self> {
+        (0..self.node_count()).map(|index| self.node(index))
+    }
+
+    pub(crate) fn node(&self, index: usize) -> Self {
+        let endpoints = Arc::new([self.endpoints[index].clone()]);
+        Self { timeout: self.timeout, ..Self::with_endpoints(endpoints, self.wait_hooks.clone()) }
+    }
+
+    pub(crate) fn index(&self) -> usize {
+        self.pinned_index.unwrap_or_else(|| failover::lock(&self.selection).index)
     }
 
     /// Returns a connection to the same server with different credentials.
     pub(crate) fn with_user(&self, username: &str, password: &str) -> Self {
-        let target =
-            Target { username: username.to_owned(), password: password.to_owned(), ..(*self.target).clone() };
-        Self { target: Arc::new(target), ..self.clone() }
+        let mut endpoints = self.endpoints.to_vec();
+        for Endpoint { target, .. } in &mut endpoints {
+            (target.username, target.password) = (username.to_owned(), password.to_owned());
+        }
+        Self { endpoints: endpoints.into(), ..self.clone() }
     }
 
     /// Returns a connection to the same server whose requests fail after `timeout`.
@@ -209,15 +293,23 @@ impl Connection {
 
     /// Pings the server and returns its version, if it reports one.
     pub fn ping(&self) -> Result<Option<String>, RequestError> {
+        if self.node_count() > 1 {
+            return self.ping_any();
+        }
         let response = self.send("GET", "ping", &[], None, None)?;
         let version = response.headers().get("x-influxdb-version");
         Ok(version.and_then(|value| value.to_str().ok()).map(str::to_owned))
     }
 
-    /// Sends a query and returns an iterator over the response chunks.
+    /// Sends a query and returns an iterator over the response chunks. Once the response has begun, the
+    /// query is not resent, because the caller would see rows twice.
     pub(crate) fn query(&self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
+        self.with_failover(|| Resend::for_query(&request.text), |node| self.query_on(node, request))
+    }
+
+    fn query_on(&self, node: &Self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
         let chunk_size = request.chunk_size.to_string();
-        let node = request.node.to_string();
+        let node_id = request.node.to_string();
         let mut parameters = vec![("db", request.database.as_str())];
         let mut add = |is_set: bool, name, value| {
             if is_set {
@@ -228,31 +320,41 @@ impl Connection {
         add(!request.epoch.is_empty(), "epoch", request.epoch.as_str());
         add(request.chunked, "chunked", "true");
         add(request.chunked && request.chunk_size > 0, "chunk_size", &chunk_size);
-        add(request.node > 0, "node_id", &node);
+        add(request.node > 0, "node_id", &node_id);
         // Send the query in the body, because it may exceed the URL length limit.
         let body = format!("q={}", percent_encode(&request.text));
-        let response = self.send(
+        let response = node.send(
             "POST",
             "query",
             &parameters,
             Some((body.as_bytes(), "application/x-www-form-urlencoded")),
             request.timeout,
         )?;
+        if self.node_count() > 1 && failover::is_unavailable(response.status().as_u16()) {
+            return Err(rejection(response));
+        }
         Ok(ResponseStream::new(response, request.chunked, self.wait_hooks.interrupt.clone()))
     }
 
     /// Sends a query and buffers the entire response. Use it only for small results.
     pub fn query_buffered(&self, request: &QueryRequest) -> Result<QueryResponse, RequestError> {
-        let mut merged = QueryResponse::default();
-        for chunk in self.query(request)? {
-            let chunk = chunk?;
-            merged.results.extend(chunk.results);
-            merged.error = merged.error.or(chunk.error);
-        }
-        Ok(merged)
+        let read_all = |node: &Self| {
+            let mut merged = QueryResponse::default();
+            for chunk in self.query_on(node, request)? {
+                let chunk = chunk?;
+                merged.results.extend(chunk.results);
+                merged.error = merged.error.or(chunk.error);
+            }
+            Ok(merged)
+        };
+        self.with_failover(|| Resend::for_query(&request.text), read_all)
     }
 
     pub(crate) fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
+        self.with_failover(|| Resend::for_write(lines), |node| node.write_once(target, lines))
+    }
+
+    fn write_once(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
         let parameters = [
             ("db", target.database.as_str()),
             ("rp", target.retention_policy.as_str()),
@@ -267,17 +369,11 @@ impl Connection {
         if status == 204 || status == 200 {
             return Ok(());
         }
-        let retry_after = response
-            .headers()
-            .get("retry-after")
-            .and_then(|value| value.to_str().ok()?.parse().ok())
-            .map(Duration::from_secs);
-        let body = read_error_body(response);
-        Err(RequestError::Rejected { status, message: error_message(&body), body, retry_after })
+        Err(rejection(response))
     }
 
     /// Sends a binary request and returns the response body. Any status other than 200 is an error, and so
-    /// is a response that is not binary.
+    /// is a response that is not binary. The request must be idempotent, because it may be resent.
     pub fn exchange(
         &self,
         method: &str,
@@ -285,28 +381,37 @@ impl Connection {
         parameters: &[(&str, &str)],
         body: Option<&[u8]>,
     ) -> Result<Vec<u8>, RequestError> {
-        let body = body.map(|bytes| (bytes, OCTET_STREAM));
-        let response = self.send(method, path, parameters, body, None)?;
-        let status = response.status().as_u16();
-        if status != 200 || response.headers().get("content-type").is_none_or(|kind| kind != OCTET_STREAM) {
-            let body = read_error_body(response);
-            return Err(RequestError::Rejected {
-                status,
-                message: error_message(&body),
-                body,
-                retry_after: None,
-            });
-        }
-        self.has_exchanged.store(true, Ordering::Relaxed);
-        let length = response.body().content_length().unwrap_or(0);
-        let mut bytes = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX) as usize);
-        let read = response.into_body().into_reader().read_to_end(&mut bytes);
-        read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
+        let exchange = |node: &Self| {
+            let body = body.map(|bytes| (bytes, OCTET_STREAM));
+            let response = node.send(method, path, parameters, body, None)?;
+            let status = response.status().as_u16();
+            if status != 200 || response.headers().get("content-type").is_none_or(|kind| kind != OCTET_STREAM)
+            {
+                return Err(rejection(response));
+            }
+            self.has_exchanged.store(true, Ordering::Relaxed);
+            let length = response.body().content_length().unwrap_or(0);
+            let mut bytes = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX) as usize);
+            let read = response.into_body().into_reader().read_to_end(&mut bytes);
+            read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
+        };
+        self.with_failover(|| Resend::Always, exchange)
     }
 
     /// Sends a request without a body and returns the JSON response. `path` has no leading slash. Any status
-    /// other than 200 is [`RequestError::Rejected`], and so is a response that is not JSON.
+    /// other than 200 is [`RequestError::Rejected`], and so is a response that is not JSON. Only a GET is
+    /// resent after a node may have received it.
     pub fn request_json(
+        &self,
+        method: &str,
+        path: &str,
+        parameters: &[(&str, &str)],
+    ) -> Result<serde_json::Value, RequestError> {
+        let resend = || if method == "GET" { Resend::Always } else { Resend::IfUnsent };
+        self.with_failover(resend, |node| node.request_json_once(method, path, parameters))
+    }
+
+    fn request_json_once(
         &self,
         method: &str,
         path: &str,
@@ -316,20 +421,22 @@ impl Connection {
         let body = (method == "POST").then_some((&[][..], OCTET_STREAM));
         let response = self.send(method, path, parameters, body, None)?;
         let status = response.status().as_u16();
-        let rejected = |message, body| RequestError::Rejected { status, message, body, retry_after: None };
         if status != 200 {
-            let body = read_error_body(response);
-            return Err(rejected(error_message(&body), body));
+            return Err(rejection(response));
         }
         let mut bytes = Vec::new();
         let read = response.into_body().into_reader().read_to_end(&mut bytes);
         read.map_err(|error| self.convert_error(&error.into()))?;
-        serde_json::from_slice(&bytes).map_err(|error| {
-            rejected(format!("the response is not JSON: {error}"), String::from_utf8_lossy(&bytes).into())
+        serde_json::from_slice(&bytes).map_err(|error| RequestError::Rejected {
+            status,
+            message: format!("the response is not JSON: {error}"),
+            body: String::from_utf8_lossy(&bytes).into(),
+            retry_after: None,
         })
     }
 
-    fn send(
+    /// Sends a request once, to the node in use.
+    pub(crate) fn send(
         &self,
         method: &str,
         path: &str,
@@ -337,18 +444,19 @@ impl Connection {
         body: Option<(&[u8], &str)>,
         timeout: Option<Duration>,
     ) -> Result<Response<ureq::Body>, RequestError> {
-        let mut url = match &self.target.unix {
+        let Endpoint { agent, target } = &self.endpoints[self.index()];
+        let mut url = match &target.unix {
             // A Unix socket ignores the host, but the URL still needs a valid one.
             Some(_) => format!("http://127.0.0.1/{path}"),
-            None => format!("{}/{path}", self.target.address.url()),
+            None => format!("{}/{path}", target.address.url()),
         };
         for (at, (name, value)) in parameters.iter().enumerate() {
             url.push(if at == 0 { '?' } else { '&' });
             url.push_str(&format!("{name}={}", percent_encode(value)));
         }
         let mut request = ureq::http::Request::builder().method(method).uri(url);
-        if !self.target.username.is_empty() {
-            let credentials = format!("{}:{}", self.target.username, self.target.password);
+        if !target.username.is_empty() {
+            let credentials = format!("{}:{}", target.username, target.password);
             request =
                 request.header("Authorization", format!("Basic {}", BASE64_STANDARD.encode(credentials)));
         }
@@ -359,12 +467,12 @@ impl Connection {
         let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(error.to_string());
         let result = match body {
             Some((bytes, _)) => {
-                let request = self.agent.configure_request(request.body(bytes).map_err(invalid_request)?);
-                self.agent.run(request.timeout_global(timeout).build())
+                let request = agent.configure_request(request.body(bytes).map_err(invalid_request)?);
+                agent.run(request.timeout_global(timeout).build())
             }
             None => {
-                let request = self.agent.configure_request(request.body(()).map_err(invalid_request)?);
-                self.agent.run(request.timeout_global(timeout).build())
+                let request = agent.configure_request(request.body(()).map_err(invalid_request)?);
+                agent.run(request.timeout_global(timeout).build())
             }
         };
         result.map_err(|error| self.convert_error(&error))
@@ -471,6 +579,18 @@ impl Iterator for ResponseStream {
             }
         }
     }
+}
+
+/// Converts an error response.
+fn rejection(response: Response<ureq::Body>) -> RequestError {
+    let status = response.status().as_u16();
+    let retry_after = response
+        .headers()
+        .get("retry-after")
+        .and_then(|value| value.to_str().ok()?.parse().ok())
+        .map(Duration::from_secs);
+    let body = read_error_body(response);
+    RequestError::Rejected { status, message: error_message(&body), body, retry_after }
 }
 
 /// Reads the body of an error response, up to [`ERROR_BYTES_MAX`].

@@ -9,6 +9,7 @@
 // `println!` and `eprintln!` panic on a closed pipe; see `tidemark_cli::print`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+pub mod address_list;
 mod backslash;
 mod catalog;
 mod chart;
@@ -18,6 +19,7 @@ pub mod connection;
 mod editor;
 pub mod export;
 pub mod export_file;
+mod failover;
 mod format;
 mod highlight;
 mod history;
@@ -28,6 +30,7 @@ mod output;
 mod output_file;
 mod progress;
 mod query;
+mod resend;
 pub mod response;
 mod script;
 mod session;

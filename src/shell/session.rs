@@ -4,8 +4,9 @@ use std::io::{self, Write};
 
 use tidemark_cli::shell::Flags;
 
+use super::address_list;
 use super::catalog::Catalog;
-use super::connection::{Address, Connection, RequestError, Target};
+use super::connection::{Address, Connection, DEFAULT_PORT, RequestError, Target};
 use super::format::Format;
 use super::interrupt::Interrupt;
 use super::output::Output;
@@ -81,20 +82,15 @@ impl Session {
         super::connection::reject_embedded_password(&flags.host)?;
         let interrupt = Interrupt::default();
         let output = Output::new();
-        let address = Address {
-            ssl: flags.ssl,
-            host: flags.host.clone(),
-            port: flags.port,
-            path_prefix: flags.path_prefix.trim_matches('/').to_owned(),
-        };
-        let target = Target {
+        let target = |address| Target {
             address,
             unix: (!flags.socket.is_empty()).then(|| flags.socket.clone().into()),
             unsafe_ssl: flags.unsafe_ssl,
             username: flags.username.clone(),
             password: flags.password.clone().unwrap_or_default(),
         };
-        let connection = Connection::new(target, WaitHooks::new(interrupt.clone()));
+        let targets = addresses(flags)?.into_iter().map(target).collect();
+        let connection = Connection::with_targets(targets, WaitHooks::new(interrupt.clone()));
         let server_version =
             connection.ping().map_err(|failure| connect_error_message(&connection, &failure))?;
         let is_at_terminal = is_interactive && output.is_terminal;
@@ -131,22 +127,23 @@ impl Session {
     /// Points the completion cache at the current server and user.
     pub(crate) fn reconnect_catalog(&mut self) {
         // Use a separate interrupt flag, so that canceling a query does not break completion.
-        let connection = Connection::new(self.connection.target().clone(), WaitHooks::default());
+        let connection =
+            Connection::with_targets(self.connection.targets().cloned().collect(), WaitHooks::default());
         self.catalog.connect(connection);
         self.catalog.set_database(&self.settings.database);
     }
 
     pub(crate) fn connect(&mut self, address: &str) -> Result {
         let target = self.connection.target().clone();
-        let address = match address {
-            "" => target.address.clone(),
-            address => match Address::parse(address, self.ssl) {
-                Ok(address) => address,
+        let addresses = match address {
+            "" => self.connection.targets().map(|target| target.address.clone()).collect(),
+            address => match address_list::parse(address, self.ssl, DEFAULT_PORT) {
+                Ok(addresses) => addresses,
                 Err(error) => return self.fail(&error),
             },
         };
-        let target = Target { address, unix: None, ..target };
-        let connection = Connection::new(target, self.connection.wait_hooks.clone());
+        let targets = addresses.into_iter().map(|address| Target { address, unix: None, ..target.clone() });
+        let connection = Connection::with_targets(targets.collect(), self.connection.wait_hooks.clone());
         match connection.ping() {
             Ok(version) => {
                 self.server_version = version;
@@ -183,6 +180,22 @@ impl Session {
     }
 }
 
+/// Returns the addresses in `-host`. `-ssl`, `-port` and `-path-prefix` supply the parts that they omit.
+fn addresses(flags: &Flags) -> std::result::Result<Vec<Address>, String> {
+    let path_prefix = flags.path_prefix.trim_matches('/').to_owned();
+    if !address_list::is_list(&flags.host) {
+        return Ok(vec![Address { ssl: flags.ssl, host: flags.host.clone(), port: flags.port, path_prefix }]);
+    }
+    if !flags.socket.is_empty() {
+        return Err("-socket cannot be combined with several addresses in -host".to_owned());
+    }
+    let mut addresses = address_list::parse(&flags.host, flags.ssl, flags.port)?;
+    for address in addresses.iter_mut().filter(|address| address.path_prefix.is_empty()) {
+        address.path_prefix.clone_from(&path_prefix);
+    }
+    Ok(addresses)
+}
+
 fn connect_error_message(connection: &Connection, failure: &RequestError) -> String {
     let target = connection.target();
     let endpoint = match &target.unix {
@@ -190,6 +203,9 @@ fn connect_error_message(connection: &Connection, failure: &RequestError) -> Str
         None => target.address.url(),
     };
     let mut hint = "Please check your connection settings and ensure the server is running.";
+    if connection.node_count() > 1 {
+        return format!("Failed to connect: {failure}\n{hint}");
+    }
     let can_connect = |ssl: bool, unsafe_ssl: bool| {
         let address = Address { ssl, ..target.address.clone() };
         Connection::new(Target { address, unsafe_ssl, ..target.clone() }, WaitHooks::default()).ping().is_ok()

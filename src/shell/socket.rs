@@ -19,6 +19,9 @@ use super::interrupt::Interrupt;
 /// How often a blocked read checks for Ctrl-C and the timeout.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How long a socket may make no progress before its [`Watchdog`] pings the node.
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Maximum time to wait for a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -64,12 +67,42 @@ impl fmt::Debug for WaitHooks {
     }
 }
 
+/// Tells a hung node from a slow request, by pinging the node while a socket makes no progress.
+#[derive(Debug, Clone)]
+pub(crate) struct Watchdog {
+    pub agent: ureq::Agent,
+    pub url: String,
+    pub timeout: Duration,
+}
+
+impl Watchdog {
+    /// Fails if the node hangs. `last_seen` is when the node last made progress or responded to a ping.
+    fn check(&self, last_seen: &mut Instant) -> io::Result<()> {
+        if last_seen.elapsed() < WATCHDOG_INTERVAL {
+            return Ok(());
+        }
+        let is_hung =
+            match self.agent.get(&self.url).config().timeout_global(Some(self.timeout)).build().call() {
+                Err(ureq::Error::Timeout(_)) => true,
+                // A node that is shutting down refuses connections, but still finishes its requests.
+                Err(ureq::Error::Io(error)) => matches!(
+                    error.kind(),
+                    ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+                ),
+                _ => false,
+            };
+        *last_seen = Instant::now();
+        if is_hung { Err(io::Error::other("the node has stopped responding")) } else { Ok(()) }
+    }
+}
+
 /// Opens TCP or Unix sockets for the HTTP client.
 #[derive(Debug)]
 pub(crate) struct SocketConnector {
     /// If set, connect to this Unix socket instead of the URL's host.
     pub unix: Option<PathBuf>,
     pub wait_hooks: WaitHooks,
+    pub watchdog: Option<Watchdog>,
 }
 
 impl Connector<()> for SocketConnector {
@@ -85,9 +118,17 @@ impl Connector<()> for SocketConnector {
             None => connect_tcp(details)?,
         };
         socket.set_read_timeout(POLL_INTERVAL)?;
+        if let (Socket::Tcp(stream), Some(_)) = (&socket, &self.watchdog) {
+            stream.set_write_timeout(Some(POLL_INTERVAL))?;
+        }
         let buffers =
             LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size());
-        Ok(Some(SocketTransport { socket, buffers, wait_hooks: self.wait_hooks.clone() }))
+        Ok(Some(SocketTransport {
+            socket,
+            buffers,
+            wait_hooks: self.wait_hooks.clone(),
+            watchdog: self.watchdog.clone(),
+        }))
     }
 }
 
@@ -146,6 +187,7 @@ pub(crate) struct SocketTransport {
     socket: Socket,
     buffers: LazyBuffers,
     wait_hooks: WaitHooks,
+    watchdog: Option<Watchdog>,
 }
 
 impl fmt::Debug for SocketTransport {
@@ -161,13 +203,29 @@ impl Transport for SocketTransport {
 
     fn transmit_output(&mut self, amount: usize, _: NextTimeout) -> Result<(), ureq::Error> {
         self.wait_hooks.poll()?;
-        let output = &self.buffers.output()[..amount];
-        Ok(self.socket.write_all(output)?)
+        let mut output = &self.buffers.output()[..amount];
+        let (Socket::Tcp(stream), Some(watchdog)) = (&mut self.socket, &self.watchdog) else {
+            return Ok(self.socket.write_all(output)?);
+        };
+        let mut last_seen = Instant::now();
+        while !output.is_empty() {
+            match stream.write(output) {
+                Ok(0) => return Err(io::Error::from(ErrorKind::WriteZero).into()),
+                Ok(count) => (output, last_seen) = (&output[count..], Instant::now()),
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                    self.wait_hooks.poll()?;
+                    watchdog.check(&mut last_seen)?;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
         let limit = timeout.not_zero().map(|after| *after);
         let started = Instant::now();
+        let mut last_seen = started;
         loop {
             self.wait_hooks.poll()?;
             match self.socket.read(self.buffers.input_append_buf()) {
@@ -179,6 +237,12 @@ impl Transport for SocketTransport {
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                     if limit.is_some_and(|limit| started.elapsed() >= limit) {
                         return Err(ureq::Error::Timeout(timeout.reason));
+                    }
+                    // A short limit, such as that of a probe, expires before a ping would.
+                    if let Some(watchdog) = &self.watchdog
+                        && limit.is_none_or(|limit| limit > watchdog.timeout)
+                    {
+                        watchdog.check(&mut last_seen)?;
                     }
                 }
                 Err(error) => return Err(error.into()),

@@ -361,6 +361,9 @@ impl Import<'_> {
                 }
                 RequestError::Rejected { message, .. } => return Ok(Some(message.clone())),
             };
+            if !self.connection.may_retry_write(lines, &failure) {
+                return Err(format!("failed to write a batch that has points without timestamps: {failure}"));
+            }
             if attempts >= ATTEMPTS_MAX {
                 return Err(format!("write failed after {attempts} attempts: {failure}"));
             }

@@ -1,0 +1,188 @@
+//! Chooses the node for each request of a connection that has several addresses.
+//!
+//! A connection stays with a node until a request to it fails. A node is probed before its first request, and
+//! before each request that cannot be resent, so that such a request is not spent on a node that is down.
+//! Nodes that are not ready are tried last, because a statement such as `DROP DATABASE` may be the remedy.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use super::connection::{Connection, RequestError};
+use super::resend::Resend;
+
+/// A node that takes longer to respond to a probe is treated as hung. It allows for two lost SYN packets.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Begins the error for a request that no node has responded to.
+const NO_NODE: &str = "no node is available";
+
+/// Decides whether a node may be used. Its argument is a connection to that node alone.
+pub type NodeCheck = Arc<dyn Fn(&Connection) -> Result<(), RequestError> + Send + Sync>;
+
+/// The node in use, shared by the clones of a connection.
+#[derive(Default)]
+pub(crate) struct Selection {
+    pub index: usize,
+    /// True if the node has passed the probe and the [`NodeCheck`], and has not failed since.
+    is_verified: bool,
+}
+
+/// Returns whether a status means that the node, or the node behind a proxy, cannot serve.
+pub(crate) fn is_unavailable(status: u16) -> bool {
+    matches!(status, 502..=504)
+}
+
+pub(crate) fn lock(selection: &Mutex<Selection>) -> MutexGuard<'_, Selection> {
+    selection.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Connection {
+    /// Returns a connection that uses a node only after `check` has accepted it, and checks again after each
+    /// failure. Pings are exempt, and so is a connection with one address.
+    pub fn with_node_check(mut self, check: NodeCheck) -> Self {
+        self.node_check = Some(check);
+        self
+    }
+
+    /// Returns a connection that sends every request to the node that is in use now.
+    pub fn pinned(&self) -> Self {
+        let mut pinned = self.clone();
+        pinned.pinned_index = Some(self.index());
+        pinned
+    }
+
+    /// If this connection is pinned and another node is in better health, makes the unpinned clones continue
+    /// there and returns true.
+    pub fn abandon_pinned_node(&self) -> bool {
+        let Some(pinned) = self.pinned_index.filter(|_| self.node_count() > 1) else { return false };
+        // Down (`None`) sorts before not ready, and that before ready.
+        let health = |index| self.node(index).is_ready().ok();
+        let own_health = health(pinned);
+        if own_health == Some(true) {
+            return false;
+        }
+        let better = (0..self.node_count()).find(|index| *index != pinned && health(*index) > own_health);
+        better.inspect(|index| self.select(*index, false)).is_some()
+    }
+
+    /// Calls `request` with a connection to one node at a time, until one serves it or `resend` forbids
+    /// another attempt. Each node gets the request at most once.
+    pub(crate) fn with_failover<T>(
+        &self,
+        resend: impl FnOnce() -> Resend,
+        request: impl Fn(&Self) -> Result<T, RequestError>,
+    ) -> Result<T, RequestError> {
+        if self.node_count() == 1 {
+            return request(self);
+        }
+        let (resend, first) = (resend(), self.index());
+        let count =
+            if self.pinned_index.is_some() || resend == Resend::Never { 1 } else { self.node_count() };
+        let mut queue: VecDeque<_> =
+            (first..first + count).map(|at| (at % self.node_count(), false)).collect();
+        let mut failures = Vec::new();
+        while let Some((index, is_last_resort)) = queue.pop_front() {
+            match self.admit(index, resend, is_last_resort) {
+                Ok(true) => match request(&self.node(index)) {
+                    Err(failure) if is_node_failure(&failure) => {
+                        if count > 1 && resend == Resend::IfUnsent {
+                            self.select((index + 1) % count, false);
+                            return Err(self.explain_unknown_outcome(index, failure));
+                        }
+                        failures.push((index, failure));
+                    }
+                    outcome => return outcome,
+                },
+                Ok(false) => queue.push_back((index, true)),
+                Err(RequestError::Interrupted) => return Err(RequestError::Interrupted),
+                Err(failure) => failures.push((index, failure)),
+            }
+            lock(&self.selection).is_verified = false;
+        }
+        Err(self.combine_failures(failures))
+    }
+
+    /// Returns whether the caller may retry a write that has failed temporarily.
+    pub(crate) fn may_retry_write(&self, lines: &[u8], failure: &RequestError) -> bool {
+        self.node_count() == 1
+|| Resend::for_write(lines) == Resend::Always
+// For any other write, this error means that every probe has failed.
+|| matches!(failure, RequestError::Unreachable(message) if message.starts_with(NO_NODE))
+|| matches!(failure, RequestError::Rejected { status: 429, .. })
+    }
+
+    /// Pings the first available node. The node check is skipped, because it may need privileges.
+    pub(crate) fn ping_any(&self) -> Result<Option<String>, RequestError> {
+        let mut unchecked = self.clone();
+        unchecked.node_check = None;
+        unchecked.selection = Arc::new(Mutex::new(Selection { index: self.index(), is_verified: false }));
+        let version = unchecked.with_failover(|| Resend::Always, Self::ping)?;
+        if unchecked.index() != self.index() {
+            self.select(unchecked.index(), false);
+        }
+        Ok(version)
+    }
+
+    /// Probes and checks a node as needed, and selects it. Returns false if it should be tried last.
+    fn admit(&self, index: usize, resend: Resend, is_last_resort: bool) -> Result<bool, RequestError> {
+        let is_verified = {
+            let selection = lock(&self.selection);
+            selection.index == index && selection.is_verified
+        };
+        if is_verified && resend == Resend::Always {
+            return Ok(true);
+        }
+        let node = self.node(index);
+        if !is_last_resort && !node.is_ready()? {
+            return Ok(false);
+        }
+        if !is_verified && let Some(check) = &self.node_check {
+            check(&node)?;
+        }
+        self.select(index, true);
+        Ok(true)
+    }
+
+    fn select(&self, index: usize, is_verified: bool) {
+        *lock(&self.selection) = Selection { index, is_verified };
+    }
+
+    /// Probes a single node. InfluxDB lacks the route, and counts as ready.
+    fn is_ready(&self) -> Result<bool, RequestError> {
+        let mut response = self.send("GET", "ready", &[], None, Some(PROBE_TIMEOUT))?;
+        // Reading the body makes the socket reusable.
+        let _ = response.body_mut().read_to_vec();
+        Ok(!is_unavailable(response.status().as_u16()))
+    }
+
+    fn explain_unknown_outcome(&self, index: usize, mut failure: RequestError) -> RequestError {
+        if let RequestError::Unreachable(message) | RequestError::Rejected { message, .. } = &mut failure {
+            let url = self.node(index).target().address.url();
+            *message = format!("{message}; the request was not resent, because {url} may have executed it");
+        }
+        failure
+    }
+
+    /// Returns the first response from a server, or else the failure of each address.
+    fn combine_failures(&self, failures: Vec<(usize, RequestError)>) -> RequestError {
+        let mut reasons = Vec::new();
+        for (index, failure) in failures {
+            if matches!(failure, RequestError::Rejected { .. }) {
+                // Callers attribute the response to `target()`.
+                self.select(index, false);
+                return failure;
+            }
+            reasons.push(format!("{}: {failure}", self.node(index).target().address.url()));
+        }
+        RequestError::Unreachable(format!("{NO_NODE} ({})", reasons.join("; ")))
+    }
+}
+
+fn is_node_failure(failure: &RequestError) -> bool {
+    match failure {
+        RequestError::Interrupted => false,
+        RequestError::Unreachable(_) => true,
+        RequestError::Rejected { status, .. } => is_unavailable(*status),
+    }
+}
