@@ -11,8 +11,8 @@ pub struct BackupArgs {
     /// A directory or `s3://BUCKET/PREFIX`. It must be new, empty, or hold earlier backups.
     #[arg(value_name = "REPOSITORY", value_parser = path)]
     pub dir: PathBuf,
-    /// HTTP address of the server. Any node of a cluster provides a backup of the whole cluster. Default:
-    /// `127.0.0.1:8086`.
+    /// HTTP address of the server. Any node of a cluster provides a backup of the whole cluster. To fail
+    /// over, list several nodes, separated by commas. Default: `127.0.0.1:8086`.
     #[arg(long, value_name = "HOST:PORT", default_value = "")]
     pub host: String,
     #[command(flatten)]
@@ -103,7 +103,8 @@ pub struct RestoreArgs {
     /// Configuration file of the stopped server to restore into. The default is the same as for `run`.
     #[arg(long, value_name = "FILE", value_parser = path)]
     pub config: Option<PathBuf>,
-    /// Restore into the running server, or any node of a cluster, at this HTTP address instead.
+    /// Restore into the running server, or any node of a cluster, at this HTTP address instead. To fail over,
+    /// list several nodes, separated by commas.
     #[arg(long, value_name = "HOST:PORT", default_value = "")]
     pub host: String,
     #[command(flatten)]

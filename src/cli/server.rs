@@ -202,7 +202,7 @@ pub struct ImportArgs {
     #[arg(long, value_name = "FILE", value_parser = path)]
     pub config: Option<PathBuf>,
     /// Import into the running Tidemark server at this HTTP address instead. Imported points never overwrite
-    /// existing ones.
+    /// existing ones. To fail over, list several nodes, separated by commas.
     #[arg(long, value_name = "HOST:PORT", default_value = "")]
     pub host: String,
     #[command(flatten)]

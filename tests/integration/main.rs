@@ -16,6 +16,7 @@ mod copies;
 mod damaged_backup;
 mod directories;
 mod export;
+mod failover;
 mod field_types;
 mod foreign_files;
 mod full;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use tidemark_cli::server::BackupArgs;
 use tidemark_cli::{errln, outln};
 use tidemark_engine::model::{ShardId, TimeRange};
-use tidemark_meta::ClusterMeta;
+use tidemark_meta::{BackupPoint, ClusterMeta};
 
 use super::audit::{Audit, Sample};
 use super::download::{Download, Downloaded};
@@ -39,34 +39,34 @@ pub fn backup(args: &BackupArgs) -> Result<bool> {
     if meta.nodes.len() > 1 {
         outln!("waiting up to 30 s for the replicas to receive all earlier writes");
     }
-    // Fetch the metadata after the backup point, so that it has every shard that acknowledged an earlier
-    // write.
-    let mut point = server.backup_point()?;
-    let mut meta = server.metadata()?;
-    for node in &point.unreachable {
-        let name = meta.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
-        errln!(
-            "note: node {node}{name} is unreachable; recent writes that only it received are not in \
-             the backup"
-        );
-    }
-    if meta.nodes.len() > 1 && !server.is_previous_release()? {
-        // Any timestamp above 0 makes the server insist on replicas that are current.
-        point.timestamp = point.timestamp.max(1);
-    }
-    let scope = resolve_scope(&scope, args.shard, &meta)?;
-    let unscoped = meta.clone();
-    scope.apply(&mut meta);
-    let (skip_errors, point) = (args.skip_errors, &point);
-    let download = Download {
-        server: &server,
-        repository: &repository,
-        audit: &audit,
-        point,
-        bytes_per_second,
-        skip_errors,
+    let mut other_nodes = server.connection.node_count() - 1;
+    let (scope, unscoped, meta, Downloaded { shards, checks, bytes: downloaded }) = loop {
+        // Only the node that has waited for the backup point knows which replicas have reached it.
+        let node = AdminClient { connection: server.connection.pinned() };
+        let attempt = wait_for_backup_point(&node).and_then(|(point, mut meta)| {
+            let (scope, unscoped) = (resolve_scope(&scope, args.shard, &meta)?, meta.clone());
+            scope.apply(&mut meta);
+            let download = Download {
+                server: &node,
+                repository: &repository,
+                audit: &audit,
+                point: &point,
+                bytes_per_second,
+                skip_errors: args.skip_errors,
+            };
+            let downloaded = download.run(&mut meta)?;
+            Ok((scope, unscoped, meta, downloaded))
+        });
+        let is_complete =
+            attempt.as_ref().is_ok_and(|(.., it)| it.shards.values().all(|shard| shard.is_ok()));
+        if is_complete || other_nodes == 0 || !node.connection.abandon_pinned_node() {
+            break attempt?;
+        }
+        errln!("note: {} is unavailable; continuing on another node", node.connection.target().address.url());
+        other_nodes -= 1;
+        // Selects a node of the same cluster.
+        server.metadata()?;
     };
-    let Downloaded { shards, checks, bytes: downloaded } = download.run(&mut meta)?;
     let is_sound = audit.conclude(checks);
 
     let (time, source) = (now_ns(), server.connection.target().address.url());
@@ -121,4 +121,24 @@ fn resolve_scope(scope: &Scope, shard: Option<u64>, meta: &ClusterMeta) -> Resul
     scope.check_names(meta)?;
     let Some(shard) = shard else { return Ok(scope.clone()) };
     scope.narrow_to_shard(meta, ShardId(shard)).ok_or_else(|| format!("shard {shard} not found in {scope}"))
+}
+
+/// Returns the point in time that a backup covers, and the metadata as of then or later.
+fn wait_for_backup_point(server: &AdminClient) -> Result<(BackupPoint, ClusterMeta)> {
+    // Fetch the metadata after the backup point, so that it has every shard that acknowledged an earlier
+    // write.
+    let mut point = server.backup_point()?;
+    let meta = server.metadata()?;
+    for node in &point.unreachable {
+        let name = meta.node(*node).map_or_else(String::new, |info| format!(", {}", info.http_address));
+        errln!(
+            "note: node {node}{name} is unreachable; recent writes that only it received are not in \
+             the backup"
+        );
+    }
+    if meta.nodes.len() > 1 && !server.is_previous_release()? {
+        // Any timestamp above 0 makes the server insist on replicas that are current.
+        point.timestamp = point.timestamp.max(1);
+    }
+    Ok((point, meta))
 }

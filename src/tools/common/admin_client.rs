@@ -1,6 +1,6 @@
 //! HTTP client for the server that a tool reads from or writes to. Requests to `/move/*` are idempotent, and
 //! are retried after a lost connection or temporary overload. Failures that waiting cannot fix are returned
-//! at once; see [`request_failure`].
+//! at once; see [`request_failure`]. A request for a replica names its owner, so any node can forward it.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -60,8 +60,12 @@ impl AdminClient {
         Ok(bytes.first() != Some(&FORMAT))
     }
 
-    /// Fails if the server does not respond.
+    /// Fails if the server does not respond, or if the client is pinned to a node that it should leave.
     pub(crate) fn ping(&self) -> Result<()> {
+        if self.connection.abandon_pinned_node() {
+            let url = self.connection.target().address.url();
+            return Err(format!("{url} is unavailable; run the same command again to resume"));
+        }
         let (url, pinged) =
             (self.connection.target().address.url(), self.connection.with_timeout(PING_TIMEOUT).ping());
         pinged.map(drop).map_err(|failure| {
@@ -326,14 +330,14 @@ fn request_with(
     let values: Vec<String> = parameters.iter().map(|(_, value)| value.to_string()).collect();
     let names = parameters.iter().map(|(name, _)| *name);
     let parameters: Vec<(&str, &str)> = names.zip(values.iter().map(String::as_str)).collect();
-    let target = connection.target();
     // A server that has never responded is not worth waiting for, because the address is probably wrong.
     let is_first = !connection.has_exchanged();
     let version = match is_first {
         true => connection.with_timeout(PING_TIMEOUT).ping(),
         false => Ok(None),
     };
-    let version = version.map_err(|failure| request_failure::explain_unreachable(target, &failure))?;
+    let version =
+        version.map_err(|failure| request_failure::explain_unreachable(connection.target(), &failure))?;
     let mut backoff = INITIAL_BACKOFF;
     let (mut attempts, mut first_failure) = (0, None);
     loop {
@@ -342,6 +346,7 @@ fn request_with(
             Ok(response) => return Ok(response),
             Err(failure) => failure,
         };
+        let target = connection.target();
         if is_first
             && let Some(error) = request_failure::explain_refusal(target, version.as_deref(), &failure)
         {
@@ -349,7 +354,7 @@ fn request_with(
         }
         let node = parameters.iter().find(|(name, _)| *name == "node").map(|(_, id)| *id);
         let reason = request_failure::temporary_reason(target, node, &failure)?;
-        if retry == RetryPolicy::Never {
+        if retry == RetryPolicy::Never || connection.abandon_pinned_node() {
             return Err(reason);
         }
         let total_wait = INITIAL_BACKOFF * (2u32.pow(MAX_ATTEMPTS - 1) - 1);

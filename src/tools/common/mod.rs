@@ -10,6 +10,7 @@ pub(crate) mod offline_server;
 pub(crate) mod owned_dir;
 pub(crate) mod request_failure;
 pub(crate) mod restore_target;
+mod same_cluster;
 pub(crate) mod shard_groups;
 pub(crate) mod shard_writer;
 pub(crate) mod subscriptions;

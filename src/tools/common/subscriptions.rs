@@ -40,7 +40,10 @@ fn is_target_url(url: &str, target: &AdminClient, target_meta: &ClusterMeta) -> 
         Some(_) => destinations.iter().any(|address| {
             u32::from(address.port()) == server.port && UdpSocket::bind((address.ip(), 0)).is_ok()
         }),
-        None => is_destination(resolve((server.host.as_str(), server.port as u16))),
+        None => target
+            .connection
+            .targets()
+            .any(|node| is_destination(resolve((node.address.host.as_str(), node.address.port as u16)))),
     };
     is_server || target_meta.nodes.iter().any(|node| is_destination(resolve(node.http_address.as_str())))
 }

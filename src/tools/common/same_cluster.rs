@@ -1,0 +1,68 @@
+//! Keeps a tool with several addresses within one cluster.
+//!
+//! All addresses are compared before the tool starts. A node is checked again whenever the tool moves to it,
+//! because it may have been down or replaced. That request also makes the node catch up with the metadata
+//! changes that the tool has made through other nodes.
+
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
+
+use tidemark_meta::codec::{FORMAT, decode_meta};
+use tidemark_shell::connection::{Connection, RequestError};
+
+use crate::Result;
+
+/// Time allowed for fetching the metadata, including the node's wait for a leader.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Time that an unresponsive node can delay the comparison at the start.
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The cluster id and the URL of the first node that reported one.
+#[derive(Default)]
+struct ExpectedCluster(OnceLock<(u64, String)>);
+
+impl ExpectedCluster {
+    fn check(&self, node: &Connection, id: u64) -> Result<()> {
+        let url = node.target().address.url();
+        let (expected_id, first_url) = self.0.get_or_init(|| (id, url.clone()));
+        if id == *expected_id {
+            return Ok(());
+        }
+        Err(format!(
+            "{first_url} and {url} belong to different clusters ({expected_id} and {id}); list only the \
+             nodes of one cluster in -host"
+        ))
+    }
+}
+
+/// Returns a connection that uses only the nodes of one cluster. Fails if the reachable nodes disagree.
+pub(super) fn restrict(connection: Connection) -> Result<Connection> {
+    if connection.node_count() == 1 {
+        return Ok(connection);
+    }
+    let expected = ExpectedCluster::default();
+    let compare =
+        |node: Connection| match node.with_timeout(PING_TIMEOUT).ping().and_then(|_| cluster_id(&node)) {
+            Ok(id) => expected.check(&node, id),
+            // The node check reports the failure if the node is ever needed.
+            Err(_) => Ok(()),
+        };
+    thread::scope(|scope| {
+        let threads = Vec::from_iter(connection.nodes().map(|node| scope.spawn(move || compare(node))));
+        threads.into_iter().try_for_each(|thread| thread.join().expect("BUG: a cluster check panicked"))
+    })?;
+    Ok(connection.with_node_check(Arc::new(move |node| {
+        expected.check(node, cluster_id(node)?).map_err(RequestError::Unreachable)
+    })))
+}
+
+fn cluster_id(node: &Connection) -> std::result::Result<u64, RequestError> {
+    let (node, format) = (node.with_timeout(METADATA_TIMEOUT), FORMAT.to_string());
+    let bytes = node.exchange("GET", "move/catalogue", &[("format", &format)], None)?;
+    let meta = decode_meta(&bytes).map_err(|error| {
+        RequestError::Unreachable(format!("invalid metadata from the server: {}", error.0))
+    })?;
+    Ok(meta.cluster_id)
+}
