@@ -8,12 +8,14 @@
 //! | [`repair`] | Copies shard files between replicas | `rpc`, `replication` |
 //! | [`handoff`] | Stores and replays the writes that a replica missed | `rpc`, `replication`, `repair` |
 //! | [`admin`] | Implements the operator's commands | `rpc` |
+//! | [`health`] | Derives health checks, metrics and log events from the cluster's state | |
 //!
 //! This layer must not know about statements, client protocols or the write and read coordinators. It
 //! provides RPC handlers, but `server::rpc_dispatch` decides which one serves each method.
 
 pub(crate) mod admin;
 pub(crate) mod handoff;
+pub(crate) mod health;
 pub(crate) mod meta;
 pub(crate) mod repair;
 pub mod replication;

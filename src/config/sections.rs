@@ -110,7 +110,7 @@ section! { Http {
     max_enqueued_write_limit: u64, enqueued_write_timeout: Duration, access_log_path: String,
     access_log_status_filters: Vec<String>, unix_socket_enabled: bool, bind_socket: PathBuf,
     unix_socket_permissions: String, unix_socket_group: String, headers: BTreeMap<String, String>,
-    console_enabled: bool, console_read_only: bool,
+    console_enabled: bool, console_read_only: bool, shutdown_drain_period: Duration,
     // Whether browser pages from other origins may send statements that make changes.
     cross_site_changes: bool,
 } }

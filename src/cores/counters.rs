@@ -6,20 +6,36 @@ use std::cell::Cell;
 use tidemark_engine::stats::Stats as StoreStats;
 use tidemark_net::stats::Stats as NetStats;
 
+use super::histogram::{BUCKETS, Histogram};
+
 macro_rules! counters {
     ($($name:ident: $help:literal,)*) => {
         /// One core's counters. Names ending in `_now` are gauges; all others only increase. Names ending in
         /// `_ns` hold nanoseconds and are exported in seconds.
         #[derive(Default)]
-        pub struct Counters { $(#[doc = $help] pub $name: Cell<u64>,)* }
+        pub struct Counters {
+            $(#[doc = $help] pub $name: Cell<u64>,)*
+            write_latency: Histogram,
+            query_latency: Histogram,
+        }
 
         /// A snapshot of [`Counters`].
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-        pub struct CounterValues { $(#[doc = $help] pub $name: u64,)* }
+        pub struct CounterValues {
+            $(#[doc = $help] pub $name: u64,)*
+            /// The distribution of the durations that add up to `write_requests_ns`.
+            pub write_latency: [u64; BUCKETS],
+            /// The distribution of the durations that add up to `query_duration_ns`.
+            pub query_latency: [u64; BUCKETS],
+        }
 
         impl Counters {
             pub fn values(&self) -> CounterValues {
-                CounterValues { $($name: self.$name.get(),)* }
+                CounterValues {
+                    $($name: self.$name.get(),)*
+                    write_latency: self.write_latency.counts(),
+                    query_latency: self.query_latency.counts(),
+                }
             }
         }
 
@@ -27,10 +43,6 @@ macro_rules! counters {
             /// Returns the name, help text and value of each counter.
             pub fn list(&self) -> Vec<(&'static str, &'static str, u64)> {
                 vec![$((stringify!($name), $help, self.$name),)*]
-            }
-
-            pub fn add(&mut self, other: &Self) {
-                $(self.$name += other.$name;)*
             }
         }
     };
@@ -78,6 +90,18 @@ counters! {
     hint_bytes_now: "bytes of queued hints",
     tcp_points: "points received over TCP",
     udp_points: "points received over UDP",
+}
+
+impl Counters {
+    pub(crate) fn record_write_duration(&self, elapsed_ns: u64) {
+        add(&self.write_requests_ns, elapsed_ns);
+        self.write_latency.record(elapsed_ns);
+    }
+
+    pub(crate) fn record_query_duration(&self, elapsed_ns: u64) {
+        add(&self.query_duration_ns, elapsed_ns);
+        self.query_latency.record(elapsed_ns);
+    }
 }
 
 pub(crate) fn add(counter: &Cell<u64>, amount: u64) {

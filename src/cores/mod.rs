@@ -19,6 +19,7 @@ mod copies;
 pub(crate) mod counters;
 mod file_request;
 mod handle;
+pub(crate) mod histogram;
 pub(crate) mod in_flight;
 pub(crate) mod lagging;
 pub(crate) mod losses;

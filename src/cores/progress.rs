@@ -69,6 +69,19 @@ impl ClusterProgress {
         }
     }
 
+    /// Returns whether `node` responds to this node, or is this node.
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
+        self.unreachable.iter().all(|(other, _)| *other != node)
+    }
+
+    /// Returns the nodes that lack writes, each with the age at `timestamp` of the oldest write that it may
+    /// be missing, or `None` if that is unknown.
+    pub(crate) fn lags_ns(&self, timestamp: u64) -> impl Iterator<Item = (NodeId, Option<u64>)> {
+        // All nodes have the writes before the watermark.
+        let missing = self.oldest_missing.iter().map(|(node, since)| (*node, self.watermark.max(*since)));
+        missing.map(move |(node, since)| (node, (since > 0).then(|| timestamp.saturating_sub(since))))
+    }
+
     /// Ranks `node`'s replica of a shard: 0 if it is current, 1 if it may lack recent writes, and
     /// `MAX_STALENESS` if it is damaged or has not been compared with the other replicas.
     pub fn replica_staleness(&self, node: NodeId, shard: &ShardInfo) -> u64 {

@@ -8,6 +8,7 @@ use tidemark_net::http1::ResponseBody;
 
 use super::reply::{self, INFLUXDB_VERSION, JSON};
 use super::{Head, Http};
+use crate::cluster::health::majority;
 use crate::cores::counters;
 use crate::error::ApiError;
 
@@ -29,20 +30,31 @@ impl Http {
         Ok(reply::no_content())
     }
 
-    /// Responds with 200 if every core is responsive and can write, and otherwise with 503 and a list of the
-    /// problems.
+    /// Returns the name and message of each failing health check.
+    pub(super) async fn problems(&self) -> Vec<(&'static str, String)> {
+        let local = self.cores.alerts().await.into_iter().map(|alert| ("core", alert));
+        local.chain(majority::isolation(&self.cores).map(|message| ("cluster", message))).collect()
+    }
+
+    /// Makes `/ready` fail from now on, because a shutdown is about to begin.
+    pub(crate) fn fail_readiness(&self) {
+        self.is_stopping.set(true);
+    }
+
+    /// Responds with 200 if every core can write and the node is not cut off from the cluster, and otherwise
+    /// with 503 and a list of the problems.
     pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
-        let problems = self.cores.alerts().await;
+        let problems = self.problems().await;
         let (status, status_text, message) = match problems.first() {
             None => (200, "pass", "ready for queries and writes".to_owned()),
-            Some(problem) => (503, "fail", problem.clone()),
+            Some((_, problem)) => (503, "fail", problem.clone()),
         };
         let checks: Vec<_> = problems
             .iter()
-            .map(|problem| json!({ "name": "core", "status": "fail", "message": problem }))
+            .map(|(name, problem)| json!({ "name": name, "status": "fail", "message": problem }))
             .collect();
         let body = json!({
             "checks": checks,
@@ -55,22 +67,27 @@ impl Http {
     }
 
     /// Responds with 200 if the node can serve writes, and otherwise with 503. With `for=read`, it responds
-    /// with 200 even if the node cannot write, unless it is fenced.
+    /// with 200 even if the node cannot write, unless it is fenced, cut off or about to shut down.
     pub(crate) async fn ready(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
         if self.config.http.ping_auth_enabled {
             self.authenticate(head).await?;
         }
         self.refuse_if_fenced()?;
-        let problems =
-            if head.parameters.get("for") == "read" { Vec::new() } else { self.cores.alerts().await };
+        if self.is_stopping.get() {
+            return Err(ApiError::overload("this node is shutting down"));
+        }
+        let problem = match head.parameters.get("for") {
+            "read" => majority::isolation(&self.cores),
+            _ => self.problems().await.into_iter().next().map(|(_, message)| message),
+        };
         let up_seconds = (self.cores.runtime().wall_ns() - self.started_ns) / 1_000_000_000;
-        match problems.first() {
+        match problem {
             None => Ok(reply::with_body(
                 200,
                 JSON,
                 json!({ "status": "ready", "up": format!("{up_seconds}s") }).to_string(),
             )),
-            Some(problem) => Err(ApiError::overload(problem.clone())),
+            Some(problem) => Err(ApiError::overload(problem)),
         }
     }
 }

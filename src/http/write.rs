@@ -123,7 +123,7 @@ impl Http {
             let written = self.write_streaming(head, body, streaming).await?;
             self.record_rejects(head, &self.write_request(&target, consistency, head), None, &written);
             let written = self.record_write_result(written);
-            counters::add(&counters.write_requests_ns, self.cores.runtime().monotonic_ns() - started_ns);
+            counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
             return written.map(|()| reply::no_content());
         }
         let body = self.read_body(head, body).await?;
@@ -137,7 +137,7 @@ impl Http {
         let written = self.writer.write_forwarded_lines(&request, &body, path).await;
         self.record_rejects(head, &request, Some(&*body), &written);
         let written = self.record_write_result(written);
-        counters::add(&counters.write_requests_ns, self.cores.runtime().monotonic_ns() - started_ns);
+        counters.record_write_duration(self.cores.runtime().monotonic_ns() - started_ns);
         written.map(|()| reply::no_content())
     }
 

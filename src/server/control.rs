@@ -25,6 +25,8 @@ pub(crate) enum ControlCommand {
     ReloadCertificates(Certificates),
     /// Use this certificate and CA for new connections between nodes.
     ReloadNodeTls(NodeTls),
+    /// Fail `/ready`, but keep serving requests.
+    FailReadiness,
     /// Stop accepting client requests and points, and finish those in flight.
     Drain,
     /// Stop accepting RPCs from other nodes.

@@ -23,6 +23,7 @@ use super::services::{Services, attach_to_cluster};
 use super::sockets::Sockets;
 use super::tls::certificates::{ActiveCertificates, Certificates};
 use super::{accept, inputs, rpc_listener};
+use crate::cluster::health::event_log;
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::{Handshaker, RpcAuth};
 use crate::cores::start::CoreSetup;
@@ -156,6 +157,7 @@ impl CoreMain {
             match self.commands.recv_async().await {
                 Ok(ControlCommand::ReloadCertificates(reloaded)) => certificates.replace(reloaded),
                 Ok(ControlCommand::ReloadNodeTls(reloaded)) => handshaker.replace_tls(reloaded),
+                Ok(ControlCommand::FailReadiness) => http.fail_readiness(),
                 _ => break,
             }
         }
@@ -198,6 +200,9 @@ fn start_node_tasks(
     services.start_periodic_tasks();
     let history = Rc::clone(&registry.history).run(services.cores.clone(), disk);
     services.cores.runtime().spawn(Priority::Control, history);
+    if let Some(meta) = meta.clone() {
+        services.cores.runtime().spawn(Priority::Control, event_log::run(services.cores.clone(), meta));
+    }
     if let Some(requests) = meta.and_then(|meta| services.start_continuous_queries(meta)) {
         let _ = registry.continuous_queries.set(requests);
     }

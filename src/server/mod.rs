@@ -11,6 +11,7 @@ mod bind_retry;
 pub mod bootstrap;
 mod control;
 mod core_main;
+mod drain_period;
 mod inputs;
 pub(crate) mod process;
 mod registry;
@@ -265,6 +266,7 @@ impl Node<'_> {
         let running = self.handle_signals(&signals, &commands, access_log, &advertised);
         block_on(or(running, wait_for_failure(&events)))?;
         process::systemd::notify(process::systemd::STOPPING);
+        drain_period::wait(config.http.shutdown_drain_period.std(), SHUTDOWN_TIMEOUT, &signals, &commands);
         signals.force_exit_at(Instant::now() + SHUTDOWN_TIMEOUT);
         for (command, expected_event) in [
             (ControlCommand::Drain, Event::Drained),

@@ -338,7 +338,7 @@ impl Executor {
         // Wait for canceled work on other cores to stop, so that its memory is free for the next query.
         cores.wait_for_cancelled().await;
         let elapsed_ns = runtime.monotonic_ns() - started_ns;
-        counters::add(&counters.query_duration_ns, elapsed_ns);
+        counters.record_query_duration(elapsed_ns);
         counters::add(&counters.query_memory_bytes, query_context.peak_bytes());
         counters::add(&counters.queries_finished, 1);
         if admission != AdmissionClass::Exempt {

@@ -95,15 +95,7 @@ impl Environment for NodeEnvironment {
         let (progress, now_ns) = (self.cores.cluster_progress(), self.cores.runtime().monotonic_ns());
         let unreachable =
             progress.unreachable.iter().map(|(node, since_ns)| (*node, now_ns.saturating_sub(*since_ns)));
-        // A node's lag is the age of the oldest write that it may be missing, on the hybrid logical clock.
-        // All nodes have the writes before the watermark. A lag since 0 has no known age.
-        let timestamp = self.cores.next_version().0;
-        let lag_ns = progress
-            .oldest_missing
-            .iter()
-            .map(|(node, since)| (*node, progress.watermark.max(*since)))
-            .map(|(node, since)| (node, (since > 0).then(|| timestamp.saturating_sub(since))))
-            .collect();
+        let lag_ns = progress.lags_ns(self.cores.next_version().0).collect();
         let meta = self.meta();
         let replicas =
             meta.live_shards().flat_map(|(_, shard)| shard.serving_replicas().map(move |node| (shard, node)));

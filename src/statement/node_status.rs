@@ -12,6 +12,7 @@ use tidemark_meta::{ClusterMeta, NodeInfo};
 
 use super::cluster_queries::{NodeRequest, display_address, local_queries};
 use super::statistics::merged;
+use crate::cluster::health::majority;
 use crate::cluster::{NodeState, RpcMethod};
 use crate::cores::Cores;
 use crate::read::remote::Peers;
@@ -82,10 +83,12 @@ async fn health(cores: &Cores, since_ms: i64) -> Value {
     // Free disk space is the last column of a sample. Reuse the newest value instead of querying the disk.
     let free_bytes = samples.last().and_then(|(_, numbers)| numbers.last()).copied().unwrap_or_default();
     let current_sample = (cores.runtime().wall_ns() / 1_000_000, history::sample(&metrics, free_bytes));
+    let mut alerts = cores.alerts().await;
+    alerts.extend(majority::isolation(cores));
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "cores": cores.count(),
-        "troubles": cores.alerts().await,
+        "troubles": alerts,
         "now": current_metrics,
         "columns": history::columns().collect::<Vec<_>>(),
         "samples": samples,

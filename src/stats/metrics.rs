@@ -1,10 +1,11 @@
-//! The Prometheus metrics: their names, help texts and values, and the text format of `/metrics`.
+//! The Prometheus metrics: their names, help texts and values.
 //!
 //! A renamed metric is exported under its old name as well, because dashboards and alerts depend on it.
 
 use std::fmt::Write as _;
 
 use serde_json::Value;
+use tidemark_engine::model::NodeId;
 use tidemark_engine::stats::Stats as StoreStats;
 
 use super::process;
@@ -15,16 +16,26 @@ pub(crate) struct Metric {
     pub name: String,
     pub(super) help: String,
     pub(super) is_gauge: bool,
-    /// Whether `values` has an element for each core, as opposed to one for the process.
-    pub(super) is_per_core: bool,
+    pub(super) labels: Labels,
     /// The raw values. Durations are in nanoseconds here, and are converted to seconds on export.
     pub(super) values: Vec<u64>,
 }
 
+/// What distinguishes the values of a metric.
+#[derive(Clone)]
+pub(super) enum Labels {
+    /// There is at most one value.
+    None,
+    /// There is a value for each core.
+    Core,
+    /// There is a value for each of these nodes.
+    Peer(Vec<NodeId>),
+}
+
 impl Metric {
-    fn new(name: String, help: &str, values: Vec<u64>) -> Self {
+    pub(super) fn new(name: String, help: &str, values: Vec<u64>) -> Self {
         let is_gauge = !name.ends_with("_total");
-        Self { name, help: help.to_owned(), is_gauge, is_per_core: true, values }
+        Self { name, help: help.to_owned(), is_gauge, labels: Labels::Core, values }
     }
 
     /// Returns the Prometheus metric type.
@@ -44,17 +55,34 @@ impl Metric {
         }
     }
 
+    /// Appends the metric in the Prometheus text format.
+    pub(super) fn append(&self, text: &mut String) {
+        let name = &self.name;
+        let _ = writeln!(text, "# HELP {name} {}\n# TYPE {name} {}", self.help, self.kind());
+        for (at, value) in self.values.iter().map(|value| self.to_exported_unit(*value)).enumerate() {
+            let _ = match &self.labels {
+                Labels::None => writeln!(text, "{name} {value}"),
+                Labels::Core => writeln!(text, "{name}{{core=\"{at}\"}} {value}"),
+                Labels::Peer(peers) => writeln!(text, "{name}{{peer=\"{}\"}} {value}", peers[at]),
+            };
+        }
+    }
+
+    pub(super) fn is_deprecated(&self) -> bool {
+        OLD_NAMES.iter().any(|(old, _)| *old == self.name)
+    }
+
     /// Returns this metric under its old name, if it had one.
     fn deprecated_alias(&self) -> Option<Self> {
         let (old, _) = OLD_NAMES.iter().find(|(_, new)| *new == self.name)?;
         let help = format!("deprecated: use {}", self.name);
         let alias = Self::new((*old).to_owned(), &help, self.values.clone());
-        Some(Self { is_per_core: self.is_per_core, ..alias })
+        Some(Self { labels: self.labels.clone(), ..alias })
     }
 }
 
 /// Renamed metrics, as (old name, current name).
-pub(super) const OLD_NAMES: [(&str, &str); 12] = [
+const OLD_NAMES: [(&str, &str); 12] = [
     ("process_cpu_seconds", "process_cpu_seconds_total"),
     ("tidemark_compactions_narrowed_total", "tidemark_compactions_restarted_total"),
     ("tidemark_hints_kept_total", "tidemark_hints_queued_total"),
@@ -225,14 +253,14 @@ pub(crate) fn metrics(cores: &[CoreStats]) -> Vec<Metric> {
         "Unix time at which the last complete backup of the cluster ended, or 0 if there was none",
         vec![cores.iter().map(|core| core.last_backup_ns).max().unwrap_or(0)],
     );
-    metrics.push(Metric { is_per_core: false, ..last_backup });
+    metrics.push(Metric { labels: Labels::None, ..last_backup });
     with_aliases(metrics)
 }
 
 /// Returns the operating system's metrics for the whole process.
 pub(crate) fn process_metrics() -> Vec<Metric> {
     let metric = |name: &str, help, value| Metric {
-        is_per_core: false,
+        labels: Labels::None,
         ..Metric::new(name.to_owned(), help, vec![value])
     };
     with_aliases(vec![
@@ -242,25 +270,10 @@ pub(crate) fn process_metrics() -> Vec<Metric> {
     ])
 }
 
-/// Formats all metrics in the Prometheus text format.
-pub(crate) fn prometheus_text(cores: &[CoreStats]) -> String {
-    let mut text = String::with_capacity(32 << 10);
-    for metric in metrics(cores).into_iter().chain(process_metrics()) {
-        let name = &metric.name;
-        let _ = writeln!(text, "# HELP {name} {}\n# TYPE {name} {}", metric.help, metric.kind());
-        for (core, value) in metric.values.iter().map(|value| metric.to_exported_unit(*value)).enumerate() {
-            let _ = match metric.is_per_core {
-                true => writeln!(text, "{name}{{core=\"{core}\"}} {value}"),
-                false => writeln!(text, "{name} {value}"),
-            };
-        }
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stats::{MetricNames, NodeStats, prometheus_text};
 
     #[test]
     fn renamed_metrics_are_exported_under_both_names() {
@@ -271,7 +284,7 @@ mod tests {
         (counters.hints_queued, counters.cross_core_scans, counters.prometheus_samples_dropped) = (1, 2, 3);
         (store.wal_corruptions, store.scrub_corruptions) = (4, 5);
         (store.compactions_restarted, store.points_cache_full) = (6, 7);
-        let text = prometheus_text(&[core]);
+        let text = prometheus_text(&[core], &NodeStats::default(), MetricNames::All);
         let check = |lines: String| assert!(text.contains(&lines), "missing:\n{lines}");
         for (old, old_value, new, new_value) in [
             ("requests_ns", "1500000000", "requests_seconds", "1.5"),

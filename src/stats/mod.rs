@@ -1,8 +1,12 @@
 //! Exposes the cores' counters: per core for `/metrics`, and summed into InfluxDB's statistics for
 //! `/debug/vars` and `_internal`.
 
+mod exposition;
 pub(crate) mod history;
+pub(crate) mod json;
+mod latency;
 mod metrics;
+mod node;
 mod process;
 #[cfg(test)]
 mod reference;
@@ -13,10 +17,13 @@ use serde_json::{Value, json};
 use tidemark_config::Config;
 use tidemark_engine::task::join::join_all;
 
-pub(crate) use self::metrics::{Metric, metrics, process_metrics, prometheus_text};
+pub(crate) use self::exposition::{MetricNames, prometheus_text};
+pub(crate) use self::metrics::{Metric, metrics, process_metrics};
+pub(crate) use self::node::{NodeStats, PeerStats};
 use crate::cores::{CoreStats, Cores, TaggedStats};
 
 /// A statistic in InfluxDB's format.
+#[derive(Clone)]
 pub(crate) struct Statistic {
     /// The JSON key in `/debug/vars`.
     pub key: String,

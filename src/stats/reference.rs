@@ -1,4 +1,5 @@
-//! Generates `docs/reference/metrics.md`, and checks that it and the monitoring guide match the code.
+//! Generates `docs/reference/metrics.md`, and checks that it, the monitoring guide, the alert rules and the
+//! dashboard match the code.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -7,8 +8,9 @@ use std::path::{Path, PathBuf};
 use tidemark_engine::model::ShardId;
 use tidemark_engine::stats::{ShardStats, ShardWrites};
 
-use super::metrics::OLD_NAMES;
-use super::{Metric, metrics, process_metrics, shards, statistics};
+use super::latency::LATENCY_METRICS;
+use super::metrics::Labels;
+use super::{NodeStats, metrics, process_metrics, shards, statistics};
 use crate::cores::CoreStats;
 
 const PAGE: &str = "docs/reference/metrics.md";
@@ -36,8 +38,11 @@ start at zero when the process starts. [Monitoring](../monitoring.md) says which
 ## Prometheus metrics
 
 `/metrics` serves these metrics in the Prometheus text format. The `core` label is the number of a core,
-starting at 0. Durations are in seconds. Metrics that were renamed are also exported under their old names,
-with a help text that gives the new name.
+starting at 0, and `peer` is the id of another node. Durations are in seconds.
+
+Metrics that were renamed are also exported under their old names, with a help text that gives the new name.
+`/metrics?deprecated=false` omits them. Use it with `promtool check metrics`, which objects to the four old
+names that end in `_ns_total`.
 
 | Name | Type | Labels | Help |
 |---|---|---|---|
@@ -51,12 +56,19 @@ fn read(file: &str) -> String {
     std::fs::read_to_string(path(file)).unwrap_or_else(|error| panic!("failed to read {file}: {error}"))
 }
 
-fn current_metrics() -> Vec<Metric> {
-    let all = metrics(&[CoreStats::default()]).into_iter().chain(process_metrics());
-    let mut current: Vec<_> =
-        all.filter(|metric| OLD_NAMES.iter().all(|(old, _)| *old != metric.name)).collect();
-    current.sort_by(|one, other| one.name.cmp(&other.name));
-    current
+/// Returns the name, type, labels and help text of each metric that is not deprecated, sorted by name.
+fn current_metrics() -> BTreeSet<[String; 4]> {
+    let all = [metrics(&[CoreStats::default()]), NodeStats::default().metrics(), process_metrics()];
+    let plain = all.iter().flatten().filter(|metric| !metric.is_deprecated()).map(|metric| {
+        let labels = match metric.labels {
+            Labels::None => "None",
+            Labels::Core => "`core`",
+            Labels::Peer(_) => "`peer`",
+        };
+        [metric.name.as_str(), metric.kind(), labels, metric.help.as_str()]
+    });
+    let histograms = LATENCY_METRICS.map(|metric| [metric.name, "histogram", "`le`", metric.help]);
+    plain.chain(histograms).map(|row| row.map(str::to_owned)).collect()
 }
 
 /// Returns the statistic and field of each table row in [`STATISTICS`].
@@ -71,9 +83,8 @@ fn documented_fields() -> BTreeSet<(&'static str, &'static str)> {
 #[test]
 fn reference_page_is_current() {
     let mut page = INTRODUCTION.to_owned();
-    for metric in current_metrics() {
-        let labels = if metric.is_per_core { "`core`" } else { "None" };
-        let _ = writeln!(page, "| `{}` | {} | {labels} | {} |", metric.name, metric.kind(), metric.help);
+    for [name, kind, labels, help] in current_metrics() {
+        let _ = writeln!(page, "| `{name}` | {kind} | {labels} | {help} |");
     }
     let _ = write!(page, "\n{STATISTICS}");
     if std::env::var_os("TIDEMARK_REGENERATE").is_some_and(|value| value == "1") {
@@ -97,7 +108,9 @@ fn documented_statistics_match_the_code() {
         series_now: 0,
     };
     let mut documented = documented_fields();
-    let built = statistics(&[], &config).into_iter().chain(shards::shard_statistics("", "", &shard, &config));
+    let mut built = statistics(&[], &config);
+    shards::ShardStatistics::new("", "", &config)
+        .visit(&shard, &mut |statistic| built.push(statistic.clone()));
     for statistic in built {
         for (field, _) in statistic.values {
             assert!(
@@ -125,14 +138,24 @@ fn documented_statistics_match_the_code() {
 }
 
 #[test]
-fn monitoring_guide_names_only_current_metrics() {
-    let (guide, metrics) = (read("docs/monitoring.md"), current_metrics());
-    let words = guide.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+fn guide_alerts_and_dashboard_name_only_current_metrics() {
+    let mut series = BTreeSet::new();
+    for [name, kind, ..] in current_metrics() {
+        let suffixes: &[&str] = if kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
+        series.extend(suffixes.iter().map(|suffix| format!("{name}{suffix}")));
+    }
+    let files = [
+        "docs/monitoring.md",
+        "scripts/packaging/monitoring/alerts.yml",
+        "scripts/packaging/monitoring/dashboard.json",
+    ];
+    let text = files.map(read).concat();
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     let is_metric = |word: &&str| {
         ["tidemark_", "process_"].iter().any(|prefix| word.starts_with(prefix) && word != prefix)
     };
     // `process_continuous_queries` is a route.
     for word in words.filter(is_metric).filter(|word| *word != "process_continuous_queries") {
-        assert!(metrics.iter().any(|metric| metric.name == word), "{word} is not a current metric");
+        assert!(series.contains(word), "{word} is not a current metric");
     }
 }

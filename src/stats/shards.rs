@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use hashbrown::HashMap;
 use tidemark_config::Config;
 use tidemark_engine::model::ShardRef;
 use tidemark_engine::stats::{ShardStats, ShardsStats};
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::DatabaseInfo;
+use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_meta::{DatabaseInfo, RetentionPolicyInfo, ShardGroupInfo};
 
 use super::Statistic;
 use crate::cores::Cores;
@@ -17,18 +19,26 @@ pub(crate) const NAMES: [&str; 4] = ["database", "shard", "tsm1_cache", "tsm1_fi
 /// The number of databases queried concurrently. There may be thousands, each with a small result.
 const CONCURRENT_DATABASES: usize = 64;
 
-/// Returns the statistics of all databases and shards, grouped by database. Shards are omitted if their core
-/// returns an error.
+/// Estimated CPU time to build and format the statistics of one shard, in nanoseconds.
+const SHARD_NS: u64 = 2_000;
+
+/// Returns the statistics that [`for_each`] produces.
 pub(crate) async fn statistics(cores: &Cores, config: &Config) -> Vec<Statistic> {
-    let meta = cores.view().current();
     let mut all = Vec::new();
+    for_each(cores, config, |statistic| all.push(statistic.clone())).await;
+    all
+}
+
+/// Calls `visit` with the statistics of all databases and shards, grouped by database, and yields to other
+/// tasks in between. Shards are omitted if their core returns an error.
+pub(crate) async fn for_each(cores: &Cores, config: &Config, mut visit: impl FnMut(&Statistic)) {
+    let (meta, yield_budget) = (cores.view().current(), YieldBudget::new());
     for databases in meta.databases.chunks(CONCURRENT_DATABASES) {
         let requests = databases.iter().map(|database| collect_shard_stats(cores, database));
         for (database, collected) in databases.iter().zip(join_all(requests.collect()).await) {
-            append_database_statistics(database, &collected, config, &mut all);
+            visit_database(database, &collected, config, &yield_budget, &mut visit).await;
         }
     }
-    all
 }
 
 async fn collect_shard_stats(cores: &Cores, database: &DatabaseInfo) -> ShardsStats {
@@ -54,65 +64,96 @@ async fn collect_shard_stats(cores: &Cores, database: &DatabaseInfo) -> ShardsSt
     collected
 }
 
-fn append_database_statistics(
+async fn visit_database(
     database: &DatabaseInfo,
     collected: &ShardsStats,
     config: &Config,
-    out: &mut Vec<Statistic>,
+    yield_budget: &YieldBudget,
+    visit: &mut impl FnMut(&Statistic),
 ) {
-    let by_shard: BTreeMap<_, &ShardStats> =
+    let by_shard: HashMap<_, &ShardStats> =
         collected.shards.iter().map(|stats| (stats.shard, stats)).collect();
-    let mut series = 0;
-    let mut shards = Vec::new();
-    for policy in &database.retention_policies {
-        let mut max_group_series = 0;
-        for group in policy.live_groups() {
-            let group_stats = || group.shards.iter().filter_map(|shard| by_shard.get(&shard.id).copied());
-            // Estimate the policy's series count as that of its largest group. Shards within a group hold
-            // different series, so their counts add up, but successive groups mostly repeat the same series.
-            max_group_series = max_group_series.max(group_stats().map(|stats| stats.series_now).sum::<u64>());
-            for stats in group_stats() {
-                shards.extend(shard_statistics(&database.name, &policy.name, stats, config));
-            }
-        }
-        series += max_group_series;
-    }
-    out.push(Statistic {
+    // Estimate a policy's series count as that of its largest group. Shards within a group hold different
+    // series, so their counts add up, but successive groups mostly repeat the same series.
+    let group_series = |group: &ShardGroupInfo| -> u64 {
+        group.shards.iter().filter_map(|shard| Some(by_shard.get(&shard.id)?.series_now)).sum()
+    };
+    let policy_series =
+        |policy: &RetentionPolicyInfo| policy.live_groups().map(|group| group_series(group)).max();
+    let series: u64 = database.retention_policies.iter().filter_map(|policy| policy_series(policy)).sum();
+    visit(&Statistic {
         key: format!("database:{}", database.name),
         name: "database",
         tags: vec![("database", database.name.clone())],
         values: vec![("numMeasurements", collected.measurements.len() as i64), ("numSeries", series as i64)],
     });
-    out.append(&mut shards);
+    yield_budget.consume(SHARD_NS).await;
+    for policy in &database.retention_policies {
+        let mut builder = ShardStatistics::new(&database.name, &policy.name, config);
+        let shards = policy.live_groups().flat_map(|group| &group.shards);
+        for stats in shards.filter_map(|shard| by_shard.get(&shard.id)) {
+            builder.visit(stats, visit);
+            yield_budget.consume(SHARD_NS).await;
+        }
+    }
 }
 
-pub(super) fn shard_statistics(
-    database: &str,
-    policy: &str,
-    stats: &ShardStats,
-    config: &Config,
-) -> [Statistic; 3] {
-    let path = config.data.dir.join(&stats.dir).display().to_string();
-    let wal_path = match config.data.wal_dir.as_os_str().is_empty() {
-        true => config.data.dir.join("wal"),
-        false => config.data.wal_dir.clone(),
-    };
-    let statistic = |name: &'static str, values: &[(&'static str, u64)]| Statistic {
-        key: format!("{name}:{path}:{}", stats.shard),
-        name,
-        tags: vec![
+/// Builds the statistics of a retention policy's shards in one buffer, because they share most of their tags.
+pub(super) struct ShardStatistics {
+    statistic: Statistic,
+    /// The length of the data directory's path, with which the `path` tag starts.
+    data_dir_bytes: usize,
+}
+
+impl ShardStatistics {
+    /// The positions of the tags that differ between shards.
+    const ID: usize = 2;
+    const PATH: usize = 3;
+
+    pub(super) fn new(database: &str, policy: &str, config: &Config) -> Self {
+        // Joining adds the trailing separator.
+        let data_dir = config.data.dir.join("").display().to_string();
+        let data_dir_bytes = data_dir.len();
+        let wal_path = match config.data.wal_dir.as_os_str().is_empty() {
+            true => config.data.dir.join("wal"),
+            false => config.data.wal_dir.clone(),
+        };
+        let tags = vec![
             ("database", database.to_owned()),
             ("engine", "tsm1".to_owned()),
-            ("id", stats.shard.to_string()),
-            ("path", path.clone()),
+            ("id", String::new()),
+            ("path", data_dir),
             ("retentionPolicy", policy.to_owned()),
             ("walPath", wal_path.display().to_string()),
-        ],
-        values: values.iter().map(|(name, value)| (*name, *value as i64)).collect(),
-    };
-    let writes = stats.writes;
-    [
-        statistic(
+        ];
+        Self {
+            statistic: Statistic { key: String::new(), name: "", tags, values: Vec::new() },
+            data_dir_bytes,
+        }
+    }
+
+    /// Calls `visit` with each statistic of a shard.
+    pub(super) fn visit(&mut self, stats: &ShardStats, visit: &mut impl FnMut(&Statistic)) {
+        let statistic = &mut self.statistic;
+        statistic.tags[Self::ID].1 = stats.shard.to_string();
+        statistic.tags[Self::PATH].1.truncate(self.data_dir_bytes);
+        statistic.tags[Self::PATH].1.push_str(&stats.dir);
+        let mut emit = |name: &'static str, values: &[(&'static str, u64)]| {
+            statistic.name = name;
+            statistic.key.clear();
+            statistic.key.extend([
+                name,
+                ":",
+                &statistic.tags[Self::PATH].1,
+                ":",
+                &statistic.tags[Self::ID].1,
+            ]);
+            statistic.values.clear();
+            statistic.values.extend(values.iter().map(|(name, value)| (*name, *value as i64)));
+            visit(statistic);
+        };
+        let writes = stats.writes;
+        emit(
             "shard",
             &[
                 ("diskBytes", stats.tsm_bytes_now),
@@ -123,20 +164,21 @@ pub(super) fn shard_statistics(
                 ("writeReqOk", writes.batches),
                 ("writeValuesOk", writes.values),
             ],
-        ),
-        statistic("tsm1_cache", &[("memBytes", stats.cache_bytes_now), ("writeOk", writes.batches)]),
-        statistic("tsm1_filestore", &[("diskBytes", stats.tsm_bytes_now), ("numFiles", stats.tsm_files_now)]),
-    ]
+        );
+        emit("tsm1_cache", &[("memBytes", stats.cache_bytes_now), ("writeOk", writes.batches)]);
+        emit("tsm1_filestore", &[("diskBytes", stats.tsm_bytes_now), ("numFiles", stats.tsm_files_now)]);
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use futures_lite::future::block_on;
     use tidemark_config::EffectiveConfig;
     use tidemark_engine::model::{DatabaseId, NodeId, RetentionPolicyId, ShardGroupId, ShardId};
     use tidemark_engine::stats::ShardWrites;
-    use tidemark_meta::{RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
+    use tidemark_meta::ShardInfo;
 
     use super::*;
 
@@ -188,7 +230,8 @@ mod tests {
             continuous_queries: Vec::new(),
         };
         let mut all = Vec::new();
-        append_database_statistics(&database, &collected, &config, &mut all);
+        let mut visit = |statistic: &Statistic| all.push(statistic.clone());
+        block_on(visit_database(&database, &collected, &config, &YieldBudget::new(), &mut visit));
         all
     }
 

@@ -21,6 +21,7 @@ mod field_types;
 mod foreign_files;
 mod full;
 mod hangup;
+mod health;
 mod hostile;
 mod import;
 mod import_metadata;

@@ -10,6 +10,7 @@ pub(crate) fn receive_only(config: &mut Config, socket: &Path) {
     config.http.enabled = false;
     config.http.auth_enabled = false;
     config.http.log_enabled = false;
+    config.http.shutdown_drain_period.0 = 0;
     config.http.unix_socket_enabled = true;
     config.http.bind_socket = socket.to_owned();
     "0600".clone_into(&mut config.http.unix_socket_permissions);

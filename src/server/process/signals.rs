@@ -51,6 +51,12 @@ impl Signals {
         while self.next().await != SignalAction::Shutdown {}
     }
 
+    /// Blocks until a shutdown signal arrives or `deadline` passes, and returns whether one arrived.
+    pub(crate) fn receives_shutdown_before(&self, deadline: Instant) -> bool {
+        std::iter::from_fn(|| self.0.recv_deadline(deadline).ok())
+            .any(|action| action == SignalAction::Shutdown)
+    }
+
     /// Starts a watchdog that exits the process at `deadline` or on a second shutdown signal.
     pub(crate) fn force_exit_at(self, deadline: Instant) {
         let watch = std::thread::Builder::new().name("hard-stop".to_owned()).spawn(move || {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use super::{Client, free_port};
+use super::{Client, Reply, free_port};
 
 /// Maximum time to wait for startup.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -179,11 +179,12 @@ impl Node {
         self.prepare = Box::new(move |command| _ = command.env("TIDEMARK_JOIN", &members));
     }
 
-    /// Starts the stopped node with its existing data and waits until it is ready.
+    /// Starts the stopped node with its existing data and waits until it is ready, or only lacks its peers.
     pub fn restart(&mut self) {
         self.spawn();
         let started = Instant::now();
-        while self.client().try_request("GET", "/ready", &[], b"").is_none_or(|reply| reply.status >= 300) {
+        let has_started = |reply: Reply| reply.status < 300 || reply.body.contains("cannot reach a majority");
+        while !self.client().try_request("GET", "/ready", &[], b"").is_some_and(has_started) {
             let exited = self
                 .child
                 .as_mut()

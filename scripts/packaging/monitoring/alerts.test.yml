@@ -1,0 +1,276 @@
+# Tests for `promtool test rules`. Each alert must fire for the instance "bad" and not for "good".
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - series: up{job="tidemark",instance="good"}
+        values: 1x58 0 0
+      - series: up{job="tidemark",instance="bad"}
+        values: 0x90
+    alert_rule_test:
+      - alertname: TidemarkNodeDown
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: Prometheus cannot scrape the node.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_healthy{job="tidemark",instance="good"}
+        values: 1x90
+      - series: tidemark_healthy{job="tidemark",instance="bad"}
+        values: 0x90
+    alert_rule_test:
+      - alertname: TidemarkNodeUnhealthy
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: The node cannot serve. /health gives the reason.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_meta_leader_id{job="tidemark",instance="good"}
+        values: 1x59 0
+      - series: tidemark_meta_leader_id{job="tidemark",instance="bad"}
+        values: 0x90
+    alert_rule_test:
+      - alertname: TidemarkMajorityLost
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: The node reaches no Raft leader. Start the voters or repair the network.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_unavailable_shards{job="tidemark",instance="good"}
+        values: 2x90
+      - series: tidemark_unavailable_shards{job="tidemark",instance="bad"}
+        values: 3x90
+      - series: tidemark_unavailable_monitor_shards{job="tidemark",instance="good"}
+        values: 2x90
+      - series: tidemark_unavailable_monitor_shards{job="tidemark",instance="bad"}
+        values: 2x90
+    alert_rule_test:
+      - alertname: TidemarkShardsUnavailable
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: Shards have no reachable replica. See SHOW REPLICATION.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_server_errors_total{job="tidemark",instance="good",core="0"}
+        values: 5x90
+      - series: tidemark_server_errors_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkServerErrors
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: Requests keep failing with a 5xx status.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_loss_reports{job="tidemark",instance="good",core="0"}
+        values: 0x90
+      - series: tidemark_loss_reports{job="tidemark",instance="bad",core="0"}
+        values: 1x90
+    alert_rule_test:
+      - alertname: TidemarkPossibleDataLoss
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: Writes may have been lost. See SHOW LOSS.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_wal_corruptions_total{job="tidemark",instance="good",core="0"}
+        values: 0x90
+      - series: tidemark_wal_corruptions_total{job="tidemark",instance="bad",core="0"}
+        values: 1x90
+    alert_rule_test:
+      - alertname: TidemarkWalCorrupt
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: The WAL was corrupt at startup. Check the disk.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_scrub_corruptions_total{job="tidemark",instance="good",core="0"}
+        values: 5x90
+      - series: tidemark_scrub_corruptions_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkDataFileCorrupt
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: A data file is corrupt. Check the disk.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_hints_dropped_total{job="tidemark",instance="good",core="0"}
+        values: 5x90
+      - series: tidemark_hints_dropped_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkHintsDropped
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: Writes that were queued for another node were dropped.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_disk_free_bytes{job="tidemark",instance="good"}
+        values: 2000000000x90
+      - series: tidemark_disk_free_bytes{job="tidemark",instance="bad"}
+        values: 1000000000x90
+    alert_rule_test:
+      - alertname: TidemarkDiskNearlyFull
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: page}
+            exp_annotations:
+              summary: The data disk has less than 1 GiB free.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_disk_free_bytes{job="tidemark",instance="good"}
+        values: 90000000000-1000000x90
+      - series: tidemark_disk_free_bytes{job="tidemark",instance="bad"}
+        values: 90000000000-100000000x90
+    alert_rule_test:
+      - alertname: TidemarkDiskFillingUp
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: The data disk will be full within a day at the current rate.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_peer_up{job="tidemark",instance="good",peer="2"}
+        values: 1x57 0 0 0
+      - series: tidemark_peer_up{job="tidemark",instance="bad",peer="2"}
+        values: 0x90
+    alert_rule_test:
+      - alertname: TidemarkPeerUnreachable
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, peer: "2", severity: ticket}
+            exp_annotations:
+              summary: The node cannot reach a peer. See SHOW SERVERS.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_under_replicated_shards{job="tidemark",instance="good"}
+        values: 0x50 4x10
+      - series: tidemark_under_replicated_shards{job="tidemark",instance="bad"}
+        values: 4x90
+    alert_rule_test:
+      - alertname: TidemarkShardsUnderReplicated
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: Shards have too few current replicas. See SHOW REPLICATION.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_peer_lag_seconds{job="tidemark",instance="good",peer="2"}
+        values: 2x90
+      - series: tidemark_peer_lag_seconds{job="tidemark",instance="bad",peer="2"}
+        values: 300x90
+    alert_rule_test:
+      - alertname: TidemarkPeerBehind
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, peer: "2", severity: ticket}
+            exp_annotations:
+              summary: A peer lacks writes that are more than a minute old.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_last_backup_timestamp_seconds{job="tidemark",instance="good"}
+        values: -120000x90
+      - series: tidemark_last_backup_timestamp_seconds{job="tidemark",instance="bad"}
+        values: -130000x90
+    alert_rule_test:
+      - alertname: TidemarkBackupMissing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: No backup has completed for 36 hours.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_points_written_dropped_total{job="tidemark",instance="good",core="0"}
+        values: 5x90
+      - series: tidemark_points_written_dropped_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkPointsRejected
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: Points were rejected. See SHOW REJECTS.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_index_pool_bytes{job="tidemark",instance="good",core="0"}
+        values: 80x90
+      - series: tidemark_index_pool_bytes{job="tidemark",instance="bad",core="0"}
+        values: 95x90
+      - series: tidemark_index_pool_limit_bytes{job="tidemark",instance="good",core="0"}
+        values: 100x90
+      - series: tidemark_index_pool_limit_bytes{job="tidemark",instance="bad",core="0"}
+        values: 100x90
+    alert_rule_test:
+      - alertname: TidemarkIndexNearlyFull
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: The index pool of a core is over 90% full. Raise the memory limit.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_compaction_errors_total{job="tidemark",instance="good",core="0"}
+        values: 5x90
+      - series: tidemark_compaction_errors_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkCompactionsFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: Compactions have failed. See the log.
+
+  - interval: 1m
+    input_series:
+      - series: tidemark_continuous_queries_failed_total{job="tidemark",instance="good",core="0"}
+        values: 5x90
+      - series: tidemark_continuous_queries_failed_total{job="tidemark",instance="bad",core="0"}
+        values: 0+1x90
+    alert_rule_test:
+      - alertname: TidemarkContinuousQueriesFailing
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: Continuous queries have failed. See SHOW DIAGNOSTICS.

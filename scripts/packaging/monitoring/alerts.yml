@@ -1,0 +1,128 @@
+# Prometheus alert rules for Tidemark. They expect a scrape job named "tidemark" that lists every node.
+groups:
+  - name: tidemark
+    rules:
+      - alert: TidemarkNodeDown
+        expr: up{job="tidemark"} == 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: Prometheus cannot scrape the node.
+
+      - alert: TidemarkNodeUnhealthy
+        expr: tidemark_healthy == 0
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: The node cannot serve. /health gives the reason.
+
+      - alert: TidemarkMajorityLost
+        expr: tidemark_meta_leader_id == 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: The node reaches no Raft leader. Start the voters or repair the network.
+
+      - alert: TidemarkShardsUnavailable
+        expr: tidemark_unavailable_shards - tidemark_unavailable_monitor_shards > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: Shards have no reachable replica. See SHOW REPLICATION.
+
+      - alert: TidemarkServerErrors
+        expr: sum without (core) (increase(tidemark_server_errors_total[5m])) > 0
+        for: 10m
+        labels: {severity: page}
+        annotations:
+          summary: Requests keep failing with a 5xx status.
+
+      - alert: TidemarkPossibleDataLoss
+        expr: sum without (core) (tidemark_loss_reports) > 0
+        labels: {severity: page}
+        annotations:
+          summary: Writes may have been lost. See SHOW LOSS.
+
+      - alert: TidemarkWalCorrupt
+        expr: sum without (core) (tidemark_wal_corruptions_total) > 0
+        labels: {severity: page}
+        annotations:
+          summary: The WAL was corrupt at startup. Check the disk.
+
+      - alert: TidemarkDataFileCorrupt
+        expr: sum without (core) (increase(tidemark_scrub_corruptions_total[1h])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: A data file is corrupt. Check the disk.
+
+      - alert: TidemarkHintsDropped
+        expr: sum without (core) (increase(tidemark_hints_dropped_total[1h])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: Writes that were queued for another node were dropped.
+
+      - alert: TidemarkDiskNearlyFull
+        expr: tidemark_disk_free_bytes < 2 ^ 30
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: The data disk has less than 1 GiB free.
+
+      - alert: TidemarkDiskFillingUp
+        expr: predict_linear(tidemark_disk_free_bytes[6h], 24 * 3600) < 0
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: The data disk will be full within a day at the current rate.
+
+      - alert: TidemarkPeerUnreachable
+        expr: tidemark_peer_up == 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: The node cannot reach a peer. See SHOW SERVERS.
+
+      - alert: TidemarkShardsUnderReplicated
+        expr: tidemark_under_replicated_shards > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: Shards have too few current replicas. See SHOW REPLICATION.
+
+      - alert: TidemarkPeerBehind
+        expr: tidemark_peer_lag_seconds > 60
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: A peer lacks writes that are more than a minute old.
+
+      - alert: TidemarkBackupMissing
+        expr: time() - tidemark_last_backup_timestamp_seconds > 36 * 3600
+        labels: {severity: ticket}
+        annotations:
+          summary: No backup has completed for 36 hours.
+
+      - alert: TidemarkPointsRejected
+        expr: sum without (core) (increase(tidemark_points_written_dropped_total[15m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: Points were rejected. See SHOW REJECTS.
+
+      - alert: TidemarkIndexNearlyFull
+        expr: max without (core) (tidemark_index_pool_bytes / tidemark_index_pool_limit_bytes) > 0.9
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: The index pool of a core is over 90% full. Raise the memory limit.
+
+      - alert: TidemarkCompactionsFailing
+        expr: sum without (core) (increase(tidemark_compaction_errors_total[1h])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: Compactions have failed. See the log.
+
+      - alert: TidemarkContinuousQueriesFailing
+        expr: sum without (core) (increase(tidemark_continuous_queries_failed_total[15m])) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: Continuous queries have failed. See SHOW DIAGNOSTICS.

@@ -1,0 +1,148 @@
+//! Logs elections, membership changes, unreachable peers, a lost majority and shard moves.
+//!
+//! The observer compares the cluster's state with the last one that it saw, so it can miss a state that lasts
+//! less than a housekeeping tick. It has no timer of its own, and reads shards only after a metadata change.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tidemark_engine::model::NodeId;
+use tidemark_engine::task::yield_budget::YieldBudget;
+use tidemark_meta::{ClusterMeta, MetaStore, OwnerState};
+
+use super::majority::{OUTAGE_MIN_NS, live_leader, node_list};
+use super::moves::{self, Move};
+use crate::cores::{ClusterProgress, Cores};
+
+/// Estimated CPU time to log one line, in nanoseconds.
+const LOG_LINE_NS: u64 = 5_000;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Leadership {
+    Led(NodeId),
+    /// No leader has been known since this monotonic time.
+    Electing {
+        since_ns: u64,
+    },
+    MajorityLost,
+}
+
+/// The state that was last observed.
+struct Observer {
+    meta: Arc<ClusterMeta>,
+    voters: usize,
+    unreachable: BTreeSet<NodeId>,
+    leadership: Leadership,
+}
+
+/// Runs on core 0 until shutdown, or until the node is fenced.
+pub(crate) async fn run(cores: Cores, meta_store: MetaStore) {
+    let (runtime, view) = (cores.runtime(), cores.view());
+    let mut observer = Observer {
+        meta: view.current(),
+        voters: meta_store.voters(),
+        unreachable: BTreeSet::new(),
+        leadership: Leadership::Electing { since_ns: runtime.monotonic_ns() },
+    };
+    loop {
+        // A standalone server has no events until another node joins.
+        while observer.meta.nodes.len() < 2 && view.current().nodes.len() < 2 {
+            observer.meta = view.current();
+            view.wait_for_index(observer.meta.index + 1).await;
+            observer.leadership = Leadership::Electing { since_ns: runtime.monotonic_ns() };
+        }
+        runtime.housekeeping_tick().await;
+        if cores.fence_reason().is_some() {
+            return;
+        }
+        let old = std::mem::replace(&mut observer.meta, view.current());
+        if old.index != observer.meta.index {
+            log_membership(&old, &observer.meta);
+            log_moves(&old, &observer.meta, NodeId(cores.node())).await;
+        }
+        observer.observe_voters(meta_store.voters());
+        observer.observe_peers(&cores.cluster_progress());
+        observer.observe_leader(live_leader(&cores).await, runtime.monotonic_ns());
+    }
+}
+
+impl Observer {
+    fn observe_voters(&mut self, voters: usize) {
+        let previous = std::mem::replace(&mut self.voters, voters);
+        if previous != voters {
+            tracing::info!(voters, previous, "the number of voters has changed");
+        }
+    }
+
+    fn observe_peers(&mut self, progress: &ClusterProgress) {
+        self.unreachable.retain(|node| self.meta.node(*node).is_some());
+        for info in &self.meta.nodes {
+            let (node, address) = (info.id, &info.tcp_address);
+            if progress.is_reachable(node) {
+                if self.unreachable.remove(&node) {
+                    tracing::info!(%node, address, "a node is reachable again");
+                }
+            } else if self.unreachable.insert(node) {
+                tracing::warn!(%node, address, "a node is unreachable");
+            }
+        }
+    }
+
+    fn observe_leader(&mut self, leader: Option<NodeId>, now_ns: u64) {
+        self.leadership = match (self.leadership, leader) {
+            (previous, Some(leader)) => {
+                if previous == Leadership::MajorityLost {
+                    tracing::info!("regained contact with a majority of the voters");
+                }
+                if previous != Leadership::Led(leader) {
+                    tracing::info!(%leader, "a leader was elected");
+                }
+                Leadership::Led(leader)
+            }
+            (Leadership::Led(previous), None) => {
+                tracing::info!(%previous, "the leader was lost; waiting for an election");
+                Leadership::Electing { since_ns: now_ns }
+            }
+            (Leadership::Electing { since_ns }, None) if now_ns >= since_ns + OUTAGE_MIN_NS => {
+                tracing::error!(
+                    unreachable = node_list(self.unreachable.iter().copied()),
+                    "lost contact with a majority of the voters; metadata changes fail until the \
+                     unreachable nodes are started or the network is repaired"
+                );
+                Leadership::MajorityLost
+            }
+            (unchanged, None) => unchanged,
+        };
+    }
+}
+
+fn log_membership(old: &ClusterMeta, new: &ClusterMeta) {
+    for info in &new.nodes {
+        let (node, address) = (info.id, &info.tcp_address);
+        match old.node(node).map(|before| &before.tcp_address) {
+            None => tracing::info!(%node, address, "a node has joined the cluster"),
+            Some(previous) if previous != address => {
+                tracing::info!(%node, address, previous, "a node has changed its address");
+            }
+            Some(_) => {}
+        }
+    }
+    for info in old.nodes.iter().filter(|info| new.node(info.id).is_none()) {
+        tracing::info!(node = %info.id, address = info.tcp_address, "a node has left the cluster");
+    }
+}
+
+async fn log_moves(old: &ClusterMeta, new: &ClusterMeta, local_node: NodeId) {
+    let yield_budget = YieldBudget::new();
+    for Move { database, shard, state } in moves::between(old, new, local_node) {
+        let message = match state {
+            Some(OwnerState::Joining) => "a replica is moving to this node",
+            Some(OwnerState::Serving) => "a replica is now served by this node",
+            Some(OwnerState::Leaving) => "a replica is moving away from this node",
+            None => "a replica has moved away from this node",
+        };
+        let owners = node_list(shard.owners.iter().map(|owner| owner.node));
+        tracing::info!(shard = shard.id.0, database, owners, "{message}");
+        yield_budget.consume(LOG_LINE_NS).await;
+    }
+}

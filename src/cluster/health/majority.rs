@@ -1,0 +1,52 @@
+//! Decides whether this node is in contact with a majority of the cluster.
+
+use std::time::Duration;
+
+use tidemark_engine::model::NodeId;
+use tidemark_meta::ClusterMeta;
+
+use crate::cores::{ClusterProgress, Cores};
+
+/// Shorter outages do not count as a lost majority. It spans a reconnection and several elections.
+pub(super) const OUTAGE_MIN_NS: u64 = Duration::from_secs(5).as_nanos() as u64;
+
+/// A cluster with fewer meta nodes has a single voter.
+const REDUNDANT_VOTERS_MIN: usize = 3;
+
+/// Returns the message for a failed health check if this node is cut off from the majority.
+pub(crate) fn isolation(cores: &Cores) -> Option<String> {
+    let (meta, progress) = (cores.view().current(), cores.cluster_progress());
+    is_isolated(&meta, &progress, cores.has_lease(), cores.runtime().monotonic_ns()).then(|| {
+        let nodes = node_list(progress.unreachable.iter().map(|(node, _)| *node));
+        format!("this node cannot reach a majority of the cluster (unreachable nodes: {nodes})")
+    })
+}
+
+/// Returns whether clients should use another node. The failure of one node never makes this true on the
+/// others. Unavailable shards are therefore no reason, because they are unavailable through every node.
+pub(super) fn is_isolated(
+    meta: &ClusterMeta,
+    progress: &ClusterProgress,
+    has_lease: bool,
+    now_ns: u64,
+) -> bool {
+    let outages = progress.unreachable.iter().map(|(_, since_ns)| now_ns.saturating_sub(*since_ns));
+    let lost_peers = outages.filter(|outage_ns| *outage_ns >= OUTAGE_MIN_NS).count();
+    // When an only voter fails, all other nodes lose their leases, and none is a better choice than another.
+    let has_one_voter = meta.nodes.iter().filter(|node| node.is_meta).count() < REDUNDANT_VOTERS_MIN;
+    !has_lease && lost_peers > usize::from(has_one_voter)
+}
+
+/// Returns the Raft leader, or `None` if this node is not in contact with one.
+pub(crate) async fn live_leader(cores: &Cores) -> Option<NodeId> {
+    // A learner holds no elections, so it remembers a leader that has failed or stepped down.
+    let leader = cores.leader().await?;
+    let progress = cores.cluster_progress();
+    let may_have_majority = cores.has_lease() || progress.unreachable.is_empty();
+    (progress.is_reachable(leader) && may_have_majority).then_some(leader)
+}
+
+/// Formats node ids as `1,2,3`.
+pub(super) fn node_list(nodes: impl Iterator<Item = NodeId>) -> String {
+    nodes.map(|node| node.to_string()).collect::<Vec<_>>().join(",")
+}

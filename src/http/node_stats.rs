@@ -1,0 +1,46 @@
+//! Collects the node-wide values of `/metrics`, without waiting for other nodes.
+
+use tidemark_config::Config;
+use tidemark_engine::model::NodeId;
+
+use crate::cluster::handoff::HH_PROCESSOR_STATISTIC;
+use crate::cluster::health::majority;
+use crate::cluster::health::shards::ShardCounts;
+use crate::cores::Cores;
+use crate::stats::{NodeStats, PeerStats, Statistic, collect_tagged};
+
+/// Returns a snapshot of the node. `is_healthy` is the result of the health check.
+pub(super) async fn collect(cores: &Cores, config: &Config, is_healthy: bool) -> NodeStats {
+    let tagged = collect_tagged(cores).await;
+    let samples = cores.history(i64::MAX).await.unwrap_or_default().samples;
+    let (meta, progress) = (cores.view().current(), cores.cluster_progress());
+    let lags: Vec<_> = progress.lags_ns(cores.next_version().0).collect();
+    let peer = |id| PeerStats {
+        id,
+        is_reachable: progress.is_reachable(id),
+        lag_ns: lags.iter().find(|(node, _)| *node == id).map_or(Some(0), |(_, lag_ns)| *lag_ns),
+        hints: hint_queue_value(&tagged, id, "queueDepth"),
+        hint_bytes: hint_queue_value(&tagged, id, "queueBytes"),
+    };
+    let shards = ShardCounts::count(&meta, &progress, &config.monitor.store_database).await;
+    NodeStats {
+        id: cores.node(),
+        is_healthy,
+        leader: majority::live_leader(cores).await,
+        peers: meta.nodes.iter().map(|node| node.id).filter(|id| id.0 != cores.node()).map(peer).collect(),
+        under_replicated_shards: shards.under_replicated,
+        unavailable_shards: shards.unavailable,
+        unavailable_monitor_shards: shards.unavailable_monitor,
+        moving_shards: shards.moving,
+        // Free disk space is the last column of a sample.
+        disk_free_bytes: samples.last().and_then(|(_, values)| values.last()).copied(),
+    }
+}
+
+/// Returns a field of the statistic of the hint queue for `peer`, or 0 if there is no such queue.
+fn hint_queue_value(tagged: &[Statistic], peer: NodeId, field: &str) -> u64 {
+    let tag = ("node", peer.to_string());
+    let queue = tagged.iter().find(|stats| stats.name == HH_PROCESSOR_STATISTIC && stats.tags.contains(&tag));
+    let value = queue.and_then(|queue| queue.values.iter().find(|(name, _)| *name == field));
+    value.map_or(0, |(_, value)| *value as u64)
+}
