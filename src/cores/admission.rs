@@ -27,9 +27,11 @@ const RENEWAL_RETRY: Duration = Duration::from_millis(100);
 const NEVER: u64 = u64::MAX;
 
 /// The node-wide state that decides whether requests are admitted. All cores share it, and once they serve
-/// requests, only core 0 changes it.
+/// requests, only core 0 changes the fence and the lease.
 pub(super) struct Admission {
     fence_reason: OnceLock<String>,
+    /// Set by the first core that learns of a shutdown.
+    stopping: OnceLock<()>,
     /// When the lease expires, in monotonic time. `NEVER` on a single node, which needs no lease.
     lease_expiry_ns: SharedAtomics,
     /// When requests stop waiting for the lease. `NEVER` unless the last renewal failed.
@@ -43,7 +45,12 @@ impl Default for Admission {
             time.set(0, NEVER);
             time
         };
-        Self { fence_reason: OnceLock::new(), lease_expiry_ns: never(), wait_until_ns: never() }
+        Self {
+            fence_reason: OnceLock::new(),
+            stopping: OnceLock::new(),
+            lease_expiry_ns: never(),
+            wait_until_ns: never(),
+        }
     }
 }
 
@@ -72,6 +79,15 @@ impl Cores {
     /// Returns why this node is fenced, or `None` if it is not.
     pub(crate) fn fence_reason(&self) -> Option<&str> {
         self.admission().fence_reason.get().map(String::as_str)
+    }
+
+    /// Records that a shutdown is about to begin. Requests are still served.
+    pub(crate) fn set_stopping(&self) {
+        let _ = self.admission().stopping.set(());
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.admission().stopping.get().is_some()
     }
 
     /// Returns whether this node holds the metadata lease, or needs none.

@@ -36,11 +36,6 @@ impl Http {
         local.chain(majority::isolation(&self.cores).map(|message| ("cluster", message))).collect()
     }
 
-    /// Makes `/ready` fail from now on, because a shutdown is about to begin.
-    pub(crate) fn fail_readiness(&self) {
-        self.is_stopping.set(true);
-    }
-
     /// Responds with 200 if every core can write and the node is not cut off from the cluster, and otherwise
     /// with 503 and a list of the problems.
     pub(crate) async fn health(self: &Rc<Self>, head: &Head) -> Result<Response<ResponseBody>, ApiError> {
@@ -73,7 +68,7 @@ impl Http {
             self.authenticate(head).await?;
         }
         self.refuse_if_fenced()?;
-        if self.is_stopping.get() {
+        if self.cores.is_stopping() {
             return Err(ApiError::overload("this node is shutting down"));
         }
         let problem = match head.parameters.get("for") {

@@ -1,6 +1,5 @@
 //! The state that all request handlers of a core share.
 
-use std::cell::Cell;
 use std::rc::Rc;
 
 use http::header::{HeaderName, HeaderValue};
@@ -49,8 +48,6 @@ pub(crate) struct Http {
     pub(super) executor: Executor,
     /// Wall-clock time of startup, in nanoseconds.
     pub(super) started_ns: i64,
-    /// Set when the drain period before a shutdown begins.
-    pub(super) is_stopping: Cell<bool>,
 }
 
 impl Http {
@@ -68,7 +65,6 @@ impl Http {
             reject_watch: RejectWatch::default(),
             loop_log_limiter: LogRateLimiter::default(),
             started_ns: cores.runtime().wall_ns(),
-            is_stopping: Cell::new(false),
             cores,
             config,
             writer,

@@ -157,7 +157,7 @@ impl CoreMain {
             match self.commands.recv_async().await {
                 Ok(ControlCommand::ReloadCertificates(reloaded)) => certificates.replace(reloaded),
                 Ok(ControlCommand::ReloadNodeTls(reloaded)) => handshaker.replace_tls(reloaded),
-                Ok(ControlCommand::FailReadiness) => http.fail_readiness(),
+                Ok(ControlCommand::FailReadiness) => services.cores.set_stopping(),
                 _ => break,
             }
         }

@@ -14,11 +14,11 @@ pub(super) fn wait(
     signals: &Signals,
     cores: &[flume::Sender<ControlCommand>],
 ) {
-    if period.is_zero() {
-        return;
-    }
     for core in cores {
         let _ = core.send(ControlCommand::FailReadiness);
+    }
+    if period.is_zero() {
+        return;
     }
     systemd::notify(&format!("EXTEND_TIMEOUT_USEC={}", (period + shutdown_timeout).as_micros()));
     tracing::info!(?period, "failing /ready and serving requests until the drain period ends");

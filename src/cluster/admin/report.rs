@@ -25,7 +25,7 @@ pub(super) struct NodeReport {
     pub index: u64,
     pub raft: RaftStatus,
     pub is_fenced: bool,
-    /// Why the node cannot store writes, if it cannot.
+    /// Why the node cannot store writes, or is about to stop doing so.
     pub problem: Option<String>,
     /// The peers that it cannot reach.
     pub unreachable: Vec<NodeId>,
@@ -84,7 +84,12 @@ async fn local_report(cores: &Cores) -> Option<NodeReport> {
         index: meta.index,
         raft,
         is_fenced: cores.fence_reason().is_some(),
-        problem: cores.alerts().await.into_iter().next(),
+        problem: cores
+            .alerts()
+            .await
+            .into_iter()
+            .next()
+            .or_else(|| cores.is_stopping().then(|| "shutting down".to_owned())),
         unreachable: cores.cluster_progress().unreachable.iter().map(|(node, _)| *node).collect(),
         stale_shards: stale_shards(cores, &meta).await,
         copies,
