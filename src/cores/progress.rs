@@ -34,6 +34,10 @@ pub struct ClusterProgress {
     pub oldest_missing: Vec<(NodeId, u64)>,
     /// Unreachable nodes, each with the local time in nanoseconds since which it has been unreachable.
     pub unreachable: Vec<(NodeId, u64)>,
+    /// The local time at which each node last responded to this process.
+    pub last_contact_ns: BTreeMap<NodeId, u64>,
+    /// The last such time at which all local replicas were current too.
+    pub last_in_sync_ns: BTreeMap<NodeId, u64>,
 }
 
 /// The result of comparing a node's replicas with those of the other owners. It lists only exceptions, so its
@@ -66,6 +70,21 @@ impl ClusterProgress {
             health: [(node, health)].into(),
             valid_until_ns: Some(0),
             ..Self::default()
+        }
+    }
+
+    /// Takes the times of the last contacts from `previous`, and renews those of the responding nodes.
+    pub(crate) fn record_contacts(&mut self, previous: &Self, local: NodeId, now_ns: u64) {
+        let Some(own) = self.health.get(&local) else { return };
+        for node in self.health.keys() {
+            let responds =
+                self.is_reachable(*node) && !own.absent.contains(node) && !own.awaited.contains(node);
+            let latest = |is_renewed: bool, times: &BTreeMap<NodeId, u64>| {
+                Some((*node, if is_renewed { now_ns } else { *times.get(node)? }))
+            };
+            self.last_contact_ns.extend(latest(responds, &previous.last_contact_ns));
+            self.last_in_sync_ns
+                .extend(latest(responds && !self.behind.contains(&local), &previous.last_in_sync_ns));
         }
     }
 

@@ -106,6 +106,6 @@ pub struct NodeRemoval {
     pub needs_force: bool,
     /// The shards of which the node has the only replica.
     pub lost: ShardList,
-    /// The shards whose other replicas are all down or behind.
+    /// The shards of which no other replica is known to have the last writes of the node.
     pub at_risk: ShardList,
 }

@@ -63,7 +63,7 @@ fn node_with_only_replicas_is_removed_only_by_force() {
 
     third.stop();
     let files = find_files(third.data_root(), "tsm");
-    wait_for_answer(&first, &remove, 2, "needs -force");
+    wait_for_answer(&first, &remove, 2, "-force accepts");
     let route = format!("/cluster/remove?node={}", third.bind_address);
     assert_eq!(first.client().request("POST", &route, &[], b"").status, 409);
     cluster(&first, &format!("{remove} -force -dry-run")).succeeds().prints("was not removed");
@@ -77,6 +77,29 @@ fn node_with_only_replicas_is_removed_only_by_force() {
     third.spawn();
     wait_until("the node learns of its removal", || third.log().contains("removed"));
     assert!(!files.is_empty() && files.iter().all(|file| file.exists()));
+}
+
+#[test]
+fn removal_needs_force_if_a_replica_has_missed_the_last_writes() {
+    let [first, mut second, mut third] = three_nodes();
+    execute(&first, "CREATE DATABASE d WITH REPLICATION 2");
+    write_series(&first, "d");
+    wait_for_answer(&first, "can-stop 1", 0, "can be stopped");
+    second.stop();
+    wait_for_answer(&first, &format!("remove {} -dry-run", second.bind_address), 0, "can be removed");
+    third.stop();
+    second.restart();
+    wait_until("the node counts as current", || {
+        cluster(&first, "status -json").text.matches("\"up\"").count() == 2
+    });
+    wait_for_answer(&first, &format!("remove {}", third.bind_address), 2, "may lack its last writes");
+}
+
+#[test]
+fn node_that_is_shutting_down_is_not_healthy() {
+    let node = Node::start("shutdown-drain-period = \"1m\"");
+    node.signal(libc::SIGTERM);
+    wait_for_answer(&node, "status", 2, "node 1: shutting down");
 }
 
 #[test]

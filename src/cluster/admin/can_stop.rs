@@ -8,7 +8,11 @@ use super::overview::Overview;
 /// Checks that the other nodes keep the voter majority, and a current quorum of each of `node`'s shards.
 pub(crate) async fn can_stop(overview: &Overview, node: NodeId) -> StopCheck {
     let (raft, mut reasons) = (overview.raft(), Vec::new());
-    if !raft.has_majority(|voter| voter != node && overview.working(voter).is_some_and(|it| it.raft.can_vote))
+    if raft.voter_sets == [[Some(node)]] {
+        reasons
+            .push("it is the only voter; grow the cluster to three nodes, or accept the outage".to_owned());
+    } else if !raft
+        .has_majority(|voter| voter != node && overview.working(voter).is_some_and(|it| it.raft.can_vote))
     {
         reasons.push("the other working nodes are not a majority of the voters".to_owned());
     } else if raft.leader.is_none() {
@@ -32,7 +36,10 @@ pub(crate) async fn can_stop(overview: &Overview, node: NodeId) -> StopCheck {
         list.add(|| shard.describe());
     });
     classify.await;
-    reasons.extend(summarize(&only, "have no other replica"));
+    reasons.extend(summarize(
+        &only,
+        "have no other replica; raise their replication factor, or accept the outage",
+    ));
     reasons.extend(summarize(&last_current, "have no other current replica"));
     reasons.extend(summarize(&no_quorum, "would have too few current replicas for a quorum"));
     let hint_bytes = overview.reports.get(&node).map_or(0, |report| report.hint_bytes);

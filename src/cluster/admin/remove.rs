@@ -8,6 +8,9 @@ use super::overview::Overview;
 use crate::cores::Cores;
 use crate::error::ApiError;
 
+/// Nodes poll each other once a second, and notice a failure up to this far apart.
+const DETECTION_SPREAD_NS: u64 = 3_000_000_000;
+
 /// Lists what the removal of a dead node would lose. Fails if it cannot be removed at all.
 pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemoval, ApiError> {
     if overview.reports.contains_key(&node) {
@@ -28,12 +31,12 @@ pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemova
     if successors(overview).is_empty() {
         return Err(conflict("no working data node would remain; start or add one first"));
     }
-    let (lost, at_risk) = Default::default();
+    let ((lost, at_risk), witnesses) = (Default::default(), in_sync_until_failure(overview, node));
     let mut removal = NodeRemoval { node: node.0, removed: false, needs_force: false, lost, at_risk };
     let classify = overview.for_each_shard(|shard| {
         if shard.info.is_only_on(node) {
             removal.lost.add(|| shard.describe());
-        } else if shard.info.has_replica_on(node) && shard.current.is_empty() {
+        } else if shard.info.has_replica_on(node) && !shard.current.iter().any(|it| witnesses.contains(it)) {
             removal.at_risk.add(|| shard.describe());
         } else {
             return;
@@ -61,6 +64,19 @@ pub(crate) async fn remove(cores: &Cores, overview: &Overview, node: NodeId) -> 
     };
     cores.propose(command).await.map_err(explain)?;
     cores.wait_for_leases(overview.meta.nodes.iter().map(|node| node.id).collect()).await.map_err(explain)
+}
+
+/// Returns the nodes that had the writes of `dead` when anyone last heard from it. Being current does not show
+/// that, because replicas are compared only with the owners that are up.
+fn in_sync_until_failure(overview: &Overview, dead: NodeId) -> Vec<NodeId> {
+    let age = |ages: &[(NodeId, u64)]| Some(ages.iter().find(|(node, _)| *node == dead)?.1);
+    let downtime_ns = overview.reports.values().filter_map(|report| age(&report.contact_ages_ns)).min();
+    let age_max_ns = downtime_ns.unwrap_or(0).saturating_add(DETECTION_SPREAD_NS);
+    let reports = overview.reports.iter();
+    reports
+        .filter(|(_, it)| age(&it.in_sync_ages_ns).is_some_and(|ns| ns <= age_max_ns))
+        .map(|(node, _)| *node)
+        .collect()
 }
 
 fn successors(overview: &Overview) -> Vec<NodeId> {

@@ -1,5 +1,6 @@
 //! A node's account of its own state.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
@@ -29,6 +30,10 @@ pub(super) struct NodeReport {
     pub problem: Option<String>,
     /// The peers that it cannot reach.
     pub unreachable: Vec<NodeId>,
+    /// The time since each node last responded to this process.
+    pub contact_ages_ns: Vec<(NodeId, u64)>,
+    /// The time since its replicas last had everything that each node had.
+    pub in_sync_ages_ns: Vec<(NodeId, u64)>,
     /// Its replicas that are corrupt or not known to be current, sorted.
     pub stale_shards: Vec<ShardId>,
     pub copies: Vec<CopyProgress>,
@@ -43,6 +48,8 @@ binary_struct!(NodeReport {
     is_fenced,
     problem,
     unreachable,
+    contact_ages_ns,
+    in_sync_ages_ns,
     stale_shards,
     copies,
     used_bytes,
@@ -79,7 +86,11 @@ async fn local_report(cores: &Cores) -> Option<NodeReport> {
     }
     let free_space = cores.run_file_request(0, FileRequest::FreeSpace);
     let free_space = cores.runtime().timeout(FREE_SPACE_TIMEOUT, free_space).await;
-    let meta = cores.view().current();
+    let (meta, progress, now_ns) =
+        (cores.view().current(), cores.cluster_progress(), cores.runtime().monotonic_ns());
+    let ages = |times: &BTreeMap<NodeId, u64>| {
+        times.iter().map(|(node, ns)| (*node, now_ns.saturating_sub(*ns))).collect()
+    };
     Some(NodeReport {
         index: meta.index,
         raft,
@@ -90,7 +101,9 @@ async fn local_report(cores: &Cores) -> Option<NodeReport> {
             .into_iter()
             .next()
             .or_else(|| cores.is_stopping().then(|| "shutting down".to_owned())),
-        unreachable: cores.cluster_progress().unreachable.iter().map(|(node, _)| *node).collect(),
+        contact_ages_ns: ages(&progress.last_contact_ns),
+        in_sync_ages_ns: ages(&progress.last_in_sync_ns),
+        unreachable: progress.unreachable.iter().map(|(node, _)| *node).collect(),
         stale_shards: stale_shards(cores, &meta).await,
         copies,
         used_bytes,

@@ -38,6 +38,8 @@ fn cluster(states: &str, replicas: u32) -> Overview {
     let report = |state| NodeReport {
         index: meta.index,
         raft: raft.clone(),
+        contact_ages_ns: nodes.iter().map(|(id, _)| (*id, 0)).collect(),
+        in_sync_ages_ns: nodes.iter().map(|(id, _)| (*id, 0)).collect(),
         problem: (state == 'f').then(|| "disk full".to_owned()),
         unreachable: nodes.iter().filter(|(_, state)| *state == 'd').map(|(id, _)| *id).collect(),
         stale_shards: meta.live_shards().map(|(_, shard)| shard.id).filter(|_| state == 's').collect(),
@@ -64,7 +66,7 @@ fn node_can_stop_only_if_the_others_keep_all_quorums() {
     check_stop(cluster("uuu", 2), "");
     check_stop(cluster("suu", 3), "");
     check_stop(cluster("uuuud", 5), "");
-    check_stop(cluster("u", 1), "majority");
+    check_stop(cluster("u", 1), "only voter");
     check_stop(cluster("uud", 3), "majority");
     check_stop(cluster("uuf", 3), "majority");
     check_stop(cluster("uuu", 1), "no other replica");
@@ -112,6 +114,12 @@ fn removal_needs_a_dead_node_and_lists_its_cost() {
     assert_eq!(plan(cluster("uud", 2)), Some((0, 0, false)));
     assert_eq!(plan(cluster("uud", 1)), Some((1, 0, true)));
     assert_eq!(plan(cluster("usd", 2)), Some((0, 1, true)));
+    for ages in [vec![], vec![(NodeId(3), 60_000_000_000)]] {
+        assert_eq!(
+            plan(with_report(cluster("uud", 2), 2, |it| it.in_sync_ages_ns = ages)),
+            Some((0, 1, true))
+        );
+    }
     assert_eq!(plan(cluster("uuu", 2)), None);
     assert_eq!(plan(cluster("udd", 2)), None);
     assert_eq!(plan(with_report(cluster("uud", 2), 2, |it| it.unreachable.clear())), None);

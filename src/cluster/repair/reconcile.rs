@@ -126,7 +126,9 @@ impl Reconciler {
             self.cores.report_loss(node, LossCause::RolledBack, shards);
         }
         let has_leader = self.meta_store.leader() != Leader::Unknown;
-        self.publish(ClusterProgress { has_leader, unreachable: self.unreachable(&meta), ..progress }).await;
+        let mut progress = ClusterProgress { has_leader, unreachable: self.unreachable(&meta), ..progress };
+        progress.record_contacts(&self.cores.cluster_progress(), self.nodes.local_id(), self.now_ns());
+        self.publish(progress).await;
         let mut by_core = vec![Vec::new(); self.cores.count()];
         for (shard, owner, advance) in advances {
             by_core[placement::core_of(owner.slot, self.cores.count())].push((shard, advance));

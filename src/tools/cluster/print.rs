@@ -47,12 +47,12 @@ pub(super) fn stop_check(check: &StopCheck) {
 
 pub(super) fn removal(removal: &NodeRemoval) {
     let node = removal.node;
-    shards("shards that are lost with the node", &removal.lost, usize::MAX);
-    shards("shards whose other replicas are down or behind", &removal.at_risk, usize::MAX);
+    shards("shards that are lost with the node, including any hints for them", &removal.lost, usize::MAX);
+    shards("shards whose other replicas may lack its last writes", &removal.at_risk, usize::MAX);
     match (removal.removed, removal.needs_force) {
         (true, _) => outln!("removed node {node}; SHOW LOSS lists the shards that may lack writes"),
         (false, true) => {
-            outln!("node {node} was not removed; removing it needs -force, which accepts this loss")
+            outln!("node {node} was not removed; a removal with -force accepts this loss")
         }
         (false, false) => outln!("node {node} can be removed"),
     }

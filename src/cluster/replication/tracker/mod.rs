@@ -47,7 +47,7 @@ const REBUILDS_MAX: usize = 2;
 /// What the caller does after a step.
 #[derive(Default)]
 pub(crate) struct Plan {
-    /// The progress to publish. `has_leader` and `unreachable` are left to the caller.
+    /// The progress to publish. `has_leader`, `unreachable` and the last contacts are left to the caller.
     pub progress: ClusterProgress,
     /// New bounds for local replicas, each with its owner entry.
     pub advances: Vec<(ShardRef, ShardOwner, WatermarkAdvance)>,

@@ -404,7 +404,9 @@ impl<D: Disk> Startup<'_, D> {
         tracing::info!(node = identity.node.0, cluster = identity.cluster, "joined the cluster");
         let others = initial_meta.nodes.iter().filter(|node| node.id != identity.node);
         for NodeInfo { id, .. } in others.filter(|node| node.tcp_address == self.descriptor.tcp_address) {
-            tracing::warn!("node {id} had this address; if its directories are lost, run `DROP SERVER {id}`");
+            tracing::warn!(
+                "node {id} had this address; if its data is lost, run `tidemarkd cluster remove {id}`"
+            );
         }
         seeds.wait_for_running_peers(initial_meta.nodes.len()).await;
         Ok(Some(identity))
