@@ -133,17 +133,20 @@ fn compose_file_forms_a_cluster_that_readmits_its_wiped_first_node() {
         values(COMPOSE, "hostname").into_iter().map(|host| (host, environment.clone())).collect();
     let mut containers = deploy(COMPOSE, &hosts);
     for container in &containers {
-        wait_until("the cluster has three voters", || {
-            let metrics = container.client.request("GET", &format!("/metrics?{LOGIN}"), &[], b"").body;
+        let metrics = container.client.request("GET", &format!("/metrics?{LOGIN}"), &[], b"").body;
+        assert!(
             metrics.lines().any(|line| line.starts_with("tidemark_meta_voters{") && line.ends_with(" 3"))
-        });
+        );
     }
     let first = containers.iter_mut().find(|container| container.log().contains("bootstrapped a cluster"));
     let first = first.expect("no node has bootstrapped");
     first.restart_with_empty_volume();
     first.execute("SELECT v FROM m", ",42]");
-    wait_until("the log names the next step", || first.log().contains("DROP SERVER 1"));
-    first.execute("DROP SERVER 1", "results");
+    wait_until("the log names the next step", || first.log().contains("cluster remove 1"));
+    // The cluster is so young that the peers may not have compared their replicas yet.
+    let removal = format!("/cluster/remove?{LOGIN}&node=1&force=true");
+    wait_until("the old id is removed", || first.client.request("POST", &removal, &[], b"").status == 200);
+    first.execute("SELECT v FROM m", ",42]");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::cores::{ClusterProgress, Cores};
 pub(super) const OUTAGE_MIN_NS: u64 = Duration::from_secs(5).as_nanos() as u64;
 
 /// A cluster with fewer meta nodes has a single voter.
-const REDUNDANT_VOTERS_MIN: usize = 3;
+pub(crate) const REDUNDANT_VOTERS_MIN: usize = 3;
 
 /// Returns the message for a failed health check if this node is cut off from the majority.
 pub(crate) fn isolation(cores: &Cores) -> Option<String> {

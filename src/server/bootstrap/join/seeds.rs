@@ -12,6 +12,7 @@ use super::formation::{Formation, Survey};
 use super::registrar::{self, RETRY_INTERVAL};
 use super::{BootstrapPeers, JOIN_TIMEOUT, Result};
 use crate::cluster::Nodes;
+use crate::cluster::health::majority::REDUNDANT_VOTERS_MIN;
 use crate::cluster::meta::discovery::{self, Discovery, EmptyNode};
 use crate::cluster::meta::join::{JoinResponse, JoinResult};
 
@@ -116,10 +117,17 @@ impl<'a> Seeds<'a> {
     }
 
     /// Waits briefly until the cluster, which had `known` nodes, has as many as were seen running. A database
-    /// that a client creates earlier would get fewer replicas.
+    /// that a client creates earlier would get fewer replicas. Also waits until it can lose any node.
     pub(super) async fn wait_for_running_peers(&self, known: usize) {
+        let lacks_voters = || {
+            let meta = self.meta.current();
+            let candidates = meta.nodes.iter().filter(|node| node.is_meta).count();
+            self.running >= REDUNDANT_VOTERS_MIN
+                && self.meta.voters() < REDUNDANT_VOTERS_MIN
+                && (meta.nodes.len() < self.running || candidates >= REDUNDANT_VOTERS_MIN)
+        };
         let assembled = async {
-            while known.max(self.meta.current().nodes.len()) < self.running {
+            while known.max(self.meta.current().nodes.len()) < self.running || lacks_voters() {
                 self.runtime.sleep(RETRY_INTERVAL / 10).await;
             }
         };
