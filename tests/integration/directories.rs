@@ -396,6 +396,8 @@ fn wiped_first_node_without_join_is_fenced_until_it_joins() {
     first.spawn();
     wait_until("the node is fenced", || first.log().contains("a running cluster has its node 1"));
     assert_eq!(first.client().request("GET", "/ready", &[], b"").status, 503);
+    let newcomer = Node::start_member(&format!("{},{}", first.bind_address, second.bind_address));
+    wait_until("a new node has joined the real cluster", || has_point(&newcomer));
     first.kill();
     drop_server(&second, 1);
     first.join_at(&second.bind_address);

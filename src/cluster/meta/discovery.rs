@@ -34,6 +34,8 @@ pub(crate) struct Claim {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Report {
     pub incarnation: u64,
+    /// 0 until it has the metadata of a cluster.
+    pub cluster: u64,
     /// Whether it has been admitted to a cluster, or is a standalone server.
     pub is_member: bool,
     /// Whether it has recently received a [`Claim`].
@@ -51,7 +53,7 @@ pub(crate) struct EmptyNode {
 }
 
 binary_struct!(Claim { cluster, node, address });
-binary_struct!(Report { incarnation, is_member, is_claimed, empty });
+binary_struct!(Report { incarnation, cluster, is_member, is_claimed, empty });
 binary_struct!(EmptyNode { join, is_meta });
 
 impl Claim {
@@ -83,9 +85,9 @@ impl Discovery {
         self.claimed_until_ns.set(now_ns + CLAIM_LIFETIME.as_nanos() as u64);
     }
 
-    pub(super) fn report(&self, incarnation: u64, is_member: bool, now_ns: u64) -> Report {
+    pub(super) fn report(&self, incarnation: u64, cluster: u64, is_member: bool, now_ns: u64) -> Report {
         let empty = self.empty.borrow().clone().filter(|_| !is_member);
-        Report { incarnation, is_member, is_claimed: now_ns < self.claimed_until_ns.get(), empty }
+        Report { incarnation, cluster, is_member, is_claimed: now_ns < self.claimed_until_ns.get(), empty }
     }
 }
 

@@ -124,7 +124,8 @@ impl MetaService {
     pub(crate) fn serve_discover(&self, body: &[u8]) -> Option<Vec<u8>> {
         let (cluster, now_ns) = (self.meta_store.current().cluster_id, self.runtime.monotonic_ns());
         let claim: Option<Claim> = binary::decode_prefix(body).ok()?;
-        let claim = claim.filter(|_| !self.nodes.refuses_new_nodes());
+        let claim =
+            claim.filter(|_| !self.nodes.refuses_new_nodes() && self.meta_store.current().nodes.len() < 2);
         if let Some(claim) = claim.filter(|claim| claim.cluster != cluster && claim.address == self.address) {
             self.discovery.record_claim(now_ns);
             if let Some(cores) = self.cores().filter(|_| self.meta_store.is_single_node()) {
@@ -132,7 +133,12 @@ impl MetaService {
             }
         }
         let is_member = cluster != 0 || self.nodes.local_id() != NodeId(0);
-        Some(binary::encode(&self.discovery.report(self.meta_store.incarnation(), is_member, now_ns)))
+        Some(binary::encode(&self.discovery.report(
+            self.meta_store.incarnation(),
+            cluster,
+            is_member,
+            now_ns,
+        )))
     }
 
     /// Handles [`RpcMethod::Identify`]. A fenced process no longer runs its node, so it responds with `None`.
@@ -202,6 +208,11 @@ impl MetaService {
 
     /// Returns why `node` may not become a member, if it may not.
     async fn check_new(&self, meta: &ClusterMeta, node: &NodeInfo) -> Option<JoinResponse> {
+        if let Some(reason) =
+            self.cores().and_then(Cores::fence_reason).filter(|_| !meta.has_removed(node.id))
+        {
+            return Some(JoinResponse::RetryLater(format!("the peer is fenced: {reason}")));
+        }
         match self.nodes.admit(self.address.clone(), node.tcp_address.clone()).await {
             Admission::Granted => None,
             // Other credentials would not help this node.

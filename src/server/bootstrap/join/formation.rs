@@ -31,9 +31,21 @@ impl Survey {
     /// Returns the addresses that may admit a node, including those of releases without discovery.
     pub(super) fn members(&self) -> Vec<String> {
         let members = self.0.iter().filter(|(_, response)| {
-            matches!(response, Ok(Report { is_member: true, .. }) | Err(RpcError::Unsupported))
+            matches!(
+                response,
+                Ok(Report { is_member: true, is_claimed: false, .. }) | Err(RpcError::Unsupported)
+            )
         });
         members.map(|(address, _)| address.clone()).collect()
+    }
+
+    /// Returns why no member can be trusted, if the list leads to two clusters. A claimed server is known to
+    /// be the wrong one.
+    pub(super) fn rival_clusters(&self) -> Option<String> {
+        let mut members = self.reports().filter(|(_, report)| report.cluster != 0 && !report.is_claimed);
+        let (first, known) = members.next()?;
+        let (second, _) = members.find(|(_, report)| report.cluster != known.cluster)?;
+        Some(format!("{first} and {second} belong to different clusters; stop one, or remove it from join"))
     }
 
     /// Returns why a response rules out a new cluster, if it does.
@@ -105,7 +117,7 @@ mod tests {
 
     fn empty(incarnation: u64, join: &str, is_meta: bool) -> Report {
         let empty = Some(EmptyNode { join: join.split(',').map(str::to_owned).collect(), is_meta });
-        Report { incarnation, is_member: false, is_claimed: false, empty }
+        Report { incarnation, cluster: 0, is_member: false, is_claimed: false, empty }
     }
 
     fn survey(reports: &[Report]) -> Survey {
@@ -129,6 +141,21 @@ mod tests {
         check(&[meta(1), empty(2, "b,c", true)], "b has a different join list (b,c)");
         check(&[meta(1), Report { empty: None, ..meta(2) }], "b belongs to a cluster");
         check(&[meta(1), Report { is_claimed: true, ..meta(2) }], "still has a node there");
+    }
+
+    #[test]
+    fn list_with_two_clusters_is_not_joined() {
+        let member = |cluster, is_claimed| Report {
+            incarnation: 1,
+            cluster,
+            is_member: true,
+            is_claimed,
+            empty: None,
+        };
+        assert!(survey(&[member(7, false), member(8, false)]).rival_clusters().is_some());
+        assert_eq!(survey(&[member(7, false), member(7, false)]).rival_clusters(), None);
+        let claimed = survey(&[member(7, true), member(8, false)]);
+        assert_eq!((claimed.rival_clusters(), claimed.members()), (None, vec!["b".to_owned()]));
     }
 
     #[test]

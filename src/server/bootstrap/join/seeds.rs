@@ -25,6 +25,9 @@ const ASSEMBLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often an unchanged reason for waiting is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+const NEEDS_CREDENTIALS: &str = "cannot form a cluster with http.auth-enabled, because it would admit no \
+                                 node: set nodes.shared-secret or nodes.certificate on all nodes";
+
 /// How a node gets its cluster.
 pub(super) enum Admission {
     Joined(JoinResult),
@@ -82,9 +85,15 @@ impl<'a> Seeds<'a> {
             discovery.set_empty(Some(empty.clone()));
             let survey = self.survey().await;
             let Err(reason) = formation.advance(&survey, local, self.runtime.monotonic_ns()) else {
-                return Ok(Admission::Bootstrap);
+                return match self.nodes.refuses_new_nodes() {
+                    true => Err(NEEDS_CREDENTIALS.to_owned()),
+                    false => Ok(Admission::Bootstrap),
+                };
             };
-            let members = survey.members();
+            let (members, reason) = match survey.rival_clusters() {
+                Some(rivals) => (Vec::new(), rivals),
+                None => (survey.members(), reason),
+            };
             if members.is_empty() {
                 self.log_waiting(reason);
                 if self.addresses.len() > 1 && survey.processes().contains(&local) {
