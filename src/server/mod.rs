@@ -43,7 +43,7 @@ use process::log::LineWriter;
 use process::pidfile::Pidfile;
 use process::progress::ReplayProgressReporter;
 use process::recent_logs::RecentWarnings;
-use process::signals::{SignalAction, Signals};
+use process::signals::Signals;
 use sockets::Sockets;
 use tls::certificates::Certificates;
 use tls::node::NodeCertificate;
@@ -244,8 +244,13 @@ impl Node<'_> {
             bootstrap::resources::restrict_meta(&self.dirs.meta);
             wait_for(&events, cores, Event::Serving).await.map(|()| true)
         };
+        let mut is_reload_due = false;
+        let defer_reload = || {
+            tracing::warn!("SIGHUP takes effect after startup; to join with other certificates, restart");
+            is_reload_due = true;
+        };
         let interrupted = async {
-            signals.wait_for_shutdown().await;
+            signals.wait_for_shutdown(defer_reload).await;
             Ok(false)
         };
         if !block_on(or(starting, interrupted))? {
@@ -263,7 +268,15 @@ impl Node<'_> {
         let _ = writeln!(std::io::stdout(), "tidemarkd is ready{http}");
         process::systemd::notify(process::systemd::READY);
 
-        let running = self.handle_signals(&signals, &commands, access_log, &advertised);
+        let reload = || self.reload(&commands, access_log, &advertised);
+        if is_reload_due {
+            reload();
+        }
+        let running = async {
+            signals.wait_for_shutdown(reload).await;
+            tracing::info!("signal received, initializing clean shutdown");
+            Ok(())
+        };
         block_on(or(running, wait_for_failure(&events)))?;
         process::systemd::notify(process::systemd::STOPPING);
         drain_period::wait(config.http.shutdown_drain_period.std(), SHUTDOWN_TIMEOUT, &signals, &commands);
@@ -348,37 +361,32 @@ impl Node<'_> {
         started.collect()
     }
 
-    /// Handles SIGHUP until a shutdown signal arrives.
-    async fn handle_signals(
+    /// Handles SIGHUP.
+    fn reload(
         &self,
-        signals: &Signals,
         cores: &[flume::Sender<ControlCommand>],
         access_log: Option<&LineWriter>,
         rpc_address: &str,
-    ) -> Result<(), String> {
-        while signals.next().await == SignalAction::Reopen {
-            tracing::info!("SIGHUP received; reopening logs and reloading certificates");
-            if let Some(Err(error)) = access_log.map(LineWriter::reopen) {
-                tracing::error!(%error, "failed to reopen the access log; still writing to the old file");
-            }
-            if let Some(tls) = tls::node::reload(self.config, rpc_address) {
-                for core in cores {
-                    let _ = core.send(ControlCommand::ReloadNodeTls(tls.clone()));
-                }
-            }
-            match Certificates::read(self.config) {
-                Ok(certificates) => {
-                    for core in cores {
-                        let _ = core.send(ControlCommand::ReloadCertificates(certificates.clone()));
-                    }
-                }
-                Err(error) => {
-                    tracing::error!(%error, "failed to reload certificates; still using the old ones")
-                }
+    ) {
+        tracing::info!("SIGHUP received; reopening logs and reloading certificates");
+        if let Some(Err(error)) = access_log.map(LineWriter::reopen) {
+            tracing::error!(%error, "failed to reopen the access log; still writing to the old file");
+        }
+        if let Some(tls) = tls::node::reload(self.config, rpc_address) {
+            for core in cores {
+                let _ = core.send(ControlCommand::ReloadNodeTls(tls.clone()));
             }
         }
-        tracing::info!("signal received, initializing clean shutdown");
-        Ok(())
+        match Certificates::read(self.config) {
+            Ok(certificates) => {
+                for core in cores {
+                    let _ = core.send(ControlCommand::ReloadCertificates(certificates.clone()));
+                }
+            }
+            Err(error) => {
+                tracing::error!(%error, "failed to reload certificates; still using the old ones")
+            }
+        }
     }
 }
 

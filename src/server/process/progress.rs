@@ -83,7 +83,7 @@ fn log_until_stopped(gauges: &ReplayGauges, ended: &mpsc::Receiver<()>) {
         let (bytes_read, bytes_total) = (gauges.read.sum(), gauges.total.sum());
         let seconds = started.elapsed().as_secs();
         if bytes_total == 0 {
-            tracing::info!(seconds, "opening metadata and shards");
+            tracing::info!(seconds, "opening metadata and shards, or waiting for the cluster");
             continue;
         }
         let percent = bytes_read * 100 / bytes_total;

@@ -46,9 +46,11 @@ impl Signals {
         }
     }
 
-    /// Waits for a shutdown signal.
-    pub(crate) async fn wait_for_shutdown(&self) {
-        while self.next().await != SignalAction::Shutdown {}
+    /// Waits for a shutdown signal, and calls `on_reopen` for each other one.
+    pub(crate) async fn wait_for_shutdown(&self, mut on_reopen: impl FnMut()) {
+        while self.next().await == SignalAction::Reopen {
+            on_reopen();
+        }
     }
 
     /// Blocks until a shutdown signal arrives or `deadline` passes, and returns whether one arrived.
