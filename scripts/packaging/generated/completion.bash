@@ -5,8 +5,10 @@
 # Fails for a flag that takes no value.
 _tidemark_words() {
     case $1 in
-        'tidemarkd') echo 'run config backup restore inspect import-influxdb export-influxdb version help' ;;
+        'tidemarkd') echo 'run config cluster backup restore inspect import-influxdb export-influxdb version help' ;;
         'tidemarkd flags') echo '-help' ;;
+        'tidemarkd cluster') echo 'status can-stop remove' ;;
+        'tidemarkd cluster flags') echo '-help' ;;
         'tidemarkd run') ;;
         'tidemarkd run -config') ;;
         'tidemarkd run -pidfile') ;;
@@ -100,7 +102,7 @@ _tidemark_words() {
         'tidemarkd export-influxdb flags') echo '-config -backup -help' ;;
         'tidemarkd version') ;;
         'tidemarkd version flags') echo '-help' ;;
-        'tidemarkd help') echo 'run config backup restore inspect import-influxdb export-influxdb version help' ;;
+        'tidemarkd help') echo 'run config cluster backup restore inspect import-influxdb export-influxdb version help' ;;
         'tidemarkd help flags') echo '-help' ;;
         'tidemark') ;;
         'tidemark -host') ;;
