@@ -66,10 +66,15 @@ pub(crate) async fn remove(cores: &Cores, overview: &Overview, node: NodeId) -> 
     cores.wait_for_leases(overview.meta.nodes.iter().map(|node| node.id).collect()).await.map_err(explain)
 }
 
-/// Returns the nodes that had the writes of `dead` when anyone last heard from it. Being current does not show
-/// that, because replicas are compared only with the owners that are up.
+/// Returns the nodes that had the writes of `dead` when anyone last heard from it. Being current does not
+/// show that, because replicas are compared only with the owners that are up.
 fn in_sync_until_failure(overview: &Overview, dead: NodeId) -> Vec<NodeId> {
     let age = |ages: &[(NodeId, u64)]| Some(ages.iter().find(|(node, _)| *node == dead)?.1);
+    // Otherwise it may have gone on serving with a majority whose other members have restarted since.
+    let remembers = |node| overview.reports.get(&node).is_some_and(|it| age(&it.contact_ages_ns).is_some());
+    if !overview.raft().has_majority(remembers) {
+        return Vec::new();
+    }
     let downtime_ns = overview.reports.values().filter_map(|report| age(&report.contact_ages_ns)).min();
     let age_max_ns = downtime_ns.unwrap_or(0).saturating_add(DETECTION_SPREAD_NS);
     let reports = overview.reports.iter();

@@ -120,6 +120,7 @@ fn removal_needs_a_dead_node_and_lists_its_cost() {
             Some((0, 1, true))
         );
     }
+    assert_eq!(plan(with_report(cluster("uud", 2), 1, |it| it.contact_ages_ns.clear())), Some((0, 2, true)));
     assert_eq!(plan(cluster("uuu", 2)), None);
     assert_eq!(plan(cluster("udd", 2)), None);
     assert_eq!(plan(with_report(cluster("uud", 2), 2, |it| it.unreachable.clear())), None);

@@ -50,7 +50,7 @@ pub(super) fn removal(removal: &NodeRemoval) {
     shards("shards that are lost with the node, including any hints for them", &removal.lost, usize::MAX);
     shards("shards whose other replicas may lack its last writes", &removal.at_risk, usize::MAX);
     match (removal.removed, removal.needs_force) {
-        (true, _) => outln!("removed node {node}; SHOW LOSS lists the shards that may lack writes"),
+        (true, _) => outln!("removed node {node}; review SHOW LOSS, then clear its reports with DROP LOSS"),
         (false, true) => {
             outln!("node {node} was not removed; a removal with -force accepts this loss")
         }
