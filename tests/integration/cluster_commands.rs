@@ -18,6 +18,7 @@ fn cluster(via: &Node, arguments: &str) -> Run {
 fn wait_for_answer(via: &Node, arguments: &str, code: i32, text: &str) {
     wait_until(&format!("`{arguments}` exits with {code} and prints {text:?}"), || {
         let run = cluster(via, arguments);
+        println!("{arguments}: {}", run.text);
         run.code == Some(code) && run.text.contains(text)
     });
 }
@@ -45,6 +46,9 @@ fn status_and_can_stop_follow_an_outage() {
 
     second.kill();
     assert_eq!(cluster(&first, "status").prints("a majority of the voters is unreachable").code, Some(2));
+    let hosts = format!("-host={},{}", second.client().address, first.client().address);
+    let listed = Run::of(Command::new(env!("CARGO_BIN_EXE_tidemarkd")).args(["cluster", "status", &hosts]));
+    assert_eq!(listed.prints("a majority of the voters is unreachable").code, Some(2));
     wait_for_answer(&first, &format!("remove {} -force", third.bind_address), 1, "no leader");
     second.restart();
     third.restart();
@@ -85,6 +89,7 @@ fn removal_needs_force_if_a_replica_has_missed_the_last_writes() {
     execute(&first, "CREATE DATABASE d WITH REPLICATION 2");
     write_series(&first, "d");
     wait_for_answer(&first, "can-stop 1", 0, "can be stopped");
+    wait_for_answer(&first, "status", 0, "healthy");
     second.stop();
     wait_for_answer(&first, &format!("remove {} -dry-run", second.bind_address), 0, "can be removed");
     third.stop();
@@ -98,6 +103,7 @@ fn removal_needs_force_if_a_replica_has_missed_the_last_writes() {
 #[test]
 fn node_that_is_shutting_down_is_not_healthy() {
     let node = Node::start("shutdown-drain-period = \"1m\"");
+    wait_until("startup has ended", || node.log().contains("tidemarkd is ready"));
     node.signal(libc::SIGTERM);
     wait_for_answer(&node, "status", 2, "node 1: shutting down");
 }

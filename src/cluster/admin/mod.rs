@@ -16,3 +16,6 @@ const STATISTICS_DATABASE: &str = "_internal";
 
 /// The number of shards to examine without yielding.
 const SHARDS_PER_YIELD: usize = 1_024;
+
+/// Nodes poll each other once a second, and wait up to 1.5 seconds for a response.
+const POLL_DELAY_MAX_NS: u64 = 3_000_000_000;

@@ -10,7 +10,7 @@ use tidemark_meta::admin::Shard;
 use tidemark_meta::{ClusterMeta, NodeInfo, RaftStatus, RetentionPolicyInfo, ShardGroupInfo, ShardInfo};
 
 use super::report::{self, NodeReport};
-use super::{SHARDS_PER_YIELD, STATISTICS_DATABASE};
+use super::{POLL_DELAY_MAX_NS, SHARDS_PER_YIELD, STATISTICS_DATABASE};
 use crate::cluster::Nodes;
 use crate::cores::Cores;
 use crate::error::ApiError;
@@ -80,6 +80,17 @@ impl Overview {
         links.filter(|(_, to)| self.reports.contains_key(to))
     }
 
+    /// A node does not compare its replicas with those of a peer that it takes for down, so its own verdict
+    /// counts only if it is in contact with every owner that is up.
+    fn is_current(&self, node: NodeId, shard: &ShardInfo) -> bool {
+        let Some(report) = self.working(node) else { return false };
+        let mut peers =
+            shard.serving_replicas().filter(|peer| *peer != node && self.reports.contains_key(peer));
+        report.index >= shard.epoch
+            && report.stale_shards.binary_search(&shard.id).is_err()
+            && peers.all(|peer| report.contact_age_ns(peer).is_some_and(|ns| ns <= POLL_DELAY_MAX_NS))
+    }
+
     pub(super) async fn for_each_shard(&self, mut visit: impl FnMut(&ShardState<'_>)) {
         let databases = self.meta.databases.iter();
         let policies = databases.flat_map(|it| it.retention_policies.iter().map(|policy| (&it.name, policy)));
@@ -87,10 +98,7 @@ impl Overview {
             policies.flat_map(|(name, policy)| policy.live_groups().map(move |it| (name, policy, it)));
         let shards = groups.flat_map(|parents| parents.2.shards.iter().map(move |info| (parents, info)));
         for (at, ((database, policy, group), info)) in shards.enumerate() {
-            let is_current = |report: &NodeReport| {
-                report.index >= info.epoch && report.stale_shards.binary_search(&info.id).is_err()
-            };
-            let current = info.serving_replicas().filter(|node| self.working(*node).is_some_and(is_current));
+            let current = info.serving_replicas().filter(|node| self.is_current(*node, info));
             visit(&ShardState { database, policy, group, info, current: current.collect() });
             if at.is_multiple_of(SHARDS_PER_YIELD) {
                 yield_now().await;

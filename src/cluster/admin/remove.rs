@@ -4,12 +4,10 @@ use tidemark_engine::model::NodeId;
 use tidemark_meta::admin::NodeRemoval;
 use tidemark_meta::{Command, MetaError};
 
+use super::POLL_DELAY_MAX_NS;
 use super::overview::Overview;
 use crate::cores::Cores;
 use crate::error::ApiError;
-
-/// Nodes poll each other once a second, and notice a failure up to this far apart.
-const DETECTION_SPREAD_NS: u64 = 3_000_000_000;
 
 /// Lists what the removal of a dead node would lose. Fails if it cannot be removed at all.
 pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemoval, ApiError> {
@@ -69,17 +67,16 @@ pub(crate) async fn remove(cores: &Cores, overview: &Overview, node: NodeId) -> 
 /// Returns the nodes that had the writes of `dead` when anyone last heard from it. Being current does not
 /// show that, because replicas are compared only with the owners that are up.
 fn in_sync_until_failure(overview: &Overview, dead: NodeId) -> Vec<NodeId> {
-    let age = |ages: &[(NodeId, u64)]| Some(ages.iter().find(|(node, _)| *node == dead)?.1);
     // Otherwise it may have gone on serving with a majority whose other members have restarted since.
-    let remembers = |node| overview.reports.get(&node).is_some_and(|it| age(&it.contact_ages_ns).is_some());
+    let remembers = |node| overview.reports.get(&node).is_some_and(|it| it.contact_age_ns(dead).is_some());
     if !overview.raft().has_majority(remembers) {
         return Vec::new();
     }
-    let downtime_ns = overview.reports.values().filter_map(|report| age(&report.contact_ages_ns)).min();
-    let age_max_ns = downtime_ns.unwrap_or(0).saturating_add(DETECTION_SPREAD_NS);
+    let downtime_ns = overview.reports.values().filter_map(|report| report.contact_age_ns(dead)).min();
+    let age_max_ns = downtime_ns.unwrap_or(0).saturating_add(POLL_DELAY_MAX_NS);
     let reports = overview.reports.iter();
     reports
-        .filter(|(_, it)| age(&it.in_sync_ages_ns).is_some_and(|ns| ns <= age_max_ns))
+        .filter(|(_, it)| it.in_sync_age_ns(dead).is_some_and(|ns| ns <= age_max_ns))
         .map(|(node, _)| *node)
         .collect()
 }

@@ -57,6 +57,16 @@ binary_struct!(NodeReport {
     free_bytes
 });
 
+impl NodeReport {
+    pub(super) fn contact_age_ns(&self, peer: NodeId) -> Option<u64> {
+        Some(self.contact_ages_ns.iter().find(|(node, _)| *node == peer)?.1)
+    }
+
+    pub(super) fn in_sync_age_ns(&self, peer: NodeId) -> Option<u64> {
+        Some(self.in_sync_ages_ns.iter().find(|(node, _)| *node == peer)?.1)
+    }
+}
+
 /// Handles [`RpcMethod::NodeReport`].
 pub(crate) async fn serve(cores: &Cores) -> Option<Vec<u8>> {
     Some(encode(&local_report(cores).await?))

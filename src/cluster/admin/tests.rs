@@ -71,6 +71,7 @@ fn node_can_stop_only_if_the_others_keep_all_quorums() {
     check_stop(cluster("uuf", 3), "majority");
     check_stop(cluster("uuu", 1), "no other replica");
     check_stop(cluster("uus", 2), "no other current replica");
+    check_stop(with_report(cluster("uuu", 2), 2, |it| it.contact_ages_ns.clear()), "no other current");
     check_stop(cluster("uus", 3), "quorum");
     check_stop(cluster("uuuud", 3), "quorum");
     check_stop(with_report(cluster("uuu", 3), 2, |it| it.index = 0), "quorum");
