@@ -63,7 +63,8 @@ impl Client {
     /// [timeout](Self::timeout), or responds with 502, 503 or 504. Each attempt tries every node if needed.
     ///
     /// * Pings, queries that only read, and writes of [`Point`]s or of lines with timestamps are resent to
-    ///   the next node. A query is not resent once its response has begun.
+    ///   the next node. A query is not resent once its response has begun. A hung node may still execute a
+    ///   resent write later, and [overwrite newer values](Self::retry_for).
     /// * Other statements and lines are sent once, to a node that has just responded to `/ready`. After
     ///   [`Error::Unavailable`], they may or may not have been executed.
     /// * `KILL QUERY` goes only to the node in use.
@@ -167,6 +168,10 @@ impl Client {
 
     /// Sets how long a write is retried while the server is unreachable or overloaded. No attempt starts
     /// after this time. The default is 60 seconds; zero disables retries.
+    ///
+    /// A timeout does not cancel a write. A hung node may execute it when it resumes, even after a retry has
+    /// succeeded, and so overwrite a newer value of the same series, field and timestamp, or bring back a
+    /// deleted point. To see every timeout as an error, use one address and disable retries.
     pub fn retry_for(mut self, time: Duration) -> Self {
         self.retry_for = time;
         self
@@ -231,8 +236,8 @@ impl Client {
         Ok(lines)
     }
 
-    /// Appends a point and a newline. A point without a timestamp gets `now_ns`, which makes retries
-    /// idempotent.
+    /// Appends a point and a newline. A point without a timestamp gets `now_ns`, so that retries do not
+    /// duplicate it.
     pub(crate) fn put_line(&self, lines: &mut String, point: &Point, now_ns: i64) -> Result<(), Error> {
         line::put(lines, point, point.time_ns.or(Some(now_ns)), self.target.precision)?;
         lines.push('\n');

@@ -4,7 +4,8 @@
 /// When a request may go to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Resend {
-    /// Executing it twice has the same effect as executing it once.
+    /// Executing it twice adds no points. A write that a hung node executes late can still overwrite newer
+    /// values; see [`Client::retry_for`](crate::Client::retry_for).
     Always,
     /// Only if no node can have received it. Even a 503 response can follow partial execution.
     IfUnsent,
