@@ -21,13 +21,18 @@ use super::failover::{self, NodeCheck, PROBE_TIMEOUT, Selection};
 use super::interrupt::Interrupt;
 use super::resend::Resend;
 use super::response::QueryResponse;
-use super::socket::{SocketConnector, WaitHooks, Watchdog};
+use super::socket::{NodeHung, SocketConnector, WaitHooks, Watchdog};
 
 /// Maximum number of bytes to read from an error response.
 const ERROR_BYTES_MAX: u64 = 64 << 10;
 
 /// The HTTP port of an address that has none.
 pub const DEFAULT_PORT: u32 = 8086;
+
+/// How rustls begins the message for a certificate that fails verification.
+const BAD_CERTIFICATE: &str = "invalid peer certificate";
+
+pub(crate) const VERSION_HEADER: &str = "x-influxdb-version";
 
 const OCTET_STREAM: &str = "application/octet-stream";
 
@@ -121,15 +126,35 @@ pub enum RequestError {
     Interrupted,
     /// The server was unreachable, the connection was lost, or the response was malformed.
     Unreachable(String),
+    /// The request was abandoned at a hung node, which may execute it when it resumes.
+    Hung(String),
+    /// Each of several addresses has failed, at least one of them temporarily. A write that cannot be
+    /// resent has not been executed.
+    NoNode(String),
     /// The server returned an error status. `body` is the raw response body.
     Rejected { status: u16, message: String, body: String, retry_after: Option<Duration> },
+}
+
+impl RequestError {
+    /// Returns whether the server's TLS certificate failed verification.
+    pub fn is_bad_certificate(&self) -> bool {
+        matches!(self, Self::Unreachable(cause) if cause.contains(BAD_CERTIFICATE))
+    }
+
+    /// Returns whether the failure points to a wrong address, certificate, login or request.
+    pub fn is_permanent(&self) -> bool {
+        self.is_bad_certificate() || matches!(self, Self::Rejected { status: ..=428 | 430..=499 | 501, .. })
+    }
 }
 
 impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Interrupted => f.write_str("aborted by user"),
-            Self::Unreachable(message) | Self::Rejected { message, .. } => f.write_str(message),
+            Self::Unreachable(message)
+            | Self::Hung(message)
+            | Self::NoNode(message)
+            | Self::Rejected { message, .. } => f.write_str(message),
         }
     }
 }
@@ -164,6 +189,8 @@ pub(crate) struct WriteTarget {
 #[derive(Clone)]
 struct Endpoint {
     agent: Agent,
+    /// Like `agent`, but never has a watchdog.
+    unwatched_agent: Agent,
     target: Target,
 }
 
@@ -189,14 +216,15 @@ impl Endpoint {
             SocketConnector { unix: target.unix.clone(), wait_hooks: wait_hooks.clone(), watchdog }
                 .chain(RustlsConnector::default());
         let agent = Agent::with_parts(config, connector, DefaultResolver::default());
-        Self { agent, target }
+        Self { unwatched_agent: agent.clone(), agent, target }
     }
 
     /// Creates an endpoint whose requests fail if the node hangs.
     fn watched(target: Target, wait_hooks: &WaitHooks) -> Self {
         let (agent, url) =
             (Self::new(target.clone(), wait_hooks, None).agent, format!("{}/ping", target.address.url()));
-        Self::new(target, wait_hooks, Some(Watchdog { agent, url, timeout: PROBE_TIMEOUT }))
+        let watchdog = Watchdog { agent: agent.clone(), url, timeout: PROBE_TIMEOUT };
+        Self { unwatched_agent: agent, ..Self::new(target, wait_hooks, Some(watchdog)) }
     }
 }
 
@@ -210,6 +238,8 @@ pub struct Connection {
     pub(crate) node_check: Option<NodeCheck>,
     /// The time limit of requests that do not have their own. It applies to each node separately.
     timeout: Option<Duration>,
+    /// False if a POST waits for a hung node.
+    watches_posts: bool,
     /// Shared by all clones.
     has_exchanged: Arc<AtomicBool>,
     pub wait_hooks: WaitHooks,
@@ -238,6 +268,7 @@ impl Connection {
             pinned_index: None,
             node_check: None,
             timeout: None,
+            watches_posts: true,
             has_exchanged: Arc::default(),
             wait_hooks,
         }
@@ -265,7 +296,11 @@ impl Connection {
 
     pub(crate) fn node(&self, index: usize) -> Self {
         let endpoints = Arc::new([self.endpoints[index].clone()]);
-        Self { timeout: self.timeout, ..Self::with_endpoints(endpoints, self.wait_hooks.clone()) }
+        Self {
+            timeout: self.timeout,
+            watches_posts: self.watches_posts,
+            ..Self::with_endpoints(endpoints, self.wait_hooks.clone())
+        }
     }
 
     pub(crate) fn index(&self) -> usize {
@@ -286,6 +321,11 @@ impl Connection {
         Self { timeout: Some(timeout), ..self.clone() }
     }
 
+    /// Returns a connection whose POST requests wait for a hung node, as they do with one address.
+    pub fn with_unwatched_posts(self) -> Self {
+        Self { watches_posts: false, ..self }
+    }
+
     /// Returns whether the server has accepted an [`exchange`](Self::exchange) of this connection or a clone.
     pub fn has_exchanged(&self) -> bool {
         self.has_exchanged.load(Ordering::Relaxed)
@@ -297,7 +337,7 @@ impl Connection {
             return self.ping_any();
         }
         let response = self.send("GET", "ping", &[], None, None)?;
-        let version = response.headers().get("x-influxdb-version");
+        let version = response.headers().get(VERSION_HEADER);
         Ok(version.and_then(|value| value.to_str().ok()).map(str::to_owned))
     }
 
@@ -444,7 +484,8 @@ impl Connection {
         body: Option<(&[u8], &str)>,
         timeout: Option<Duration>,
     ) -> Result<Response<ureq::Body>, RequestError> {
-        let Endpoint { agent, target } = &self.endpoints[self.index()];
+        let Endpoint { agent, unwatched_agent, target } = &self.endpoints[self.index()];
+        let agent = if method == "POST" && !self.watches_posts { unwatched_agent } else { agent };
         let mut url = match &target.unix {
             // A Unix socket ignores the host, but the URL still needs a valid one.
             Some(_) => format!("http://127.0.0.1/{path}"),
@@ -479,12 +520,13 @@ impl Connection {
     }
 
     fn convert_error(&self, error: &ureq::Error) -> RequestError {
-        match self.wait_hooks.interrupt.is_set() {
-            true => RequestError::Interrupted,
-            false => RequestError::Unreachable(match error {
-                ureq::Error::Io(error) => error.to_string(),
-                other => other.to_string(),
-            }),
+        match error {
+            _ if self.wait_hooks.interrupt.is_set() => RequestError::Interrupted,
+            ureq::Error::Io(error) if error.get_ref().is_some_and(|cause| cause.is::<NodeHung>()) => {
+                RequestError::Hung(error.to_string())
+            }
+            ureq::Error::Io(error) => RequestError::Unreachable(error.to_string()),
+            other => RequestError::Unreachable(other.to_string()),
         }
     }
 }

@@ -2,20 +2,28 @@
 //!
 //! A connection stays with a node until a request to it fails. A node is probed before its first request, and
 //! before each request that cannot be resent, so that such a request is not spent on a node that is down.
-//! Nodes that are not ready are tried last, because a statement such as `DROP DATABASE` may be the remedy.
+//! Nodes that are not ready are tried later, because a statement such as `DROP DATABASE` may be the remedy.
+//! Servers that do not identify themselves are tried last, because a proxy may have removed the header.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::connection::{Connection, RequestError};
+use super::connection::{Connection, RequestError, VERSION_HEADER};
 use super::resend::Resend;
 
 /// A node that takes longer to respond to a probe is treated as hung. It allows for two lost SYN packets.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Begins the error for a request that no node has responded to.
-const NO_NODE: &str = "no node is available";
+/// The result of a probe, from the worst to the best.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Health {
+    /// The response lacks `X-Influxdb-Version`, so it may come from some other web server.
+    Unidentified,
+    NotReady,
+    Ready,
+}
 
 /// Decides whether a node may be used. Its argument is a connection to that node alone.
 pub type NodeCheck = Arc<dyn Fn(&Connection) -> Result<(), RequestError> + Send + Sync>;
@@ -56,10 +64,10 @@ impl Connection {
     /// there and returns true.
     pub fn abandon_pinned_node(&self) -> bool {
         let Some(pinned) = self.pinned_index.filter(|_| self.node_count() > 1) else { return false };
-        // Down (`None`) sorts before not ready, and that before ready.
-        let health = |index| self.node(index).is_ready().ok();
+        // Down (`None`) sorts first.
+        let health = |index| self.node(index).probe().ok();
         let own_health = health(pinned);
-        if own_health == Some(true) {
+        if own_health == Some(Health::Ready) {
             return false;
         }
         let better = (0..self.node_count()).find(|index| *index != pinned && health(*index) > own_health);
@@ -79,22 +87,29 @@ impl Connection {
         let (resend, first) = (resend(), self.index());
         let count =
             if self.pinned_index.is_some() || resend == Resend::Never { 1 } else { self.node_count() };
+        // Each node is queued with the health at which it is accepted.
         let mut queue: VecDeque<_> =
-            (first..first + count).map(|at| (at % self.node_count(), false)).collect();
+            (first..first + count).map(|at| (at % self.node_count(), Health::Ready)).collect();
         let mut failures = Vec::new();
-        while let Some((index, is_last_resort)) = queue.pop_front() {
-            match self.admit(index, resend, is_last_resort) {
-                Ok(true) => match request(&self.node(index)) {
+        while let Some((index, expected)) = queue.pop_front() {
+            match self.admit(index, resend, expected) {
+                Ok(None) => match request(&self.node(index)) {
                     Err(failure) if is_node_failure(&failure) => {
-                        if count > 1 && resend == Resend::IfUnsent {
+                        if count > 1 && !may_resend(resend, &failure) {
                             self.select((index + 1) % count, false);
                             return Err(self.explain_unknown_outcome(index, failure));
                         }
                         failures.push((index, failure));
                     }
+                    Err(failure) if expected == Health::Unidentified && is_wrong_server(&failure) => {
+                        failures.push((index, failure))
+                    }
                     outcome => return outcome,
                 },
-                Ok(false) => queue.push_back((index, true)),
+                Ok(Some(health)) => {
+                    queue.push_back((index, health));
+                    queue.make_contiguous().sort_by_key(|(_, health)| Reverse(*health));
+                }
                 Err(RequestError::Interrupted) => return Err(RequestError::Interrupted),
                 Err(failure) => failures.push((index, failure)),
             }
@@ -106,10 +121,8 @@ impl Connection {
     /// Returns whether the caller may retry a write that has failed temporarily.
     pub(crate) fn may_retry_write(&self, lines: &[u8], failure: &RequestError) -> bool {
         self.node_count() == 1
-|| Resend::for_write(lines) == Resend::Always
-// For any other write, this error means that every probe has failed.
-|| matches!(failure, RequestError::Unreachable(message) if message.starts_with(NO_NODE))
-|| matches!(failure, RequestError::Rejected { status: 429, .. })
+            || matches!(failure, RequestError::NoNode(_) | RequestError::Rejected { status: 429, .. })
+            || may_resend(Resend::for_write(lines), failure)
     }
 
     /// Pings the first available node. The node check is skipped, because it may need privileges.
@@ -124,24 +137,28 @@ impl Connection {
         Ok(version)
     }
 
-    /// Probes and checks a node as needed, and selects it. Returns false if it should be tried last.
-    fn admit(&self, index: usize, resend: Resend, is_last_resort: bool) -> Result<bool, RequestError> {
+    /// Probes and checks a node as needed, and selects it. Returns its health instead if it should be
+    /// tried later.
+    fn admit(&self, index: usize, resend: Resend, expected: Health) -> Result<Option<Health>, RequestError> {
         let is_verified = {
             let selection = lock(&self.selection);
             selection.index == index && selection.is_verified
         };
-        if is_verified && resend == Resend::Always {
-            return Ok(true);
+        if is_verified && resend <= Resend::UnlessHung {
+            return Ok(None);
         }
         let node = self.node(index);
-        if !is_last_resort && !node.is_ready()? {
-            return Ok(false);
+        if expected == Health::Ready
+            && let health @ (Health::NotReady | Health::Unidentified) = node.probe()?
+        {
+            return Ok(Some(health));
         }
         if !is_verified && let Some(check) = &self.node_check {
             check(&node)?;
         }
-        self.select(index, true);
-        Ok(true)
+        // The next request looks for a better node if nothing has identified this one.
+        self.select(index, expected != Health::Unidentified || self.node_check.is_some());
+        Ok(None)
     }
 
     fn select(&self, index: usize, is_verified: bool) {
@@ -149,40 +166,76 @@ impl Connection {
     }
 
     /// Probes a single node. InfluxDB lacks the route, and counts as ready.
-    fn is_ready(&self) -> Result<bool, RequestError> {
+    fn probe(&self) -> Result<Health, RequestError> {
         let mut response = self.send("GET", "ready", &[], None, Some(PROBE_TIMEOUT))?;
         // Reading the body makes the socket reusable.
         let _ = response.body_mut().read_to_vec();
-        Ok(!is_unavailable(response.status().as_u16()))
+        Ok(match response.headers().contains_key(VERSION_HEADER) {
+            false => Health::Unidentified,
+            true if is_unavailable(response.status().as_u16()) => Health::NotReady,
+            true => Health::Ready,
+        })
     }
 
     fn explain_unknown_outcome(&self, index: usize, mut failure: RequestError) -> RequestError {
-        if let RequestError::Unreachable(message) | RequestError::Rejected { message, .. } = &mut failure {
+        let risk = if is_hang(&failure) { "may still execute it" } else { "may have executed it" };
+        if let RequestError::Unreachable(message)
+        | RequestError::Hung(message)
+        | RequestError::Rejected { message, .. } = &mut failure
+        {
             let url = self.node(index).target().address.url();
-            *message = format!("{message}; the request was not resent, because {url} may have executed it");
+            *message = format!("{message}; the request was not resent, because {url} {risk}");
         }
         failure
     }
 
-    /// Returns the first response from a server, or else the failure of each address.
+    /// Returns the first response from a server, or else the failure of each address. The result is
+    /// temporary if any of the failures is.
     fn combine_failures(&self, failures: Vec<(usize, RequestError)>) -> RequestError {
+        let is_any_temporary = failures.iter().any(|(_, failure)| is_temporary(failure));
         let mut reasons = Vec::new();
         for (index, failure) in failures {
-            if matches!(failure, RequestError::Rejected { .. }) {
+            if matches!(failure, RequestError::Rejected { .. }) && is_temporary(&failure) == is_any_temporary
+            {
                 // Callers attribute the response to `target()`.
                 self.select(index, false);
                 return failure;
             }
-            reasons.push(format!("{}: {failure}", self.node(index).target().address.url()));
+            let url = self.node(index).target().address.url();
+            reasons.push(match failure {
+                RequestError::Rejected { status, .. } => format!("{url}: status {status}"),
+                _ => format!("{url}: {failure}"),
+            });
         }
-        RequestError::Unreachable(format!("{NO_NODE} ({})", reasons.join("; ")))
+        let message = format!("no node is available ({})", reasons.join("; "));
+        if is_any_temporary { RequestError::NoNode(message) } else { RequestError::Unreachable(message) }
     }
+}
+
+/// Returns whether a request may be sent again after a node may have received it.
+fn may_resend(resend: Resend, failure: &RequestError) -> bool {
+    resend == Resend::Always || resend == Resend::UnlessHung && !is_hang(failure)
+}
+
+/// Returns whether the watchdog or a proxy has given up waiting for the node.
+fn is_hang(failure: &RequestError) -> bool {
+    matches!(failure, RequestError::Hung(_) | RequestError::Rejected { status: 504, .. })
+}
+
+/// Returns whether some other web server would respond like this, without executing the request.
+fn is_wrong_server(failure: &RequestError) -> bool {
+    matches!(failure, RequestError::Rejected { status: 300..=399 | 401..=405 | 501, .. })
+}
+
+fn is_temporary(failure: &RequestError) -> bool {
+    is_node_failure(failure) && !failure.is_bad_certificate()
+        || matches!(failure, RequestError::Rejected { status: 429, .. })
 }
 
 fn is_node_failure(failure: &RequestError) -> bool {
     match failure {
         RequestError::Interrupted => false,
-        RequestError::Unreachable(_) => true,
+        RequestError::Unreachable(_) | RequestError::Hung(_) | RequestError::NoNode(_) => true,
         RequestError::Rejected { status, .. } => is_unavailable(*status),
     }
 }

@@ -8,8 +8,10 @@ use super::statement;
 /// When a request may go to another node, from the least to the most restrictive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resend {
-    /// Executing it twice has the same effect as executing it once.
+    /// After any failure of a node.
     Always,
+    /// Not after a hang: the node could execute it when it resumes, and overwrite newer values.
+    UnlessHung,
     /// Only if no node can have received it. Even a 503 response can follow partial execution.
     IfUnsent,
     /// It may mean something else on another node, like the id in `KILL QUERY`.
@@ -51,7 +53,7 @@ impl Resend {
         }
         let options =
             Options { precision: Precision::Nanosecond, now: NOW, unsigned: true, validate_keys: false };
-        let mut classifier = Classifier(Self::Always);
+        let mut classifier = Classifier(Self::UnlessHung);
         let step = Parser::new(options, Scratch::default()).step(lines, &mut classifier, usize::MAX);
         if step == Step::Done { classifier.0 } else { Self::IfUnsent }
     }
@@ -59,7 +61,7 @@ impl Resend {
 
 #[cfg(test)]
 mod tests {
-    use super::Resend::{self, Always, IfUnsent, Never};
+    use super::Resend::{self, Always, IfUnsent, Never, UnlessHung};
 
     #[test]
     fn only_reading_queries_are_resent() {
@@ -77,7 +79,7 @@ mod tests {
     #[test]
     fn only_points_with_timestamps_are_resent() {
         for (lines, expected) in [
-            ("m v=1 1\n# c\nm s=\"a\nb\" 0\n", Always),
+            ("m v=1 1\n# c\nm s=\"a\nb\" 0\n", UnlessHung),
             ("m v=1 1\nm v=2", IfUnsent),
             ("m s=\"a 1\n\"", IfUnsent),
         ] {

@@ -183,10 +183,12 @@ impl Session {
 /// Returns the addresses in `-host`. `-ssl`, `-port` and `-path-prefix` supply the parts that they omit.
 fn addresses(flags: &Flags) -> std::result::Result<Vec<Address>, String> {
     let path_prefix = flags.path_prefix.trim_matches('/').to_owned();
-    if !address_list::is_list(&flags.host) {
+    let is_list = address_list::is_list(&flags.host);
+    // A bare IPv6 address has at least two colons.
+    if !is_list && !flags.host.contains("://") && flags.host.matches(':').count() != 1 {
         return Ok(vec![Address { ssl: flags.ssl, host: flags.host.clone(), port: flags.port, path_prefix }]);
     }
-    if !flags.socket.is_empty() {
+    if is_list && !flags.socket.is_empty() {
         return Err("-socket cannot be combined with several addresses in -host".to_owned());
     }
     let mut addresses = address_list::parse(&flags.host, flags.ssl, flags.port)?;

@@ -67,6 +67,18 @@ impl fmt::Debug for WaitHooks {
     }
 }
 
+/// The payload of the I/O error with which a [`Watchdog`] abandons a request.
+#[derive(Debug)]
+pub(crate) struct NodeHung;
+
+impl fmt::Display for NodeHung {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the node has stopped responding")
+    }
+}
+
+impl std::error::Error for NodeHung {}
+
 /// Tells a hung node from a slow request, by pinging the node while a socket makes no progress.
 #[derive(Debug, Clone)]
 pub(crate) struct Watchdog {
@@ -92,7 +104,7 @@ impl Watchdog {
                 _ => false,
             };
         *last_seen = Instant::now();
-        if is_hung { Err(io::Error::other("the node has stopped responding")) } else { Ok(()) }
+        if is_hung { Err(io::Error::other(NodeHung)) } else { Ok(()) }
     }
 }
 

@@ -28,6 +28,10 @@ fn unused_address() -> String {
 /// Starts a server that responds to `/ready` with `ready_status`, and to other requests except pings with
 /// `status` and `body`.
 fn mock(ready_status: u16, status: u16, body: &'static str) -> String {
+    mock_with("X-Influxdb-Version: 1\r\n", ready_status, status, body)
+}
+
+fn mock_with(headers: &'static str, ready_status: u16, status: u16, body: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind");
     let address = listener.local_addr().expect("no address").to_string();
     thread::spawn(move || {
@@ -39,7 +43,7 @@ fn mock(ready_status: u16, status: u16, body: &'static str) -> String {
                 b"GET /ping " => 200,
                 _ => status,
             };
-            let _ = write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\n\r\n{body}");
+            let _ = write!(stream, "HTTP/1.1 {status} X\r\n{headers}Connection: close\r\n\r\n{body}");
             let _ = stream.shutdown(Shutdown::Write);
             let _ = io::copy(&mut stream, &mut io::sink());
         }
@@ -56,6 +60,18 @@ fn dies_at(node: Node, request: &'static str) -> String {
         }
     };
     proxy::start(address, observe).to_string()
+}
+
+/// Returns the address of a proxy that hangs from the first request that starts with `request`.
+fn hangs_at(node: &Node, request: &'static str) -> String {
+    let is_hung = AtomicBool::new(false);
+    let observe = move |bytes: &[u8]| {
+        is_hung.fetch_or(bytes.starts_with(request.as_bytes()), Ordering::Relaxed);
+        while is_hung.load(Ordering::Relaxed) {
+            thread::park();
+        }
+    };
+    proxy::start(node.client().address, observe).to_string()
 }
 
 #[test]
@@ -81,13 +97,8 @@ fn shell_names_every_unreachable_address() {
 
 #[test]
 fn shell_leaves_a_node_that_hangs_during_a_query() {
-    let (node, is_hung) = (node_with(&[POINT]), AtomicBool::new(false));
-    let hanging = proxy::start(node.client().address, move |bytes| {
-        is_hung.fetch_or(bytes.starts_with(b"POST /query"), Ordering::Relaxed);
-        while is_hung.load(Ordering::Relaxed) {
-            thread::park();
-        }
-    });
+    let node = node_with(&[POINT]);
+    let hanging = hangs_at(&node, "POST /query");
     shell(&format!("{hanging},{}", node.client().address), "SELECT v FROM m")
         .succeeds()
         .prints("3600000000000");
@@ -153,4 +164,55 @@ fn backup_continues_on_another_node() {
     let target = node_with(&["m v=2 2"]);
     repository.run(&format!("restore -host {},{}", unused_address(), target.client().address)).succeeds();
     assert_points(&target, "d", &[POINT, "m v=2 2"]);
+}
+
+#[test]
+fn import_stops_at_a_write_that_a_hung_node_may_still_execute() {
+    let (node, directory) = (node_with(&[POINT]), Repository::new());
+    let path = directory.path.join("points");
+    std::fs::create_dir_all(&directory.path).expect("failed to create the directory");
+    std::fs::write(&path, "m v=2 0\n").expect("failed to write the points");
+    for first in [hangs_at(&node, "POST /write"), mock(200, 504, "")] {
+        let hosts = format!("{first},{}", node.client().address);
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tidemark"));
+        command.args(["-host", &hosts, "-database", "d", "-import", "-path"]).arg(&path);
+        Run::of(&mut command).fails_with(&format!("{first} may still execute it"));
+    }
+    assert_points(&node, "d", &[POINT]);
+}
+
+#[test]
+fn shell_accepts_one_address_with_a_port() {
+    let node = node_with(&[POINT]);
+    for scheme in ["", "http://"] {
+        shell(&format!("{scheme}{}", node.client().address), "SELECT v FROM m").succeeds();
+    }
+}
+
+#[test]
+fn shell_tries_other_web_servers_last() {
+    let (node, other) = (node_with(&[POINT]), mock_with("", 200, 200, ""));
+    shell(&format!("{other},{}", node.client().address), "INSERT m v=2 0").succeeds();
+    assert_points(&node, "d", &[POINT, "m v=2 0"]);
+    shell(&format!("{other},{}", mock(503, 400, "not ready")), "INSERT m v=2 0").prints("not ready");
+}
+
+#[test]
+fn bad_spare_address_does_not_hide_a_temporary_failure() {
+    let spare = mock_with("", 404, 404, "");
+    shell(&format!("{spare},{}", unused_address()), "INSERT m v=2 0").prints("no node is available");
+    shell(&format!("{spare},{}", mock(200, 503, "busy")), "INSERT m v=2 0").prints("busy");
+}
+
+#[test]
+fn tools_refuse_a_wrong_address_and_note_an_unreachable_one() {
+    let (node, repository) = (node_with(&[POINT]), Repository::new());
+    let backup = |first: &str| repository.run(&format!("backup -host {first},{}", node.client().address));
+    for status in [400, 401, 403, 404] {
+        let wrong = mock(200, status, "");
+        backup(&wrong).fails_with(&wrong);
+    }
+    assert!(!repository.path.exists());
+    let down = unused_address();
+    backup(&down).succeeds().prints(&format!("note: http://{down} is unreachable"));
 }

@@ -7,7 +7,8 @@
 //! 4. A rejected batch is logged. With `-rejects`, it is bisected and the bad lines are saved by [`rejects`].
 //! 5. With `-resume`, [`resume`] saves the acknowledged position after every batch.
 //!
-//! Delivery is at least once, which is safe because writing a point again is idempotent.
+//! Delivery is at least once. A batch that was abandoned at a hung node ends the import, because that node
+//! could execute it after later batches.
 
 mod heading;
 mod lines;
@@ -355,14 +356,14 @@ impl Import<'_> {
             attempts += 1;
             let wait = match &failure {
                 RequestError::Interrupted => return Err(failure.to_string()),
-                RequestError::Unreachable(_) => backoff,
+                RequestError::Unreachable(_) | RequestError::Hung(_) | RequestError::NoNode(_) => backoff,
                 RequestError::Rejected { status: 429 | 502.., retry_after, .. } => {
                     retry_after.unwrap_or(backoff)
                 }
                 RequestError::Rejected { message, .. } => return Ok(Some(message.clone())),
             };
             if !self.connection.may_retry_write(lines, &failure) {
-                return Err(format!("failed to write a batch that has points without timestamps: {failure}"));
+                return Err(format!("failed to write a batch: {failure}"));
             }
             if attempts >= ATTEMPTS_MAX {
                 return Err(format!("write failed after {attempts} attempts: {failure}"));

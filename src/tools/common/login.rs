@@ -12,7 +12,7 @@ use crate::Result;
 pub(crate) const DEFAULT_HOST: &str = "127.0.0.1:8086";
 
 /// Returns a connection to the server whose HTTP address is `host`, or to a comma-separated list of nodes.
-/// Fails if an address is invalid, or if the nodes belong to different clusters.
+/// Fails if an address is invalid or refuses the tool, or if the nodes belong to different clusters.
 pub(crate) fn connect(host: &str, login: &Login) -> Result<Connection> {
     let flag_or_variable = |flag: &str, variable: &str| match flag {
         "" => std::env::var(variable).unwrap_or_default(),
@@ -26,5 +26,6 @@ pub(crate) fn connect(host: &str, login: &Login) -> Result<Connection> {
         password: flag_or_variable(&login.password, "INFLUX_PASSWORD"),
     };
     let targets = address_list::parse(host, false, DEFAULT_PORT)?.into_iter().map(target).collect();
-    same_cluster::restrict(Connection::with_targets(targets, WaitHooks::default()))
+    // A hung node would execute an abandoned upload or install when it resumes, and race with the resent one.
+    same_cluster::restrict(Connection::with_targets(targets, WaitHooks::default()).with_unwatched_posts())
 }

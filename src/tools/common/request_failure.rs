@@ -6,16 +6,13 @@ use tidemark_shell::connection::{RequestError, Target};
 /// The default port of Tidemark's RPC and of `influxd backup`.
 const RPC_PORT: u32 = 8088;
 
-/// How rustls begins the message for a certificate that fails verification.
-const BAD_CERTIFICATE: &str = "invalid peer certificate";
-
 /// Explains why the server did not respond to the first request.
 pub(crate) fn explain_unreachable(target: &Target, failure: &RequestError) -> String {
     let (url, cause) = (target.address.url(), failure.to_string());
     if target.unix.is_some() {
         return format!("lost the connection to the temporary server: {cause}");
     }
-    let advice = if cause.contains(BAD_CERTIFICATE) {
+    let advice = if failure.is_bad_certificate() {
         "use a host name that the certificate lists and set SSL_CERT_FILE to the certificate of its \
          issuer, or skip the check with -unsafeSsl"
     } else if target.address.ssl && cause.contains("corrupt message") {
@@ -74,10 +71,11 @@ pub(super) fn temporary_reason(
 ) -> Result<String, String> {
     match failure {
         // Nothing restarts the temporary server behind a Unix socket.
-        RequestError::Unreachable(cause) if target.unix.is_some() || cause.contains(BAD_CERTIFICATE) => {
+        RequestError::Unreachable(_) if target.unix.is_some() || failure.is_bad_certificate() => {
             Err(explain_unreachable(target, failure))
         }
-        RequestError::Unreachable(cause) => {
+        RequestError::NoNode(causes) => Ok(causes.clone()),
+        RequestError::Unreachable(cause) | RequestError::Hung(cause) => {
             Ok(format!("lost the connection to {}: {cause}", target.address.url()))
         }
         RequestError::Rejected { status: status @ (429 | 502..=504), message, .. } => {
@@ -99,7 +97,7 @@ pub(super) fn temporary_reason(
 }
 
 /// Returns the server's message, or the status if the message is empty or a proxy's error page.
-fn summary(status: u16, message: &str) -> String {
+pub(super) fn summary(status: u16, message: &str) -> String {
     match message.is_empty() || message.starts_with('<') {
         true => format!("the server responded with status {status}"),
         false => message.to_owned(),
@@ -149,6 +147,7 @@ mod tests {
         for (failure, is_retried, expected) in [
             (unreachable("Connection refused"), true, "lost the connection to http://db:8086"),
             (rejected(503, "server is shutting down"), true, "shutting down"),
+            (RequestError::NoNode("a: refused; b: invalid peer certificate".into()), true, "a: refused"),
             (rejected(502, "<html>\n</html>"), true, "status 502"),
             (unreachable("invalid peer certificate: Expired"), false, "SSL_CERT_FILE"),
             (rejected(503, EngineError::DiskFull { free_bytes: 7 }), false, "node 2 cannot write: disk full"),

@@ -8,9 +8,11 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
+use tidemark_cli::errln;
 use tidemark_meta::codec::{FORMAT, decode_meta};
 use tidemark_shell::connection::{Connection, RequestError};
 
+use super::request_failure::{explain_refusal, explain_unreachable, summary};
 use crate::Result;
 
 /// Time allowed for fetching the metadata, including the node's wait for a leader.
@@ -37,18 +39,14 @@ impl ExpectedCluster {
     }
 }
 
-/// Returns a connection that uses only the nodes of one cluster. Fails if the reachable nodes disagree.
+/// Returns a connection that uses only the nodes of one cluster. Fails if the reachable nodes disagree, or
+/// if an address gives a permanent error, because that address may be the cluster that the user means.
 pub(super) fn restrict(connection: Connection) -> Result<Connection> {
     if connection.node_count() == 1 {
         return Ok(connection);
     }
     let expected = ExpectedCluster::default();
-    let compare =
-        |node: Connection| match node.with_timeout(PING_TIMEOUT).ping().and_then(|_| cluster_id(&node)) {
-            Ok(id) => expected.check(&node, id),
-            // The node check reports the failure if the node is ever needed.
-            Err(_) => Ok(()),
-        };
+    let compare = |node: Connection| identify(&node)?.map_or(Ok(()), |id| expected.check(&node, id));
     thread::scope(|scope| {
         let threads = Vec::from_iter(connection.nodes().map(|node| scope.spawn(move || compare(node))));
         threads.into_iter().try_for_each(|thread| thread.join().expect("BUG: a cluster check panicked"))
@@ -56,6 +54,29 @@ pub(super) fn restrict(connection: Connection) -> Result<Connection> {
     Ok(connection.with_node_check(Arc::new(move |node| {
         expected.check(node, cluster_id(node)?).map_err(RequestError::Unreachable)
     })))
+}
+
+/// Returns a node's cluster id, or prints a note and returns `None` if the node is unavailable for now.
+fn identify(node: &Connection) -> Result<Option<u64>> {
+    let (version, failure) = match node.with_timeout(PING_TIMEOUT).ping() {
+        Ok(version) => match cluster_id(node) {
+            Ok(id) => return Ok(Some(id)),
+            Err(failure) => (version, failure),
+        },
+        Err(failure) => (None, failure),
+    };
+    let (target, url) = (node.target(), node.target().address.url());
+    let reason = match &failure {
+        RequestError::Rejected { status, message, .. } => summary(*status, message),
+        _ if failure.is_permanent() => return Err(explain_unreachable(target, &failure)),
+        _ => failure.to_string(),
+    };
+    if failure.is_permanent() {
+        let explanation = explain_refusal(target, version.as_deref(), &failure);
+        return Err(explanation.unwrap_or_else(|| format!("{url} refused the request: {reason}")));
+    }
+    errln!("note: {url} is unreachable, so its cluster was not checked: {reason}");
+    Ok(None)
 }
 
 fn cluster_id(node: &Connection) -> std::result::Result<u64, RequestError> {

@@ -19,8 +19,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tidemark_cli::outln;
 use tidemark_cli::server::RestoreArgs;
+use tidemark_cli::{errln, outln};
 use tidemark_engine::model::{NodeId, ShardId};
 use tidemark_meta::directory_kind::is_backup;
 use tidemark_meta::{BackupPoint, ClusterMeta, ShardGroupInfo};
@@ -45,6 +45,10 @@ use crate::storage::Access;
 /// How long to wait for all nodes to apply the earlier deletes.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a restore with several addresses waits for unreachable nodes, and how often it asks.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
+const UNREACHABLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Restores from a repository, or from backups in InfluxDB's formats. Returns whether everything was
 /// restored.
@@ -293,7 +297,7 @@ impl<'a> Restore<'a> {
 /// Waits until the reachable replicas have all earlier writes and deletes, which would otherwise be applied
 /// to the restored points.
 fn wait_for_replicas(target: &AdminClient) -> Result<(ClusterMeta, BackupPoint)> {
-    let (point, started) = (target.backup_point()?, Instant::now());
+    let (point, started) = (wait_for_nodes(target)?, Instant::now());
     loop {
         let meta = target.metadata()?;
         let mut remaining = meta.pending_deletes.iter().flat_map(|delete| &delete.remaining);
@@ -302,6 +306,22 @@ fn wait_for_replicas(target: &AdminClient) -> Result<(ClusterMeta, BackupPoint)>
         }
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns a backup point. With several addresses, first gives unreachable nodes time to return, because the
+/// restore may just have left a node that has only paused.
+fn wait_for_nodes(target: &AdminClient) -> Result<BackupPoint> {
+    let (mut point, started) = (target.backup_point()?, Instant::now());
+    if target.connection.node_count() > 1
+        && let Some(node) = point.unreachable.first()
+    {
+        errln!("note: node {node} is unreachable; waiting up to {} s", UNREACHABLE_TIMEOUT.as_secs());
+        while !point.unreachable.is_empty() && started.elapsed() < UNREACHABLE_TIMEOUT {
+            std::thread::sleep(UNREACHABLE_POLL_INTERVAL);
+            point = target.backup_point()?;
+        }
+    }
+    Ok(point)
 }
 
 /// Returns why a shard group cannot be restored on all of its replicas now.
