@@ -134,7 +134,7 @@ class Node:
         for statement, result in zip(statements, results, strict=False):
             if "error" in result:
                 raise Violation(f"{self.name}: {statement}: {result['error']}")
-            if "messages" in result:
+            if any("has one replica" not in it["text"] for it in result.get("messages", [])):
                 raise NotYet(f"{self.name}: {statement}: {result['messages']}")
         return [
             [
