@@ -6,8 +6,11 @@
 
 use tidemark_engine::model::{NodeId, ShardGroupId, ShardId, TimeRange, Version};
 
-use super::data::{ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, ShardOwner, SubscriptionMode};
+use super::data::{
+    ContinuousQueryRun, DeleteTarget, NodeInfo, Privilege, ShardInfo, ShardOwner, SubscriptionMode,
+};
 use super::loss::LossCause;
+use super::topology::OPERATIONS_LEVEL;
 
 /// The options of a new retention policy. Omitted options get their defaults.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -299,6 +302,39 @@ pub enum Command {
     RecordBackup {
         now: i64,
     },
+    /// An empty `zone` removes the node's zone.
+    SetZone {
+        node: NodeId,
+        zone: String,
+    },
+    PauseRebalancing {
+        is_paused: bool,
+    },
+    /// Replaces the owners of shards. Skips each change that is outdated.
+    ChangeOwners {
+        changes: Vec<OwnerChange>,
+    },
+}
+
+impl Command {
+    /// Returns the feature level that the cluster must have before this command is logged.
+    pub(crate) fn feature_level(&self) -> u32 {
+        match self {
+            Self::SetZone { .. } | Self::PauseRebalancing { .. } | Self::ChangeOwners { .. } => {
+                OPERATIONS_LEVEL
+            }
+            _ => 0,
+        }
+    }
+}
+
+/// The new owners of one shard.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnerChange {
+    pub group: ShardGroupId,
+    /// The shard as the proposer saw it. The change is outdated if it differs.
+    pub before: ShardInfo,
+    pub owners: Vec<ShardOwner>,
 }
 
 /// The object that [`Command::Drop`] drops.

@@ -7,9 +7,10 @@ use tidemark_engine::model::{
 };
 
 use crate::loss::Losses;
+use crate::topology::Topology;
 
 /// The highest feature level that this release supports. Release 7031218 has level 0.
-pub const FEATURE_LEVEL: u32 = 1;
+pub const FEATURE_LEVEL: u32 = 2;
 
 /// The metadata that Raft replicates. Cloning is cheap because databases are shared until they change.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -39,6 +40,7 @@ pub struct ClusterMeta {
     pub removals: Arc<Vec<Removal>>,
     /// When the last complete backup ended, in nanoseconds, or 0 if there was none. It never decreases.
     pub last_backup: i64,
+    pub topology: Topology,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.

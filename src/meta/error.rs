@@ -40,6 +40,8 @@ pub enum MetaError {
         supported: u32,
         required: u32,
     },
+    /// The command needs a feature level that the cluster has not reached.
+    UpgradeIncomplete,
     /// The command was prepared from metadata that has changed since.
     Conflict,
     /// The meta store could not commit the command. Contains the reason.
@@ -87,6 +89,9 @@ impl fmt::Display for MetaError {
                 "the cluster uses feature level {required}, but this node's release supports only level \
                  {supported}; upgrade the node"
             ),
+            Self::UpgradeIncomplete => {
+                f.write_str("some nodes run a release that does not support this; upgrade them first")
+            }
             Self::Conflict => f.write_str("the cluster metadata changed concurrently; try again"),
             Self::Unavailable(reason) => write!(f, "meta store unavailable: {reason}"),
         }

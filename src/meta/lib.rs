@@ -12,6 +12,7 @@
 pub mod admin;
 pub mod apply;
 mod backup_point;
+mod changes;
 pub mod codec;
 mod command;
 pub mod data;
@@ -22,15 +23,17 @@ mod loss;
 pub mod raft;
 mod shard_group;
 pub mod store;
+mod topology;
 mod view;
 
 pub use self::raft::{
     Leader, MetaStore, MetaUpdate, NoTransport, ProposalResult, RaftRpc, RaftStatus, RaftTransport,
 };
 pub use backup_point::BackupPoint;
+pub use changes::GroupChange;
 pub use command::{
-    Command, DataDirectory, DropTarget, GroupPlan, NewOwner, Outcome, Registration, RetentionPolicyChange,
-    RetentionPolicySpec, RunProgress, ShardMove,
+    Command, DataDirectory, DropTarget, GroupPlan, NewOwner, Outcome, OwnerChange, Registration,
+    RetentionPolicyChange, RetentionPolicySpec, RunProgress, ShardMove,
 };
 pub use data::{
     ClusterMeta, ContinuousQueryInfo, ContinuousQueryRun, DatabaseInfo, DeleteTarget, FEATURE_LEVEL,
@@ -40,4 +43,5 @@ pub use data::{
 pub use error::MetaError;
 pub use loss::{LossCause, LossReport, Losses, LostShard};
 pub use store::StartMode;
+pub use topology::{OPERATIONS_LEVEL, Topology};
 pub use view::View;

@@ -3,14 +3,35 @@
 use super::Store;
 use crate::disk::Disk;
 use crate::error::Result;
-use crate::model::{ShardRef, series_key};
+use crate::model::{ShardId, ShardRef, series_key};
 use crate::stats::{ShardStats, ShardsStats};
 use crate::task::YieldBudget;
 
 /// Approximate cost of hashing and recording one measurement name.
 const NAME_COST_NS: u64 = 100;
 
+/// Approximate cost of adding up the sizes of one shard.
+const SIZE_COST_NS: u64 = 100;
+
+/// About how much smaller rows are in a TSM file than in the cache.
+const COMPRESSION_RATIO: u64 = 8;
+
 impl<D: Disk> Store<D> {
+    /// Estimates the bytes that each shard will have on disk once its cache is flushed. Reads no files.
+    pub async fn shard_sizes(&self) -> Vec<(ShardId, u64)> {
+        let ids: Vec<ShardId> = self.0.shards.borrow().keys().copied().collect();
+        let (yield_budget, mut sizes) = (YieldBudget::new(), Vec::with_capacity(ids.len()));
+        for id in ids {
+            if let Some(shard) = self.0.shards.borrow().get(&id) {
+                let files =
+                    shard.loaded_files().map(|set| set.files.iter().map(|file| file.entry.bytes).sum());
+                sizes.push((id, files.unwrap_or(0) + shard.cache_size().row_bytes / COMPRESSION_RATIO));
+            }
+            yield_budget.consume(SIZE_COST_NS).await;
+        }
+        sizes
+    }
+
     /// Returns statistics for `shards`, skipping dropped ones. Opens their files.
     pub async fn shard_stats(&self, shards: &[ShardRef]) -> Result<ShardsStats> {
         let inner = &*self.0;

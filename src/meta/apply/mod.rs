@@ -7,6 +7,7 @@ mod abandon;
 mod access;
 mod losses;
 mod membership;
+mod owner_changes;
 pub mod owners;
 pub(crate) mod placement;
 pub mod rebalance;
@@ -130,6 +131,16 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
         Command::ReassignEmptyShard { shard, epoch, to } => Ok(owners::reassign(meta, *shard, *epoch, *to)),
         Command::MoveShards { moves } => Ok(rebalance::move_shards(meta, moves)),
         Command::FinishMoves { owners } => Ok(rebalance::finish_moves(meta, owners)),
+        Command::ChangeOwners { changes } => Ok(owner_changes::change_owners(meta, changes)),
+        Command::SetZone { node, zone } => {
+            meta.node(*node).ok_or(MetaError::NodeNotFound)?;
+            meta.topology.set_zone(*node, zone);
+            Ok(Outcome::default())
+        }
+        Command::PauseRebalancing { is_paused } => {
+            meta.topology.is_rebalancing_paused = *is_paused;
+            Ok(Outcome::default())
+        }
         Command::DeleteShardGroup { id, now } => Ok(delete_shard_group(meta, *id, *now)),
         Command::DropShard { id, now } => Ok(drop_shard(meta, *id, *now)),
         Command::PruneShardGroups { before } => {

@@ -10,6 +10,7 @@ use tidemark_engine::{binary_enum, binary_struct};
 use crate::command::{DropTarget, RunProgress};
 use crate::data::{ClusterMeta, ContinuousQueryRun, Removal};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
+use crate::topology::Topology;
 
 pub(super) struct Additions {
     feature_level: u32,
@@ -22,25 +23,38 @@ pub(super) struct Additions {
     /// The `replica_ranges` of each continuous query run, in order.
     replica_ranges: Vec<Vec<(TimeRange, Version)>>,
     last_backup: i64,
-    creation_times: CreationTimes,
+    tail: Tail,
 }
 
-/// The `created_at` of each continuous query, in order. The list ends the metadata, and is omitted if no
-/// query has one.
-struct CreationTimes(Vec<Option<i64>>);
+/// The end of the metadata. Trailing fields are omitted while they have their defaults, so that nodes with a
+/// lower feature level can read it.
+struct Tail {
+    /// The `created_at` of each continuous query, in order.
+    creation_times: Vec<Option<i64>>,
+    topology: Topology,
+}
 
-impl BinaryCodec for CreationTimes {
+impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        if self.0.iter().any(Option::is_some) {
-            self.0.put(out);
+        let has_topology = self.topology != Topology::default();
+        if has_topology || self.creation_times.iter().any(Option::is_some) {
+            self.creation_times.put(out);
+        }
+        if has_topology {
+            self.topology.put(out);
         }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(Self(if bytes.is_empty() { Vec::new() } else { BinaryCodec::take(bytes)? }))
+        Ok(Self { creation_times: take_if_present(bytes)?, topology: take_if_present(bytes)? })
     }
 }
 
+fn take_if_present<T: BinaryCodec + Default>(bytes: &mut &[u8]) -> Result<T, Malformed> {
+    if bytes.is_empty() { Ok(T::default()) } else { T::take(bytes) }
+}
+
+binary_struct!(Topology { zones, decommissioning, is_rebalancing_paused });
 binary_struct!(Additions {
     feature_level,
     members,
@@ -49,7 +63,7 @@ binary_struct!(Additions {
     removals,
     replica_ranges,
     last_backup,
-    creation_times
+    tail
 });
 binary_struct!(Removal { database, retention_policy, measurement, time, version, last_shard });
 binary_struct!(Losses { reports, unlisted_shards, last_id });
@@ -127,13 +141,16 @@ impl Additions {
             removals: Arc::clone(&meta.removals),
             replica_ranges: meta.continuous_query_runs.iter().map(|run| run.replica_ranges.clone()).collect(),
             last_backup: meta.last_backup,
-            creation_times: CreationTimes(queries.map(|query| query.created_at).collect()),
+            tail: Tail {
+                creation_times: queries.map(|query| query.created_at).collect(),
+                topology: meta.topology.clone(),
+            },
         }
     }
 
     pub(super) fn add_to(self, mut meta: ClusterMeta) -> ClusterMeta {
         (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
-        meta.last_backup = self.last_backup;
+        (meta.last_backup, meta.topology) = (self.last_backup, self.tail.topology);
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             ((info.incarnation, info.feature_level), info.superseded) = added;
         }
@@ -141,7 +158,7 @@ impl Additions {
             run.replica_ranges = ranges;
         }
         let queries = meta.databases.iter_mut().flat_map(|it| &mut Arc::make_mut(it).continuous_queries);
-        for (query, created_at) in queries.zip(self.creation_times.0) {
+        for (query, created_at) in queries.zip(self.tail.creation_times) {
             query.created_at = created_at;
         }
         let last_deletes: BTreeMap<ShardGroupId, Version> = self.last_deletes.into_iter().collect();

@@ -138,13 +138,15 @@ format_3_struct!(ClusterMeta {
     feature_level,
     losses,
     removals,
-    last_backup
+    last_backup,
+    topology
 });
 format_3_struct!(MemberInfo { node, token, member, version; incarnation, superseded, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });
 binary_enum!(DataDirectory { 0 => Present, 1 => Missing, 2 => Abandoned });
 binary_struct!(GroupPlan { basis, time, shards, type_authority });
 binary_struct!(NewOwner { shard, epoch, node, slot });
+binary_struct!(OwnerChange { group, before, owners });
 binary_struct!(ShardMove { group, shard, from, to });
 
 /// Implements the encoding of `Command` from a table of command numbers. A number must never be reused.
@@ -234,6 +236,9 @@ binary_command! {
     62 => RecordBackup { now },
     63 => CreateContinuousQueryAt { database, name, query, now },
     64 => AbandonNode { id, accepted_index, successors, version, now },
+    65 => SetZone { node, zone },
+    66 => PauseRebalancing { is_paused },
+    67 => ChangeOwners { changes },
 }
 
 #[cfg(test)]

@@ -292,6 +292,10 @@ impl MetaStore {
     /// Proposes a command through the current leader and waits until this node has applied it. A command
     /// that places shards is planned here, and logged with its result.
     pub async fn propose(&self, command: Command) -> ProposalResult {
+        if command.feature_level() > self.current().feature_level {
+            let error = MetaError::UpgradeIncomplete;
+            return ProposalResult { outcome: Err(error.clone()), ..ProposalResult::unavailable(error) };
+        }
         for _ in 0..=REPLANS_MAX {
             let groups_ahead = Rc::strong_count(&self.shared.placements) as u64 - 1;
             let Some(planned) = placement::plan(&self.current(), &command, groups_ahead) else {

@@ -1,0 +1,37 @@
+//! Applies [`Command::ChangeOwners`](crate::Command::ChangeOwners).
+
+use tidemark_engine::model::NodeId;
+
+use super::access::live_group_mut;
+use crate::command::{Outcome, OwnerChange};
+use crate::data::{ClusterMeta, OwnerState, ShardOwner};
+use crate::shard_group;
+
+pub(super) fn change_owners(meta: &mut ClusterMeta, changes: &[OwnerChange]) -> Outcome {
+    let (epoch, nodes) = (meta.index, meta.placement_nodes());
+    for change in changes.iter().filter(|change| is_valid(change, &nodes)) {
+        let Some(group) = live_group_mut(meta, |group| group.id == change.group) else { continue };
+        let Some(shard) = group.shards.iter_mut().find(|shard| **shard == change.before) else { continue };
+        (shard.owners, shard.epoch) = (change.owners.clone(), epoch);
+        shard.owners.sort_by_key(|owner| owner.node);
+        if !group.shards.iter().any(|shard| shard.has_replica_on(group.type_authority))
+            && let Some(next) = shard_group::choose_type_authority(group.id, &group.shards, &[])
+        {
+            group.type_authority = next;
+        }
+    }
+    Outcome::default()
+}
+
+/// A new owner must start as joining, on one of `nodes`. A serving owner must first become leaving, and the
+/// shard must keep an owner that serves.
+fn is_valid(OwnerChange { before, owners, .. }: &OwnerChange, nodes: &[NodeId]) -> bool {
+    let is_allowed = |owner: &ShardOwner| match before.owner(owner.node) {
+        Some(old) => old.slot == owner.slot,
+        None => owner.state == OwnerState::Joining && nodes.contains(&owner.node),
+    };
+    let has = |state| owners.iter().any(|owner| owner.state == state);
+    owners.iter().all(is_allowed)
+        && before.serving_replicas().all(|node| owners.iter().any(|owner| owner.node == node))
+        && (has(OwnerState::Serving) || has(OwnerState::Leaving) && has(OwnerState::Joining))
+}
