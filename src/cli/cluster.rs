@@ -17,6 +17,15 @@ pub struct ClusterArgs {
 }
 
 #[derive(Debug, PartialEq, Args)]
+pub struct RebalanceArgs {
+    /// `pause` or `resume`.
+    #[arg(value_parser = ["pause", "resume"])]
+    pub action: String,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+}
+
+#[derive(Debug, PartialEq, Args)]
 pub struct NodeArgs {
     /// The id, host name or address of the node, as `cluster status` lists it.
     pub node: String,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
 
 pub use crate::backup::{BackupArgs, ListArgs, PruneArgs, RestoreArgs, VerifyArgs};
-pub use crate::cluster::{ClusterArgs, NodeArgs, RemoveArgs};
+pub use crate::cluster::{ClusterArgs, NodeArgs, RebalanceArgs, RemoveArgs};
 use crate::go_flags::{self, Stop, redact};
 use crate::help::Page;
 
@@ -44,6 +44,12 @@ pub enum Command {
     /// shards. Otherwise it is 2, or 1 if the command fails. Check and stop one node at a time.
     #[command(name = "cluster can-stop")]
     ClusterCanStop(NodeArgs),
+    /// Pause or resume the moves that balance the nodes.
+    ///
+    /// A pause cancels the moves that are still copying, and lasts across restarts. Repairs and
+    /// decommissioning continue.
+    #[command(name = "cluster rebalance")]
+    ClusterRebalance(RebalanceArgs),
     /// Remove a stopped or dead node from the cluster for good.
     ///
     /// If that would lose data, it lists the shards and exits with code 2, unless `-force` is given. The exit

@@ -6,6 +6,7 @@
 //! | [`meta`] | Connects the metadata store to the network | `rpc` |
 //! | [`replication`] | Applies remote writes and tracks each replica's progress | `rpc` |
 //! | [`repair`] | Copies shard files between replicas | `rpc`, `replication` |
+//! | [`placement`] | Chooses the owners of shards | `rpc` |
 //! | [`handoff`] | Stores and replays the writes that a replica missed | `rpc`, `replication`, `repair` |
 //! | [`admin`] | Implements the operator's commands | `rpc` |
 //! | [`health`] | Derives health checks, metrics and log events from the cluster's state | |
@@ -17,6 +18,7 @@ pub(crate) mod admin;
 pub(crate) mod handoff;
 pub(crate) mod health;
 pub(crate) mod meta;
+pub(crate) mod placement;
 pub(crate) mod repair;
 pub mod replication;
 pub(crate) mod rpc;

@@ -91,6 +91,11 @@ impl Config {
     }
 
     fn check_nodes(&self, errors: &mut Errors) {
+        let zone = &self.nodes.zone;
+        errors.require(
+            zone.len() <= 64 && zone.chars().all(|it| it.is_alphanumeric() || "-_./:".contains(it)),
+            "nodes.zone must have at most 64 bytes, and only letters, digits and the characters - _ . / :",
+        );
         errors.require(
             matches!(self.nodes.shared_secret.len(), 0 | SHARED_SECRET_BYTES_MIN..),
             "nodes.shared-secret must have at least 32 bytes, or it can be guessed",

@@ -66,6 +66,7 @@ section! {
 section! {
     /// Authentication between nodes.
     Nodes {
+        zone: String,
         shared_secret: String, accepted_secret: String, certificate: PathBuf, private_key: PathBuf,
         ca: PathBuf,
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tidemark_engine::Error;
 use tidemark_engine::index::fields::FieldDefinition;
 use tidemark_engine::model::replica_state::WatermarkAdvance;
-use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardRef, TimeRange, Version};
+use tidemark_engine::model::{DatabaseId, NodeId, ShardGroupId, ShardId, ShardRef, TimeRange, Version};
 use tidemark_engine::scan::request::{SchemaQuery, SchemaQueryReply};
 use tidemark_engine::stats::ShardsStats;
 use tidemark_engine::store::{DeleteRequest, ForeignEntry, ShardWrite, WriteOutcome};
@@ -117,6 +117,8 @@ pub enum CoreRequest {
     },
     /// Returns statistics for these shards of the core.
     ShardStats(Vec<ShardRef>),
+    /// Returns the estimated bytes of each shard of the core.
+    ShardSizes,
     /// Imports or exports shard files.
     File(FileRequest),
 }
@@ -273,6 +275,7 @@ pub enum CoreReply {
     History(Box<NodeHistory>),
     Rejects(Result<Vec<Reject>, Error>),
     Shards(Result<ShardsStats, Error>),
+    ShardSizes(Vec<(ShardId, u64)>),
     File(Result<Vec<u8>, Error>),
 }
 
@@ -281,7 +284,7 @@ impl CoreRequest {
     pub(crate) fn priority(&self) -> Priority {
         match self {
             Self::Write { .. } => Priority::Ingest,
-            Self::SchemaQuery(_) | Self::ShardStats(_) => Priority::Query,
+            Self::SchemaQuery(_) | Self::ShardStats(_) | Self::ShardSizes => Priority::Query,
             Self::DropShards(_) | Self::File(_) => Priority::Background,
             Self::Delete(_) => Priority::Ingest,
             Self::RegisterFields { .. }

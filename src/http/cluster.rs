@@ -4,6 +4,8 @@ use std::rc::Rc;
 
 use http::{Method, Response};
 use serde::Serialize;
+use tidemark_meta::admin::Rebalancing;
+use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::ResponseBody;
 
 use super::origin::is_cross_site;
@@ -18,6 +20,20 @@ type Result<T = Response<ResponseBody>> = std::result::Result<T, ApiError>;
 impl Http {
     pub(crate) async fn cluster_status(self: &Rc<Self>, head: &Head) -> Result {
         json(&status::status(&self.overview(head).await?).await)
+    }
+
+    pub(crate) async fn rebalance(self: &Rc<Self>, head: &Head) -> Result {
+        self.authorize_cluster_command(head).await?;
+        let is_paused = match head.parameters.get("action") {
+            "pause" => true,
+            "resume" => false,
+            other => return Err(ApiError::bad_request(format!("action must be pause or resume: {other:?}"))),
+        };
+        self.cores.propose(Command::PauseRebalancing { is_paused }).await.map_err(|error| match error {
+            MetaError::Unavailable(_) => ApiError::overload(error.to_string()),
+            error => ApiError::new(409, error.to_string()),
+        })?;
+        json(&Rebalancing { paused: is_paused })
     }
 
     pub(crate) async fn can_stop(self: &Rc<Self>, head: &Head) -> Result {
@@ -54,12 +70,17 @@ impl Http {
         json(&removal)
     }
 
-    async fn overview(self: &Rc<Self>, head: &Head) -> Result<Overview> {
+    async fn authorize_cluster_command(self: &Rc<Self>, head: &Head) -> Result<()> {
         if is_cross_site(&head.parts.method, &head.parts.headers) {
             return Err(ApiError::forbidden("cross-site requests to /cluster are not allowed"));
         }
         self.refuse_if_fenced()?;
         self.authorize_admin(head).await?;
+        Ok(())
+    }
+
+    async fn overview(self: &Rc<Self>, head: &Head) -> Result<Overview> {
+        self.authorize_cluster_command(head).await?;
         Ok(Overview::collect(&self.cores, self.executor.nodes().map(|nodes| &**nodes)).await)
     }
 }

@@ -38,6 +38,7 @@ enum Route {
     PrometheusRead,
     Transfer,
     ClusterStatus,
+    Rebalance,
     CanStop,
     RemoveNode,
     FluxUnsupported,
@@ -47,7 +48,7 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 30] = [
+const ROUTES: [(&str, &[Method], Route); 31] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -73,6 +74,7 @@ const ROUTES: [(&str, &[Method], Route); 30] = [
     ("/ready", &[Method::GET, Method::HEAD], Route::Ready),
     ("/metrics", &[Method::GET], Route::Metrics),
     ("/cluster/status", &[Method::GET], Route::ClusterStatus),
+    ("/cluster/rebalance", &[Method::POST], Route::Rebalance),
     ("/cluster/can-stop", &[Method::GET], Route::CanStop),
     ("/cluster/remove", &[Method::GET, Method::POST], Route::RemoveNode),
     ("/debug/vars", &[Method::GET], Route::DebugVars),
@@ -230,6 +232,7 @@ impl Http {
             Route::ConsoleApi => self.console_api(head, body).await,
             Route::Transfer => self.transfer(head, body).await,
             Route::ClusterStatus => self.cluster_status(head).await,
+            Route::Rebalance => self.rebalance(head).await,
             Route::CanStop => self.can_stop(head).await,
             Route::RemoveNode => self.remove_node(head).await,
             Route::FluxUnsupported => Err(ApiError::forbidden(

@@ -23,6 +23,13 @@ pub struct Status {
     pub copies: Vec<RunningCopy>,
     pub single_replica_policies: Vec<Policy>,
     pub loss_reports: u64,
+    #[serde(default)]
+    pub rebalancing_paused: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Rebalancing {
+    pub paused: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,6 +42,7 @@ pub struct Node {
     /// Any of `data`, `meta`, `voter` and `leader`.
     pub roles: Vec<String>,
     pub version: String,
+    pub zone: Option<String>,
     pub shards: u64,
     /// The sizes are unknown if the node is unreachable.
     pub used_bytes: Option<u64>,

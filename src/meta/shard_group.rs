@@ -4,6 +4,7 @@ use hashbrown::HashMap;
 use tidemark_engine::model::{NodeId, ShardGroupId, TIME_MAX};
 
 use super::data::{OwnerState, ShardInfo, ShardOwner};
+use super::topology::Topology;
 
 const HOUR: i64 = 3_600 * 1_000_000_000;
 const DAY: i64 = 24 * HOUR;
@@ -70,6 +71,38 @@ pub(crate) fn place_shards(nodes: &[NodeId], replica_n: u32, shards_per_node: u3
             owners
         })
         .collect()
+}
+
+/// Replaces `placement` with one that spreads the replicas of each shard over as many zones as possible. It
+/// adds shards if the nodes of a large zone would otherwise get none.
+pub(crate) fn place_in_zones(
+    placement: &[Vec<NodeId>],
+    nodes: &[NodeId],
+    topology: &Topology,
+) -> Vec<Vec<NodeId>> {
+    let in_zone =
+        |node, others: &[NodeId]| others.iter().filter(|it| topology.share_zone(node, **it)).count();
+    let shards = nodes.iter().map(|node| in_zone(*node, nodes)).fold(placement.len(), usize::max);
+    // The nodes that have waited longest for a replica come first. It starts with one node of each zone.
+    let mut queue =
+        Vec::from_iter(nodes.iter().enumerate().map(|(at, it)| (in_zone(*it, &nodes[..at]), *it)));
+    queue.sort_unstable();
+    let mut queue = Vec::from_iter(queue.into_iter().map(|(_, node)| (node, 0)));
+    let mut place = |replicas| {
+        let mut owners = Vec::new();
+        for _ in 0..replicas {
+            let free = (0..queue.len()).filter(|at| !owners.contains(&queue[*at].0));
+            let Some(at) = free.min_by_key(|at| (in_zone(queue[*at].0, &owners), queue[*at].1)) else {
+                break;
+            };
+            let (node, count) = queue.remove(at);
+            owners.push(node);
+            queue.push((node, count + 1));
+        }
+        owners.sort_unstable();
+        owners
+    };
+    placement.iter().cycle().take(shards).map(|owners| place(owners.len())).collect()
 }
 
 /// Assigns a slot to each replica of a new group. A slot is the replica's placement index on its node: modulo

@@ -14,6 +14,7 @@ use tidemark_runtime::{LocalFuture, Priority, Runtime};
 
 use crate::cluster::meta::raft_transport::MetaService;
 use crate::cluster::meta::{apply_barrier, clock_sync, membership};
+use crate::cluster::placement::usage;
 use crate::cluster::repair::{backup_source, shard_files};
 use crate::cluster::replication::remote_write::ReplicaService;
 use crate::cluster::replication::{field_types, status};
@@ -119,6 +120,7 @@ impl RpcDispatcher {
             RpcMethod::KnownFields => field_types::serve_known_fields(&data()?.cores, &body).await,
             RpcMethod::ReplicationStatus => status::serve(&data()?.cores, from, &body).await,
             RpcMethod::NodeReport => admin::report::serve(&data()?.cores).await,
+            RpcMethod::DiskUsage => usage::serve(&data()?.cores).await,
             RpcMethod::ShardFiles => shard_files::serve(&data()?.cores, &body).await,
             RpcMethod::ImportFiles => backup_source::serve(&data()?.cores, &body).await,
 

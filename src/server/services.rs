@@ -21,8 +21,8 @@ use crate::auth::credentials::Credentials;
 use crate::cluster::admin::single_replica;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
 use crate::cluster::meta::membership;
-use crate::cluster::repair::{placement, reconcile};
-use crate::cluster::{Nodes, Peers};
+use crate::cluster::repair::{self, reconcile};
+use crate::cluster::{Nodes, Peers, placement};
 use crate::cores::Cores;
 use crate::http::HttpDependencies;
 use crate::service::continuous_query::{self, Request};
@@ -219,9 +219,12 @@ pub async fn attach_to_cluster<D: Disk>(
         streams: Streams::new(cores.runtime().random()),
     });
     if let Some(meta) = meta {
-        let backend = backend.clone();
-        let unreachable = move || backend.unreachable_nodes();
-        let placement = placement::run(cores.clone(), Rc::clone(&nodes), meta.clone(), unreachable);
+        cores
+            .runtime()
+            .spawn(Priority::Control, repair::placement::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
+        let zone = placement::publish_zone(cores.clone(), config.nodes.zone.clone());
+        cores.runtime().spawn(Priority::Control, zone);
+        let placement = placement::run(cores.clone(), Rc::clone(&nodes), meta.clone());
         cores.runtime().spawn(Priority::Control, placement);
         cores.runtime().spawn(Priority::Control, cores.clone().maintain_lease(meta.clone()));
         cores

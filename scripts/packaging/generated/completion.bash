@@ -7,7 +7,7 @@ _tidemark_words() {
     case $1 in
         'tidemarkd') echo 'run config cluster backup restore inspect import-influxdb export-influxdb version help' ;;
         'tidemarkd flags') echo '-help' ;;
-        'tidemarkd cluster') echo 'status can-stop remove' ;;
+        'tidemarkd cluster') echo 'status can-stop rebalance remove' ;;
         'tidemarkd cluster flags') echo '-help' ;;
         'tidemarkd run') ;;
         'tidemarkd run -config') ;;
@@ -31,6 +31,11 @@ _tidemark_words() {
         'tidemarkd cluster can-stop -username') ;;
         'tidemarkd cluster can-stop -password') ;;
         'tidemarkd cluster can-stop flags') echo '-host -username -password -unsafeSsl -json -help' ;;
+        'tidemarkd cluster rebalance') ;;
+        'tidemarkd cluster rebalance -host') ;;
+        'tidemarkd cluster rebalance -username') ;;
+        'tidemarkd cluster rebalance -password') ;;
+        'tidemarkd cluster rebalance flags') echo '-host -username -password -unsafeSsl -json -help' ;;
         'tidemarkd cluster remove') ;;
         'tidemarkd cluster remove -host') ;;
         'tidemarkd cluster remove -username') ;;

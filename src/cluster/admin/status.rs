@@ -46,6 +46,7 @@ pub(crate) async fn status(overview: &Overview) -> Status {
         copies: copies(overview),
         single_replica_policies: single_replica::policies(meta).collect(),
         loss_reports: meta.losses.count(),
+        rebalancing_paused: meta.topology.is_rebalancing_paused,
     }
 }
 
@@ -88,6 +89,7 @@ fn node(overview: &Overview, raft: &RaftStatus, info: &NodeInfo, shards: u64) ->
         state: state.to_owned(),
         roles: roles.into_iter().filter(|(_, has_role)| *has_role).map(|(role, _)| role.to_owned()).collect(),
         version: overview.meta.member(info.id).map(|member| member.version.clone()).unwrap_or_default(),
+        zone: overview.meta.topology.zone(info.id).map(str::to_owned),
         shards,
         used_bytes: report.map(|report| report.used_bytes),
         free_bytes: report.and_then(|report| report.free_bytes),

@@ -12,10 +12,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use tidemark_engine::model::{NodeId, ShardGroupId, ShardId};
-use tidemark_meta::apply::owners::needs_owners;
-use tidemark_meta::apply::rebalance;
-use tidemark_meta::{ClusterMeta, Command, Leader, MetaStore};
+use tidemark_meta::{Command, Leader, MetaStore};
 
 use super::departure;
 use crate::cluster::Nodes;
@@ -25,22 +22,13 @@ use crate::cores::Cores;
 /// fail over to another replica.
 const QUERY_DRAIN_TIME: Duration = Duration::from_secs(60);
 
-/// A move that has not finished after this time no longer delays other moves.
-const MOVE_STALL_TIME: Duration = Duration::from_secs(300);
-
 /// Interval between the leader's placement checks. One check handles many shards.
 const PLACEMENT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs on core 0 until shutdown. `unreachable` returns the nodes that must not get new shards.
-pub(crate) async fn run(
-    cores: Cores,
-    nodes: Rc<dyn Nodes>,
-    meta_store: MetaStore,
-    unreachable: impl Fn() -> Vec<NodeId>,
-) {
+pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStore) {
     let runtime = cores.runtime().clone();
-    let (mut query_drain, mut move_stall) =
-        (DrainTracker::new(QUERY_DRAIN_TIME), DrainTracker::new(MOVE_STALL_TIME));
+    let mut query_drain = DrainTracker::new(QUERY_DRAIN_TIME);
     let mut last_check_ns = 0;
     loop {
         runtime.housekeeping_tick().await;
@@ -50,7 +38,6 @@ pub(crate) async fn run(
         }
         let applied_index = cores.cluster_progress().reachable_applied_index;
         let drained_index = query_drain.advance(applied_index, now_ns);
-        let stalled_index = move_stall.advance(applied_index, now_ns);
         if meta_store.leader() != Leader::Local
             || now_ns < last_check_ns + PLACEMENT_INTERVAL.as_nanos() as u64
         {
@@ -58,31 +45,10 @@ pub(crate) async fn run(
         }
         last_check_ns = now_ns;
         let removable = departure::removable_owners(&cores, &*nodes, &cluster_meta, drained_index).await;
-        if let Some(command) =
-            next_change(&cluster_meta, unreachable(), removable, stalled_index, runtime.wall_ns())
-        {
-            // If there is no quorum, the next check retries.
-            let _ = cores.propose(command).await;
+        if !removable.is_empty() {
+            let _ = cores.propose(Command::FinishMoves { owners: removable }).await;
         }
     }
-}
-
-/// Returns the leader's next change to shard ownership, if any.
-fn next_change(
-    meta: &ClusterMeta,
-    unreachable: Vec<NodeId>,
-    removable_owners: Vec<(ShardGroupId, ShardId, NodeId)>,
-    stalled_index: u64,
-    now: i64,
-) -> Option<Command> {
-    if !removable_owners.is_empty() {
-        return Some(Command::FinishMoves { owners: removable_owners });
-    }
-    if needs_owners(meta, &unreachable) {
-        return Some(Command::AddOwners { unreachable });
-    }
-    let moves = rebalance::plan_moves(meta, &unreachable, stalled_index, now);
-    (!moves.is_empty()).then_some(Command::MoveShards { moves })
 }
 
 /// Tracks how long all nodes have known each metadata index, to determine when operations that used older

@@ -53,10 +53,12 @@ pub enum RpcMethod {
     Core,
     /// Returns the state of the node, for the cluster commands.
     NodeReport,
+    /// Returns the sizes of the node's replicas, and its free disk space.
+    DiskUsage,
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 23] = [
+    pub(crate) const ALL: [Self; 24] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -80,6 +82,7 @@ impl RpcMethod {
         Self::Schema,
         Self::Core,
         Self::NodeReport,
+        Self::DiskUsage,
     ];
 
     pub fn number(self) -> u16 {
@@ -107,6 +110,7 @@ impl RpcMethod {
             Self::Schema => 0x202,
             Self::Core => 0x203,
             Self::NodeReport => 0x204,
+            Self::DiskUsage => 0x205,
         }
     }
 
@@ -132,6 +136,7 @@ impl RpcMethod {
             | Self::ReplicationStatus
             | Self::KnownFields
             | Self::NodeReport
+            | Self::DiskUsage
             | Self::Core => Priority::Control,
             Self::Write | Self::Delete | Self::ImportFiles => Priority::Ingest,
             Self::ShardFiles | Self::Scan | Self::Schema => Priority::Query,
@@ -154,6 +159,7 @@ impl RpcMethod {
                 | Self::Scan
                 | Self::Schema
                 | Self::NodeReport
+                | Self::DiskUsage
         )
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use tidemark_engine::model::{ShardGroupId, ShardId, TimeRange};
 
-use super::access::{data_nodes, policy_mut};
+use super::access::policy_mut;
 use super::owners;
 use crate::command::{Command, GroupPlan, Outcome};
 use crate::data::*;
@@ -41,11 +41,14 @@ pub(crate) fn plan(meta: &ClusterMeta, request: &Command, groups_ahead: u64) -> 
         let (start, end) =
             time.unwrap_or_else(|| shard_group::bounds(timestamp, policy.shard_group_duration));
         let shards_per_node = if shards_per_node == 0 { meta.cores_max() } else { shards_per_node };
-        let nodes = shard_group::candidate_nodes(&data_nodes(meta), unreachable, policy.replica_n);
-        let placement = shard_group::place_shards(&nodes, policy.replica_n, shards_per_node);
+        let nodes = shard_group::candidate_nodes(&meta.placement_nodes(), unreachable, policy.replica_n);
+        let mut placement = shard_group::place_shards(&nodes, policy.replica_n, shards_per_node);
+        if !meta.topology.zones.is_empty() {
+            placement = shard_group::place_in_zones(&placement, &nodes, &meta.topology);
+        }
         let shards = number_shards(shard_group::assign_slots(id, placement), 0, 0);
         Some(GroupPlan {
-            basis: (data_nodes(meta), policy.replica_n, policy.shard_group_duration),
+            basis: (meta.placement_nodes(), policy.replica_n, policy.shard_group_duration),
             time: TimeRange { start, end },
             type_authority: shard_group::choose_type_authority(id, &shards, unreachable)?,
             shards: shards.into_iter().map(|shard| shard.owners).collect(),
@@ -77,7 +80,7 @@ pub(super) fn place_shard_group(
     timestamp: i64,
     plan: Option<&GroupPlan>,
 ) -> Result<Outcome, MetaError> {
-    let (epoch, nodes) = (meta.index, data_nodes(meta));
+    let (epoch, nodes) = (meta.index, meta.placement_nodes());
     let (id, last_shard) = (ShardGroupId(meta.last_shard_group_id + 1), meta.last_shard_id);
     let policy = policy_mut(meta, database, retention_policy)?;
     if let Some(group) = policy.group_at(timestamp) {

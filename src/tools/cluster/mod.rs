@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tidemark_cli::outln;
-use tidemark_cli::server::{ClusterArgs, NodeArgs, RemoveArgs};
+use tidemark_cli::server::{ClusterArgs, NodeArgs, RebalanceArgs, RemoveArgs};
 use tidemark_meta::admin::{NodeRemoval, Status, StopCheck};
 use tidemark_shell::connection::{Connection, RequestError};
 
@@ -26,6 +26,12 @@ pub fn status(args: &ClusterArgs) -> Result<ExitCode> {
     let response = request(&open(args)?, "GET", "status", &[])?;
     let status: Status = show(args, &response, print::status)?;
     Ok(exit_code(status.problems.is_empty()))
+}
+
+pub fn rebalance(args: &RebalanceArgs) -> Result<ExitCode> {
+    let response = request(&open(&args.cluster)?, "POST", "rebalance", &[("action", &args.action)])?;
+    show(&args.cluster, &response, print::rebalancing)?;
+    Ok(ExitCode::SUCCESS)
 }
 
 pub fn can_stop(args: &NodeArgs) -> Result<ExitCode> {

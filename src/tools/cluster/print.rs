@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use tidemark_cli::outln;
-use tidemark_meta::admin::{Node, NodeRemoval, RunningCopy, Shard, ShardList, Status, StopCheck};
+use tidemark_meta::admin::{
+    Node, NodeRemoval, Rebalancing, RunningCopy, Shard, ShardList, Status, StopCheck,
+};
 
 use crate::common::table::print_table;
 use crate::common::units::{format_duration, format_size, format_time};
@@ -12,7 +14,8 @@ use crate::common::units::{format_duration, format_size, format_time};
 const STATUS_SHARDS_MAX: usize = 10;
 
 pub(super) fn status(status: &Status) {
-    let header = ["ID", "HTTP", "RPC", "STATE", "ROLES", "VERSION", "SHARDS", "USED", "FREE", "HINTS"];
+    let header =
+        ["ID", "HTTP", "RPC", "STATE", "ROLES", "VERSION", "ZONE", "SHARDS", "USED", "FREE", "HINTS"];
     table(header, status.nodes.iter().map(node_row));
     shards("unavailable shards", &status.unavailable, STATUS_SHARDS_MAX);
     shards("under-replicated shards", &status.under_replicated, STATUS_SHARDS_MAX);
@@ -27,6 +30,9 @@ pub(super) fn status(status: &Status) {
             policy.retention_policy,
             policy.database
         );
+    }
+    if status.rebalancing_paused {
+        outln!("note: rebalancing is paused");
     }
     if status.loss_reports > 0 {
         outln!("note: SHOW LOSS has {} reports", status.loss_reports);
@@ -58,6 +64,13 @@ pub(super) fn removal(removal: &NodeRemoval) {
     }
 }
 
+pub(super) fn rebalancing(state: &Rebalancing) {
+    match state.paused {
+        true => outln!("rebalancing is paused; repairs and decommissioning continue"),
+        false => outln!("rebalancing is enabled"),
+    }
+}
+
 fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
     print_table(&Vec::from_iter([header.map(str::to_owned)].into_iter().chain(rows)));
     outln!("");
@@ -74,7 +87,7 @@ fn shards(title: &str, list: &ShardList, rows_max: usize) {
     table(header, list.shards[..shown].iter().map(shard_row));
 }
 
-fn node_row(node: &Node) -> [String; 10] {
+fn node_row(node: &Node) -> [String; 11] {
     let size = |bytes: Option<u64>| bytes.map_or_else(|| "-".to_owned(), format_size);
     [
         node.id.to_string(),
@@ -83,6 +96,7 @@ fn node_row(node: &Node) -> [String; 10] {
         node.state.clone(),
         node.roles.join(","),
         node.version.clone(),
+        node.zone.as_deref().unwrap_or("-").to_owned(),
         node.shards.to_string(),
         size(node.used_bytes),
         size(node.free_bytes),

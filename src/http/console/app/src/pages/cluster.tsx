@@ -14,6 +14,7 @@ type Node = {
   state: string
   roles: string[]
   version: string
+  zone: string | null
   shards: number
   used_bytes: number | null
   free_bytes: number | null
@@ -39,6 +40,7 @@ type Status = {
   copies: Copy[]
   single_replica_policies: Policy[]
   loss_reports: number
+  rebalancing_paused: boolean
 }
 type Columns<T> = Record<string, (row: T) => string | number>
 
@@ -52,6 +54,7 @@ const NODE_COLUMNS: Columns<Node> = {
   RPC: node => node.rpc_address,
   Roles: node => node.roles.join(', '),
   Version: node => node.version,
+  Zone: node => node.zone ?? '–',
   Shards: node => formatCount(node.shards),
   Used: node => size(node.used_bytes),
   Free: node => size(node.free_bytes),
@@ -121,6 +124,7 @@ const Details = ({ status }: { status: Status }) => (
         Some shards may have lost writes. <code>SHOW LOSS</code> lists them.
       </p>
     )}
+    {status.rebalancing_paused && <p class="notice">Rebalancing is paused.</p>}
     <Table title="Nodes" columns={NODE_COLUMNS} rows={status.nodes} />
     <Shards title="Unavailable shards" list={status.unavailable} />
     <Shards title="Under-replicated shards" list={status.under_replicated} />
