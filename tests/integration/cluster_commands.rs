@@ -9,7 +9,7 @@ use crate::support::points::{execute, node_with, points, write};
 use crate::support::repository::{Run, find_files};
 use crate::support::{Node, wait_until};
 
-fn cluster(via: &Node, arguments: &str) -> Run {
+pub fn cluster(via: &Node, arguments: &str) -> Run {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tidemarkd"));
     Run::of(command.arg("cluster").args(arguments.split(' ')).arg(format!("-host={}", via.client().address)))
 }
@@ -24,7 +24,7 @@ fn wait_for_answer(via: &Node, arguments: &str, code: i32, text: &str) {
 }
 
 /// Writes 60 series, which reach every shard.
-fn write_series(node: &Node, database: &str) {
+pub fn write_series(node: &Node, database: &str) {
     let lines = Vec::from_iter((0..60).map(|host| format!("m,h={host} v=1 0")));
     write(node, database, &[&lines.join("\n")]);
 }

@@ -47,6 +47,7 @@ mod power;
 mod privileges;
 mod prometheus;
 mod query;
+mod rebalancing;
 mod redelivery;
 mod refused;
 mod rejects;
