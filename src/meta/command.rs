@@ -302,6 +302,24 @@ pub enum Command {
     RecordBackup {
         now: i64,
     },
+    /// Fails if no data node or no meta node would remain.
+    StartDecommission {
+        node: NodeId,
+    },
+    CancelDecommission {
+        node: NodeId,
+    },
+    /// Makes a node that is being decommissioned refuse writes and deletes. Fails if it has replicas.
+    DrainNode {
+        node: NodeId,
+    },
+    /// Removes a node that has reported that it is drained. Fails if the report is outdated, because the
+    /// drain that began at `drain_index` was canceled or another process than `incarnation` is registered.
+    FinishDecommission {
+        node: NodeId,
+        drain_index: u64,
+        incarnation: u64,
+    },
     /// An empty `zone` removes the node's zone.
     SetZone {
         node: NodeId,
@@ -323,6 +341,10 @@ impl Command {
             Self::SetZone { .. } | Self::PauseRebalancing { .. } | Self::ChangeOwners { .. } => {
                 OPERATIONS_LEVEL
             }
+            Self::StartDecommission { .. }
+            | Self::CancelDecommission { .. }
+            | Self::DrainNode { .. }
+            | Self::FinishDecommission { .. } => OPERATIONS_LEVEL,
             _ => 0,
         }
     }

@@ -33,6 +33,11 @@ pub enum MetaError {
         shards: usize,
         first_shard: ShardId,
     },
+    /// No node with this role would remain after a decommission.
+    LastNode {
+        node: NodeId,
+        role: &'static str,
+    },
     /// This node would be the last one, and has yet to apply a delete.
     DeletePending(NodeId),
     /// The node supports only a feature level below the cluster's.
@@ -79,7 +84,12 @@ impl fmt::Display for MetaError {
             Self::OnlyReplica { node, shards, first_shard: first } => write!(
                 f,
                 "node {node} has the only replica of {shards} shards, including shard {first}; list \
-                 them with SHOW SHARDS, and discard their data with DROP SHARD or `tidemarkd cluster remove`"
+                 them with SHOW SHARDS. Start the node and move them with `tidemarkd cluster decommission`, \
+                 or discard their data with DROP SHARD or `tidemarkd cluster remove`"
+            ),
+            Self::LastNode { node, role } => write!(
+                f,
+                "node {node} is the last {role} node that is not being decommissioned; add another one first"
             ),
             Self::DeletePending(node) => {
                 write!(f, "node {node} is still applying a delete that it missed; try again shortly")

@@ -14,6 +14,10 @@ pub struct Topology {
     /// The nodes that are being decommissioned, sorted by id.
     pub decommissioning: Vec<NodeId>,
     pub is_rebalancing_paused: bool,
+    /// The nodes in `decommissioning` that refuse writes, each with the metadata index at which that began.
+    pub draining: Vec<(NodeId, u64)>,
+    /// The most recent nodes whose decommission has finished, oldest first.
+    pub decommissioned: Vec<NodeInfo>,
 }
 
 impl Topology {
@@ -30,6 +34,15 @@ impl Topology {
         self.decommissioning.contains(&node)
     }
 
+    /// Returns the metadata index since which `node` has been draining.
+    pub fn drain_index(&self, node: NodeId) -> Option<u64> {
+        self.draining.iter().find(|(other, _)| *other == node).map(|(_, index)| *index)
+    }
+
+    pub fn was_decommissioned(&self, node: NodeId) -> bool {
+        self.decommissioned.iter().any(|other| other.id == node)
+    }
+
     pub(crate) fn set_zone(&mut self, node: NodeId, zone: &str) {
         self.zones.retain(|(other, _)| *other != node);
         self.zones.extend((!zone.is_empty()).then(|| (node, zone.to_owned())));
@@ -38,6 +51,11 @@ impl Topology {
 
     pub(crate) fn remove_node(&mut self, node: NodeId) {
         self.set_zone(node, "");
+        self.end_decommission(node);
+    }
+
+    pub(crate) fn end_decommission(&mut self, node: NodeId) {
+        self.draining.retain(|(other, _)| *other != node);
         self.decommissioning.retain(|other| *other != node);
     }
 }

@@ -5,6 +5,7 @@
 
 mod abandon;
 mod access;
+mod decommission;
 mod losses;
 mod membership;
 mod owner_changes;
@@ -107,6 +108,12 @@ fn dispatch(meta: &mut ClusterMeta, command: &Command) -> Result<Outcome, MetaEr
                 group.type_authority = next;
             }
             Ok(Outcome::default())
+        }
+        Command::StartDecommission { node } => decommission::start(meta, *node),
+        Command::CancelDecommission { node } => decommission::cancel(meta, *node),
+        Command::DrainNode { node } => decommission::drain(meta, *node),
+        Command::FinishDecommission { node, drain_index, incarnation } => {
+            decommission::finish(meta, *node, *drain_index, *incarnation)
         }
         Command::RemoveNode { id } => {
             // Earlier releases did not count a leaving owner, and their logs must replay as they ran.

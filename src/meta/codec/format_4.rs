@@ -54,7 +54,7 @@ fn take_if_present<T: BinaryCodec + Default>(bytes: &mut &[u8]) -> Result<T, Mal
     if bytes.is_empty() { Ok(T::default()) } else { T::take(bytes) }
 }
 
-binary_struct!(Topology { zones, decommissioning, is_rebalancing_paused });
+binary_struct!(Topology { zones, decommissioning, is_rebalancing_paused, draining, decommissioned });
 binary_struct!(Additions {
     feature_level,
     members,

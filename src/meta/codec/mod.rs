@@ -239,6 +239,10 @@ binary_command! {
     65 => SetZone { node, zone },
     66 => PauseRebalancing { is_paused },
     67 => ChangeOwners { changes },
+    70 => StartDecommission { node },
+    71 => CancelDecommission { node },
+    72 => DrainNode { node },
+    73 => FinishDecommission { node, drain_index, incarnation },
 }
 
 #[cfg(test)]
