@@ -593,7 +593,7 @@ impl<D: Disk> Driver<D> {
     }
 
     /// Transfers leadership to the most up-to-date voter. Returns `false` if there is no other voter.
-    pub(super) fn transfer_leadership(&mut self) -> bool {
+    fn transfer_leadership(&mut self) -> bool {
         let local = self.shared.member.get();
         let others = self.members.voters.iter().filter(|member| **member != local);
         let matched =

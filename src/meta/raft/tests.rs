@@ -502,6 +502,31 @@ fn leader_that_commits_its_own_demotion_steps_down() {
 }
 
 #[test]
+fn handover_of_the_only_vote_survives_a_crash() {
+    for seed in 0..40 {
+        let simulation = Simulation::new(seed);
+        let handle = simulation.clone();
+        simulation.block_on(async move {
+            let world = stable_cluster(&handle, 2).await;
+            let store = |node| world.node(NodeId(node)).expect("the node is down");
+            let node = NodeInfo { is_meta: false, ..store(1).current().nodes[0].clone() };
+            let join = Command::Join { node, token: 1, member: store(1).member(), version: String::new() };
+            assert!(store(1).propose(join).await.outcome.is_ok());
+            world.net.loss_percent.set(10);
+            world.runtime().sleep(Duration::from_millis(seed * 50)).await;
+            world.stop(NodeId(1 + seed % 2), true);
+            world.start(NodeId(1 + seed % 2)).await;
+            world.net.loss_percent.set(0);
+            world.runtime().sleep(RECOVERY_TIMEOUT).await;
+            world.stop(NodeId(1), true);
+            assert!(store(2).propose(marked_command("alone")).await.outcome.is_ok(), "seed {seed}");
+            assert_eq!(world.history.borrow().violation, None);
+            world.net.nodes.borrow_mut().clear();
+        });
+    }
+}
+
+#[test]
 fn cluster_shrunk_to_one_node_keeps_its_last_command() {
     let simulation = Simulation::new(11);
     let handle = simulation.clone();
