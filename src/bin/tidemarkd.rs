@@ -41,6 +41,7 @@ fn execute(command: Command) -> Result<ExitCode, String> {
         Command::ClusterStatus(args) => return tidemark_tools::cluster::status(&args),
         Command::ClusterCanStop(args) => return tidemark_tools::cluster::can_stop(&args),
         Command::ClusterRebalance(args) => return tidemark_tools::cluster::rebalance(&args),
+        Command::ClusterDecommission(args) => return tidemark_tools::cluster::decommission(&args),
         Command::ClusterRemove(args) => return tidemark_tools::cluster::remove(&args),
         Command::Run(args) => run(args).map(|()| true),
         Command::Config(args) => print_config(&args).map(|()| true),

@@ -34,6 +34,18 @@ pub struct NodeArgs {
 }
 
 #[derive(Debug, PartialEq, Args)]
+pub struct DecommissionArgs {
+    #[command(flatten)]
+    pub target: NodeArgs,
+    /// Stop the decommission, and keep the node in the cluster.
+    #[arg(long)]
+    pub cancel: bool,
+    /// Start the decommission, print its progress once, and exit.
+    #[arg(long)]
+    pub no_wait: bool,
+}
+
+#[derive(Debug, PartialEq, Args)]
 pub struct RemoveArgs {
     #[command(flatten)]
     pub target: NodeArgs,

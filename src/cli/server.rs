@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
 
 pub use crate::backup::{BackupArgs, ListArgs, PruneArgs, RestoreArgs, VerifyArgs};
-pub use crate::cluster::{ClusterArgs, NodeArgs, RebalanceArgs, RemoveArgs};
+pub use crate::cluster::{ClusterArgs, DecommissionArgs, NodeArgs, RebalanceArgs, RemoveArgs};
 use crate::go_flags::{self, Stop, redact};
 use crate::help::Page;
 
@@ -56,6 +56,12 @@ pub enum Command {
     /// code is 1 if the command fails.
     #[command(name = "cluster remove")]
     ClusterRemove(RemoveArgs),
+    /// Move everything off a running node, and remove it from the cluster.
+    ///
+    /// It shows the progress until the node is removed. The cluster continues if the command is interrupted.
+    /// The exit code is 2 if the decommission is canceled meanwhile, and 1 if the command fails.
+    #[command(name = "cluster decommission")]
+    ClusterDecommission(DecommissionArgs),
     /// Back up a running server or cluster to a repository.
     ///
     /// Each run adds a snapshot with every write that was acknowledged before it started, and downloads only

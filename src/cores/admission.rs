@@ -5,6 +5,8 @@
 //!
 //! A node without the *metadata lease* may have missed a drop or delete. Its reads carry a warning, and it
 //! refuses writes at `quorum` and `all`, until it renews the lease.
+//!
+//! A node is *draining* at the end of its decommission. It refuses new writes and deletes.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -22,6 +24,9 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Delay after a failed renewal.
 const RENEWAL_RETRY: Duration = Duration::from_millis(100);
+
+const DECOMMISSIONED: &str =
+    "this node was removed from the cluster by a decommission; send requests to another node";
 
 /// A monotonic time that is never reached.
 const NEVER: u64 = u64::MAX;
@@ -72,8 +77,26 @@ impl Cores {
     }
 
     /// Fences this node because its removal from the cluster has been committed.
-    pub(crate) fn fence_as_removed(&self) {
-        self.fence("this node was removed from the cluster; send requests to another node".to_owned());
+    pub(crate) fn fence_as_removed(&self, was_decommissioned: bool) {
+        if !was_decommissioned {
+            self.fence("this node was removed from the cluster; send requests to another node".to_owned());
+        } else if self.admission().fence_reason.set(DECOMMISSIONED.to_owned()).is_ok() {
+            tracing::info!("this node was decommissioned; stop it and delete its directories");
+        }
+    }
+
+    /// Returns whether this node knows that its decommission has finished.
+    pub(crate) fn is_decommissioned(&self) -> bool {
+        self.fence_reason() == Some(DECOMMISSIONED)
+    }
+
+    /// Fails with the error for clients if this node is draining. After a success, a write or delete must
+    /// call [`begin_request`](super::InFlightWrites::begin_request) without yielding.
+    pub(crate) fn refuse_if_draining(&self) -> Result<(), &'static str> {
+        match self.view().current().topology.drain_index(NodeId(self.node())) {
+            Some(_) => Err("this node is being decommissioned; send requests to another node"),
+            None => Ok(()),
+        }
     }
 
     /// Returns why this node is fenced, or `None` if it is not.

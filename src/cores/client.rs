@@ -257,7 +257,9 @@ impl Cores {
     pub(crate) fn report_loss(&self, node: NodeId, cause: LossCause, shards: Vec<ShardId>) {
         let (cores, command) =
             (self.clone(), Command::ReportLoss { node, cause, shards, now: self.runtime().wall_ns() });
+        let request = self.in_flight().begin_request();
         self.runtime().spawn(Priority::Control, async move {
+            let _request = request;
             while matches!(cores.propose(command.clone()).await, Err(MetaError::Unavailable(_))) {
                 cores.runtime().sleep(LOSS_RETRY_DELAY).await;
             }

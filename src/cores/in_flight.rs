@@ -22,6 +22,8 @@ struct Inner {
     /// The in-flight HLC timestamps per destination node, each paired with a unique id.
     timestamps: RefCell<BTreeMap<NodeId, BTreeSet<(u64, u64)>>>,
     next_id: Cell<u64>,
+    /// Has one reference for each request in progress, besides this one.
+    requests: Rc<()>,
 }
 
 impl InFlightWrites {
@@ -37,6 +39,16 @@ impl InFlightWrites {
     /// delete, because the metadata lists the nodes that have yet to apply it.
     pub(crate) fn hold_promise(&self, version: Version) -> InFlightGuard {
         self.begin(NO_NODE, version)
+    }
+
+    /// Keeps this node from being decommissioned until the guard is dropped. It needs no version.
+    pub(crate) fn begin_request(&self) -> Rc<()> {
+        Rc::clone(&self.0.requests)
+    }
+
+    /// Returns whether no request or version is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        Rc::strong_count(&self.0.requests) == 1 && self.0.timestamps.borrow().values().all(BTreeSet::is_empty)
     }
 
     /// Returns the oldest in-flight HLC timestamp per destination node.

@@ -36,4 +36,14 @@ pub struct CoreReport {
     /// Whether the core is ingesting fast enough to write a data file within seconds. If the watermark
     /// advances first, that file need not store row versions.
     pub is_busy: bool,
+    pub backlog: Backlog,
+}
+
+/// The work of a core that would be lost if its node left the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backlog {
+    /// Whether a write, a delete or a loss report is in flight.
+    pub is_coordinating: bool,
+    pub hint_targets: Vec<NodeId>,
+    pub has_late_points: bool,
 }

@@ -79,13 +79,13 @@ impl Http {
         Ok(())
     }
 
-    async fn overview(self: &Rc<Self>, head: &Head) -> Result<Overview> {
+    pub(super) async fn overview(self: &Rc<Self>, head: &Head) -> Result<Overview> {
         self.authorize_cluster_command(head).await?;
         Ok(Overview::collect(&self.cores, self.executor.nodes().map(|nodes| &**nodes)).await)
     }
 }
 
-fn json(value: &impl Serialize) -> Result {
+pub(super) fn json(value: &impl Serialize) -> Result {
     let text = serde_json::to_string(value).map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(reply::with_body(200, JSON, text))
 }

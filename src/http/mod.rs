@@ -14,6 +14,7 @@ mod console;
 mod continuous_query;
 mod credentials;
 mod debug;
+mod decommission;
 mod head;
 mod node_stats;
 mod origin;

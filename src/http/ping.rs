@@ -68,6 +68,7 @@ impl Http {
             self.authenticate(head).await?;
         }
         self.refuse_if_fenced()?;
+        self.cores.refuse_if_draining().map_err(ApiError::overload)?;
         if self.cores.is_stopping() {
             return Err(ApiError::overload("this node is shutting down"));
         }

@@ -125,6 +125,11 @@ impl Http {
             privilege::authorize(&statements, context.user.as_ref(), &self.cores.view().current())
                 .map_err(|error| ApiError::forbidden(format!("error authorizing query: {error}")))?;
         }
+        if let Err(reason) = self.cores.refuse_if_draining()
+            && statements.iter().any(|statement| is_mutation(statement.original()))
+        {
+            return Err(ApiError::overload(reason));
+        }
         if parameters.is_true("async") {
             let executor = self.executor.clone();
             let runtime = self.cores.runtime();

@@ -40,6 +40,7 @@ enum Route {
     ClusterStatus,
     Rebalance,
     CanStop,
+    Decommission,
     RemoveNode,
     FluxUnsupported,
     V2Unsupported,
@@ -48,7 +49,7 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 31] = [
+const ROUTES: [(&str, &[Method], Route); 32] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -76,6 +77,7 @@ const ROUTES: [(&str, &[Method], Route); 31] = [
     ("/cluster/status", &[Method::GET], Route::ClusterStatus),
     ("/cluster/rebalance", &[Method::POST], Route::Rebalance),
     ("/cluster/can-stop", &[Method::GET], Route::CanStop),
+    ("/cluster/decommission", &[Method::GET, Method::POST, Method::DELETE], Route::Decommission),
     ("/cluster/remove", &[Method::GET, Method::POST], Route::RemoveNode),
     ("/debug/vars", &[Method::GET], Route::DebugVars),
     ("/debug/requests", &[Method::GET], Route::DebugRequests),
@@ -234,6 +236,7 @@ impl Http {
             Route::ClusterStatus => self.cluster_status(head).await,
             Route::Rebalance => self.rebalance(head).await,
             Route::CanStop => self.can_stop(head).await,
+            Route::Decommission => self.decommission(head).await,
             Route::RemoveNode => self.remove_node(head).await,
             Route::FluxUnsupported => Err(ApiError::forbidden(
                 "Flux query service disabled. Flux is not supported; send InfluxQL to /query.",

@@ -37,7 +37,7 @@ pub struct Node {
     pub id: u64,
     pub http_address: String,
     pub rpc_address: String,
-    /// `up`, `catching up`, `failing`, `fenced` or `unreachable`.
+    /// `up`, `catching up`, `decommissioning`, `draining`, `failing`, `fenced` or `unreachable`.
     pub state: String,
     /// Any of `data`, `meta`, `voter` and `leader`.
     pub roles: Vec<String>,
@@ -105,6 +105,32 @@ pub struct StopCheck {
     pub reasons: Vec<String>,
     /// The effects of stopping it that waiting would not avoid.
     pub notes: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Decommission {
+    pub node: u64,
+    /// The metadata index of the responding node.
+    pub index: u64,
+    pub stage: DecommissionStage,
+    /// The replicas that the node still has.
+    pub shards: u64,
+    pub waiting_for: Vec<String>,
+    /// The conditions that may delay the decommission until an operator acts.
+    pub problems: Vec<String>,
+    /// The redundancy that the cluster loses.
+    pub notes: Vec<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DecommissionStage {
+    /// The decommission was canceled, or never started.
+    Inactive,
+    MovingShards,
+    MovingVote,
+    Draining,
+    Decommissioned,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -74,6 +74,10 @@ impl NodeServices for ServiceRegistry {
         })
     }
 
+    fn has_late_points(&self) -> bool {
+        self.services.get().is_some_and(|services| services.writer.late_tracker.has_late_points())
+    }
+
     fn exchange_late(&self, request: LatePointsPoll) -> Option<LatePointsReport> {
         let services = self.services.get()?;
         services.writer.late_tracker.exchange(request, services.cores.next_version())

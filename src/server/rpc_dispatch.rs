@@ -119,6 +119,7 @@ impl RpcDispatcher {
             RpcMethod::RegisterFields => data()?.replica.register_fields(&body).await,
             RpcMethod::KnownFields => field_types::serve_known_fields(&data()?.cores, &body).await,
             RpcMethod::ReplicationStatus => status::serve(&data()?.cores, from, &body).await,
+            RpcMethod::DrainReport => Some(admin::decommission::drain::serve(&data()?.cores).await),
             RpcMethod::NodeReport => admin::report::serve(&data()?.cores).await,
             RpcMethod::DiskUsage => usage::serve(&data()?.cores).await,
             RpcMethod::ShardFiles => shard_files::serve(&data()?.cores, &body).await,

@@ -18,6 +18,7 @@ use tidemark_net::socket::uring::SocketConnector;
 use tidemark_runtime::Priority;
 
 use crate::auth::credentials::Credentials;
+use crate::cluster::admin::decommission::leader::Decommissioner;
 use crate::cluster::admin::single_replica;
 use crate::cluster::handoff::{HintContext, HintLimits, HintQueues};
 use crate::cluster::meta::membership;
@@ -230,6 +231,13 @@ pub async fn attach_to_cluster<D: Disk>(
         cores
             .runtime()
             .spawn(Priority::Control, membership::run(cores.clone(), Rc::clone(&nodes), meta.clone()));
+        let decommissioner = Decommissioner {
+            cores: cores.clone(),
+            nodes: Rc::clone(&nodes),
+            meta_store: meta.clone(),
+            runs_continuous_queries: config.continuous_queries.enabled,
+        };
+        cores.runtime().spawn(Priority::Control, decommissioner.run());
         cores.runtime().spawn(Priority::Control, reconcile::run(cores.clone(), nodes, meta));
         executor.meta_changed();
     }

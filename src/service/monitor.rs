@@ -23,7 +23,9 @@ pub(crate) async fn run(cores: Cores, writer: Rc<Writer<WriteBackend>>, config: 
     let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     loop {
         cores.runtime().sleep(interval).await;
-        if let Err(error) = store(&cores, &writer, &config, hostname.trim(), interval).await {
+        if cores.refuse_if_draining().is_ok()
+            && let Err(error) = store(&cores, &writer, &config, hostname.trim(), interval).await
+        {
             tracing::warn!(error, "failed to store statistics");
         }
     }

@@ -81,10 +81,10 @@ fn running_server_refusal(meta: &ClusterMeta, status: &ClusterStatus, id: NodeId
             && status.current_replicas(shard).all(|node| node == id)
     });
     match needed.next() {
-        None => format!("server {id} is running: stop it first"),
+        None => format!("server {id} is running: stop it first, or use `tidemarkd cluster decommission`"),
         Some(shard) => format!(
-            "server {id} is running, and no other replica of shard {} is current: keep it running until SHOW \
-             REPLICATION lists another current replica for each of its shards, then stop it and try again",
+            "server {id} is running, and no other replica of shard {} is current: keep it running, and use \
+             `tidemarkd cluster decommission`",
             shard.id
         ),
     }

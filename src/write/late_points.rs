@@ -213,6 +213,14 @@ impl LateTracker {
             .collect()
     }
 
+    /// Returns whether any recorded range has yet to be acknowledged by the leader.
+    pub(crate) fn has_late_points(&self) -> bool {
+        let has_ranges = |it: &Recorded| !it.ranges.is_empty() || !it.replica_ranges.is_empty();
+        self.report.borrow().is_some()
+            || !self.unreported.borrow().is_empty()
+            || self.watches.borrow().iter().any(|(_, recorded)| has_ranges(recorded))
+    }
+
     /// Returns whether there are no watches.
     pub(crate) fn is_empty(&self) -> bool {
         self.watches.borrow().is_empty()

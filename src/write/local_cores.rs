@@ -110,7 +110,7 @@ impl Backend for LocalCores {
             let reason = "write failed: this node cannot confirm that its cluster metadata is current";
             return Err(WriteError::Busy(reason.to_owned()));
         }
-        Ok(())
+        self.cores.refuse_if_draining().map_err(|reason| WriteError::Unavailable(reason.to_owned()))
     }
 
     async fn create_shard_group(

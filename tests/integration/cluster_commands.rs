@@ -15,7 +15,7 @@ pub fn cluster(via: &Node, arguments: &str) -> Run {
 }
 
 #[track_caller]
-fn wait_for_answer(via: &Node, arguments: &str, code: i32, text: &str) {
+pub fn wait_for_answer(via: &Node, arguments: &str, code: i32, text: &str) {
     wait_until(&format!("`{arguments}` exits with {code} and prints {text:?}"), || {
         let run = cluster(via, arguments);
         println!("{arguments}: {}", run.text);
@@ -133,7 +133,7 @@ fn standalone_server_is_healthy_but_needed() {
     cluster(&node, "status").succeeds().prints("voter,leader");
     assert_eq!(cluster(&node, "can-stop 1").prints("no other replica").code, Some(2));
     cluster(&node, "can-stop 7").fails_with("its node ids are 1");
-    cluster(&node, "stop 1").fails_with("status, can-stop, remove");
+    cluster(&node, "stop 1").fails_with("status, can-stop");
     let origin = [("Origin", "http://other.example")];
     assert_eq!(node.client().request("POST", "/cluster/remove?node=1", &origin, b"").status, 403);
 }
@@ -142,7 +142,7 @@ fn standalone_server_is_healthy_but_needed() {
 fn cluster_commands_need_an_administrator() {
     let node = Node::start("auth-enabled = true");
     execute(&node, "CREATE USER root WITH PASSWORD 'secret' WITH ALL PRIVILEGES");
-    for command in ["status", "can-stop 1", "remove 1"] {
+    for command in ["status", "can-stop 1", "remove 1", "decommission 1"] {
         cluster(&node, command).fails_with("refused access");
     }
     cluster(&node, "status -username root -password secret").succeeds();

@@ -14,6 +14,7 @@ mod console;
 mod continuous_query;
 mod copies;
 mod damaged_backup;
+mod decommission;
 mod directories;
 mod export;
 mod failover;

@@ -7,8 +7,7 @@ use crate::support::points::{execute, points};
 use crate::support::{Node, free_port, wait_until};
 
 fn node_in_zone(join_address: &str, zone: &str) -> Node {
-    let configuration =
-        format!("[engine]\ncores = 1\nshards-per-node = 6\n[nodes]\nzone = {zone:?}\n");
+    let configuration = format!("[engine]\ncores = 1\nshards-per-node = 6\n[nodes]\nzone = {zone:?}\n");
     Node::start_member_at("127.0.0.1", free_port(), join_address, &configuration, |_| {})
 }
 

@@ -114,10 +114,13 @@ fn drop_server_says_when_a_running_node_is_still_needed() {
         start_stable_cluster(&world, 2).await;
         let (first, runtime) = (node(&world, 0), world.simulation.runtime());
         let refusal = async || first.query(0, "DROP SERVER 2").await.map(|_| ()).expect_err("it was dropped");
-        assert_eq!(refusal().await, "server 2 is running: stop it first");
+        assert_eq!(
+            refusal().await,
+            "server 2 is running: stop it first, or use `tidemarkd cluster decommission`"
+        );
         world.kill(2, false);
         let is_needed = async {
-            while !refusal().await.contains("keep it running until SHOW REPLICATION") {
+            while !refusal().await.contains("keep it running") {
                 runtime.sleep(Duration::from_millis(100)).await;
             }
         };

@@ -7,7 +7,7 @@ _tidemark_words() {
     case $1 in
         'tidemarkd') echo 'run config cluster backup restore inspect import-influxdb export-influxdb version help' ;;
         'tidemarkd flags') echo '-help' ;;
-        'tidemarkd cluster') echo 'status can-stop rebalance remove' ;;
+        'tidemarkd cluster') echo 'status can-stop rebalance remove decommission' ;;
         'tidemarkd cluster flags') echo '-help' ;;
         'tidemarkd run') ;;
         'tidemarkd run -config') ;;
@@ -41,6 +41,11 @@ _tidemark_words() {
         'tidemarkd cluster remove -username') ;;
         'tidemarkd cluster remove -password') ;;
         'tidemarkd cluster remove flags') echo '-host -username -password -unsafeSsl -json -force -dry-run -help' ;;
+        'tidemarkd cluster decommission') ;;
+        'tidemarkd cluster decommission -host') ;;
+        'tidemarkd cluster decommission -username') ;;
+        'tidemarkd cluster decommission -password') ;;
+        'tidemarkd cluster decommission flags') echo '-host -username -password -unsafeSsl -json -cancel -no-wait -help' ;;
         'tidemarkd backup') echo 'list verify prune' ;;
         'tidemarkd backup -host') ;;
         'tidemarkd backup -username') ;;

@@ -2,6 +2,7 @@
 //! from that [`overview`]. A replica or a vote counts only if its own node has just confirmed it.
 
 pub(crate) mod can_stop;
+pub(crate) mod decommission;
 pub(crate) mod overview;
 pub(crate) mod remove;
 pub(crate) mod report;

@@ -13,7 +13,7 @@ use crate::error::ApiError;
 pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemoval, ApiError> {
     if overview.reports.contains_key(&node) {
         return Err(conflict(format!(
-            "node {node} is running; stop it when `tidemarkd cluster can-stop {node}` succeeds, and try again"
+            "node {node} is running; use `tidemarkd cluster decommission {node}`, or stop it first"
         )));
     }
     if let Some((peer, _)) =
@@ -83,7 +83,9 @@ fn in_sync_until_failure(overview: &Overview, dead: NodeId) -> Vec<NodeId> {
 
 fn successors(overview: &Overview) -> Vec<NodeId> {
     let nodes = overview.meta.nodes.iter().filter(|node| node.is_data && overview.working(node.id).is_some());
-    nodes.map(|node| node.id).collect()
+    let (leaving, staying): (Vec<_>, Vec<_>) =
+        nodes.map(|node| node.id).partition(|node| overview.meta.topology.is_decommissioning(*node));
+    if staying.is_empty() { leaving } else { staying }
 }
 
 fn conflict(text: impl Into<String>) -> ApiError {

@@ -11,7 +11,7 @@ use super::single_replica;
 
 pub(crate) async fn status(overview: &Overview) -> Status {
     let (meta, raft) = (&overview.meta, overview.raft());
-    let data_nodes = meta.nodes.iter().filter(|node| node.is_data).count();
+    let data_nodes = meta.placement_nodes().len();
     let (mut shards, mut shards_by_node) = (0, BTreeMap::<NodeId, u64>::new());
     let [mut under_replicated, mut unavailable, mut moving]: [ShardList; 3] = Default::default();
     let is_serving = |node| overview.reports.get(&node).is_some_and(|report| !report.is_fenced);
@@ -50,7 +50,7 @@ pub(crate) async fn status(overview: &Overview) -> Status {
     }
 }
 
-fn node_problems(overview: &Overview, raft: &RaftStatus) -> Vec<String> {
+pub(super) fn node_problems(overview: &Overview, raft: &RaftStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if !raft.has_majority(|node| overview.reports.get(&node).is_some_and(|report| !report.is_fenced)) {
         problems.push("a majority of the voters is unreachable, so the metadata cannot change".to_owned());
@@ -73,6 +73,8 @@ fn node(overview: &Overview, raft: &RaftStatus, info: &NodeInfo, shards: u64) ->
         None => "unreachable",
         Some(report) if report.is_fenced => "fenced",
         Some(report) if report.problem.is_some() => "failing",
+        Some(_) if overview.meta.topology.drain_index(info.id).is_some() => "draining",
+        Some(_) if overview.meta.topology.is_decommissioning(info.id) => "decommissioning",
         Some(report) if !report.stale_shards.is_empty() => "catching up",
         Some(_) => "up",
     };

@@ -7,9 +7,9 @@ use tidemark_meta::{ClusterMeta, Command, RaftStatus, RetentionPolicySpec};
 
 use super::can_stop::can_stop;
 use super::overview::Overview;
-use super::remove;
 use super::report::NodeReport;
 use super::status::status;
+use super::{decommission, remove};
 use crate::cores::CopyProgress;
 
 /// Builds a cluster with one character per node: up, down, stale or full. All nodes vote, and node 1 leads.
@@ -52,6 +52,24 @@ fn cluster(states: &str, replicas: u32) -> Overview {
 fn with_report(mut overview: Overview, node: u64, edit: impl FnOnce(&mut NodeReport)) -> Overview {
     edit(overview.reports.get_mut(&NodeId(node)).expect("the node is down"));
     overview
+}
+
+#[test]
+fn decommission_is_refused_if_it_cannot_finish() {
+    let refusal = |states, replicas, free_bytes| {
+        let mut overview = cluster(states, replicas);
+        overview.reports.values_mut().for_each(|it| it.free_bytes = free_bytes);
+        let sizes = overview.meta.shards_on(NodeId(3)).map(|(_, shard, _)| (shard.id, 100)).collect();
+        let shortage = block_on(decommission::space::shortage_for(&overview, NodeId(3), &sizes));
+        decommission::check(&overview, NodeId(3)).err().or(shortage).unwrap_or_default()
+    };
+    assert!(refusal("uud", 2, None).contains("cluster remove 3"));
+    assert!(refusal("ddu", 2, None).contains("no leader"));
+    assert!(refusal("uuu", 2, Some(49)).contains("must move"));
+    assert!(refusal("uuu", 2, Some(199)).contains("no possible owner"));
+    assert_eq!(refusal("uuu", 2, Some(200)), "");
+    assert_eq!(refusal("uuu", 2, None), "");
+    assert_eq!(refusal("uuu", 3, Some(0)), "", "nothing has to be copied");
 }
 
 #[track_caller]

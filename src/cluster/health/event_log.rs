@@ -126,6 +126,14 @@ fn log_membership(old: &ClusterMeta, new: &ClusterMeta) {
             }
             Some(_) => {}
         }
+        let stage =
+            |meta: &ClusterMeta| (meta.topology.is_decommissioning(node), meta.topology.drain_index(node));
+        match stage(new) {
+            unchanged if unchanged == stage(old) => {}
+            (true, None) => tracing::info!(%node, address, "a node is being decommissioned"),
+            (true, Some(_)) => tracing::info!(%node, address, "a node is draining before its removal"),
+            (false, _) => tracing::info!(%node, address, "the decommission of a node was canceled"),
+        }
     }
     for info in old.nodes.iter().filter(|info| new.node(info.id).is_none()) {
         tracing::info!(node = %info.id, address = info.tcp_address, "a node has left the cluster");

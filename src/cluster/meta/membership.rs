@@ -4,6 +4,7 @@
 //! that is unreachable, has no metadata, or has older metadata has no effect.
 //!
 //! [`RpcMethod::CheckMembership`]: the request is an [`Announcement`], and the response is a [`Standing`].
+//! A flag follows it if the caller was decommissioned.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -70,9 +71,9 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
         }
         let own = Standing::of(local, &meta);
         registered_at = registered_at.or((own.incarnation == incarnation).then_some(own.index));
-        let check = async |standing: Standing| {
+        let check = async |standing: Standing, was_decommissioned: bool| {
             if standing.is_removed && standing.index > meta.index {
-                cores.fence_as_removed();
+                cores.fence_as_removed(was_decommissioned);
             } else if standing.incarnation != incarnation
                 && registered_at.is_some_and(|at| standing.index > at)
             {
@@ -81,13 +82,15 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
                 let _ = meta_store.close().await;
             }
         };
-        check(own).await;
+        check(own, false).await;
         let peers = meta.nodes.iter().map(|node| node.id).filter(|node| *node != local);
         let request = encode(&meta.node(local).cloned().map(|node| Announcement { index: meta.index, node }));
         let requests = peers.map(async |peer| {
             let response = nodes.call(peer, RpcMethod::CheckMembership, request.clone(), RPC_TIMEOUT).await;
-            if let Some(standing) = response.ok().and_then(|bytes| decode_prefix(&bytes).ok()) {
-                check(standing).await;
+            if let Some((standing, was_decommissioned)) =
+                response.ok().and_then(|bytes| decode_response(&bytes))
+            {
+                check(standing, was_decommissioned).await;
             } else if let Some(info) = meta.node(peer) {
                 // The peer may have lost its directories, and must not serve as a cluster of its own.
                 let claim = Claim { cluster: meta.cluster_id, node: peer, address: info.tcp_address.clone() };
@@ -108,5 +111,10 @@ pub(crate) async fn run(cores: Cores, nodes: Rc<dyn Nodes>, meta_store: MetaStor
 
 /// Handles [`RpcMethod::CheckMembership`].
 pub(crate) fn serve(meta: &ClusterMeta, from: NodeId) -> Vec<u8> {
-    encode(&Standing::of(from, meta))
+    let standing = Standing::of(from, meta);
+    if meta.topology.was_decommissioned(from) { encode(&(standing, true)) } else { encode(&standing) }
+}
+
+fn decode_response(bytes: &[u8]) -> Option<(Standing, bool)> {
+    decode_prefix(bytes).ok().or_else(|| Some((decode_prefix(bytes).ok()?, false)))
 }

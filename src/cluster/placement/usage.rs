@@ -16,7 +16,7 @@ use crate::cores::{CoreReply, CoreRequest, Cores, FileRequest};
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The response to [`RpcMethod::DiskUsage`].
-pub(super) struct Usage {
+pub(crate) struct Usage {
     /// The node's metadata index.
     pub index: u64,
     pub is_writable: bool,
@@ -33,7 +33,7 @@ pub(crate) async fn serve(cores: &Cores) -> Option<Vec<u8>> {
 }
 
 /// Omits the nodes that do not respond.
-pub(super) async fn collect(cores: &Cores, nodes: &dyn Nodes, meta: &ClusterMeta) -> BTreeMap<NodeId, Usage> {
+pub(crate) async fn collect(cores: &Cores, nodes: &dyn Nodes, meta: &ClusterMeta) -> BTreeMap<NodeId, Usage> {
     let fetch = async |node: NodeId| match node == nodes.local_id() {
         true => local_usage(cores).await,
         false => decode_prefix(&nodes.call(node, RpcMethod::DiskUsage, Vec::new(), TIMEOUT).await.ok()?).ok(),

@@ -53,12 +53,14 @@ pub enum RpcMethod {
     Core,
     /// Returns the state of the node, for the cluster commands.
     NodeReport,
+    /// Returns the work that would be lost if the node left the cluster.
+    DrainReport,
     /// Returns the sizes of the node's replicas, and its free disk space.
     DiskUsage,
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 24] = [
+    pub(crate) const ALL: [Self; 25] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -82,6 +84,7 @@ impl RpcMethod {
         Self::Schema,
         Self::Core,
         Self::NodeReport,
+        Self::DrainReport,
         Self::DiskUsage,
     ];
 
@@ -110,6 +113,7 @@ impl RpcMethod {
             Self::Schema => 0x202,
             Self::Core => 0x203,
             Self::NodeReport => 0x204,
+            Self::DrainReport => 0x206,
             Self::DiskUsage => 0x205,
         }
     }
@@ -135,6 +139,7 @@ impl RpcMethod {
             | Self::RegisterFields
             | Self::ReplicationStatus
             | Self::KnownFields
+            | Self::DrainReport
             | Self::NodeReport
             | Self::DiskUsage
             | Self::Core => Priority::Control,
@@ -158,6 +163,7 @@ impl RpcMethod {
                 | Self::ShardFiles
                 | Self::Scan
                 | Self::Schema
+                | Self::DrainReport
                 | Self::NodeReport
                 | Self::DiskUsage
         )

@@ -91,7 +91,9 @@ pub(super) async fn follow_metadata<D: Disk>(server: Rc<Server<D>>, updates: flu
         }
         if meta.has_removed(NodeId(server.cores.node())) {
             // In this version the node owns no shards, so installing it would delete their files.
-            return server.cores.fence_as_removed();
+            return server
+                .cores
+                .fence_as_removed(meta.topology.was_decommissioned(NodeId(server.cores.node())));
         }
         let previous_meta = server.cores.view().current();
         if meta.nodes.len() > 1 {

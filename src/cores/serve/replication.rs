@@ -9,7 +9,7 @@ use tidemark_engine::model::{NodeId, ShardId, ShardRef};
 use tidemark_meta::{ClusterMeta, LossCause, OwnerState, ShardInfo};
 
 use super::Server;
-use crate::cores::report::{CoreReport, ReportRequest};
+use crate::cores::report::{Backlog, CoreReport, ReportRequest};
 
 /// A core counts as busy at this write rate, which fills a data file within seconds. The rate is measured
 /// over `BUSY_WINDOW_NS`.
@@ -66,7 +66,13 @@ impl<D: Disk> Server<D> {
         self.store.raise_fence(request.fence);
         let (clock, mut pending) = (self.cores.next_version().0, self.cores.in_flight().oldest());
         let in_flight_since = pending.values().copied().fold(clock, u64::min);
-        for (node, timestamp) in self.services.oldest_hints()? {
+        let hints = self.services.oldest_hints()?;
+        let backlog = Backlog {
+            is_coordinating: !self.cores.in_flight().is_idle(),
+            hint_targets: hints.iter().map(|(node, _)| *node).collect(),
+            has_late_points: self.services.has_late_points(),
+        };
+        for (node, timestamp) in hints {
             pending.entry(node).and_modify(|oldest| *oldest = timestamp.min(*oldest)).or_insert(timestamp);
         }
         self.cores.lagging().remove_delivered(&pending, self.cores.cluster_progress().watermark, clock);
@@ -76,7 +82,16 @@ impl<D: Disk> Server<D> {
         let changes = self.store.replica_changes(request.cursor.unwrap_or(0), spans_max, is_shared)?;
         let index = self.cores.view().current().index;
         let (recovered_until, is_busy) = (self.cores.recovered_until(), self.is_busy());
-        Some(CoreReport { clock, in_flight_since, pending, index, changes, recovered_until, is_busy })
+        Some(CoreReport {
+            clock,
+            in_flight_since,
+            pending,
+            index,
+            changes,
+            recovered_until,
+            is_busy,
+            backlog,
+        })
     }
 
     pub(super) async fn advance_watermarks(&self, advances: Vec<(ShardRef, WatermarkAdvance)>) {

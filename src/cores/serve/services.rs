@@ -24,6 +24,10 @@ pub trait NodeServices: 'static {
     /// Sets the time ranges to watch for late points, which make continuous queries recompute past windows.
     /// Returns the core's unacknowledged report of such points, if it has one.
     fn exchange_late(&self, request: LatePointsPoll) -> Option<LatePointsReport>;
+    /// Returns whether this core has recorded late points that the leader has not acknowledged.
+    fn has_late_points(&self) -> bool {
+        false
+    }
     /// Returns an observer for a write to `group`, or `None` if no continuous query reads that group.
     /// `time` is any timestamp of the write.
     fn observe_write(&self, _group: ShardGroupId, _time: i64) -> Option<Box<dyn WriteObserver + '_>> {

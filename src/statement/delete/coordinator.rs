@@ -78,6 +78,8 @@ impl Deletes {
 
     /// Deletes the rows, then frees the field types of measurements that have no series left.
     async fn delete_and_free_types(&self, target: DeleteTarget) -> Result<()> {
+        self.cores.refuse_if_draining().map_err(QueryError::statement)?;
+        let _request = self.cores.in_flight().begin_request();
         let source = FanOut::new(self.cores.clone(), self.peers.clone());
         let affected = emptied::affected(&source, &self.cores.view().current(), &target).await;
         self.run_on_cluster(target.clone()).await?;

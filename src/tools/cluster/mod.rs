@@ -1,5 +1,6 @@
 //! `tidemarkd cluster`. The server makes all decisions; these commands print them.
 
+mod decommission;
 mod print;
 
 use std::process::ExitCode;
@@ -12,6 +13,7 @@ use tidemark_cli::server::{ClusterArgs, NodeArgs, RebalanceArgs, RemoveArgs};
 use tidemark_meta::admin::{NodeRemoval, Status, StopCheck};
 use tidemark_shell::connection::{Connection, RequestError};
 
+pub use self::decommission::decommission;
 use crate::Result;
 use crate::common::login::{DEFAULT_HOST, connect};
 use crate::common::request_failure::{explain_refusal, explain_unreachable};
@@ -69,7 +71,7 @@ fn request(connection: &Connection, method: &str, route: &str, parameters: &[(&s
         RequestError::Rejected { .. } => {
             explain_refusal(connection.target(), None, &failure).unwrap_or_else(|| failure.to_string())
         }
-        _ if method == "POST" => format!("{failure}; check the outcome with `tidemarkd cluster status`"),
+        _ if method != "GET" => format!("{failure}; check the outcome with `tidemarkd cluster status`"),
         _ => explain_unreachable(connection.target(), &failure),
     })
 }

@@ -229,6 +229,7 @@ impl<L: LocalReplica> WriteCoordinator<L> {
         batches: Vec<RoutedBatch>,
         consistency: Consistency,
     ) -> Vec<Result<WriteOutcome, WriteError>> {
+        let _request = self.local.in_flight().begin_request();
         let Some(types) = self.local.field_types() else {
             return batches.iter().map(|_| Err(tidemark_engine::Error::Closed.into())).collect();
         };

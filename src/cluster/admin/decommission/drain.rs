@@ -1,0 +1,103 @@
+//! The evidence that nothing is lost with a draining node.
+//!
+//! A core refuses new writes and deletes once its metadata says that the node is draining, and metadata is
+//! durable before a core sees it. A core that has that metadata and no work therefore stays without work,
+//! even across a restart, unless the decommission is canceled.
+
+use std::time::Duration;
+
+use tidemark_engine::binary_struct;
+use tidemark_engine::model::NodeId;
+use tidemark_engine::model::binary::{decode_prefix, encode};
+use tidemark_meta::ClusterMeta;
+
+use crate::cluster::{Nodes, RpcMethod};
+use crate::cores::{Cores, ReportRequest};
+
+/// The report needs no I/O, so this only has to cover a busy core.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The response to [`RpcMethod::DrainReport`].
+#[derive(Default)]
+struct DrainReport {
+    /// The lowest metadata index of the node's cores.
+    index: u64,
+    is_coordinating: bool,
+    /// The nodes for which it has hints, or remote writes that may become hints.
+    undelivered: Vec<NodeId>,
+    has_late_points: bool,
+}
+
+binary_struct!(DrainReport { index, is_coordinating, undelivered, has_late_points });
+
+/// A reason not to remove a draining node yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    NoReport(NodeId),
+    Writes,
+    Deletes,
+    Hints { from: NodeId, to: NodeId },
+    LatePoints,
+}
+
+/// Returns what keeps `node`, which has been draining since `drain_index`, from being removed.
+pub(super) async fn obstacles(
+    cores: &Cores,
+    nodes: &dyn Nodes,
+    meta: &ClusterMeta,
+    node: NodeId,
+    drain_index: u64,
+) -> Vec<Obstacle> {
+    let mut obstacles = Vec::from_iter(meta.has_delete_awaiting(node).then_some(Obstacle::Deletes));
+    let has_queries = meta.databases.iter().any(|database| !database.continuous_queries.is_empty());
+    // Other nodes redirect their hints after the removal too. But a single node stores no versions, so its
+    // hints would overwrite later writes.
+    let survivor = meta.staying_nodes().next().filter(|_| meta.staying_nodes().count() == 1);
+    for from in [node].into_iter().chain(survivor.map(|it| it.id)) {
+        let Some(report) = fetch(cores, nodes, from).await.filter(|it| it.index >= drain_index) else {
+            obstacles.push(Obstacle::NoReport(from));
+            continue;
+        };
+        obstacles.extend(report.undelivered.iter().map(|to| Obstacle::Hints { from, to: *to }));
+        if from == node {
+            obstacles.extend(report.is_coordinating.then_some(Obstacle::Writes));
+            obstacles.extend((report.has_late_points && has_queries).then_some(Obstacle::LatePoints));
+        }
+    }
+    obstacles
+}
+
+/// Handles [`RpcMethod::DrainReport`].
+pub(crate) async fn serve(cores: &Cores) -> Vec<u8> {
+    encode(&local_report(cores).await)
+}
+
+async fn fetch(cores: &Cores, nodes: &dyn Nodes, node: NodeId) -> Option<DrainReport> {
+    let request = async {
+        if node.0 == cores.node() {
+            return local_report(cores).await;
+        }
+        let response = nodes.call(node, RpcMethod::DrainReport, Vec::new(), REPORT_TIMEOUT).await.ok()?;
+        decode_prefix::<Option<DrainReport>>(&response).ok()?
+    };
+    cores.runtime().timeout(REPORT_TIMEOUT, request).await?
+}
+
+/// Returns `None` until the hints are loaded, and if the process is fenced, because another one may have
+/// taken over the node.
+async fn local_report(cores: &Cores) -> Option<DrainReport> {
+    let (local, meta) = (NodeId(cores.node()), cores.view().current());
+    let request = ReportRequest { caller: local, fence: 0, promise_wanted: 0, cursor: None };
+    let mut total = DrainReport { index: u64::MAX, ..DrainReport::default() };
+    for core in 0..cores.count() {
+        let report = cores.replication_report(core, request).await.ok()??;
+        total.index = total.index.min(report.index);
+        total.is_coordinating |= report.backlog.is_coordinating;
+        total.has_late_points |= report.backlog.has_late_points;
+        let peers = report.pending.into_keys().filter(|to| *to != local && meta.node(*to).is_some());
+        total.undelivered.extend(peers.chain(report.backlog.hint_targets));
+    }
+    total.undelivered.sort_unstable();
+    total.undelivered.dedup();
+    cores.fence_reason().is_none().then_some(total)
+}

@@ -1,0 +1,78 @@
+//! `tidemarkd cluster decommission`. The cluster does the work, so the command is safe to interrupt.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+use tidemark_cli::outln;
+use tidemark_cli::server::{DecommissionArgs, NodeArgs};
+use tidemark_meta::admin::{Decommission, DecommissionStage as Stage};
+use tidemark_shell::connection::{Connection, RequestError};
+
+use super::{exit_code, open, parse, request, show};
+use crate::Result;
+
+/// Each request collects a report from every node.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long requests may fail, which allows for a restart of the node that receives them.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+pub fn decommission(args: &DecommissionArgs) -> Result<ExitCode> {
+    let NodeArgs { node, cluster } = &args.target;
+    let (connection, method) = (open(cluster)?, if args.cancel { "DELETE" } else { "POST" });
+    let mut response = request(&connection, method, "decommission", &[("node", node)])?;
+    let (mut progress, mut shown): (Decommission, _) = (parse(&response)?, Vec::new());
+    loop {
+        if !cluster.json {
+            let lines = progress_lines(&progress);
+            lines.iter().filter(|line| !shown.contains(*line)).for_each(|line| outln!("{line}"));
+            shown = lines;
+        }
+        if args.cancel || args.no_wait || matches!(progress.stage, Stage::Inactive | Stage::Decommissioned) {
+            break;
+        }
+        let polled = poll(&connection, progress.node)?;
+        let next: Decommission = parse(&polled)?;
+        // A node with older metadata may not know of the decommission yet.
+        if next.stage != Stage::Inactive || next.index >= progress.index {
+            (response, progress) = (polled, Decommission { index: next.index.max(progress.index), ..next });
+        }
+    }
+    show(cluster, &response, print_outcome)?;
+    Ok(exit_code((progress.stage == Stage::Inactive) == args.cancel))
+}
+
+fn poll(connection: &Connection, node: u64) -> Result<Value> {
+    let started = Instant::now();
+    loop {
+        std::thread::sleep(POLL_INTERVAL);
+        match connection.request_json("GET", "cluster/decommission", &[("node", &node.to_string())]) {
+            Ok(response) => return Ok(response),
+            Err(RequestError::Rejected { status: 400, .. }) => {
+                return Err(format!("node {node} was removed before it was drained; review SHOW LOSS"));
+            }
+            Err(failure) if failure.is_permanent() || started.elapsed() >= OUTAGE_MAX => {
+                return Err(format!(
+                    "failed to get the progress: {failure}; this does not stop the decommission, so repeat \
+                     the command through any member"
+                ));
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+fn progress_lines(progress: &Decommission) -> Vec<String> {
+    let notes = progress.notes.iter().map(|note| format!("note: {note}"));
+    let waits = progress.waiting_for.iter().map(|event| format!("waiting for {event}"));
+    notes.chain(waits).chain(progress.problems.iter().map(|problem| format!("PROBLEM: {problem}"))).collect()
+}
+
+fn print_outcome(Decommission { node, stage, .. }: &Decommission) {
+    match stage {
+        Stage::Inactive => outln!("node {node} stays in the cluster; any decommission has been canceled"),
+        Stage::Decommissioned => outln!("decommissioned node {node}; stop it and delete its directories"),
+        _ => outln!("node {node} is being decommissioned; repeat the command to see the progress"),
+    }
+}
