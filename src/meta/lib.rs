@@ -18,6 +18,7 @@ mod command;
 pub mod data;
 pub mod directory_kind;
 mod error;
+pub mod identity;
 mod lease;
 mod loss;
 pub mod raft;

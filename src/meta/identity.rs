@@ -26,7 +26,7 @@ binary_struct!(Identity { token, cluster, node });
 
 impl Identity {
     /// Loads the identity. Returns `None` if the directory is new or predates cluster support.
-    pub(crate) async fn load<D: Disk>(disk: &D) -> Result<Option<Self>> {
+    pub async fn load<D: Disk>(disk: &D) -> Result<Option<Self>> {
         let mut identity = None;
         let on_record = |offset, body: &[u8]| {
             let malformed =
