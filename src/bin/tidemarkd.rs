@@ -43,6 +43,7 @@ fn execute(command: Command) -> Result<ExitCode, String> {
         Command::ClusterRebalance(args) => return tidemark_tools::cluster::rebalance(&args),
         Command::ClusterDecommission(args) => return tidemark_tools::cluster::decommission(&args),
         Command::ClusterRemove(args) => return tidemark_tools::cluster::remove(&args),
+        Command::ClusterRecover(args) => tidemark_tools::cluster::recover(&args).map(|()| true),
         Command::Run(args) => run(args).map(|()| true),
         Command::Config(args) => print_config(&args).map(|()| true),
         Command::Backup(args) => tidemark_tools::backup(&args),

@@ -56,3 +56,16 @@ pub struct RemoveArgs {
     #[arg(long)]
     pub dry_run: bool,
 }
+
+#[derive(Debug, PartialEq, Args)]
+pub struct RecoverArgs {
+    /// Configuration file of the stopped node. The default is the same as for `run`.
+    #[arg(long, value_name = "FILE", value_parser = crate::server::path)]
+    pub config: Option<std::path::PathBuf>,
+    /// The ids of the other surviving nodes, which stay members and keep their data.
+    #[arg(long, value_name = "ID,...", value_delimiter = ',')]
+    pub keep: Vec<u64>,
+    /// Recover the cluster, and accept the reported loss.
+    #[arg(long)]
+    pub force: bool,
+}

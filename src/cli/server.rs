@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
 
 pub use crate::backup::{BackupArgs, ListArgs, PruneArgs, RestoreArgs, VerifyArgs};
-pub use crate::cluster::{ClusterArgs, DecommissionArgs, NodeArgs, RebalanceArgs, RemoveArgs};
+pub use crate::cluster::{ClusterArgs, DecommissionArgs, NodeArgs, RebalanceArgs, RecoverArgs, RemoveArgs};
 use crate::go_flags::{self, Stop, redact};
 use crate::help::Page;
 
@@ -62,6 +62,12 @@ pub enum Command {
     /// The exit code is 2 if the decommission is canceled meanwhile, and 1 if the command fails.
     #[command(name = "cluster decommission")]
     ClusterDecommission(DecommissionArgs),
+    /// Recover a cluster whose voter majority is lost for good.
+    ///
+    /// Run it on one stopped survivor. It removes and fences all other nodes, except those in `-keep`.
+    /// Without `-force`, it only reports the node's log position and what would be lost.
+    #[command(name = "cluster recover")]
+    ClusterRecover(RecoverArgs),
     /// Back up a running server or cluster to a repository.
     ///
     /// Each run adds a snapshot with every write that was acknowledged before it started, and downloads only

@@ -8,6 +8,7 @@
 //!    durable.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,6 +79,8 @@ pub struct InitialState {
     pub is_current: bool,
     /// Whether the node was readmitted with an empty data directory, which has been reported as a loss.
     pub has_lost_data: bool,
+    /// The replicas whose rows must be kept although a recovered cluster does not list them.
+    pub retained: BTreeSet<(ShardGroupId, ShardId)>,
 }
 
 /// The channels that distribute the [`InitialState`].
@@ -191,13 +194,13 @@ pub(crate) async fn open<D: Disk>(
             let _ = sender.send(initial.clone());
         }
     }
-    let InitialState { node, cluster_meta, is_current, has_lost_data } =
+    let InitialState { node, cluster_meta, is_current, has_lost_data, retained } =
         metadata.receiver.recv_async().await.map_err(|_| Error::Closed)?;
     let view = View::new(Arc::clone(&cluster_meta));
     let cores = Cores::new(&endpoint, runtime.clone(), view, node.0, write_timeout);
-    let mut options = store_options(&cores, &cluster_meta, store_setup);
+    let mut options = store_options(&cores, &cluster_meta, store_setup, retained.clone());
+    options.cluster_node = cluster_meta.needs_versions(node).then_some(node.0);
     if cluster_meta.nodes.len() > 1 {
-        options.cluster_node = Some(node.0);
         cores.admission().require_lease();
         cores.set_cluster_progress(ClusterProgress::at_startup(node));
     }
@@ -234,7 +237,7 @@ pub(crate) async fn open<D: Disk>(
     barrier.wait(endpoint.core).await?;
     forward_wal_entries(&cores, &store, foreign_entries).await?;
     if is_current {
-        remove_dropped_shards(&store, &cluster_meta, NodeId(cores.node())).await?;
+        remove_dropped_shards(&store, &cluster_meta, node, &retained).await?;
     }
     barrier.wait(endpoint.core).await?;
     cores.raise_recovered_until(if has_lost_data { u64::MAX } else { store.stored_until() });
@@ -260,7 +263,12 @@ impl<D: Disk> Core<D> {
     }
 }
 
-fn store_options(cores: &Cores, meta: &ClusterMeta, setup: StoreSetup) -> StoreOptions {
+fn store_options(
+    cores: &Cores,
+    meta: &ClusterMeta,
+    setup: StoreSetup,
+    retained: BTreeSet<(ShardGroupId, ShardId)>,
+) -> StoreOptions {
     let placements = cores.placements(meta);
     let (this_core, core_count, last_shard) = (cores.this(), cores.count(), ShardId(meta.last_shard_id));
     let shards = meta
@@ -279,6 +287,7 @@ fn store_options(cores: &Cores, meta: &ClusterMeta, setup: StoreSetup) -> StoreO
             Some(_) => Placement::Elsewhere,
             // The metadata is too old to know this shard, and its rows were acknowledged, so keep them.
             None if shard.shard > last_shard => Placement::Unknown,
+            None if retained.contains(&(shard.group, shard.shard)) => Placement::Unknown,
             None => Placement::Gone,
         }),
         is_type_authority: Rc::new(move |group| type_authority_core(group, core_count) == this_core),
@@ -325,7 +334,12 @@ async fn forward_wal_entries<D: Disk>(
 }
 
 /// Removes the remains of shards that were dropped or that `node` no longer owns.
-async fn remove_dropped_shards<D: Disk>(store: &Store<D>, meta: &ClusterMeta, node: NodeId) -> Result<()> {
+async fn remove_dropped_shards<D: Disk>(
+    store: &Store<D>,
+    meta: &ClusterMeta,
+    node: NodeId,
+    retained: &BTreeSet<(ShardGroupId, ShardId)>,
+) -> Result<()> {
     if meta.databases.is_empty() || meta.node(node).is_none() {
         if store.has_data().await? {
             tracing::error!(
@@ -342,6 +356,9 @@ async fn remove_dropped_shards<D: Disk>(store: &Store<D>, meta: &ClusterMeta, no
     };
     for (group, shard, _) in meta.shards_on(node) {
         live.groups.entry(group.id).or_default().push(shard.id);
+    }
+    for (group, shard) in retained {
+        live.groups.entry(*group).or_default().push(*shard);
     }
     let swept = store.sweep(&live).await?;
     for directory in swept.removed {

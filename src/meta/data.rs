@@ -7,6 +7,7 @@ use tidemark_engine::model::{
 };
 
 use crate::loss::Losses;
+use crate::recovery::Recovery;
 use crate::topology::Topology;
 
 /// The highest feature level that this release supports. Release 7031218 has level 0.
@@ -41,6 +42,8 @@ pub struct ClusterMeta {
     /// When the last complete backup ended, in nanoseconds, or 0 if there was none. It never decreases.
     pub last_backup: i64,
     pub topology: Topology,
+    /// The recoveries from a lost majority, oldest first.
+    pub recoveries: Arc<Vec<Recovery>>,
 }
 
 /// Maximum cluster size. It is limited because every node replicates the Raft log.

@@ -4,7 +4,7 @@
 //! same node ID. The identity therefore survives changes of host name and address.
 
 use tidemark_engine::disk::Disk;
-use tidemark_engine::journal::{Journal, JournalOptions};
+use tidemark_engine::journal::{Journal, JournalOptions, Replay};
 use tidemark_engine::model::NodeId;
 use tidemark_engine::model::binary::{self, Malformed};
 use tidemark_engine::{Error, Result, binary_struct};
@@ -29,15 +29,30 @@ impl Identity {
     pub async fn load<D: Disk>(disk: &D) -> Result<Option<Self>> {
         let mut identity = None;
         let on_record = |offset, body: &[u8]| {
-            let malformed =
-                |Malformed(what)| Error::Corrupted { file: DIR.into(), offset, what: what.into() };
-            identity = Some(binary::decode_exact(body).map_err(malformed)?);
+            identity = Some(Self::decode(offset, body)?);
             Ok(())
         };
         let (journal, _) =
             Journal::open(disk.clone(), DIR, JournalOptions::without_preallocation(), on_record).await?;
         journal.close().await?;
         Ok(identity)
+    }
+
+    /// Like [`load`](Self::load), but does not modify the directory.
+    pub(crate) async fn read<D: Disk>(disk: &D) -> Result<Option<Self>> {
+        let mut identity = None;
+        if !disk.list(DIR).await?.is_empty() {
+            let mut replay = Replay::open(disk.clone(), DIR, JournalOptions::without_preallocation()).await?;
+            while let Some(record) = replay.next().await? {
+                identity = Some(Self::decode(record.sequence, record.body)?);
+            }
+        }
+        Ok(identity)
+    }
+
+    fn decode(offset: u64, body: &[u8]) -> Result<Self> {
+        let malformed = |Malformed(what)| Error::Corrupted { file: DIR.into(), offset, what: what.into() };
+        binary::decode_exact(body).map_err(malformed)
     }
 
     /// Saves the identity. It is durable when this returns.

@@ -22,6 +22,7 @@ pub mod identity;
 mod lease;
 mod loss;
 pub mod raft;
+mod recovery;
 mod shard_group;
 pub mod store;
 mod topology;
@@ -43,6 +44,7 @@ pub use data::{
 };
 pub use error::MetaError;
 pub use loss::{LossCause, LossReport, Losses, LostShard};
+pub use recovery::Recovery;
 pub use store::StartMode;
 pub use topology::{OPERATIONS_LEVEL, Topology};
 pub use view::View;

@@ -96,6 +96,9 @@ impl RpcDispatcher {
             RpcMethod::Join => self.forward(async move |meta| meta.serve_join(&body).await).await?,
             RpcMethod::Identify => self.forward(async |meta| Some(meta.serve_identify())).await?,
             RpcMethod::Discover => self.forward(async move |meta| meta.serve_discover(&body)).await?,
+            RpcMethod::RecoveryNotice => {
+                self.forward(async move |meta| Some(meta.serve_recovery_notice(&body))).await?
+            }
             RpcMethod::SyncClock => {
                 self.forward(async move |meta| clock_sync::serve(meta.cores(), &body)).await?
             }

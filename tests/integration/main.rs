@@ -9,6 +9,7 @@ mod catch_up;
 mod clients;
 mod cluster;
 mod cluster_commands;
+mod cluster_recover;
 mod command_line;
 mod console;
 mod continuous_query;

@@ -22,6 +22,7 @@ mod overwrites;
 mod owners;
 mod peers;
 mod read_your_writes;
+mod recovery;
 mod repair;
 mod replica_safety;
 mod restores;

@@ -7,7 +7,7 @@ _tidemark_words() {
     case $1 in
         'tidemarkd') echo 'run config cluster backup restore inspect import-influxdb export-influxdb version help' ;;
         'tidemarkd flags') echo '-help' ;;
-        'tidemarkd cluster') echo 'status can-stop rebalance remove decommission' ;;
+        'tidemarkd cluster') echo 'status can-stop rebalance remove decommission recover' ;;
         'tidemarkd cluster flags') echo '-help' ;;
         'tidemarkd run') ;;
         'tidemarkd run -config') ;;
@@ -46,6 +46,10 @@ _tidemark_words() {
         'tidemarkd cluster decommission -username') ;;
         'tidemarkd cluster decommission -password') ;;
         'tidemarkd cluster decommission flags') echo '-host -username -password -unsafeSsl -json -cancel -no-wait -help' ;;
+        'tidemarkd cluster recover') ;;
+        'tidemarkd cluster recover -config') ;;
+        'tidemarkd cluster recover -keep') ;;
+        'tidemarkd cluster recover flags') echo '-config -keep -force -help' ;;
         'tidemarkd backup') echo 'list verify prune' ;;
         'tidemarkd backup -host') ;;
         'tidemarkd backup -username') ;;

@@ -24,7 +24,10 @@ pub(crate) async fn plan(overview: &Overview, node: NodeId) -> Result<NodeRemova
         )));
     }
     if overview.raft().leader.is_none() {
-        return Err(conflict("the cluster has no leader; a removal needs a majority of the voters"));
+        return Err(conflict(
+            "the cluster has no leader; a removal needs a majority of the voters. If that is lost for good, \
+             use `tidemarkd cluster recover`",
+        ));
     }
     if successors(overview).is_empty() {
         return Err(conflict("no working data node would remain; start or add one first"));

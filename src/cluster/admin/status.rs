@@ -53,7 +53,11 @@ pub(crate) async fn status(overview: &Overview) -> Status {
 pub(super) fn node_problems(overview: &Overview, raft: &RaftStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if !raft.has_majority(|node| overview.reports.get(&node).is_some_and(|report| !report.is_fenced)) {
-        problems.push("a majority of the voters is unreachable, so the metadata cannot change".to_owned());
+        problems.push(
+            "a majority of the voters is unreachable, so the metadata cannot change; start them, or use \
+             `tidemarkd cluster recover` if they are lost for good"
+                .to_owned(),
+        );
     } else if raft.leader.is_none() {
         problems.push("the cluster has no leader".to_owned());
     }

@@ -243,6 +243,9 @@ impl<D: Disk> HintQueues<D> {
                 to_send.push((hint, shard.epoch));
                 continue;
             }
+            if meta.discards_hints_for(queue.node) {
+                continue;
+            }
             for owner in &shard.owners {
                 self.enqueue(owner.node, &[hint.entry()]).await?;
             }

@@ -107,7 +107,8 @@ impl Observer {
                 tracing::error!(
                     unreachable = node_list(self.unreachable.iter().copied()),
                     "lost contact with a majority of the voters; metadata changes fail until the \
-                     unreachable nodes are started or the network is repaired"
+                     unreachable nodes are started or the network is repaired. If they are lost for good, \
+                     use `tidemarkd cluster recover`"
                 );
                 Leadership::MajorityLost
             }

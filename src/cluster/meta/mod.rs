@@ -9,3 +9,4 @@ pub(crate) mod discovery;
 pub(crate) mod join;
 pub(crate) mod membership;
 pub(crate) mod raft_transport;
+pub(crate) mod recovery_notice;

@@ -17,6 +17,7 @@ use super::apply_barrier::ApplyBarrier;
 use super::discovery::{Claim, Discovery};
 use super::join::{self, JoinRequest, JoinResponse, JoinResult, Process};
 use super::membership::Announcement;
+use super::recovery_notice::RecoveryNotices;
 use crate::cluster::{Admission, Nodes, RpcMethod};
 use crate::cores::Cores;
 
@@ -82,6 +83,7 @@ pub struct MetaService {
     /// Set once the clock is initialized.
     cores: OnceCell<Cores>,
     pub(crate) discovery: Discovery,
+    pub(crate) recovery_notices: RecoveryNotices,
 }
 
 impl MetaService {
@@ -101,6 +103,7 @@ impl MetaService {
             joined: RefCell::default(),
             cores: OnceCell::new(),
             discovery: Discovery::default(),
+            recovery_notices: RecoveryNotices::default(),
         }
     }
 
@@ -126,6 +129,8 @@ impl MetaService {
         let claim: Option<Claim> = binary::decode_prefix(body).ok()?;
         let claim =
             claim.filter(|_| !self.nodes.refuses_new_nodes() && self.meta_store.current().nodes.len() < 2);
+        // Former members still list the survivor of a recovery.
+        let claim = claim.filter(|_| self.meta_store.current().recoveries.is_empty());
         if let Some(claim) = claim.filter(|claim| claim.cluster != cluster && claim.address == self.address) {
             self.discovery.record_claim(now_ns);
             if let Some(cores) = self.cores().filter(|_| self.meta_store.is_single_node()) {
@@ -139,6 +144,16 @@ impl MetaService {
             is_member,
             now_ns,
         )))
+    }
+
+    /// Handles [`RpcMethod::RecoveryNotice`].
+    pub(crate) fn serve_recovery_notice(&self, body: &[u8]) -> Vec<u8> {
+        let meta = self.meta_store.current();
+        // A standalone server that refuses new nodes trusts no caller.
+        if !self.nodes.refuses_new_nodes() || meta.nodes.len() > 1 {
+            self.recovery_notices.receive(&meta, body);
+        }
+        self.recovery_notices.encode(&self.meta_with_current_addresses())
     }
 
     /// Handles [`RpcMethod::Identify`]. A fenced process no longer runs its node, so it responds with `None`.

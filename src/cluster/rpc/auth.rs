@@ -72,7 +72,10 @@ impl RpcAuth {
     pub(super) fn serves(&self, method: RpcMethod) -> bool {
         !self.refuses_new_nodes()
             || self.identity.has_peers.max() != 0
-            || matches!(method, RpcMethod::Discover | RpcMethod::Join | RpcMethod::Identify)
+            || matches!(
+                method,
+                RpcMethod::Discover | RpcMethod::Join | RpcMethod::Identify | RpcMethod::RecoveryNotice
+            )
     }
 
     /// Records that this node is not standalone.

@@ -30,6 +30,8 @@ pub enum RpcMethod {
     Survey,
     /// Returns whether the process at an address is empty or belongs to a cluster.
     Discover,
+    /// Exchanges what two nodes know of a recovery from a lost majority.
+    RecoveryNotice,
     /// Writes batches to the node's shards.
     Write,
     /// Assigns the types of new fields in a shard group.
@@ -60,7 +62,7 @@ pub enum RpcMethod {
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 25] = [
+    pub(crate) const ALL: [Self; 26] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -73,6 +75,7 @@ impl RpcMethod {
         Self::LeaseReport,
         Self::Survey,
         Self::Discover,
+        Self::RecoveryNotice,
         Self::Write,
         Self::RegisterFields,
         Self::Delete,
@@ -102,6 +105,7 @@ impl RpcMethod {
             Self::Identify => 0x00a,
             Self::Survey => 0x00b,
             Self::Discover => 0x00c,
+            Self::RecoveryNotice => 0x00d,
             Self::Write => 0x101,
             Self::RegisterFields => 0x102,
             Self::Delete => 0x103,
@@ -136,6 +140,7 @@ impl RpcMethod {
             | Self::LeaseReport
             | Self::Survey
             | Self::Discover
+            | Self::RecoveryNotice
             | Self::RegisterFields
             | Self::ReplicationStatus
             | Self::KnownFields

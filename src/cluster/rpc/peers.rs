@@ -59,6 +59,10 @@ impl Inner {
     }
 
     fn update_membership(&self, local_node: NodeId, meta: &ClusterMeta) {
+        if meta.recovery_of(self.handshaker.auth.identity.get().0).is_some() {
+            // These connections lead to the former cluster.
+            self.peers.take().values().for_each(|peer| peer.disconnect());
+        }
         self.handshaker.set_identity(meta.cluster_id, local_node);
         if meta.nodes.len() > 1 {
             self.handshaker.auth.record_peers();
@@ -194,7 +198,7 @@ impl Nodes for Peers {
         timeout: Duration,
     ) -> LocalFuture<Result<Vec<u8>, RpcError>> {
         let mut handshaker = self.0.handshaker.clone();
-        if method == RpcMethod::Discover {
+        if matches!(method, RpcMethod::Discover | RpcMethod::RecoveryNotice) {
             // A process of another cluster would reject this node's cluster ID.
             handshaker.auth.identity = NodeIdentity::default();
         }

@@ -118,22 +118,44 @@ impl Server {
         self.pending_handshakes.set(self.pending_handshakes.get() - 1);
         match result {
             Ok((stream, negotiated)) => {
-                let serving =
-                    Rc::clone(&self).serve(stream, NodeId(negotiated.peer.node), negotiated.peer.incarnation);
+                let serving = Rc::clone(&self).serve(
+                    stream,
+                    negotiated.peer.cluster,
+                    NodeId(negotiated.peer.node),
+                    negotiated.peer.incarnation,
+                );
                 self.handshaker.spawn(negotiated.traffic_class, serving);
             }
             Err(error) => self.log_rejection(&peer.to_string(), &error.to_string()),
         }
     }
 
-    async fn serve(self: Rc<Self>, stream: BoxStream, from: NodeId, incarnation: u64) {
+    async fn serve(self: Rc<Self>, stream: BoxStream, cluster: u64, from: NodeId, incarnation: u64) {
         let (clock, memory, server) = (self.handshaker.clock(), self.memory.clone(), Rc::clone(&self));
-        let serve = move |request| server.dispatch(from, incarnation, request);
+        let (close, closed) = flume::bounded(1);
+        let serve = move |request: Request| match server.serves_cluster(cluster, request.method) {
+            true => server.dispatch(from, incarnation, request),
+            false => _ = close.try_send(()),
+        };
+        let closed = async {
+            let _ = closed.recv_async().await;
+            Ok(())
+        };
         let (connection, io_task) = server::Server::new(stream, REQUEST_WINDOW, memory, clock, serve);
         let connection = Rc::new(connection);
         self.connections.borrow_mut().push(Rc::downgrade(&connection));
-        if let Err(error) = io_task.await {
+        if let Err(error) = or(io_task, closed).await {
             tracing::debug!(node = from.0, %error, "inbound RPC connection failed");
+        }
+    }
+
+    /// Repeats the handshake's comparison of cluster ids, because a starting node accepts connections before
+    /// it knows its own. Until then it refuses proposals, which would wait for the meta store and be logged.
+    fn serves_cluster(&self, cluster: u64, method_number: u16) -> bool {
+        match self.handshaker.auth.identity.get().0 {
+            _ if cluster == 0 => true,
+            0 => method_number != RpcMethod::Propose.number(),
+            local => local == cluster,
         }
     }
 

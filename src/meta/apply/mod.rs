@@ -12,6 +12,7 @@ mod owner_changes;
 pub mod owners;
 pub(crate) mod placement;
 pub mod rebalance;
+pub(crate) mod recover;
 mod removals;
 
 use std::collections::BTreeSet;

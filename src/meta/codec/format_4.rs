@@ -10,6 +10,7 @@ use tidemark_engine::{binary_enum, binary_struct};
 use crate::command::{DropTarget, RunProgress};
 use crate::data::{ClusterMeta, ContinuousQueryRun, Removal};
 use crate::loss::{LossCause, LossReport, Losses, LostShard};
+use crate::recovery::Recovery;
 use crate::topology::Topology;
 
 pub(super) struct Additions {
@@ -32,21 +33,29 @@ struct Tail {
     /// The `created_at` of each continuous query, in order.
     creation_times: Vec<Option<i64>>,
     topology: Topology,
+    recoveries: Vec<Recovery>,
 }
 
 impl BinaryCodec for Tail {
     fn put(&self, out: &mut Vec<u8>) {
-        let has_topology = self.topology != Topology::default();
+        let has_topology = self.topology != Topology::default() || !self.recoveries.is_empty();
         if has_topology || self.creation_times.iter().any(Option::is_some) {
             self.creation_times.put(out);
         }
         if has_topology {
             self.topology.put(out);
         }
+        if !self.recoveries.is_empty() {
+            self.recoveries.put(out);
+        }
     }
 
     fn take(bytes: &mut &[u8]) -> Result<Self, Malformed> {
-        Ok(Self { creation_times: take_if_present(bytes)?, topology: take_if_present(bytes)? })
+        Ok(Self {
+            creation_times: take_if_present(bytes)?,
+            topology: take_if_present(bytes)?,
+            recoveries: take_if_present(bytes)?,
+        })
     }
 }
 
@@ -144,6 +153,7 @@ impl Additions {
             tail: Tail {
                 creation_times: queries.map(|query| query.created_at).collect(),
                 topology: meta.topology.clone(),
+                recoveries: meta.recoveries.to_vec(),
             },
         }
     }
@@ -151,6 +161,7 @@ impl Additions {
     pub(super) fn add_to(self, mut meta: ClusterMeta) -> ClusterMeta {
         (meta.feature_level, meta.losses, meta.removals) = (self.feature_level, self.losses, self.removals);
         (meta.last_backup, meta.topology) = (self.last_backup, self.tail.topology);
+        meta.recoveries = Arc::new(self.tail.recoveries);
         for (info, added) in meta.members.iter_mut().zip(self.members) {
             ((info.incarnation, info.feature_level), info.superseded) = added;
         }

@@ -139,7 +139,8 @@ format_3_struct!(ClusterMeta {
     losses,
     removals,
     last_backup,
-    topology
+    topology,
+    recoveries
 });
 format_3_struct!(MemberInfo { node, token, member, version; incarnation, superseded, feature_level });
 binary_struct!(Registration { node, token, member, version, incarnation, feature_level, data, predecessors });

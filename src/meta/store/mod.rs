@@ -5,6 +5,7 @@
 //! as a single-node Raft group and rewritten at the first change.
 
 pub mod offline;
+pub mod recover;
 
 use ::raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 use tidemark_engine::disk::Disk;

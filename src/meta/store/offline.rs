@@ -36,11 +36,11 @@ pub async fn read<D: Disk>(disk: D, dir: &str) -> OfflineMeta {
     result
 }
 
-fn corrupted(dir: &str, Malformed(reason): Malformed) -> Error {
+pub(super) fn corrupted(dir: &str, Malformed(reason): Malformed) -> Error {
     Error::Corrupted { file: dir.to_owned(), offset: 0, what: reason.to_owned() }
 }
 
-async fn replay_journal<D: Disk>(
+pub(super) async fn replay_journal<D: Disk>(
     disk: D,
     dir: &str,
     replayed: &mut ReplayState,

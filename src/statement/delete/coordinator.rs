@@ -346,8 +346,8 @@ async fn delete_rows(
     version: Version,
     target: &DeleteTarget,
 ) -> Result<(), Error> {
-    // A single node cannot have rows that are newer than the delete.
-    let version = (meta.nodes.len() > 1).then_some(version);
+    // Otherwise no row can be newer than the delete.
+    let version = meta.needs_versions(NodeId(cores.node())).then_some(version);
     let mut shards: Vec<Vec<ShardRef>> = vec![Vec::new(); cores.count()];
     for (_, group) in target.groups(meta) {
         for shard in &group.shards {

@@ -1,7 +1,8 @@
-//! `tidemarkd cluster`. The server makes all decisions; these commands print them.
+//! `tidemarkd cluster`. Except for `recover`, the server makes all decisions; these commands print them.
 
 mod decommission;
 mod print;
+mod recover;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use tidemark_meta::admin::{NodeRemoval, Status, StopCheck};
 use tidemark_shell::connection::{Connection, RequestError};
 
 pub use self::decommission::decommission;
+pub use self::recover::recover;
 use crate::Result;
 use crate::common::login::{DEFAULT_HOST, connect};
 use crate::common::request_failure::{explain_refusal, explain_unreachable};

@@ -71,7 +71,7 @@ pub(super) fn rebalancing(state: &Rebalancing) {
     }
 }
 
-fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
+pub(super) fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
     print_table(&Vec::from_iter([header.map(str::to_owned)].into_iter().chain(rows)));
     outln!("");
 }

@@ -22,6 +22,13 @@ impl Owner {
         (is_root && metadata.uid() != 0).then(|| Self { user: metadata.uid(), group: metadata.gid() })
     }
 
+    /// Makes this the effective user of the process, so that even an interrupted tool leaves no root files.
+    pub(crate) fn switch_to(self) -> io::Result<()> {
+        // SAFETY: both calls take only an integer and access no memory.
+        let has_switched = unsafe { libc::setegid(self.group) == 0 && libc::seteuid(self.user) == 0 };
+        if has_switched { Ok(()) } else { Err(io::Error::last_os_error()) }
+    }
+
     pub(crate) fn chown(self, path: &Path) -> io::Result<()> {
         lchown(path, Some(self.user), Some(self.group))
     }

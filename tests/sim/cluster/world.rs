@@ -94,6 +94,11 @@ impl World {
         Rc::new(Self::with_shape(seed, Shape { nodes: NODES, meta_nodes: 0, hint_max_age: None }))
     }
 
+    /// Like [`new`](Self::new), but the first nodes store only metadata, and the others only data.
+    pub fn with_meta_nodes(seed: u64, meta_nodes: usize) -> Self {
+        Self::with_shape(seed, Shape { meta_nodes, ..Self::new(seed).shape })
+    }
+
     pub(super) fn with_shape(seed: u64, shape: Shape) -> Self {
         let slot = |node_index| NodeSlot {
             disk: SimDisk::new(seed * 10 + node_index as u64),

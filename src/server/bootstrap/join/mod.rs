@@ -3,12 +3,15 @@
 //! [`observe`] reads the state of the node's directories, [`decision`] maps that state to an action or a
 //! refusal, and this module carries the action out. The [`registrar`] registers the process with its cluster.
 //! A node without metadata contacts its [`seeds`]. If all are empty, [`formation`] selects one to bootstrap.
+//! [`recovery`] and [`retained`] handle a cluster that was recovered from a lost majority.
 
 mod decision;
 mod formation;
 mod lineage;
 mod observe;
+mod recovery;
 mod registrar;
+mod retained;
 mod seeds;
 
 use std::cell::RefCell;
@@ -17,14 +20,16 @@ use std::time::Duration;
 
 use tidemark_engine::disk::Disk;
 use tidemark_engine::model::NodeId;
+use tidemark_meta::store::recover::is_marked_removed;
 use tidemark_meta::{
     ClusterMeta, Command, DataDirectory, FEATURE_LEVEL, LossCause, MetaError, MetaStore, NoTransport,
     NodeInfo, RaftTransport, Registration, StartMode,
 };
-use tidemark_runtime::Runtime;
+use tidemark_runtime::{Priority, Runtime};
 
 use self::decision::{Action, Refusal, Wal, decide};
 use self::observe::Observation;
+use self::recovery::RecoveryWatcher;
 use self::registrar::Registrar;
 use self::seeds::{Admission, Seeds};
 use super::identity::Identity;
@@ -61,7 +66,7 @@ pub struct BootstrapPeers {
     pub join: Vec<String>,
     /// The handler for metadata RPCs, set whenever the meta store has been opened.
     pub meta_service: Rc<RefCell<Option<Rc<MetaService>>>>,
-    /// Called with an error message if this node was removed from the cluster while it was down.
+    /// Called with an error message if this node was removed while it was down, or its cluster was recovered.
     pub on_removed: Rc<dyn Fn(String)>,
 }
 
@@ -79,6 +84,9 @@ pub(crate) async fn open_meta<D: Disk>(
     descriptor: &NodeDescriptor,
     peers: Option<BootstrapPeers>,
 ) -> Result<(MetaStore, start::InitialState)> {
+    if is_marked_removed(data_disk).await.map_err(error_text)? {
+        return Err(recovery::REMOVED.to_owned());
+    }
     let joins = peers.as_ref().is_some_and(|peers| !peers.join.is_empty());
     let transport: Rc<dyn RaftTransport> = match &peers {
         Some(peers) => Rc::new(RpcRaftTransport::new(Rc::clone(&peers.nodes))),
@@ -116,20 +124,34 @@ pub(crate) async fn open_meta<D: Disk>(
                 .await;
         (meta, _) = opened.map_err(error_text)?;
     }
-    let startup = Startup { runtime, meta: &meta, disk: data_disk, descriptor, found };
+    let identity = found.identity;
+    let startup = Startup { runtime, meta: &meta, meta_disk: &meta_disk, disk: data_disk, descriptor, found };
     let (node, is_current) = match startup.run(action, peers.as_ref()).await? {
         Progress::Started { node, is_current } => (node, is_current),
+        Progress::MustRestart => {
+            peers.iter().for_each(|peers| drop(peers.meta_service.take()));
+            return Box::pin(open_meta(runtime, meta_disk, data_disk, descriptor, peers)).await;
+        }
         Progress::MustBootstrap(peers) => {
             let found = startup.found;
             meta.close().await.map_err(error_text)?;
             let opened =
-                MetaStore::open(meta_disk, "journal", StartMode::Bootstrap, transport, runtime).await;
+                MetaStore::open(meta_disk.clone(), "journal", StartMode::Bootstrap, transport, runtime).await;
             (meta, _) = opened.map_err(error_text)?;
-            Startup { runtime, meta: &meta, disk: data_disk, descriptor, found }.form_cluster(peers).await?
+            Startup { runtime, meta: &meta, meta_disk: &meta_disk, disk: data_disk, descriptor, found }
+                .form_cluster(peers)
+                .await?
         }
     };
+    if let Some(peers) = peers
+        && let Some(watcher) = RecoveryWatcher::new(runtime, &meta, &peers, Identity { node, ..identity })
+    {
+        let replaced = watcher.run(meta_disk, data_disk.clone());
+        runtime.spawn(Priority::Control, async move { (peers.on_removed)(replaced.await) });
+    }
+    let retained = retained::load(data_disk).await.map_err(error_text)?;
     let (cluster_meta, has_lost_data) = (meta.current(), action == Action::ReadmitWithoutData);
-    Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data }))
+    Ok((meta, start::InitialState { node, cluster_meta, is_current, has_lost_data, retained }))
 }
 
 /// The result of carrying out an [`Action`].
@@ -138,11 +160,14 @@ enum Progress<'a> {
     Started { node: NodeId, is_current: bool },
     /// The node found no cluster to join, and was selected to bootstrap one for these peers.
     MustBootstrap(&'a BootstrapPeers),
+    /// The meta directory now belongs to the cluster that was recovered from this node's.
+    MustRestart,
 }
 
 struct Startup<'a, D> {
     runtime: &'a Runtime,
     meta: &'a MetaStore,
+    meta_disk: &'a D,
     disk: &'a D,
     descriptor: &'a NodeDescriptor,
     found: Observation,
@@ -167,8 +192,11 @@ impl<D: Disk> Startup<'_, D> {
         }
         if let Some(peers) = peers {
             peers.nodes.set_incarnation(meta.incarnation());
-            if is_member {
+            // The id of a recovered cluster keeps its former members out, even if it has a single node.
+            if is_member || !meta.current().recoveries.is_empty() {
                 peers.nodes.update_membership(self.found.identity.node, &meta.current());
+            }
+            if is_member {
                 // This must precede the meta service, because a forwarded proposal starts an election.
                 if meta.is_only_voter_behind_peer(FIRST_CONTACT_TIMEOUT).await {
                     // Unless the data directory is known to be newer, it was restored too.
@@ -181,6 +209,20 @@ impl<D: Disk> Startup<'_, D> {
             }
         }
         let peers = peers.map(|peers| (peers, self.start_service(peers)));
+        let watcher = peers
+            .as_ref()
+            .filter(|_| !matches!(action, Action::Bootstrap | Action::JoinAsNewNode))
+            .and_then(|(peers, _)| RecoveryWatcher::new(self.runtime, meta, peers, self.found.identity));
+        if let Some(watcher) = &watcher
+            && let Some(successor) = watcher.find_successor().await?
+        {
+            watcher.leave(self.meta_disk, self.disk, successor).await?;
+            return Ok(Progress::MustRestart);
+        }
+        if !is_unlisted {
+            self.enter_recovered_cluster().await?;
+        }
+        watcher.iter().for_each(RecoveryWatcher::confirm);
         let identity = match (action, &peers) {
             (Action::Bootstrap | Action::ResumeStandalone, _) | (_, None) => self.bootstrap().await?,
             (Action::JoinAsNewNode | Action::JoinAsSameNode, Some((peers, service))) => {
@@ -211,6 +253,10 @@ impl<D: Disk> Startup<'_, D> {
             wait_until_registered(&registrar, meta).await?;
             read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         }
+        if is_unlisted {
+            // A kept node has only now received the recovered metadata.
+            self.enter_recovered_cluster().await?;
+        }
         let is_current = read_index.is_some_and(|index| index <= meta.current().index);
         Ok(Progress::Started { node: identity.node, is_current })
     }
@@ -238,6 +284,13 @@ impl<D: Disk> Startup<'_, D> {
         seeds.wait_for_running_peers(meta.current().nodes.len()).await;
         let read_index = meta.read_index(READ_INDEX_TIMEOUT).await;
         Ok((identity.node, read_index.is_some_and(|index| index <= meta.current().index)))
+    }
+
+    async fn enter_recovered_cluster(&self) -> Result<()> {
+        let (meta, identity) = (self.meta.current(), self.found.identity);
+        retained::enter_recovered_cluster(self.meta_disk, self.disk, &meta, identity)
+            .await
+            .map_err(error_text)
     }
 
     /// Starts serving metadata RPCs.

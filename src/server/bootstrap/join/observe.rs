@@ -51,7 +51,11 @@ pub(super) async fn directories<D: Disk>(
     // An identity that no cluster has confirmed is only the token of an unfinished join.
     let saved = Identity::load(disk).await?.filter(|saved| saved.cluster != 0 || !is_other_node(saved));
     let has_shards = disk.list("data").await?.iter().any(is_numbered);
-    let is_other_cluster = |saved: &Identity| metadata.index > 0 && saved.cluster != metadata.cluster_id;
+    let is_other_cluster = |saved: &Identity| {
+        metadata.index > 0
+            && saved.cluster != metadata.cluster_id
+            && metadata.recovery_of(saved.cluster).is_none()
+    };
     let data = match (saved.filter(|saved| saved.cluster != 0 || owner.is_some()), has_shards) {
         (None, false) => Data::Missing,
         (None, true) => Data::Unidentified,
@@ -74,7 +78,7 @@ pub(super) async fn directories<D: Disk>(
     let is_last_node = has_data
         && !is_meta_outdated
         && store.is_single_node()
-        && owner.is_some_and(|owner| owner.incarnation != 0);
+        && owner.is_some_and(|owner| owner.incarnation != 0 || !metadata.recoveries.is_empty());
     let accepts_data_loss =
         data == Data::Missing && disk.list("").await?.iter().any(|entry| entry.name == ACCEPT_DATA_LOSS);
     let has_only_replica =

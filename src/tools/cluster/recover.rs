@@ -1,0 +1,164 @@
+//! `tidemarkd cluster recover`, which works on the directories of a stopped node.
+
+use std::fs::{File, TryLockError};
+use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_lite::future::block_on;
+use tidemark_cli::outln;
+use tidemark_cli::server::{RecoverArgs, config_file};
+use tidemark_engine::disk::blocking::BlockingDisk;
+use tidemark_engine::model::NodeId;
+use tidemark_meta::NodeInfo;
+use tidemark_meta::codec::{FORMAT, decode_meta};
+use tidemark_meta::store::recover::{RecoveryPlan, former_journal};
+use tidemark_shell::connection::{Address, Connection, RequestError, Target};
+
+use super::print::table;
+use crate::common::file_owner::Owner;
+use crate::common::offline_server::load_config;
+use crate::common::units::format_time;
+use crate::{Result, failed_to};
+
+/// Covers a busy node. All nodes are probed at once.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub fn recover(args: &RecoverArgs) -> Result<()> {
+    let config = load_config(config_file(args.config.as_ref()).as_deref())?;
+    let (meta_dir, data_dir) = (&config.meta.dir, &config.data.dir);
+    let _lock = lock(data_dir)?;
+    let describe =
+        |error| format!("{error} (meta.dir is {}, data.dir is {})", meta_dir.display(), data_dir.display());
+    let (meta_disk, keep) =
+        (BlockingDisk::new(meta_dir), Vec::from_iter(args.keep.iter().copied().map(NodeId)));
+    let plan =
+        block_on(RecoveryPlan::read(&meta_disk, &BlockingDisk::new(data_dir), &keep)).map_err(describe)?;
+    let running = running_peers(&plan, config.http.https_enabled)?;
+    print_plan(&plan, &running);
+    check_majority(&plan, &running)?;
+    if !args.force {
+        outln!(
+            "nothing was changed. Choose the survivor with the highest term, and then the highest index. Run \
+             the command there with -force, and list all other survivors with -keep"
+        );
+        return Ok(());
+    }
+    if let Some(node) = running.iter().find(|node| !keep.contains(node)) {
+        return Err(format!("node {node} is running; add it to -keep, or stop it to give up its data"));
+    }
+    if let Some(owner) = Owner::for_dir(meta_dir) {
+        owner.switch_to().map_err(failed_to("act as the owner of", meta_dir))?;
+    }
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
+    block_on(plan.execute(&meta_disk, RandomState::new().hash_one(now), now)).map_err(describe)?;
+    outln!("saved the old metadata in {}", meta_dir.join(former_journal(plan.former.cluster_id)).display());
+    outln!("recovered the cluster. Start this node, then any kept nodes, and review SHOW LOSS");
+    outln!("if -keep lacks a survivor, run the command again before you start this node");
+    Ok(())
+}
+
+/// Keeps a server from starting.
+fn lock(data_dir: &Path) -> Result<File> {
+    let path = data_dir.join("lock");
+    let file = File::open(&path).map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => {
+            format!("no server has run on {}; use -config to select the node", data_dir.display())
+        }
+        _ => failed_to("open", &path)(error),
+    })?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => {
+            Err(format!("a server is running on {}; stop it first", data_dir.display()))
+        }
+        Err(TryLockError::Error(error)) => Err(failed_to("lock", &path)(error)),
+    }
+}
+
+fn running_peers(plan: &RecoveryPlan, uses_tls: bool) -> Result<Vec<NodeId>> {
+    std::thread::scope(|scope| {
+        let peers = plan.former.nodes.iter().filter(|node| node.id != plan.survivor);
+        let probes = peers.map(|node| (node.id, scope.spawn(move || is_running(plan, node, uses_tls))));
+        let mut running = Vec::new();
+        for (node, probe) in Vec::from_iter(probes) {
+            running.extend(probe.join().expect("BUG: a probe panicked")?.then_some(node));
+        }
+        Ok(running)
+    })
+}
+
+/// Returns whether a server that may be `node` responds at its HTTP address. Fails if it belongs to a cluster
+/// that was recovered already. No credentials are sent, so the certificate need not be verified.
+fn is_running(plan: &RecoveryPlan, node: &NodeInfo, uses_tls: bool) -> Result<bool> {
+    let Ok(address) = Address::parse(&node.http_address, uses_tls) else { return Ok(false) };
+    let target =
+        Target { address, unix: None, unsafe_ssl: true, username: String::new(), password: String::new() };
+    let connection = Connection::new(target, Default::default()).with_timeout(PROBE_TIMEOUT);
+    if !matches!(connection.ping(), Ok(_) | Err(RequestError::Rejected { .. })) {
+        return Ok(false);
+    }
+    let response = connection.exchange("GET", "move/catalogue", &[("format", &FORMAT.to_string())], None);
+    let Some(meta) = response.ok().and_then(|bytes| decode_meta(&bytes).ok()) else { return Ok(true) };
+    match meta.recovery_of(plan.former.cluster_id) {
+        Some(recovery) => Err(format!(
+            "the cluster was already recovered on node {}; start this node, which rejoins if it was kept",
+            recovery.survivor
+        )),
+        None => Ok(meta.cluster_id == plan.former.cluster_id),
+    }
+}
+
+fn check_majority(plan: &RecoveryPlan, running: &[NodeId]) -> Result<()> {
+    let alive = plan.voters.iter().flatten().filter(|node| **node == plan.survivor || running.contains(node));
+    if running.is_empty() || alive.count() <= plan.voters.len() / 2 {
+        return Ok(());
+    }
+    Err("this node and the running ones include a majority of the voters, so no recovery is needed; start \
+         this node, and remove dead nodes with `tidemarkd cluster remove`"
+        .to_owned())
+}
+
+fn print_plan(plan: &RecoveryPlan, running: &[NodeId]) {
+    let (term, index) = plan.last_entry;
+    outln!("log position of node {}: term {term}, index {index}\n", plan.survivor);
+    let node_row = |node: &NodeInfo| {
+        let state = match running.contains(&node.id) {
+            _ if node.id == plan.survivor => "this node",
+            true => "running",
+            false => "unreachable",
+        };
+        let role = if plan.voters.contains(&Some(node.id)) { "voter" } else { "learner" };
+        let outcome = if plan.staying.contains(&node.id) { "kept" } else { "removed" };
+        [&node.id.to_string(), &node.tcp_address, role, state, outcome].map(str::to_owned)
+    };
+    table(["ID", "RPC", "ROLE", "STATE", "OUTCOME"], plan.former.nodes.iter().map(node_row));
+    let lost = lost_shards(plan);
+    if lost.is_empty() {
+        outln!("no shard is lost, but writes that only the removed nodes had are");
+    } else {
+        outln!("{} shards are lost, unless -keep lists one of their owners:", lost.len());
+        table(["SHARD", "DATABASE", "POLICY", "START", "END", "OWNERS"], lost.into_iter());
+    }
+}
+
+fn lost_shards(plan: &RecoveryPlan) -> Vec<[String; 6]> {
+    let mut rows = Vec::new();
+    for database in &plan.former.databases {
+        for policy in &database.retention_policies {
+            for group in policy.live_groups() {
+                rows.extend(group.shards.iter().filter(|shard| plan.loses(shard)).map(|shard| {
+                    [
+                        shard.id.to_string(),
+                        database.name.escape_debug().to_string(),
+                        policy.name.escape_debug().to_string(),
+                        format_time(group.start),
+                        format_time(group.end),
+                        Vec::from_iter(shard.serving_replicas().map(|node| node.to_string())).join(","),
+                    ]
+                }));
+            }
+        }
+    }
+    rows
+}
