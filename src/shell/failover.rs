@@ -8,13 +8,9 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
-use super::connection::{Connection, RequestError, VERSION_HEADER};
+use super::connection::{Connection, PROBE_TIMEOUT, RequestError, VERSION_HEADER};
 use super::resend::Resend;
-
-/// A node that takes longer to respond to a probe is treated as hung. It allows for two lost SYN packets.
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The result of a probe, from the worst to the best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,0 +1,81 @@
+//! The ways in which a request fails, and the decoding of error responses.
+
+use std::io::Read;
+use std::time::Duration;
+
+use ureq::http::Response;
+
+use crate::response::QueryResponse;
+
+/// Maximum number of bytes to read from an error response.
+const ERROR_BYTES_MAX: u64 = 64 << 10;
+
+/// How rustls begins the message for a certificate that fails verification.
+const BAD_CERTIFICATE: &str = "invalid peer certificate";
+
+/// The reason why a request failed.
+#[derive(Debug)]
+pub enum RequestError {
+    /// The user pressed Ctrl-C.
+    Interrupted,
+    /// The server was unreachable, the connection was lost, or the response was malformed.
+    Unreachable(String),
+    /// The request was abandoned at a hung node, which may execute it when it resumes.
+    Hung(String),
+    /// Each of several addresses has failed, at least one of them temporarily. A write that cannot be
+    /// resent has not been executed.
+    NoNode(String),
+    /// The server returned an error status. `body` is the raw response body.
+    Rejected { status: u16, message: String, body: String, retry_after: Option<Duration> },
+}
+
+impl RequestError {
+    /// Returns whether the server's TLS certificate failed verification.
+    pub fn is_bad_certificate(&self) -> bool {
+        matches!(self, Self::Unreachable(cause) if cause.contains(BAD_CERTIFICATE))
+    }
+
+    /// Returns whether the failure points to a wrong address, certificate, login or request.
+    pub fn is_permanent(&self) -> bool {
+        self.is_bad_certificate() || matches!(self, Self::Rejected { status: ..=428 | 430..=499 | 501, .. })
+    }
+}
+
+impl std::fmt::Display for RequestError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Interrupted => f.write_str("aborted by user"),
+            Self::Unreachable(message)
+            | Self::Hung(message)
+            | Self::NoNode(message)
+            | Self::Rejected { message, .. } => f.write_str(message),
+        }
+    }
+}
+
+/// Converts an error response.
+pub(super) fn rejection(response: Response<ureq::Body>) -> RequestError {
+    let status = response.status().as_u16();
+    let retry_after = response
+        .headers()
+        .get("retry-after")
+        .and_then(|value| value.to_str().ok()?.parse().ok())
+        .map(Duration::from_secs);
+    let body = read_error_body(response);
+    RequestError::Rejected { status, message: error_message(&body), body, retry_after }
+}
+
+/// Reads the body of an error response, up to [`ERROR_BYTES_MAX`].
+pub(super) fn read_error_body(response: Response<ureq::Body>) -> String {
+    let mut bytes = Vec::new();
+    let _ = response.into_body().into_reader().take(ERROR_BYTES_MAX).read_to_end(&mut bytes);
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Returns the `error` field of a JSON body, or else the entire body.
+pub(super) fn error_message(text: &str) -> String {
+    match serde_json::from_str::<QueryResponse>(text) {
+        Ok(QueryResponse { error: Some(error), .. }) => error,
+        _ => text.trim_end().to_owned(),
+    }
+}

@@ -1,0 +1,264 @@
+//! Builds and sends each kind of request.
+
+use std::io::Read;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use ureq::http::Response;
+
+use super::Connection;
+use super::endpoint::Endpoint;
+use super::error::{RequestError, rejection};
+use super::response_stream::ResponseStream;
+use crate::failover;
+use crate::resend::Resend;
+use crate::response::QueryResponse;
+use crate::socket::NodeHung;
+
+pub(crate) const VERSION_HEADER: &str = "x-influxdb-version";
+
+const OCTET_STREAM: &str = "application/octet-stream";
+
+/// The most memory that a response's `Content-Length` alone can claim: one chunk of a backup.
+const PREALLOCATED_BYTES_MAX: u64 = 1 << 20;
+
+/// A query and its request parameters.
+#[derive(Debug, Clone, Default)]
+pub struct QueryRequest {
+    pub text: String,
+    pub database: String,
+    pub retention_policy: String,
+    /// The timestamp precision, such as `ns`. Empty selects RFC 3339.
+    pub epoch: String,
+    pub chunked: bool,
+    /// Rows per chunk, or 0 for the server's default.
+    pub chunk_size: u64,
+    /// The id of the node to query, or 0 for all nodes.
+    pub node: i64,
+    pub timeout: Option<Duration>,
+}
+
+/// The destination and parameters of a write request.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WriteTarget {
+    pub database: String,
+    pub retention_policy: String,
+    /// Empty means nanoseconds.
+    pub precision: String,
+    pub consistency: String,
+}
+
+impl Connection {
+    /// Pings the server and returns its version, if it reports one.
+    pub fn ping(&self) -> Result<Option<String>, RequestError> {
+        if self.node_count() > 1 {
+            return self.ping_any();
+        }
+        let response = self.send("GET", "ping", &[], None, None)?;
+        let version = response.headers().get(VERSION_HEADER);
+        Ok(version.and_then(|value| value.to_str().ok()).map(str::to_owned))
+    }
+
+    /// Sends a query and returns an iterator over the response chunks. Once the response has begun, the
+    /// query is not resent, because the caller would see rows twice.
+    pub(crate) fn query(&self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
+        self.with_failover(|| Resend::for_query(&request.text), |node| self.query_on(node, request))
+    }
+
+    fn query_on(&self, node: &Self, request: &QueryRequest) -> Result<ResponseStream, RequestError> {
+        let chunk_size = request.chunk_size.to_string();
+        let node_id = request.node.to_string();
+        let mut parameters = vec![("db", request.database.as_str())];
+        let mut add = |is_set: bool, name, value| {
+            if is_set {
+                parameters.push((name, value));
+            }
+        };
+        add(!request.retention_policy.is_empty(), "rp", request.retention_policy.as_str());
+        add(!request.epoch.is_empty(), "epoch", request.epoch.as_str());
+        add(request.chunked, "chunked", "true");
+        add(request.chunked && request.chunk_size > 0, "chunk_size", &chunk_size);
+        add(request.node > 0, "node_id", &node_id);
+        // Send the query in the body, because it may exceed the URL length limit.
+        let body = format!("q={}", percent_encode(&request.text));
+        let response = node.send(
+            "POST",
+            "query",
+            &parameters,
+            Some((body.as_bytes(), "application/x-www-form-urlencoded")),
+            request.timeout,
+        )?;
+        if self.node_count() > 1 && failover::is_unavailable(response.status().as_u16()) {
+            return Err(rejection(response));
+        }
+        Ok(ResponseStream::new(response, request.chunked, self.wait_hooks.interrupt.clone()))
+    }
+
+    /// Sends a query and buffers the entire response. Use it only for small results.
+    pub fn query_buffered(&self, request: &QueryRequest) -> Result<QueryResponse, RequestError> {
+        let read_all = |node: &Self| {
+            let mut merged = QueryResponse::default();
+            for chunk in self.query_on(node, request)? {
+                let chunk = chunk?;
+                merged.results.extend(chunk.results);
+                merged.error = merged.error.or(chunk.error);
+            }
+            Ok(merged)
+        };
+        self.with_failover(|| Resend::for_query(&request.text), read_all)
+    }
+
+    pub(crate) fn write(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
+        self.with_failover(|| Resend::for_write(lines), |node| node.write_once(target, lines))
+    }
+
+    fn write_once(&self, target: &WriteTarget, lines: &[u8]) -> Result<(), RequestError> {
+        let parameters = [
+            ("db", target.database.as_str()),
+            ("rp", target.retention_policy.as_str()),
+            ("precision", target.precision.as_str()),
+            ("consistency", target.consistency.as_str()),
+            // Exports contain unsigned integers. InfluxDB ignores this parameter.
+            ("unsigned", "true"),
+        ];
+        let response =
+            self.send("POST", "write", &parameters, Some((lines, "text/plain; charset=utf-8")), None)?;
+        let status = response.status().as_u16();
+        if status == 204 || status == 200 {
+            return Ok(());
+        }
+        Err(rejection(response))
+    }
+
+    /// Sends a binary request and returns the response body. Any status other than 200 is an error, and so
+    /// is a response that is not binary. The request must be idempotent, because it may be resent.
+    pub fn exchange(
+        &self,
+        method: &str,
+        path: &str,
+        parameters: &[(&str, &str)],
+        body: Option<&[u8]>,
+    ) -> Result<Vec<u8>, RequestError> {
+        let exchange = |node: &Self| {
+            let body = body.map(|bytes| (bytes, OCTET_STREAM));
+            let response = node.send(method, path, parameters, body, None)?;
+            let status = response.status().as_u16();
+            if status != 200 || response.headers().get("content-type").is_none_or(|kind| kind != OCTET_STREAM)
+            {
+                return Err(rejection(response));
+            }
+            self.has_exchanged.store(true, Ordering::Relaxed);
+            let length = response.body().content_length().unwrap_or(0);
+            let mut bytes = Vec::with_capacity(length.min(PREALLOCATED_BYTES_MAX) as usize);
+            let read = response.into_body().into_reader().read_to_end(&mut bytes);
+            read.map(|_| bytes).map_err(|error| RequestError::Unreachable(error.to_string()))
+        };
+        self.with_failover(|| Resend::Always, exchange)
+    }
+
+    /// Sends a request without a body and returns the JSON response. `path` has no leading slash. Any status
+    /// other than 200 is [`RequestError::Rejected`], and so is a response that is not JSON. Only a GET is
+    /// resent after a node may have received it.
+    pub fn request_json(
+        &self,
+        method: &str,
+        path: &str,
+        parameters: &[(&str, &str)],
+    ) -> Result<serde_json::Value, RequestError> {
+        let resend = || if method == "GET" { Resend::Always } else { Resend::IfUnsent };
+        self.with_failover(resend, |node| node.request_json_once(method, path, parameters))
+    }
+
+    fn request_json_once(
+        &self,
+        method: &str,
+        path: &str,
+        parameters: &[(&str, &str)],
+    ) -> Result<serde_json::Value, RequestError> {
+        // Without a body of known length, a POST would use chunked encoding.
+        let body = (method == "POST").then_some((&[][..], OCTET_STREAM));
+        let response = self.send(method, path, parameters, body, None)?;
+        let status = response.status().as_u16();
+        if status != 200 {
+            return Err(rejection(response));
+        }
+        let mut bytes = Vec::new();
+        let read = response.into_body().into_reader().read_to_end(&mut bytes);
+        read.map_err(|error| self.convert_error(&error.into()))?;
+        serde_json::from_slice(&bytes).map_err(|error| RequestError::Rejected {
+            status,
+            message: format!("the response is not JSON: {error}"),
+            body: String::from_utf8_lossy(&bytes).into(),
+            retry_after: None,
+        })
+    }
+
+    /// Sends a request once, to the node in use.
+    pub(crate) fn send(
+        &self,
+        method: &str,
+        path: &str,
+        parameters: &[(&str, &str)],
+        body: Option<(&[u8], &str)>,
+        timeout: Option<Duration>,
+    ) -> Result<Response<ureq::Body>, RequestError> {
+        let Endpoint { agent, unwatched_agent, target } = &self.endpoints[self.index()];
+        let agent = if method == "POST" && !self.watches_posts { unwatched_agent } else { agent };
+        let mut url = match &target.unix {
+            // A Unix socket ignores the host, but the URL still needs a valid one.
+            Some(_) => format!("http://127.0.0.1/{path}"),
+            None => format!("{}/{path}", target.address.url()),
+        };
+        for (at, (name, value)) in parameters.iter().enumerate() {
+            url.push(if at == 0 { '?' } else { '&' });
+            url.push_str(&format!("{name}={}", percent_encode(value)));
+        }
+        let mut request = ureq::http::Request::builder().method(method).uri(url);
+        if !target.username.is_empty() {
+            let credentials = format!("{}:{}", target.username, target.password);
+            request =
+                request.header("Authorization", format!("Basic {}", BASE64_STANDARD.encode(credentials)));
+        }
+        if let Some((_, content_type)) = body {
+            request = request.header("Content-Type", content_type);
+        }
+        let timeout = timeout.or(self.timeout);
+        let invalid_request = |error: ureq::http::Error| RequestError::Unreachable(error.to_string());
+        let result = match body {
+            Some((bytes, _)) => {
+                let request = agent.configure_request(request.body(bytes).map_err(invalid_request)?);
+                agent.run(request.timeout_global(timeout).build())
+            }
+            None => {
+                let request = agent.configure_request(request.body(()).map_err(invalid_request)?);
+                agent.run(request.timeout_global(timeout).build())
+            }
+        };
+        result.map_err(|error| self.convert_error(&error))
+    }
+
+    fn convert_error(&self, error: &ureq::Error) -> RequestError {
+        match error {
+            _ if self.wait_hooks.interrupt.is_set() => RequestError::Interrupted,
+            ureq::Error::Io(error) if error.get_ref().is_some_and(|cause| cause.is::<NodeHung>()) => {
+                RequestError::Hung(error.to_string())
+            }
+            ureq::Error::Io(error) => RequestError::Unreachable(error.to_string()),
+            other => RequestError::Unreachable(other.to_string()),
+        }
+    }
+}
+
+/// Percent-encodes a query parameter.
+pub fn percent_encode(text: &str) -> String {
+    let mut out = String::with_capacity(text.len() + text.len() / 8);
+    for byte in text.bytes() {
+        match byte {
+            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
+            byte => out.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    out
+}

@@ -1,0 +1,101 @@
+//! Reads the chunks of a query response.
+
+use std::io::{BufReader, Read};
+
+use ureq::http::Response;
+
+use super::error::{RequestError, error_message, read_error_body};
+use crate::interrupt::Interrupt;
+use crate::response::QueryResponse;
+
+/// Yields the JSON documents of a response as they arrive. Dropping it early closes the connection, which
+/// makes the server cancel the query.
+pub(crate) struct ResponseStream {
+    status: u16,
+    documents: Documents,
+    is_json: bool,
+    is_chunked: bool,
+    is_finished: bool,
+    /// True once a chunk has contained an error, so that an error status need not be reported separately.
+    has_error: bool,
+    interrupt: Interrupt,
+}
+
+type Documents = serde_json::StreamDeserializer<
+    'static,
+    serde_json::de::IoRead<BufReader<Box<dyn Read + Send>>>,
+    QueryResponse,
+>;
+
+impl ResponseStream {
+    pub(super) fn new(response: Response<ureq::Body>, is_chunked: bool, interrupt: Interrupt) -> Self {
+        let status = response.status().as_u16();
+        let is_json = response
+            .headers()
+            .get("content-type")
+            .and_then(|value| value.to_str().ok())
+            .is_none_or(|kind| kind.contains("json"));
+        let reader: Box<dyn Read + Send> = match is_json {
+            true => Box::new(response.into_body().into_reader()),
+            false => {
+                let text = serde_json::json!({ "error": error_message(&read_error_body(response)) });
+                Box::new(std::io::Cursor::new(text.to_string().into_bytes()))
+            }
+        };
+        let documents = serde_json::Deserializer::from_reader(BufReader::with_capacity(64 << 10, reader));
+        Self {
+            status,
+            documents: documents.into_iter(),
+            is_json,
+            is_chunked,
+            is_finished: false,
+            has_error: false,
+            interrupt,
+        }
+    }
+
+    /// Returns whether the body is JSON. Any other body, such as a proxy's error page, is yielded as an error
+    /// document.
+    pub(crate) fn is_json(&self) -> bool {
+        self.is_json
+    }
+}
+
+impl Iterator for ResponseStream {
+    type Item = Result<QueryResponse, RequestError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.is_finished {
+            return None;
+        }
+        match self.documents.next() {
+            Some(Ok(chunk)) => {
+                self.has_error |= chunk.first_error().is_some();
+                self.is_finished = chunk.error.is_some() || !self.is_chunked;
+                Some(Ok(chunk))
+            }
+            Some(Err(error)) => {
+                self.is_finished = true;
+                Some(Err(match error.io_error_kind() {
+                    // Test the Ctrl-C flag instead of the error kind, which the TLS and HTTP layers may have
+                    // changed.
+                    _ if self.interrupt.is_set() => RequestError::Interrupted,
+                    Some(_) => RequestError::Unreachable(format!("connection lost: {error}")),
+                    None => RequestError::Unreachable(format!("invalid response from server: {error}")),
+                }))
+            }
+            None => {
+                self.is_finished = true;
+                let is_rejected = self.status != 200 && !self.has_error;
+                is_rejected.then(|| {
+                    Err(RequestError::Rejected {
+                        status: self.status,
+                        message: format!("received status code {} from server", self.status),
+                        body: String::new(),
+                        retry_after: None,
+                    })
+                })
+            }
+        }
+    }
+}
