@@ -28,7 +28,7 @@ fn values(manifest: &str, key: &str) -> Vec<String> {
     entries(manifest).into_iter().filter(|entry| entry.0 == key).map(|entry| entry.1).collect()
 }
 
-/// A process that stands in for a container. Dropping it kills the process.
+/// A local process that simulates a container. Dropping it kills the process.
 struct Container {
     command: Command,
     child: Child,
