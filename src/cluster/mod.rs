@@ -8,7 +8,7 @@
 //! | [`repair`] | Copies shard files between replicas | `rpc`, `replication` |
 //! | [`placement`] | Chooses the owners of shards | `rpc` |
 //! | [`handoff`] | Stores and replays the writes that a replica missed | `rpc`, `replication`, `repair` |
-//! | [`admin`] | Implements the operator's commands | `rpc`, `placement` |
+//! | [`admin`] | Implements the operator's commands | `rpc`, `placement`, `health` |
 //! | [`health`] | Derives health checks, metrics and log events from the cluster's state | |
 //!
 //! This layer must not know about statements, client protocols or the write and read coordinators. It

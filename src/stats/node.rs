@@ -58,7 +58,7 @@ impl NodeStats {
             per_peer("peer_hint_bytes", "bytes of hints queued for the peer", |peer| Some(peer.hint_bytes)),
             gauge(
                 "under_replicated_shards",
-                "shards with fewer current replicas than min(replication factor, data nodes)",
+                "shards with fewer current replicas than min(replication factor, data nodes that stay)",
                 self.under_replicated_shards,
             ),
             gauge(

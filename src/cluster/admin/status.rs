@@ -8,20 +8,21 @@ use tidemark_meta::{NodeInfo, RaftStatus};
 
 use super::overview::Overview;
 use super::single_replica;
+use crate::cluster::health::shards::{ShardClassifier, ShardHealth};
 
 pub(crate) async fn status(overview: &Overview) -> Status {
     let (meta, raft) = (&overview.meta, overview.raft());
-    let data_nodes = meta.placement_nodes().len();
+    let classifier = ShardClassifier::new(meta);
     let (mut shards, mut shards_by_node) = (0, BTreeMap::<NodeId, u64>::new());
     let [mut under_replicated, mut unavailable, mut moving]: [ShardList; 3] = Default::default();
     let is_serving = |node| overview.reports.get(&node).is_some_and(|report| !report.is_fenced);
     let count = overview.for_each_shard(|shard| {
         shards += 1;
         shard.info.owners.iter().for_each(|owner| *shards_by_node.entry(owner.node).or_default() += 1);
-        if !shard.info.serving_replicas().any(is_serving) {
-            unavailable.add(|| shard.describe());
-        } else if shard.current.len() < data_nodes.min(shard.policy.replica_n.max(1) as usize) {
-            under_replicated.add(|| shard.describe());
+        match classifier.classify(shard.policy, shard.info, shard.current.len(), is_serving) {
+            ShardHealth::Replicated => {}
+            ShardHealth::UnderReplicated => under_replicated.add(|| shard.describe()),
+            ShardHealth::Unavailable => unavailable.add(|| shard.describe()),
         }
         if shard.info.is_moving() {
             moving.add(|| shard.describe());

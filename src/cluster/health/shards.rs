@@ -2,19 +2,55 @@
 
 use tidemark_engine::model::NodeId;
 use tidemark_engine::task::yield_budget::YieldBudget;
-use tidemark_meta::{ClusterMeta, ShardInfo};
+use tidemark_meta::{ClusterMeta, RetentionPolicyInfo, ShardInfo};
 
 use crate::cores::ClusterProgress;
 
 /// Estimated CPU time to classify one shard, in nanoseconds.
 const SHARD_NS: u64 = 100;
 
+/// Whether a shard has the replicas that it should.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ShardHealth {
+    Replicated,
+    /// It has fewer current serving replicas than both its replication factor and the nodes that may own it.
+    UnderReplicated,
+    /// None of its serving replicas is up.
+    Unavailable,
+}
+
+/// The definition of [`ShardHealth`] for both the metrics and `cluster status`.
+pub(crate) struct ShardClassifier {
+    placement_nodes: usize,
+}
+
+impl ShardClassifier {
+    pub(crate) fn new(meta: &ClusterMeta) -> Self {
+        Self { placement_nodes: meta.placement_nodes().len() }
+    }
+
+    pub(crate) fn classify(
+        &self,
+        policy: &RetentionPolicyInfo,
+        shard: &ShardInfo,
+        current_replicas: usize,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> ShardHealth {
+        if !shard.serving_replicas().any(is_up) {
+            ShardHealth::Unavailable
+        } else if current_replicas < self.placement_nodes.min(policy.replica_n as usize).max(1) {
+            ShardHealth::UnderReplicated
+        } else {
+            ShardHealth::Replicated
+        }
+    }
+}
+
 /// Counts of the live shards of the whole cluster.
 #[derive(Debug, Default)]
 pub(crate) struct ShardCounts {
-    /// Shards with fewer current serving replicas than both their replication factor and the data nodes.
+    /// Includes the unavailable shards.
     pub under_replicated: u64,
-    /// Shards without a reachable serving replica. They are also under-replicated.
     pub unavailable: u64,
     /// The unavailable shards of the self-monitoring database, which has one replica by default.
     pub unavailable_monitor: u64,
@@ -28,14 +64,16 @@ impl ShardCounts {
         progress: &ClusterProgress,
         monitor_database: &str,
     ) -> Self {
-        let data_nodes = meta.nodes.iter().filter(|node| node.is_data).count();
+        let classifier = ShardClassifier::new(meta);
         let (mut counts, yield_budget) = (Self::default(), YieldBudget::new());
         for database in &meta.databases {
             for policy in &database.retention_policies {
-                let wanted = (policy.replica_n as usize).min(data_nodes).max(1);
                 for shard in policy.live_groups().flat_map(|group| &group.shards) {
-                    let is_unavailable = !shard.serving_replicas().any(|node| progress.is_reachable(node));
-                    counts.under_replicated += u64::from(current_replicas(shard, progress) < wanted);
+                    let current = current_replicas(shard, progress);
+                    let health =
+                        classifier.classify(policy, shard, current, |node| progress.is_reachable(node));
+                    let is_unavailable = health == ShardHealth::Unavailable;
+                    counts.under_replicated += u64::from(health != ShardHealth::Replicated);
                     counts.unavailable += u64::from(is_unavailable);
                     counts.unavailable_monitor +=
                         u64::from(is_unavailable && database.name == monitor_database);
