@@ -22,6 +22,7 @@ pub struct LossReport {
     pub cause: LossCause,
     /// In nanoseconds since the Unix epoch.
     pub detected_at: i64,
+    /// In order of id.
     pub shards: Vec<LostShard>,
 }
 
@@ -66,6 +67,17 @@ impl LossCause {
 impl Losses {
     /// Returns the number of unacknowledged reports. All unlisted shards together count as one.
     pub fn count(&self) -> u64 {
-        self.reports.len() as u64 + u64::from(self.unlisted_shards > 0)
+        let visible = self.reports.iter().filter(|report| self.visible_shards(report).next().is_some());
+        visible.count() as u64 + u64::from(self.unlisted_shards > 0)
+    }
+
+    /// Returns the shards to show for `report`. A forced removal reports the node's only replicas as lost,
+    /// and again among all of its shards. The second mention is hidden while the first exists.
+    pub fn visible_shards<'a>(&'a self, report: &'a LossReport) -> impl Iterator<Item = &'a LostShard> {
+        let others = if report.cause == LossCause::RemovedNode { &self.reports[..] } else { &[] };
+        let lost = others.iter().find(|it| (it.node, it.cause) == (report.node, LossCause::LostShard));
+        report.shards.iter().filter(move |shard| {
+            lost.is_none_or(|lost| lost.shards.binary_search_by_key(&shard.id, |it| it.id).is_err())
+        })
     }
 }

@@ -72,7 +72,10 @@ fn node_with_only_replicas_is_removed_only_by_force() {
     assert_eq!(first.client().request("POST", &route, &[], b"").status, 409);
     cluster(&first, &format!("{remove} -force -dry-run")).succeeds().prints("was not removed");
     cluster(&second, &format!("{remove} -force")).succeeds().prints("removed node");
-    assert!(execute(&first, "SHOW LOSS").contains("lost shard"));
+    let loss: Value = serde_json::from_str(&execute(&first, "SHOW LOSS")).expect("invalid JSON");
+    let rows = loss["results"][0]["series"][0]["values"].as_array().expect("no rows");
+    let lost = rows.iter().find(|row| row[7] == "lost shard").expect("no lost shard");
+    assert_eq!(rows.iter().filter(|row| row[3] == lost[3]).count(), 1, "{loss}");
 
     wait_for_answer(&first, "status", 0, "healthy: 2 nodes");
     assert!((1..59).contains(&points(&first, "d").len()));

@@ -219,7 +219,7 @@ pub async fn loss(meta: &ClusterMeta, sink: &mut impl ResultSink) -> Result<()> 
         sink.message("warning", &warning).await?;
     }
     let rows = meta.losses.reports.iter().flat_map(|report| {
-        report.shards.iter().map(move |shard| {
+        meta.losses.visible_shards(report).map(move |shard| {
             vec![
                 integer(report.id),
                 Cell::text(shard.database.as_str()),
