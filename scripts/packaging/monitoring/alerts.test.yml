@@ -215,6 +215,20 @@ tests:
             exp_annotations:
               summary: No backup has completed for 36 hours.
 
+  - interval: 1h
+    input_series:
+      - series: tidemark_last_backup_timestamp_seconds{job="new",instance="good"}
+        values: _x30 0x10
+      - series: tidemark_last_backup_timestamp_seconds{job="tidemark",instance="bad"}
+        values: 0x40
+    alert_rule_test:
+      - alertname: TidemarkBackupMissing
+        eval_time: 37h
+        exp_alerts:
+          - exp_labels: {job: tidemark, instance: bad, severity: ticket}
+            exp_annotations:
+              summary: No backup has completed for 36 hours.
+
   - interval: 1m
     input_series:
       - series: tidemark_points_written_dropped_total{job="tidemark",instance="good",core="0"}

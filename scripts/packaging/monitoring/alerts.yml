@@ -97,7 +97,13 @@ groups:
           summary: A peer lacks writes that are more than a minute old.
 
       - alert: TidemarkBackupMissing
-        expr: time() - tidemark_last_backup_timestamp_seconds > 36 * 3600
+        # A new cluster has 36 hours for its first backup.
+        expr: >-
+          time() - tidemark_last_backup_timestamp_seconds > 36 * 3600
+          unless (
+            tidemark_last_backup_timestamp_seconds == 0
+            unless on (job) last_over_time(tidemark_last_backup_timestamp_seconds[12h] offset 36h)
+          )
         labels: {severity: ticket}
         annotations:
           summary: No backup has completed for 36 hours.
