@@ -21,6 +21,7 @@ pub mod services;
 mod sockets;
 mod tls;
 
+use std::cell::Cell;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -189,8 +190,8 @@ struct SharedSetup {
 }
 
 impl Node<'_> {
-    /// Starts the cores and returns when they have stopped. A signal may abort startup at any point, which is
-    /// safe because no writes have been accepted yet.
+    /// Starts the cores and returns when they have stopped. A signal aborts startup until a core serves,
+    /// which is safe because no writes have been accepted yet.
     ///
     /// `access_lines` is the destination of access log lines (a file or the main log). `access_log` is set
     /// only if that is a file, which SIGHUP reopens.
@@ -234,6 +235,7 @@ impl Node<'_> {
         let (commands, core_mains): (Vec<_>, Vec<_>) = core_mains.into_iter().unzip();
         let threads = self.start_cores(core_mains)?;
 
+        let is_any_serving = Cell::new(false);
         let starting = async {
             for _ in 0..bootstrap::open::BARRIER_COUNT {
                 barrier_controller.release_all().await?;
@@ -242,15 +244,22 @@ impl Node<'_> {
             // Restrict permissions again, because on the first startup the metadata journal did not exist
             // earlier.
             bootstrap::resources::restrict_meta(&self.dirs.meta);
-            wait_for(&events, cores, Event::Serving).await.map(|()| true)
+            wait_for(&events, 1, Event::Serving).await?;
+            is_any_serving.set(true);
+            wait_for(&events, cores - 1, Event::Serving).await.map(|()| true)
         };
-        let mut is_reload_due = false;
+        let (mut is_reload_due, mut is_shutdown_due) = (false, false);
         let defer_reload = || {
             tracing::warn!("SIGHUP takes effect after startup; to join with other certificates, restart");
             is_reload_due = true;
         };
         let interrupted = async {
             signals.wait_for_shutdown(defer_reload).await;
+            // A core that serves may have passed `/ready`, so only a second signal skips the drain period.
+            if is_any_serving.get() || !events.is_empty() {
+                is_shutdown_due = true;
+                signals.wait_for_shutdown(|| ()).await;
+            }
             Ok(false)
         };
         if !block_on(or(starting, interrupted))? {
@@ -273,7 +282,9 @@ impl Node<'_> {
             reload();
         }
         let running = async {
-            signals.wait_for_shutdown(reload).await;
+            if !is_shutdown_due {
+                signals.wait_for_shutdown(reload).await;
+            }
             tracing::info!("signal received, initializing clean shutdown");
             Ok(())
         };

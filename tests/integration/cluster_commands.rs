@@ -106,7 +106,6 @@ fn removal_needs_force_if_a_replica_has_missed_the_last_writes() {
 #[test]
 fn node_that_is_shutting_down_is_not_healthy() {
     let node = Node::start("shutdown-drain-period = \"1m\"");
-    wait_until("startup has ended", || node.log().contains("tidemarkd is ready"));
     node.signal(libc::SIGTERM);
     wait_for_answer(&node, "status", 2, "node 1: shutting down");
 }

@@ -88,7 +88,6 @@ fn second_of_two_nodes_stays_ready_without_the_voter() {
 #[test]
 fn draining_node_serves_requests_until_a_second_signal() {
     let mut node = Node::start("shutdown-drain-period = \"2m\"");
-    wait_for_log(&node, "tidemarkd is ready");
     node.signal(libc::SIGTERM);
     wait_until("the node is not ready", || checks(&node) == [503, 503, 200]);
     node.client().query("", "CREATE DATABASE d");
@@ -100,7 +99,6 @@ fn draining_node_serves_requests_until_a_second_signal() {
 #[test]
 fn shutdown_follows_the_drain_period() {
     let mut node = Node::start("shutdown-drain-period = \"300ms\"");
-    wait_for_log(&node, "tidemarkd is ready");
     assert!(node.stop() >= Duration::from_millis(300));
 }
 
