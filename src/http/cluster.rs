@@ -5,6 +5,7 @@ use std::rc::Rc;
 use http::{Method, Response};
 use serde::Serialize;
 use tidemark_meta::admin::Rebalancing;
+use tidemark_meta::admin::counted;
 use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::ResponseBody;
 
@@ -58,9 +59,10 @@ impl Http {
                 return Err(ApiError::new(
                     409,
                     format!(
-                        "removing node {node} loses {} shards, and may lose writes to {} more; \
+                        "removing node {node} loses {}, and may lose writes to {} more; \
                          use force to accept that",
-                        removal.lost.count, removal.at_risk.count
+                        counted(removal.lost.count, "shard"),
+                        removal.at_risk.count
                     ),
                 ));
             }

@@ -6,6 +6,11 @@ use serde::{Deserialize, Serialize};
 /// The most shards in one list. It keeps a response near 200 KB.
 const LISTED_SHARDS_MAX: usize = 1_000;
 
+/// Formats a count with a regular noun, as in "1 shard" and "2 shards".
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Status {
     /// Empty if the cluster is healthy.

@@ -132,7 +132,7 @@ fn one_replica_is_reported_once_there_is_a_cluster() {
 #[test]
 fn standalone_server_is_healthy_but_needed() {
     let node = node_with(&["m v=1 0"]);
-    cluster(&node, "status").succeeds().prints("voter,leader");
+    cluster(&node, "status").succeeds().prints("voter,leader").prints("healthy: 1 node,");
     assert_eq!(cluster(&node, "can-stop 1").prints("no other replica").code, Some(2));
     cluster(&node, "can-stop 7").fails_with("its node ids are 1");
     cluster(&node, "stop 1").fails_with("status, can-stop");

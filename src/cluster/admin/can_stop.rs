@@ -5,6 +5,8 @@ use tidemark_meta::admin::{ShardList, StopCheck};
 
 use super::overview::Overview;
 
+const HAVE: (&str, &str) = ("has", "have");
+
 /// Checks that the other nodes keep the voter majority, and a current quorum of each of `node`'s shards.
 pub(crate) async fn can_stop(overview: &Overview, node: NodeId) -> StopCheck {
     let (raft, mut reasons) = (overview.raft(), Vec::new());
@@ -38,14 +40,15 @@ pub(crate) async fn can_stop(overview: &Overview, node: NodeId) -> StopCheck {
     classify.await;
     reasons.extend(summarize(
         &only,
-        "have no other replica; raise their replication factor, or accept the outage",
+        HAVE,
+        "no other replica; raise the replication factor, or accept the outage",
     ));
-    reasons.extend(summarize(&last_current, "have no other current replica"));
-    reasons.extend(summarize(&no_quorum, "would have too few current replicas for a quorum"));
+    reasons.extend(summarize(&last_current, HAVE, "no other current replica"));
+    reasons.extend(summarize(&no_quorum, ("would", "would"), "have too few current replicas for a quorum"));
     let hint_bytes = overview.reports.get(&node).map_or(0, |report| report.hint_bytes);
     let notes = [
-        summarize(&pairs, "have two replicas, so writes at `quorum` fail while the node is down"),
-        summarize(&statistics, "are unavailable while the node is down"),
+        summarize(&pairs, HAVE, "two replicas, so writes at `quorum` fail while the node is down"),
+        summarize(&statistics, ("is", "are"), "unavailable while the node is down"),
         (hint_bytes > 0).then(|| format!("its {hint_bytes} bytes of hints wait until it is back")),
     ];
     StopCheck {
@@ -56,7 +59,11 @@ pub(crate) async fn can_stop(overview: &Overview, node: NodeId) -> StopCheck {
     }
 }
 
-fn summarize(list: &ShardList, effect: &str) -> Option<String> {
-    let (count, first) = (list.count, list.shards.first()?);
-    Some(format!("{count} shards, such as shard {} of {:?}, {effect}", first.id, first.database))
+fn summarize(list: &ShardList, (singular, plural): (&str, &str), effect: &str) -> Option<String> {
+    let first = list.shards.first()?;
+    let example = format!("shard {} of {:?}", first.id, first.database);
+    Some(match list.count {
+        1 => format!("{example} {singular} {effect}"),
+        count => format!("{count} shards, such as {example}, {plural} {effect}"),
+    })
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use tidemark_engine::model::NodeId;
-use tidemark_meta::admin::{Node, RunningCopy, ShardList, Status};
+use tidemark_meta::admin::{Node, RunningCopy, ShardList, Status, counted};
 use tidemark_meta::{NodeInfo, RaftStatus};
 
 use super::overview::Overview;
@@ -31,7 +31,8 @@ pub(crate) async fn status(overview: &Overview) -> Status {
     count.await;
     let mut problems = node_problems(overview, &raft);
     for (list, state) in [(&unavailable, "unavailable"), (&under_replicated, "under-replicated")] {
-        problems.extend((list.count > 0).then(|| format!("{} of {shards} shards are {state}", list.count)));
+        let (total, verb) = (counted(shards, "shard"), if list.count == 1 { "is" } else { "are" });
+        problems.extend((list.count > 0).then(|| format!("{} of {total} {verb} {state}", list.count)));
     }
     let describe =
         |it: &NodeInfo| node(overview, &raft, it, shards_by_node.get(&it.id).copied().unwrap_or(0));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tidemark_cli::outln;
 use tidemark_meta::admin::{
-    Node, NodeRemoval, Rebalancing, RunningCopy, Shard, ShardList, Status, StopCheck,
+    Node, NodeRemoval, Rebalancing, RunningCopy, Shard, ShardList, Status, StopCheck, counted,
 };
 
 use crate::common::table::print_table;
@@ -35,11 +35,12 @@ pub(super) fn status(status: &Status) {
         outln!("note: rebalancing is paused");
     }
     if status.loss_reports > 0 {
-        outln!("note: SHOW LOSS has {} reports", status.loss_reports);
+        outln!("note: SHOW LOSS has {}", counted(status.loss_reports, "report"));
     }
     status.problems.iter().for_each(|problem| outln!("PROBLEM: {problem}"));
     if status.problems.is_empty() {
-        outln!("the cluster is healthy: {} nodes, {} shards", status.nodes.len(), status.shards);
+        let nodes = counted(status.nodes.len() as u64, "node");
+        outln!("the cluster is healthy: {nodes}, {}", counted(status.shards, "shard"));
     }
 }
 
