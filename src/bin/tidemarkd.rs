@@ -39,6 +39,7 @@ fn main() -> ExitCode {
 fn execute(command: Command) -> Result<ExitCode, String> {
     let is_complete = match command {
         Command::ClusterStatus(args) => return tidemark_tools::cluster::status(&args),
+        Command::ClusterRepair(args) => return tidemark_tools::cluster::repair(&args),
         Command::ClusterCanStop(args) => return tidemark_tools::cluster::can_stop(&args),
         Command::ClusterRebalance(args) => return tidemark_tools::cluster::rebalance(&args),
         Command::ClusterDecommission(args) => return tidemark_tools::cluster::decommission(&args),

@@ -26,6 +26,18 @@ pub struct RebalanceArgs {
 }
 
 #[derive(Debug, PartialEq, Args)]
+pub struct RepairArgs {
+    /// Repair only the shards of this database.
+    #[arg(long, value_name = "NAME")]
+    pub database: Option<String>,
+    /// Repair only the shard with this id.
+    #[arg(long, value_name = "ID")]
+    pub shard: Option<u64>,
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+}
+
+#[derive(Debug, PartialEq, Args)]
 pub struct NodeArgs {
     /// The id, host name or address of the node, as `cluster status` lists it.
     pub node: String,

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use clap::{Arg, ArgAction, Args, FromArgMatches, Subcommand};
 
 pub use crate::backup::{BackupArgs, ListArgs, PruneArgs, RestoreArgs, VerifyArgs};
-pub use crate::cluster::{ClusterArgs, DecommissionArgs, NodeArgs, RebalanceArgs, RecoverArgs, RemoveArgs};
+pub use crate::cluster::{
+    ClusterArgs, DecommissionArgs, NodeArgs, RebalanceArgs, RecoverArgs, RemoveArgs, RepairArgs,
+};
 use crate::go_flags::{self, Stop, redact};
 use crate::help::Page;
 
@@ -68,6 +70,12 @@ pub enum Command {
     /// Without `-force`, it only reports the node's log position and what would be lost.
     #[command(name = "cluster recover")]
     ClusterRecover(RecoverArgs),
+    /// Verify the files of all replicas, compare the replicas, and repair them.
+    ///
+    /// The exit code is 0 if every selected shard was verified. Otherwise the command lists the other shards
+    /// and exits with 2, or with 1 if it fails. It is safe to interrupt.
+    #[command(name = "cluster repair")]
+    ClusterRepair(RepairArgs),
     /// Back up a running server or cluster to a repository.
     ///
     /// Each run adds a snapshot with every write that was acknowledged before it started, and downloads only

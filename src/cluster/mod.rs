@@ -23,6 +23,7 @@ pub(crate) mod repair;
 pub mod replication;
 pub(crate) mod rpc;
 
+pub use repair::anti_entropy::on_demand as repair_command;
 pub use rpc::admission::Admission;
 pub use rpc::auth::{NodeTls, RpcAuth};
 pub use rpc::client::{NodeState, Nodes, ResponseStream};

@@ -6,6 +6,8 @@ use tidemark_engine::model::replica_state::ReplicaState;
 use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::{ImportPosition, RestoreRequest, Transfer};
 
+use super::ReplicaCheck;
+
 /// An operation on shard files. The response is a byte string whose encoding depends on the operation.
 pub enum FileRequest {
     /// Writes a byte range of an incoming file. `name` is an id that the sender chooses for the file.
@@ -45,6 +47,8 @@ pub enum FileRequest {
     Salvage { shard: ShardRef, donors: Vec<Manifest> },
     /// Starts verifying the shard's files.
     Verify { shard: ShardRef },
+    /// See [`ReplicaCheck`] for the responses.
+    Check { shard: ShardRef, check: ReplicaCheck },
     /// Reads a byte range of a listed file.
     Read { shard: ShardRef, file: u64, offset: u64, length: u64 },
 }

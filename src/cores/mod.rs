@@ -27,6 +27,7 @@ mod mesh;
 mod message;
 pub(crate) mod placement;
 mod progress;
+mod replica_check;
 mod report;
 pub(crate) mod request;
 mod scans;
@@ -41,6 +42,7 @@ pub use in_flight::InFlightWrites;
 pub use lagging::{Lag, LaggingReplicas, Replica};
 pub use mesh::MeshEndpoint;
 pub use progress::{ClusterProgress, ReplicaHealth};
+pub use replica_check::ReplicaCheck;
 pub use report::{CoreReport, ReportRequest};
 pub use request::{
     ClientRequestCount, CoreReply, CoreRequest, KillOutcome, LatePointRanges, LatePointsPoll,

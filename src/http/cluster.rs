@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use http::{Method, Response};
 use serde::Serialize;
-use tidemark_meta::admin::Rebalancing;
-use tidemark_meta::admin::counted;
+use tidemark_engine::model::ShardId;
+use tidemark_meta::admin::{Rebalancing, counted};
 use tidemark_meta::{Command, MetaError};
 use tidemark_net::http1::ResponseBody;
 
@@ -14,6 +14,7 @@ use super::reply::{self, JSON};
 use super::{Head, Http};
 use crate::cluster::admin::overview::Overview;
 use crate::cluster::admin::{can_stop, remove, status};
+use crate::cluster::repair_command::{RepairError, Selection, repair_page};
 use crate::error::ApiError;
 
 type Result<T = Response<ResponseBody>> = std::result::Result<T, ApiError>;
@@ -35,6 +36,20 @@ impl Http {
             error => ApiError::new(409, error.to_string()),
         })?;
         json(&Rebalancing { paused: is_paused })
+    }
+
+    pub(crate) async fn repair(self: &Rc<Self>, head: &Head) -> Result {
+        self.authorize_cluster_command(head).await?;
+        let invalid = |text| ApiError::bad_request(format!("shard must be a shard id: {text}"));
+        let shard = head.parameters.find("shard").map(|id| id.parse().map(ShardId).map_err(|_| invalid(id)));
+        let selection = Selection { database: head.parameters.find("db"), shard: shard.transpose()? };
+        let nodes = self.executor.nodes().map(|nodes| &**nodes);
+        let page = repair_page(&self.cores, nodes, selection, head.parameters.find("cursor")).await;
+        json(&page.map_err(|error| match error {
+            RepairError::Invalid(reason) => ApiError::bad_request(reason),
+            RepairError::UpgradeIncomplete => ApiError::new(409, error.to_string()),
+            RepairError::MetadataBehind => ApiError::overload(error.to_string()),
+        })?)
     }
 
     pub(crate) async fn can_stop(self: &Rc<Self>, head: &Head) -> Result {

@@ -39,6 +39,7 @@ enum Route {
     Transfer,
     ClusterStatus,
     Rebalance,
+    Repair,
     CanStop,
     Decommission,
     RemoveNode,
@@ -49,7 +50,7 @@ enum Route {
 }
 
 /// Path, methods and handler of each route.
-const ROUTES: [(&str, &[Method], Route); 32] = [
+const ROUTES: [(&str, &[Method], Route); 33] = [
     ("/write", &[Method::OPTIONS], Route::Options),
     ("/query", &[Method::OPTIONS], Route::Options),
     ("/write", &[Method::POST], Route::Write),
@@ -76,6 +77,7 @@ const ROUTES: [(&str, &[Method], Route); 32] = [
     ("/metrics", &[Method::GET], Route::Metrics),
     ("/cluster/status", &[Method::GET], Route::ClusterStatus),
     ("/cluster/rebalance", &[Method::POST], Route::Rebalance),
+    ("/cluster/repair", &[Method::POST], Route::Repair),
     ("/cluster/can-stop", &[Method::GET], Route::CanStop),
     ("/cluster/decommission", &[Method::GET, Method::POST, Method::DELETE], Route::Decommission),
     ("/cluster/remove", &[Method::GET, Method::POST], Route::RemoveNode),
@@ -235,6 +237,7 @@ impl Http {
             Route::Transfer => self.transfer(head, body).await,
             Route::ClusterStatus => self.cluster_status(head).await,
             Route::Rebalance => self.rebalance(head).await,
+            Route::Repair => self.repair(head).await,
             Route::CanStop => self.can_stop(head).await,
             Route::Decommission => self.decommission(head).await,
             Route::RemoveNode => self.remove_node(head).await,

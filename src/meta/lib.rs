@@ -23,6 +23,7 @@ mod lease;
 mod loss;
 pub mod raft;
 mod recovery;
+pub mod repair_report;
 mod shard_group;
 pub mod store;
 mod topology;

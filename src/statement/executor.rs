@@ -242,7 +242,7 @@ impl Executor {
     }
 
     /// Returns the RPC client for other nodes, or `None` outside a cluster.
-    pub(crate) fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
+    pub fn nodes(&self) -> Option<&Rc<dyn Nodes>> {
         self.0.peers.nodes()
     }
 

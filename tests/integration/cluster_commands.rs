@@ -104,6 +104,39 @@ fn removal_needs_force_if_a_replica_has_missed_the_last_writes() {
 }
 
 #[test]
+fn repair_replaces_a_missing_file() {
+    let first = Node::start_member("");
+    let mut second = Node::start_member(&first.bind_address);
+    execute(&first, "CREATE DATABASE d WITH REPLICATION 2");
+    write_series(&first, "d");
+    cluster(&second, "repair").succeeds().prints("(0 repaired, 0 failed)");
+    second.stop();
+    second.restart();
+    std::fs::remove_file(&find_files(second.data_root(), "tsm")[0]).expect("failed to remove a file");
+    cluster(&first, "repair -json").succeeds().prints(r#""repaired": 1"#);
+    assert_eq!(points(&second, "d").len(), 60);
+}
+
+#[test]
+fn repair_checks_its_selection_and_lists_a_corrupt_only_replica() {
+    let mut node = node_with(&["m v=1 0"]);
+    execute(&node, "CREATE DATABASE empty");
+    node.stop();
+    node.restart();
+    cluster(&node, "repair -shard 1").succeeds().prints("verified 1 of 1 shard (");
+    for file in find_files(node.data_root(), "tsm") {
+        std::fs::write(file, "garbage").expect("failed to overwrite a file");
+    }
+    assert_eq!(cluster(&node, "repair").prints("the only replica has a corrupt file").code, Some(2));
+    cluster(&node, "repair -database empty").succeeds().prints("0 of 0 shards");
+    cluster(&node, "repair -database empty -shard 1").fails_with("has no shard 1");
+    cluster(&node, "repair -database other").fails_with("database not found");
+    for query in ["shard=x", "shard=999", "cursor=1-2", "db="] {
+        assert_eq!(node.client().request("POST", &format!("/cluster/repair?{query}"), &[], b"").status, 400);
+    }
+}
+
+#[test]
 fn node_that_is_shutting_down_is_not_healthy() {
     let node = Node::start("shutdown-drain-period = \"1m\"");
     node.signal(libc::SIGTERM);
@@ -144,8 +177,9 @@ fn standalone_server_is_healthy_but_needed() {
 fn cluster_commands_need_an_administrator() {
     let node = Node::start("auth-enabled = true");
     execute(&node, "CREATE USER root WITH PASSWORD 'secret' WITH ALL PRIVILEGES");
-    for command in ["status", "can-stop 1", "remove 1", "decommission 1"] {
+    for command in ["status", "can-stop 1", "remove 1", "decommission 1", "repair"] {
         cluster(&node, command).fails_with("refused access");
     }
+    assert_eq!(node.client().request("POST", "/cluster/repair", &[], b"").status, 401);
     cluster(&node, "status -username root -password secret").succeeds();
 }

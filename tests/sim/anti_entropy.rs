@@ -29,7 +29,7 @@ pub fn owners(world: &World) -> Vec<usize> {
 }
 
 /// Gives each owner a batch with the same span, but with its own field and value.
-async fn write_differently(world: &World, values: &[(&str, i64)]) {
+pub async fn write_differently(world: &World, values: &[(&str, i64)]) {
     let (key, first) = (SeriesKey::build(b"m", &[]), world.running(0).expect("node is not running").node);
     let (meta, version) = (first.cores().view().current(), first.cores().next_version());
     let policy = meta.retention_policy("db", "").expect("no default retention policy");

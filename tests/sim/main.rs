@@ -24,6 +24,7 @@ mod peers;
 mod read_your_writes;
 mod recovery;
 mod repair;
+mod repair_command;
 mod replica_safety;
 mod restores;
 mod rollbacks;

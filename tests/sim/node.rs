@@ -332,6 +332,10 @@ impl Node {
         self.cores.len()
     }
 
+    pub fn rpc_client(&self) -> Option<&dyn tidemark::cluster::Nodes> {
+        self.cores[0].executor.nodes().map(|nodes| &**nodes)
+    }
+
     pub fn dispatcher(&self, core: usize) -> &RpcDispatcher {
         &self.cores[core].dispatcher
     }

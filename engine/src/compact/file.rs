@@ -78,7 +78,8 @@ impl<D: Disk> ShardFile<D> {
         self.open().await
     }
 
-    async fn open(&self) -> Result<TsmReader<D>> {
+    /// Opens a new reader.
+    pub(crate) async fn open(&self) -> Result<TsmReader<D>> {
         let LazyReader { disk, path, cache, .. } = &*self.lazy_reader;
         TsmReader::open(disk, path, cache.clone()).await.map_err(|error| self.missing_as_corrupt(error))
     }

@@ -48,6 +48,7 @@ mod stats;
 mod sweep;
 mod unapplied;
 mod union;
+mod verify;
 mod versions;
 
 pub use crate::shard::DIGEST_RANGES;
@@ -67,3 +68,4 @@ pub use state::removal::FileCleanupProblem;
 pub use state::replay::ReplayedWal;
 pub use sweep::{LiveShards, SweepReport};
 pub use union::upload_id;
+pub use verify::VerifyCursor;

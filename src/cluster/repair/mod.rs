@@ -2,7 +2,7 @@
 //!
 //! This module must not know about hint queues.
 
-mod anti_entropy;
+pub(crate) mod anti_entropy;
 pub(crate) mod backup_source;
 mod departure;
 pub(crate) mod placement;

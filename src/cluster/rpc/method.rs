@@ -59,10 +59,12 @@ pub enum RpcMethod {
     DrainReport,
     /// Returns the sizes of the node's replicas, and its free disk space.
     DiskUsage,
+    /// Verifies a part of a replica or returns a part of its digest, for `cluster repair`.
+    CheckReplica,
 }
 
 impl RpcMethod {
-    pub(crate) const ALL: [Self; 26] = [
+    pub(crate) const ALL: [Self; 27] = [
         Self::Raft,
         Self::Propose,
         Self::Join,
@@ -89,6 +91,7 @@ impl RpcMethod {
         Self::NodeReport,
         Self::DrainReport,
         Self::DiskUsage,
+        Self::CheckReplica,
     ];
 
     pub fn number(self) -> u16 {
@@ -119,6 +122,7 @@ impl RpcMethod {
             Self::NodeReport => 0x204,
             Self::DrainReport => 0x206,
             Self::DiskUsage => 0x205,
+            Self::CheckReplica => 0x207,
         }
     }
 
@@ -149,7 +153,7 @@ impl RpcMethod {
             | Self::DiskUsage
             | Self::Core => Priority::Control,
             Self::Write | Self::Delete | Self::ImportFiles => Priority::Ingest,
-            Self::ShardFiles | Self::Scan | Self::Schema => Priority::Query,
+            Self::ShardFiles | Self::Scan | Self::Schema | Self::CheckReplica => Priority::Query,
         }
     }
 

@@ -77,6 +77,9 @@ impl<D: Disk> Server<D> {
                 return Ok(binary::encode(&salvaged.await?));
             }
             FileRequest::Verify { shard } => self.spawn_verification(shard),
+            FileRequest::Check { shard, check } => {
+                return self.checks.serve(&self.cores, self.store.clone(), shard, check).await;
+            }
             FileRequest::WalPosition { shard } => {
                 return Ok(binary::encode(&self.store.replay_position(shard)));
             }

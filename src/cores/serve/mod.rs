@@ -12,6 +12,7 @@ mod digest;
 pub(crate) mod files;
 mod imports;
 pub(crate) mod observer;
+mod replica_check;
 mod replication;
 mod server;
 mod services;

@@ -19,6 +19,7 @@ use tidemark_meta::{ClusterMeta, Command, MetaError, MetaStore, Outcome, Proposa
 use tidemark_runtime::{LocalFuture, Priority};
 
 use super::digest::DigestThrottle;
+use super::replica_check::CheckState;
 use super::replication::ReportState;
 use super::services::NodeServices;
 use crate::cores::cancellation::until_cancelled;
@@ -37,6 +38,7 @@ pub(crate) struct Server<D: Disk> {
     meta_store: Option<MetaStore>,
     pub(super) services: Rc<dyn NodeServices>,
     pub(super) digest_throttle: DigestThrottle,
+    pub(super) checks: CheckState,
     /// The shards whose files are being verified at another node's request.
     pub(super) verifying: RefCell<BTreeSet<ShardId>>,
     pub(super) reports: ReportState,
@@ -78,8 +80,8 @@ impl<D: Disk> Server<D> {
         meta: Option<MetaStore>,
         services: Rc<dyn NodeServices>,
     ) -> Self {
-        let (digest_throttle, verifying, reports) = Default::default();
-        Self { store, cores, meta_store: meta, services, digest_throttle, verifying, reports }
+        let (digest_throttle, checks, verifying, reports) = Default::default();
+        Self { store, cores, meta_store: meta, services, digest_throttle, checks, verifying, reports }
     }
 
     pub(super) async fn serve(self: &Rc<Self>, request: CoreRequest) -> CoreReply {

@@ -118,6 +118,13 @@ impl Connection {
         Self { timeout: Some(timeout), ..self.clone() }
     }
 
+    /// Returns a connection whose requests have no time limit, but fail if the node ignores pings.
+    pub fn with_watchdog_only(&self) -> Self {
+        let endpoints =
+            self.endpoints.iter().map(|it| Endpoint::watched(it.target.clone(), &self.wait_hooks));
+        Self { endpoints: endpoints.collect(), timeout: None, ..self.clone() }
+    }
+
     /// Returns a connection whose POST requests wait for a hung node, as they do with one address.
     pub fn with_unwatched_posts(self) -> Self {
         Self { watches_posts: false, ..self }

@@ -3,6 +3,7 @@
 mod decommission;
 mod print;
 mod recover;
+mod repair;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use tidemark_shell::connection::{Connection, RequestError};
 
 pub use self::decommission::decommission;
 pub use self::recover::recover;
+pub use self::repair::repair;
 use crate::Result;
 use crate::common::login::{DEFAULT_HOST, connect};
 use crate::common::request_failure::{explain_refusal, explain_unreachable};
@@ -64,18 +66,23 @@ fn open(args: &ClusterArgs) -> Result<Connection> {
 }
 
 fn request(connection: &Connection, method: &str, route: &str, parameters: &[(&str, &str)]) -> Result<Value> {
-    connection.request_json(method, &format!("cluster/{route}"), parameters).map_err(|failure| match &failure
-    {
+    connection
+        .request_json(method, &format!("cluster/{route}"), parameters)
+        .map_err(|failure| explain(connection, method, &failure))
+}
+
+fn explain(connection: &Connection, method: &str, failure: &RequestError) -> String {
+    match failure {
         RequestError::Rejected { status: 404, .. } => format!(
             "{} has no cluster commands; give -host the HTTP address of a Tidemark node of this release",
             connection.target().address.url()
         ),
         RequestError::Rejected { .. } => {
-            explain_refusal(connection.target(), None, &failure).unwrap_or_else(|| failure.to_string())
+            explain_refusal(connection.target(), None, failure).unwrap_or_else(|| failure.to_string())
         }
         _ if method != "GET" => format!("{failure}; check the outcome with `tidemarkd cluster status`"),
-        _ => explain_unreachable(connection.target(), &failure),
-    })
+        _ => explain_unreachable(connection.target(), failure),
+    }
 }
 
 fn parse<T: DeserializeOwned>(response: &Value) -> Result<T> {

@@ -11,7 +11,7 @@ use tidemark_engine::store::{DIGEST_RANGES, Digest, RangeDigest};
 use crate::cores::RepairRequest;
 
 /// Each owner with its digest, in the order of the metadata.
-type Digests = Vec<(NodeId, Digest)>;
+pub(super) type Digests = Vec<(NodeId, Digest)>;
 
 /// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub(super) enum Outcome {
     Equal,
     /// The digests could not be compared, or some ranges are still changing.
     Postponed,
+    /// Every unequal range is being written, and all replicas have the batches that the earlier check saw.
+    Written,
     /// Some ranges differ. Lists the nodes to repair.
     Different(Vec<(NodeId, RepairRequest)>),
 }
@@ -30,7 +32,9 @@ pub(super) struct History {
     /// The digests of an earlier check, if they were unequal.
     unequal: Option<Digests>,
     /// Whether the replicas are being merged. Those that are done may be a majority and still lack points.
-    is_merging: bool,
+    pub is_merging: bool,
+    /// The ranges that were found to differ, and have not been equal since.
+    unrepaired: [bool; DIGEST_RANGES],
 }
 
 impl History {
@@ -39,19 +43,14 @@ impl History {
         self.unequal.is_some()
     }
 
+    pub(super) fn has_unrepaired_range(&self) -> bool {
+        self.unrepaired.contains(&true)
+    }
+
     pub(super) fn compare(&mut self, digests: Digests) -> Outcome {
         let contexts = || digests.iter().flat_map(|(_, digest)| [&digest.before, &digest.after]);
-        let imports = contexts().map(|context| &context.imports).next();
-        let is_complete = |digest: &Digest| digest.ranges.len() == DIGEST_RANGES;
-        if contexts().any(|context| {
-            context.is_unsound || imports.is_some_and(|first| !first.has_same_ids(&context.imports))
-        }) || !digests.iter().all(|(_, digest)| is_complete(digest))
-        {
-            return Outcome::Postponed;
-        }
-        let is_unequal =
-            |range: &usize| digests.windows(2).any(|pair| at(&pair[0], *range) != at(&pair[1], *range));
-        let unequal: Vec<usize> = (0..DIGEST_RANGES).filter(is_unequal).collect();
+        let Some(unequal) = unequal_ranges(&digests) else { return Outcome::Postponed };
+        (0..DIGEST_RANGES).for_each(|range| self.unrepaired[range] &= unequal.contains(&range));
         if unequal.is_empty() {
             *self = Self::default();
             return if has_passed(&digests, &digests) { Outcome::Equal } else { Outcome::Postponed };
@@ -64,12 +63,14 @@ impl History {
             self.unequal = Some(earlier);
             return Outcome::Postponed;
         }
+        let are_all_written = unequal.iter().all(|range| was_written(&earlier, &digests, *range));
         let differing: Vec<usize> =
             unequal.into_iter().filter(|range| is_stable(&earlier, &digests, *range)).collect();
         if differing.is_empty() {
             self.unequal = Some(digests);
-            return Outcome::Postponed;
+            return if are_all_written { Outcome::Written } else { Outcome::Postponed };
         }
+        differing.iter().for_each(|range| self.unrepaired[*range] = true);
         let may_vote = !self.is_merging && !contexts().any(|context| context.has_untracked_rows);
         let rebuilds = rebuilds(&digests, &differing).filter(|_| may_vote);
         self.is_merging = rebuilds.is_none();
@@ -77,6 +78,27 @@ impl History {
         self.unequal = Some(digests);
         Outcome::Different(repairs)
     }
+}
+
+/// Returns whether the replicas are sound and have the same content.
+pub(super) fn are_equal(digests: &Digests) -> bool {
+    unequal_ranges(digests).is_some_and(|ranges| ranges.is_empty())
+}
+
+/// Returns `None` if the digests cannot be compared.
+fn unequal_ranges(digests: &Digests) -> Option<Vec<usize>> {
+    let contexts = || digests.iter().flat_map(|(_, digest)| [&digest.before, &digest.after]);
+    let imports = contexts().map(|context| &context.imports).next();
+    let is_complete = |digest: &Digest| digest.ranges.len() == DIGEST_RANGES;
+    if contexts().any(|context| {
+        context.is_unsound || imports.is_some_and(|first| !first.has_same_ids(&context.imports))
+    }) || !digests.iter().all(|(_, digest)| is_complete(digest))
+    {
+        return None;
+    }
+    let is_unequal =
+        |range: &usize| digests.windows(2).any(|pair| at(&pair[0], *range) != at(&pair[1], *range));
+    Some((0..DIGEST_RANGES).filter(is_unequal).collect())
 }
 
 fn at((_, digest): &(NodeId, Digest), range: usize) -> RangeDigest {
@@ -95,11 +117,14 @@ fn has_passed(later: &Digests, earlier: &Digests) -> bool {
     later.iter().all(|(_, digest)| digest.before.watermark >= end)
 }
 
+fn was_written(earlier: &Digests, later: &Digests, range: usize) -> bool {
+    let mut pairs = earlier.iter().zip(later);
+    pairs.any(|((_, earlier), (_, later))| earlier.before.writes.get(range) != later.after.writes.get(range))
+}
+
 fn is_stable(earlier: &Digests, later: &Digests, range: usize) -> bool {
-    earlier.iter().zip(later).all(|((_, earlier), (_, later))| {
-        earlier.ranges[range] == later.ranges[range]
-            && earlier.before.writes.get(range) == later.after.writes.get(range)
-    })
+    !was_written(earlier, later, range)
+        && earlier.iter().zip(later).all(|(a, b)| at(a, range) == at(b, range))
 }
 
 fn count_differences(a: &(NodeId, Digest), b: &(NodeId, Digest), ranges: &[usize]) -> u64 {
@@ -178,7 +203,7 @@ mod tests {
     #[test]
     fn changes_in_flight_are_not_differences() {
         check(&["a", "b"], |first, _| first.ranges[0].sum = 7, "Postponed");
-        check(&["a", "b"], |_, second| second.after.writes = vec![1], "Postponed");
+        check(&["a", "b"], |_, second| second.after.writes = vec![1], "Written");
         check(&["a", "b"], |first, _| first.after.coverage_end = 1, "Postponed");
         check(&["a", "b"], |_, second| second.after.imports.add(1), "Postponed");
         check(&["a", "b"], |_, second| second.before.is_unsound = true, "Postponed");

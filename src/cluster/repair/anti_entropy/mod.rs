@@ -3,10 +3,13 @@
 //!
 //! One owner of each shard *checks* it: it collects a digest per time range from every replica. [`schedule`]
 //! decides when, and [`compare`] what follows from the digests. The replication tracker of each node runs the
-//! repairs, so that only one runs per replica.
+//! repairs, so that only one runs per replica. [`on_demand`] checks shards at once, from any node.
 
 mod compare;
+pub mod on_demand;
+pub(crate) mod replicas;
 mod schedule;
+mod verification;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,15 +18,15 @@ use tidemark_engine::model::binary::decode_prefix;
 use tidemark_engine::model::{NodeId, ShardRef};
 use tidemark_engine::store::Digest;
 use tidemark_engine::task::join::join_all;
-use tidemark_meta::{ClusterMeta, ShardInfo};
 use tidemark_runtime::Priority;
 
 use self::compare::{History, Outcome};
+use self::replicas::Replicas;
 use self::schedule::Schedule;
 use super::shard_files::{ShardFilesOp, call_replica};
+use crate::cluster::Nodes;
 use crate::cluster::replication::tracker::ReplicaActivity;
-use crate::cluster::{NodeState, Nodes};
-use crate::cores::{Cores, RepairRequest};
+use crate::cores::Cores;
 
 /// Runs the checks of one node, on core 0.
 #[derive(Clone)]
@@ -54,8 +57,10 @@ impl AntiEntropy {
 
     /// Returns `None` if this node no longer checks the shard.
     async fn check(&self, shard: ShardRef, history: &mut History) -> Option<Outcome> {
-        let info = self.checked_shard(shard)?;
-        if !self.is_comparable(&info) {
+        let replicas = Replicas { cores: &self.cores, nodes: Some(&*self.nodes), shard };
+        let checked_shard = || replicas.info().filter(|info| info.checker() == Some(self.nodes.local_id()));
+        let info = checked_shard()?;
+        if replicas.obstacle(&info).is_some() {
             return Some(Outcome::Postponed);
         }
         let digests = info
@@ -63,36 +68,13 @@ impl AntiEntropy {
             .iter()
             .map(|owner| async move { Some((owner.node, self.fetch_digest(shard, owner.node).await?)) });
         let digests: Option<Vec<_>> = join_all(digests.collect()).await.into_iter().collect();
-        let Some(digests) = digests.filter(|_| self.is_comparable(&info)) else {
+        let Some(digests) = digests.filter(|_| replicas.obstacle(&info).is_none()) else {
             return Some(Outcome::Postponed);
         };
-        if self.checked_shard(shard)? != info {
+        if checked_shard()? != info {
             return Some(Outcome::Postponed);
         }
-        let outcome = history.compare(digests);
-        if let Outcome::Different(repairs) = &outcome {
-            for (node, request) in repairs {
-                self.request_repair(shard, *node, *request).await;
-            }
-        }
-        Some(outcome)
-    }
-
-    fn checked_shard(&self, shard: ShardRef) -> Option<ShardInfo> {
-        let meta = self.cores.view().current();
-        let info = meta.live_group(shard.group)?.shard(shard.shard)?;
-        (info.checker() == Some(self.nodes.local_id())).then(|| info.clone())
-    }
-
-    /// Returns whether all owners are reachable and current, and have applied all deletes.
-    fn is_comparable(&self, info: &ShardInfo) -> bool {
-        let (meta, progress) = (self.cores.view().current(), self.cores.cluster_progress());
-        let is_ready = |node: NodeId| {
-            (node == self.nodes.local_id() || self.nodes.state(node) != NodeState::Unreachable)
-                && progress.replica_staleness(node, info) == 0
-                && !has_pending_delete(&meta, node)
-        };
-        !info.is_moving() && info.owners.iter().all(|owner| is_ready(owner.node))
+        Some(replicas.compare(&info, history, digests).await.unwrap_or(Outcome::Postponed))
     }
 
     /// Returns `None` if a request fails. A replica that finds corruption has it repaired by itself.
@@ -113,26 +95,4 @@ impl AntiEntropy {
             }
         }
     }
-
-    async fn request_repair(&self, shard: ShardRef, node: NodeId, request: RepairRequest) {
-        let (id, RepairRequest { source, ranges, is_outvoted }) = (shard.shard.0, request);
-        match is_outvoted {
-            true => tracing::warn!(
-                shard = id, %node, %source, ranges,
-                "a replica differs from the majority; rebuilding it"
-            ),
-            false => tracing::error!(
-                shard = id, %node, %source, ranges,
-                "replicas differ and none is known to be right; keeping the points of all, so check the \
-                 shard for old values and deleted points"
-            ),
-        }
-        // If the request is lost, the next checks find the difference again.
-        let op = ShardFilesOp::RequestRepair(request);
-        let _ = call_replica(&self.cores, &*self.nodes, node, shard, op).await;
-    }
-}
-
-fn has_pending_delete(meta: &ClusterMeta, node: NodeId) -> bool {
-    meta.pending_deletes.iter().any(|delete| delete.remaining.contains(&node))
 }

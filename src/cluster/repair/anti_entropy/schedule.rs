@@ -117,7 +117,7 @@ impl Schedule {
         entry.not_before_ns = now_ns + (URGENT_INTERVAL_NS << entry.differences.min(DOUBLINGS_MAX));
         match outcome {
             Outcome::Equal => entry.differences = 0,
-            Outcome::Postponed => {}
+            Outcome::Postponed | Outcome::Written => {}
             Outcome::Different(_) => entry.differences = entry.differences.saturating_add(1),
         }
         // While a node is down, its idle shards must not crowd out the shards that change.
